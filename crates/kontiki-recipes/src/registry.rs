@@ -27,7 +27,8 @@ use crate::calls::RETRY_AFTER;
 use crate::lease_guard::LeaseGuard;
 use crate::live::Live;
 
-/// The delay before retrying a re-registration that the store rejected. The permission may be granted later.
+/// The delay before retrying a re-registration that the store rejected. Retrying is useful, because a missing permission may be
+/// granted later.
 const REFUSED_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// A service registry stored in a cluster, for service discovery and client-side load balancing.

@@ -118,8 +118,8 @@ impl Candidate {
         }
     }
 
-    /// Returns the entry if `waited` is `Ok`. Otherwise removes the entry before returning the error. If the program exited
-    /// first, the entry would block the other candidates for a TTL.
+    /// Returns the entry if `waited` is `Ok`. Otherwise removes the entry before returning the error. A removal in the background
+    /// might not finish before the program exits, and the entry would then block the other candidates for a TTL.
     pub(crate) async fn keep_if<T>(self, waited: Result<T, Error>) -> Result<(Self, T), Error> {
         match waited {
             Ok(value) => Ok((self, value)),

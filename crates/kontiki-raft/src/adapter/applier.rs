@@ -75,8 +75,8 @@ impl Applier {
         2048 * self.disk.keys_per_survey_step()
     }
 
-    /// Applies entries and sends the machine back. A batch that hits an engine write stall is finished here, unless it [is
-    /// exclusive](Held::is_exclusive), in which case the caller must finish it.
+    /// Applies entries and sends the machine back. If the engine stalls the batch's write, the blocking thread waits and
+    /// completes it. The exception is a batch that [needs exclusive access](Held::is_exclusive), which the caller must complete.
     pub(super) fn apply(self: &Arc<Self>, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<(Lent, Outcome)> {
         let bytes: usize = entries.iter().filter_map(|entry| entry.command.as_ref()).map(Bytes::len).sum();
         let (done, outcome) = oneshot::channel();

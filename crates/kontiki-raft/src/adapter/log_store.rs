@@ -133,7 +133,8 @@ impl GroupLog {
         self.state.lock().last.map(|id| id.index)
     }
 
-    /// Returns the last vote whose leader id is durable. No vote is sent to another replica until its leader id is durable.
+    /// Returns the last saved vote. Its leader id is durable, but its `committed` flag may not be yet. No vote is sent to another
+    /// replica until the vote's leader id is durable.
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.state.lock().vote
     }

@@ -22,7 +22,8 @@ use crate::base::type_config::{AppendRequest, Vote, append_bytes};
 
 /// An append that carries only the commit index is delayed by this many round-trip times, in case an append with entries follows
 /// and carries the index instead. Otherwise every second append would be empty during continuous writes. Writers are not
-/// affected, because they wait for the commit on the leader. A read on a follower waits this much longer.
+/// affected, because they wait for the commit on the leader. A follower applies the entries that much later, which can delay
+/// reads there.
 const COMMIT_WAITS_ROUND_TRIPS: u32 = 8;
 /// The lower and upper limits on how long an append with only the commit index is delayed.
 const COMMIT_WAITS_MIN: Duration = Duration::from_millis(2);

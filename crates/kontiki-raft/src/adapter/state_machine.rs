@@ -93,8 +93,8 @@ pub(crate) struct StateMachine {
     start: u64,
     effects: EffectSink,
     reshaped: mpsc::UnboundedSender<Reshaped>,
-    /// The log position of the last snapshot. `None` until openraft has requested a snapshot, because it expects none
-    /// before that.
+    /// The log position of the last snapshot. `None` until openraft first builds or installs a snapshot, because until then
+    /// openraft expects that no snapshot exists.
     snapshot_at: Option<Option<LogId>>,
     /// The stored commit point. openraft applies the entries up to it while the replica is being opened.
     replayed_to: Option<LogId>,
@@ -294,8 +294,9 @@ impl StateMachine {
         .await
     }
 
-    /// Applies a chunk, and records a fault. If a replica check stops the replica, the commit point is made durable first, so
-    /// that the replica stops again while it is being opened, before it can serve a read.
+    /// Applies a chunk, and records the fault if that fails. If the chunk contains the result of a replica check that stops this
+    /// replica, the commit index is made durable before the error is returned. After a restart, the replica then replays that
+    /// entry while it is being opened, and stops again before it can serve a read.
     async fn apply_or_stop(&mut self, chunk: Chunk) -> Result<(), io::Error> {
         let last = chunk.last().map(|(entry, _)| entry.log_id);
         let applied = self.apply_chunk(chunk).await;
@@ -303,7 +304,8 @@ impl StateMachine {
         let has_failed_check = applied.is_err() && self.machine.as_ref().is_some_and(|machine| machine.has_failed_check());
         let Some(last) = last.filter(|_| has_failed_check) else { return applied };
         if Some(last) <= self.replayed_to {
-            // An error would keep the whole node from starting. `Groups::start` stops the replica instead.
+            // The replica is replaying its log at startup, where an error would keep the whole node from starting.
+            // `Groups::start` stops the replica instead.
             return Ok(());
         }
         let log = &self.log;
@@ -332,8 +334,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Takes or releases the view of a replica check. This happens before the applied index is published, because readers of the
-    /// view wait for that index.
+    /// Takes a point-in-time view of the engine when a replica check begins, and releases it when the check ends. This happens
+    /// before the applied index is published, because readers of the view wait for that index.
     async fn follow_check(&mut self, effects: &[Effect]) -> Result<(), Fault> {
         if effects.contains(&Effect::CheckBegun) {
             let (engine, begun) = (self.engine.clone(), self.machine()?.applied_index());

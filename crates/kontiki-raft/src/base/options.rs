@@ -81,13 +81,13 @@ impl RaftOptions {
         Duration::from_millis(self.heartbeat_ms.saturating_mul(2).min(self.election_max_ms / 3).max(1))
     }
 
-    /// Returns how long heartbeats may go unanswered before a follower no longer counts as quiescent, or a leader as
-    /// confirmed.
+    /// Returns how long heartbeats may go unanswered. After that, a follower no longer counts as quiescent, and a leader no
+    /// longer counts as confirmed by a majority.
     pub(crate) fn silent_after(&self) -> Duration {
         self.quiescent_heartbeat() * (HEARTBEATS_MISSED_MAX + 1)
     }
 
-    /// Returns how long a node must be unresponsive before groups quiesce without it.
+    /// Returns how long a node must be unresponsive before groups may quiesce without waiting for their replicas on that node.
     pub(crate) fn gone_after(&self) -> Duration {
         Duration::from_millis(self.rest_after_ms) + 2 * self.silent_after()
     }

@@ -10,8 +10,9 @@
 //!   a batch in a write stall of the engine ──────────── 10 s ─┘
 //! ```
 //!
-//! Other slow work only triggers a probe (a small test write), because a compaction or a large range delete takes long even on a
-//! healthy disk. If the engine has stopped writes for a compaction or a snapshot installation, that work is treated like a flush.
+//! Slow blocking work of any other kind does not count as a hang. It only triggers a probe (a small test write), because a
+//! compaction or a large range delete takes long even on a healthy disk. If the engine has stopped writes for a compaction or a
+//! snapshot installation, that work is treated like a flush.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -111,7 +112,7 @@ pub(crate) struct DiskWatch {
     exec: Arc<dyn Exec>,
     work: Arc<CallAges>,
     probes: CallAges,
-    /// Measures how long a running flush has made no progress, as sampled at each disk probe.
+    /// Measures the time since a running flush last made progress. The progress is sampled at each disk probe.
     flushes: CallAges,
     flush_progress: Mutex<Option<(u64, CallSlot)>>,
     /// The write-and-fsync cycles of the log writer.

@@ -29,8 +29,8 @@ use crate::replica::group::Group;
 
 type Answers = BoxStream<'static, Result<Envelope, TransportError>>;
 
-/// Backpressure spares a group whose own apply backlog is below the node's backlog limit divided by this number. A bulk load of
-/// one partition therefore does not slow down the others.
+/// A group is exempt from backpressure while its own apply backlog is at most the node's backlog limit divided by this number. A
+/// bulk load of one partition therefore does not slow down the others.
 const SMALL_SHARE: u64 = 512;
 
 impl Groups {

@@ -147,7 +147,7 @@ pub struct Groups {
     reopening: tokio::sync::Mutex<Option<Instant>>,
     /// Why the engine could not be reopened. Cleared once reopening succeeds.
     closed: Mutex<Option<Fault>>,
-    /// The damage to the engine's files because of which this node is giving up its replicas.
+    /// Set if the engine's files are damaged and this node is therefore giving up its replicas.
     damage: Mutex<Option<Fault>>,
 }
 
@@ -409,7 +409,8 @@ impl Groups {
         self.disk.read(ReadKind::Other, read).await
     }
 
-    /// Returns the unit of the pages that a replica check reads: 256 KiB, and much less in a simulation.
+    /// Returns the base size of the pages that a replica check reads. A check may use a multiple of it. It is 256 KiB, and much
+    /// less in a simulation.
     pub fn check_page_bytes(&self) -> u32 {
         32 * self.disk.keys_per_survey_step().min(1 << 16) as u32
     }

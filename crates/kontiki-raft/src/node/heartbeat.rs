@@ -23,8 +23,8 @@ pub(crate) const HEARTBEAT_REPLY: u32 = 23;
 /// receiver.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
-    /// The sequence number of the last reply received from the destination before this heartbeat was built, or 0 if there
-    /// was none.
+    /// The sequence number of the destination's last reply that the sender had received when it built this heartbeat, or 0 if
+    /// there was none.
     pub(crate) after: u64,
     pub(crate) idle: Vec<IdleGroup>,
 }

@@ -7,7 +7,7 @@ use kontiki_types::NodeId;
 
 use crate::node::groups::Groups;
 
-/// The setting, inputs and latest result of the decision to keep the log longer for lagging replicas.
+/// The state for keeping the log beyond its normal retention while lagging replicas need it.
 #[derive(Default)]
 pub(crate) struct Laggards {
     /// How long the log is kept for a replica that makes no progress. With `None`, only the normal log retention applies.

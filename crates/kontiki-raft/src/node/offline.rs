@@ -197,7 +197,7 @@ impl Offline {
         let mut machine = self.machine(partition)?;
         let counts = |command: &&[u8]| match encoding::decode::<Command<&[u8]>>(command) {
             Ok(Command::Reshape(reshape)) => !matches!(*reshape, Reshape::Absorb { right, seal } if is_void(right, seal)),
-            // These entries change no data, and would end the batch early.
+            // Skip the entries of replica checks. They change no data, and would end the apply batch early.
             Ok(Command::Check(_)) => false,
             _ => true,
         };

@@ -107,8 +107,8 @@ impl Group {
         timeout(limit, step).await.map_err(|_| self.late(late, limit))
     }
 
-    /// Waits for a voter that is nearly caught up. One round of proposals may have many entries, so a voter that lacks many also
-    /// qualifies if it is less than `LAST_ENTRY_TIMEOUT` behind in time.
+    /// Waits for a voter that is nearly caught up. One round of proposals may have many entries, so a voter that lacks many
+    /// entries also qualifies if it lags behind the commit index by less time than `LAST_ENTRY_TIMEOUT`.
     async fn close_target(&self, choice: (&impl Fn(NodeId) -> bool, usize), asked: Instant) -> Result<(u64, u64), CallError> {
         let committed = |now: &RaftMetrics<TypeConfig>| length(now.cluster_committed.map(|id| id.index));
         loop {

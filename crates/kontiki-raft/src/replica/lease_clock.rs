@@ -170,7 +170,7 @@ impl LeaseClock {
         leads.map(|leader| LeaseTimestamp { leader, ms: state.value.as_millis() as u64 })
     }
 
-    /// Returns how long the clock has been paused while this replica was the leader, since the last call.
+    /// Returns how much of the time since the last call the clock was paused while this replica was the leader.
     pub(crate) fn take_paused(&self) -> Duration {
         std::mem::take(&mut self.state.lock().paused)
     }

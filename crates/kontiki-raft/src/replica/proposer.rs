@@ -455,8 +455,8 @@ impl Waiting {
     }
 }
 
-/// Builds the command for a batch. A batch of plain writes uses `Command::Writes`, which has no minimum version, if the wall
-/// clock alone gives the writes versions above `after`.
+/// Builds the command for a batch. `Command::Writes` cannot carry the minimum version `after`. It is therefore used only for a
+/// batch of plain writes, and only if the wall clock already guarantees versions above `after`.
 fn command_of(steps: Vec<Step<Bytes>>, after: Version, stamp_ms: u64) -> Command<Bytes> {
     let is_behind = after > Version::ZERO && Version::from_ms(stamp_ms) <= after;
     if is_behind || steps.iter().any(|step| !matches!(step, Step::Write(_))) {
@@ -468,8 +468,8 @@ fn command_of(steps: Vec<Step<Bytes>>, after: Version, stamp_ms: u64) -> Command
 
 fn write_error(partition: PartitionId, lease: Duration, error: ClientWriteError<TypeConfig>) -> CallError {
     match error {
-        // This replica is the leader, but no majority has answered its appends recently. `Group::refusal` replaces this error
-        // unless the majority is only slow.
+        // This replica is the leader, but no majority has answered its appends recently. `Group::refusal` keeps this `Overloaded`
+        // error if the majority is merely slow, and replaces it with `Unavailable` in an outage.
         ClientWriteError::ForwardToLeader(ForwardToLeader { reason: ForwardReason::LeaseExpired, .. }) => waited_too_long(lease),
         ClientWriteError::ForwardToLeader(forward) => {
             let leader = forward.leader_node.map(|node| NodeId(node.node));

@@ -1,5 +1,6 @@
 //! Records when a leader's recent log entries were proposed, committed and applied, to explain slow writes. The times are taken
-//! once per entry. A write finds its entry by the time at which it was queued, because the queue keeps its order.
+//! once per entry. A write's entry is looked up by the time at which the write was queued, which works because writes are
+//! proposed in queue order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use tokio::time::{Duration, Instant};
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 
-/// How many entries are remembered. A write asks as soon as it has its reply.
+/// How many entries are remembered. A few are enough, because a write's timings are looked up as soon as it has its reply.
 const ENTRIES_MAX: usize = 32;
 
 /// The recent entries of one leader.
@@ -44,7 +45,8 @@ struct Commit {
     at: Instant,
     /// The follower that was the last to acknowledge the entry before its commit, and when.
     follower: Option<(NodeId, Instant)>,
-    /// The duration of the leader's last fsync by then, or `None` if the entry had to wait for it after a majority had answered.
+    /// The duration of the leader's most recent fsync when a majority had acknowledged the entry, or `None` if the entry was not
+    /// yet durable on the leader at that time.
     own_fsync: Option<Duration>,
 }
 
@@ -54,7 +56,7 @@ struct Found {
     ahead: Option<Entry>,
 }
 
-/// The parts of a cause that the timeline does not know.
+/// Explanations of why a stage was slow. The caller supplies them, because the timeline records only times.
 pub(crate) struct Causes<'a> {
     /// Describes the network and the disk of a follower.
     pub(crate) peer: &'a dyn Fn(NodeId) -> String,
@@ -86,14 +88,15 @@ impl Timeline {
         }
     }
 
-    /// Records that the writes of an entry get their replies.
+    /// Records that an entry has completed, and that its writes are about to get their replies.
     pub(crate) fn ended(&self, number: usize) {
         if let Some(entry) = self.recent.lock().get_mut(number) {
             entry.ended_at = Some(Instant::now());
         }
     }
 
-    /// Returns the stages of a write from `queued_at` until `now`, or none if its entry is no longer remembered.
+    /// Returns how long a write spent in each stage between `queued_at` and `now`, or an empty list if its entry is no longer
+    /// remembered.
     pub(crate) fn stages(&self, queued_at: Instant, now: Instant, causes: &Causes<'_>) -> Vec<StageTime> {
         let found = self.recent.lock().find(queued_at, now);
         found.map_or_else(Vec::new, |found| found.stages(queued_at, now, causes))
@@ -147,7 +150,8 @@ impl Entry {
 }
 
 impl Commit {
-    /// Names the follower and the leader's own disk, starting with the slower one.
+    /// Explains the commit's duration with the follower's response time and the leader's own fsync, the slower one first. If they
+    /// account for less than half of the duration, the remaining wait is reported before them.
     fn cause(&self, proposed_at: Instant, peer: &dyn Fn(NodeId) -> String) -> String {
         let own = match self.own_fsync {
             Some(took) => format!("own fsync {}", Millis::from(took)),
@@ -172,7 +176,8 @@ impl Commit {
 mod tests {
     use super::*;
 
-    /// An entry whose newest write was queued, and which was proposed, committed and applied, at these times in ms.
+    /// Builds an entry from times in ms after `start`. `answer` and `fsync` are how long the follower's reply and the leader's
+    /// fsync took.
     fn entry(start: Instant, [queued, proposed, committed, applied]: [u64; 4], (answer, fsync): (u64, u64)) -> Entry {
         let (ms, at) = (Duration::from_millis, |time| start + Duration::from_millis(time));
         let commit = Commit { at: at(committed), follower: Some((NodeId(3), at(proposed + answer))), own_fsync: Some(ms(fsync)) };

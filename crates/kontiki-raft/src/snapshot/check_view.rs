@@ -1,4 +1,4 @@
-//! The view of the engine that a replica keeps while its partition is being checked.
+//! The point-in-time view of the engine that a replica keeps during a replica check, which compares a partition's replicas.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tokio::time::{Duration, sleep};
 
 use crate::log::exec::{Exec, discard};
 
-/// A view is released after this long if its check never ends, because it keeps overwritten data on disk.
+/// A view is released after this long even if its check has not ended, because a view keeps overwritten data on disk.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
 /// The view of the newest check, and the log index at which it was taken. The state machine owns it, so it is released when the
@@ -47,7 +47,7 @@ impl CheckView {
 
     fn release_if(&self, is_meant: impl Fn(u64) -> bool) {
         let released = self.kept.lock().take_if(|(begun, _)| is_meant(*begun));
-        // Releasing a view takes a lock of the engine, which a hanging disk may block.
+        // Drop the view on a blocking thread. Releasing it takes an engine lock, which may be held for as long as the disk hangs.
         released.into_iter().for_each(|(_, view)| discard(self.exec.as_ref(), view));
     }
 }

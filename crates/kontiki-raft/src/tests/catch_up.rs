@@ -172,7 +172,8 @@ async fn a_size_limit_below_one_segment_does_not_abandon_a_transfer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn segments_that_wait_to_be_recycled_do_not_abandon_a_transfer() {
-    // The first transfer keeps the log through a burst of writes. All those segments then become unneeded at once.
+    // The first transfer keeps the log from being trimmed during a burst of writes. When the transfer ends, all segments of that
+    // burst become unneeded at once.
     let (mut cluster, leader, first) = slow_transfer(true).await;
     outgrow_log(&leader).await;
     cluster.caught_up(first).await;

@@ -36,8 +36,8 @@ async fn writes_are_read_everywhere_at_their_level() {
     let snapshot = ReadLevel::Snapshot(written.version);
     leader.write(put("k", "later", None)).await.expect("writes");
     assert_eq!(get(&leader, &snapshot, "k").await.expect("reads"), Some("v".into()));
-    // Waiting never produces this version, because the caller has to advance the clock first. So the read must fail with
-    // `VersionInFuture` before the caller's timeout.
+    // The partition's clock will not reach this version by itself, because the caller has to advance it. So the read must fail
+    // with `VersionInFuture` before the caller's timeout.
     let ahead = Version(written.version.0 + (1_000 << 16));
     for group in cluster.running() {
         let error = get(&group, &ReadLevel::Snapshot(ahead), "k").await.expect_err("the clock was not moved");

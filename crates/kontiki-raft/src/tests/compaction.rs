@@ -131,8 +131,8 @@ async fn a_follower_whose_open_stream_falls_behind_a_purge_gets_a_snapshot() {
         leader.acknowledged().kept_from() > sent_at_most + 1
     })
     .await;
-    // openraft purges entries that a replication stream still needs only just after it has replaced that stream. That is hard to
-    // time, so the test purges them directly.
+    // Just after openraft has replaced a replication stream, it may purge entries that the old stream still needs. That moment is
+    // hard to hit, so the test purges the entries directly.
     let applied = leader.progress().applied().0.expect("it has applied entries");
     leader.log().clone().purge(LogId { index: sent_at_most, ..applied }).await.expect("purges");
     cluster.wires.hold(stream, false);

@@ -24,7 +24,8 @@ use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
 
-/// The log's size limit during catch-up is the disk space that the log could grow into, divided by this number.
+/// During catch-up, the log may take at most `1 / DISK_SHARE` of the disk space available to it. That space is the log's current
+/// size plus the free space, minus a reserve.
 const DISK_SHARE: u64 = 4;
 /// How long the estimated size of a snapshot is cached. Each estimate reads a few MiB.
 const ESTIMATE_LASTS: Duration = Duration::from_secs(10);
@@ -147,7 +148,8 @@ impl CatchUp {
                 }
             }
         }
-        // Remember absent replicas, so that the log is not kept again for one that has already been given up.
+        // Keep the records of absent replicas. Otherwise a replica whose `away_max` has run out would look newly absent, and the
+        // log would be kept for it again.
         for (key, lagging) in before.into_iter().filter(|(_, lagging)| absent.contains(&lagging.node)) {
             self.lagging.entry(key).or_insert(lagging);
         }

@@ -163,8 +163,9 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
 }
 
 /// Returns the ranges of this node's partitions that a split has created and that have committed nothing yet, so they may not
-/// exist on a majority. Their parents' logs are not trimmed, because a follower that skips the split by installing a snapshot of
-/// the parent drops its copy of the new partition's data.
+/// exist on a majority. Their parents' logs are not trimmed unless the node's log exceeds its size limit. Trimming could force a
+/// snapshot, and a follower that skips the split by installing a snapshot of the parent drops its copy of the new partition's
+/// data.
 fn unconfirmed_children(groups: &Groups) -> Vec<KeyRange> {
     let is_newborn = |group: &Group| group.progress().applied().0 == Some(birth_position());
     groups.all().into_iter().filter(is_newborn).map(|group| group.descriptor().range.clone()).collect()

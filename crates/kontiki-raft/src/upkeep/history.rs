@@ -150,8 +150,8 @@ impl Reclaimer {
     }
 
     /// Samples a partition's clock, and returns the newest sample that is at least `age` old or, failing that, the first nonzero
-    /// sample. This caps the horizon, because an idle partition serves reads at an old version, which must stay readable for the
-    /// retention period after the next write.
+    /// sample. The horizon must not pass the result. An idle partition serves reads at the old version of its last write, and
+    /// that version must stay readable for the retention period after the next write.
     fn aged_clock(&mut self, partition: PartitionId, clock: Version, now: Instant, age: Duration) -> Version {
         let seen = self.clocks.entry(partition).or_default();
         seen.extend((clock > Version::ZERO).then_some((now, clock)));

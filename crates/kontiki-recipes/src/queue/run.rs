@@ -53,8 +53,8 @@ impl Run {
         };
         match self.write(count).await {
             Ok(()) => tracing::warn!(number = %job.number, is_dead, error, "a job has failed"),
-            // Either an earlier attempt at this write or at the completion was applied and its response was lost, or the worker
-            // has lost its claim on the lane.
+            // There are two possible causes. An earlier attempt to record this failure or to complete the job was applied, but
+            // its response was lost. Or the worker has lost its claim on the lane.
             Err(refusal) if refusal.kind() == ErrorKind::ConditionFailed => {}
             Err(refusal) => return Err(refusal),
         }

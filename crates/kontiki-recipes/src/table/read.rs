@@ -136,8 +136,8 @@ impl RawTable {
     }
 
     /// Like [`RawTable::owner_in`], but for a unique index and outside a transaction. It reads the entry and then the row. If the
-    /// row has the indexed value, it is the only such row at that moment. A transaction is needed only if it does not, because
-    /// the value may have moved to another row between the two reads.
+    /// row has the indexed value, it is the only such row at that moment. Otherwise the lookup is repeated in a transaction,
+    /// because the value may have moved to another row between the two reads.
     pub(super) fn owner<'a>(&'a self, index: &'a RawIndex, entry_key: &'a Bytes) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
             let Some(entry) = self.client.get(entry_key.clone()).await? else { return Ok(None) };

@@ -105,7 +105,8 @@ pub struct ConnectedPeer {
     pub identity: PeerIdentity,
 }
 
-/// The identity that a peer has proven to the listener. The TLS handshake comes afterwards.
+/// The identity that a peer has proven to the listener. It does not reflect TLS certificates, because the TLS handshake happens
+/// after the listener has accepted the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerIdentity {

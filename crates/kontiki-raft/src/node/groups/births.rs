@@ -37,7 +37,7 @@ const CAMPAIGN_FOR: Duration = Duration::from_secs(3);
 const VOTE_WAITS: Duration = Duration::from_millis(100);
 /// The maximum number of messages that may wait at the same time for a split to create their replica.
 const VOTES_WAITING_MAX: usize = 64;
-/// How long others wait for a split's own task to open the new replica.
+/// How long a request to create a replica waits for the task that handles a split to open that replica first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a retry after a disk fault.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -144,8 +144,9 @@ impl Groups {
         self.start(machine).await.map(Some)
     }
 
-    /// Takes the lock for creating a partition's replica. If a split has just created that replica, lets the split's own task open
-    /// it first. Any other way of opening it flushes the engine, and its keys would be unavailable meanwhile.
+    /// Takes the lock for creating a partition's replica. If a split has just created that replica, lets the split's own task
+    /// open it first. Any other way of opening it flushes the engine, and the new partition's keys would be unavailable during
+    /// the flush.
     pub(super) async fn lock_after_split(&self, partition: PartitionId) -> impl Sized {
         let lock = self.creating.lock(partition).await;
         let is_parent = |parent: &Group| parent.reader().last_child().is_some_and(|child| child.id == partition);

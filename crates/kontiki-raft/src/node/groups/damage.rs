@@ -15,7 +15,7 @@ use super::Groups;
 use crate::log::exec::try_blocking;
 use crate::replica::group::Group;
 
-/// A replica can be replaced only if this many others can agree without it.
+/// A replica can be replaced only if its group has at least this many other voters, so that they form a majority without it.
 const OTHER_VOTERS_MIN: usize = 2;
 
 impl Groups {
@@ -38,7 +38,7 @@ impl Groups {
         }
     }
 
-    /// Returns the damage because of which this node is giving up its replicas, if any.
+    /// If this node is giving up its replicas because the engine's files are damaged, returns the fault that revealed the damage.
     pub fn damage(&self) -> Option<Fault> {
         self.damage.lock().clone()
     }

@@ -254,7 +254,8 @@ impl Groups {
             quiescence,
         });
         match group.corruption() {
-            // The replay of its log has reached the finding of a replica check. It stays here until it is removed.
+            // Log replay has reached the result of a replica check that stops this replica. The stopped replica stays registered
+            // on this node until it is removed.
             Some(_) => group.shutdown().await,
             None => self.campaign_at_birth(&group).await,
         }

@@ -1,5 +1,6 @@
-//! A replica's part in a [replica check](kontiki_types::check): the leader's two log entries, and the view that each replica takes
-//! at the first of them.
+//! A replica's part in a [replica check](kontiki_types::check), which compares the data of a partition's replicas. The leader
+//! proposes one log entry to begin the check and one to end it. Each replica takes a point-in-time view of its data when it
+//! applies the first entry.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use kontiki_types::{CallError, Command, Epoch, Fault, Reply};
 use super::{Group, unexpected};
 
 impl Group {
-    /// Makes every replica take a view of its state at one log entry. Returns the state of the checks as of that entry.
+    /// Makes every replica take a view of its state at one log entry. Returns the partition's `CheckState` as of that entry.
     pub async fn begin_check(&self) -> Result<CheckState, CallError> {
         self.leads().await?;
         let begun = match self.propose_check(CheckCommand::Begin).await? {
@@ -26,7 +27,8 @@ impl Group {
         self.propose_check(CheckCommand::End { epoch, state }).await.map(drop)
     }
 
-    /// Proposes an entry of a check. Every reason for which the state machine rejects one is transient.
+    /// Proposes the entry that begins or ends a check. A rejection becomes `Unavailable`, because all its possible causes are
+    /// transient.
     async fn propose_check(&self, command: CheckCommand) -> Result<Reply, CallError> {
         match self.propose(Command::Check(Box::new(command))).await? {
             Reply::Rejected(reject) => Err(CallError::unavailable(reject.to_string())),

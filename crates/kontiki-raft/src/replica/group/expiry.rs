@@ -29,7 +29,7 @@ impl Group {
         self.inner.lease_clock.tick(|| self.lease_clock_input()).map(|timestamp| timestamp.ms)
     }
 
-    /// Returns how long the lease clock has been paused while this replica was the leader, since the last call.
+    /// Returns how much of the time since the last call the lease clock was paused while this replica was the leader.
     pub fn take_time_stood(&self) -> Duration {
         self.inner.lease_clock.take_paused()
     }
@@ -55,7 +55,7 @@ impl Group {
         self.inner.lease_clock.to_compare(self.term_for_lease_clock()).is_some()
     }
 
-    /// On a follower whose lease clock may differ from its leader's: has the leader compare the two clocks, and returns
+    /// On a follower whose lease clock may differ from its leader's: asks the leader to compare the two clocks, and returns
     /// whether they agree. `ask` must pass an applied index and a clock value to [`Group::compare_led_time`] on the leader.
     pub async fn check_led_time<F: Future<Output = Result<bool, CallError>>>(
         &self,

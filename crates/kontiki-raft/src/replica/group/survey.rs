@@ -1,7 +1,7 @@
 //! Before it proposes a write, the leader pre-scans the write's key ranges for tombstones, so that the apply can skip them. The
-//! code calls this pre-scan a `Survey`. It visits a bounded number of keys at a time and other writes are applied in between, so
-//! they do not wait while a range delete or a range condition iterates over many deleted keys. If the node has a memory budget,
-//! the write then reserves [the memory](crate::replica::range_memory) that its apply will need.
+//! code calls this pre-scan a `Survey`. It visits a bounded number of keys at a time, and other writes are applied in between.
+//! Those writes therefore do not wait while a range delete or a range condition iterates over many deleted keys. If the node has
+//! a memory budget, the write then reserves [the memory](crate::replica::range_memory) that its apply will need.
 
 use bytes::Bytes;
 use futures::FutureExt;

@@ -28,7 +28,8 @@ const PREPARE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 const EXPIRY_TIMEOUT: Duration = Duration::from_millis(limits::LOCK_PATIENCE_MS / 2);
 /// A majority that takes longer than this to answer an append counts as lost, not as slow.
 const SLOW_MAJORITY_WITHIN: Duration = Duration::from_secs(4);
-/// How long a refusal waits for a leadership check. The callers of an isolated leader lose this time in finding its successor.
+/// How long the leader waits for a leadership check before it refuses a write. The wait is short, because it delays the callers
+/// of an isolated leader in finding the new leader.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl Group {
@@ -149,8 +150,9 @@ impl Group {
 
     /// Returns the error for a write that could not be proposed: `overloaded`, unless there is an [outage](Group::outage).
     pub(super) async fn refusal(&self, overloaded: CallError) -> CallError {
-        // A follower answers appends only once it has stored them, but it answers a leadership check at once. So the check tells
-        // a slow majority from a lost one. Its replies are recorded, and its result does not matter.
+        // A follower answers appends only once it has stored them, but it answers a leadership check at once. So the check
+        // distinguishes a slow majority from a lost one. Its result is ignored, because the check records the followers' replies,
+        // which `outage` then examines.
         if self.disk().hang().is_none() && self.has_working_majority() && !self.is_confirmed() {
             let _ = timeout(CHECK_TIMEOUT, self.inner.read_index.wait()).await;
         }
@@ -158,8 +160,8 @@ impl Group {
     }
 
     /// Returns an `Unavailable` error if no write can be proposed because the disk hangs or the quorum is lost. That error
-    /// replaces `Overloaded`, after which a caller retries on the same node and would never find the successor of an isolated
-    /// leader.
+    /// replaces `Overloaded`, because a caller retries `Overloaded` on the same node and would never find the successor of an
+    /// isolated leader.
     pub(super) fn outage(&self) -> Option<CallError> {
         if let Some(hang) = self.disk().hang() {
             return Some(CallError::unavailable(hang.to_string()));
@@ -202,8 +204,9 @@ impl Group {
         }
     }
 
-    /// Returns the stages of a recent write from `queued_at` until `now`, or none if they are no longer known. `peer` describes a
-    /// follower that the write has waited for, and `apply` is the cause to give for the time of applying.
+    /// Returns how long a recent write spent in each stage between `queued_at` and `now`, or an empty list if that is no longer
+    /// known. `peer` describes a follower that the write has waited for. `apply` is reported as the cause of the apply stage's
+    /// duration.
     pub fn stages_of_write(
         &self,
         queued_at: Instant,
