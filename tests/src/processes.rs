@@ -383,7 +383,7 @@ pub fn figure(metrics: &str, name: &str) -> u64 {
 #[derive(Debug)]
 pub struct Cluster {
     servers: Vec<Server>,
-    // Dropped after the servers.
+    // Declared after `servers`, so that the processes are killed before their folder is removed.
     folder: TempDir,
 }
 

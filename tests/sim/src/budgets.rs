@@ -21,8 +21,8 @@ use crate::host::Host;
 const IMPOSE_EVERY_STEPS: u64 = 10;
 /// The number of 1 ms steps between two samples. Without faults, a commit or a log purge takes less time than this.
 const SAMPLE_EVERY_STEPS: u64 = 250;
-/// The memory limit for range deletes. Having a limit makes leaders count the keys in the ranges of etcd transactions, but no
-/// workload may exceed it.
+/// The memory limit for range deletes. It is set only so that leaders count the keys in the ranges of etcd transactions, and must
+/// be high enough that no workload exceeds it.
 const RANGE_BYTES: usize = 256 * 1024;
 
 /// The resource limits of each node, apart from those in the plan's log retention and snapshot options.
@@ -74,14 +74,15 @@ impl Budgets {
 /// How often the nodes of a run have reached their limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reached {
-    /// Samples in which a commit had been delayed since the previous sample, while a follower had the entry but also had a
-    /// backlog of entries to apply.
+    /// The number of times that a log entry stayed uncommitted for two consecutive samples, although a follower had the entry. It
+    /// counts only if that follower had a backlog of entries to apply.
     pub delayed_commits: u64,
     /// Writes that were answered with `Overloaded`.
     pub refused_writes: u64,
     /// Reads and scans that were answered with `Overloaded`.
     pub refused_reads: u64,
-    /// Samples in which a follower's log had held more applied entries than its retention allows since the previous sample.
+    /// The number of times that a follower's log exceeded its retention limit in two consecutive samples, without being purged
+    /// between them.
     pub kept_logs: u64,
     /// Snapshots that were installed.
     pub snapshots: u64,

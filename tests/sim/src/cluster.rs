@@ -263,8 +263,8 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     let watches = plan.extras.contains(&Extra::Watchers);
     let away_max = plan.seed.is_multiple_of(2).then(|| Duration::from_millis(plan.dead_after_ms));
     host.serve(Arc::new(move |node: Arc<Node>| {
-        // A node keeps extra log for lagging replicas by itself only with the default log retention, which no run is long enough
-        // to reach.
+        // Make the node keep extra log for lagging replicas. A node enables this by itself only with the default log retention,
+        // whose limits no run is long enough to reach.
         if let Some((groups, away_max)) = node.groups().zip(away_max) {
             groups.keep_log_for_catch_up(away_max);
         }

@@ -131,7 +131,7 @@ pub struct Plan {
     pub raft: RaftOptions,
     /// The period of replica checks. A quarter of the seeds have no checks, so that idle groups stay quiescent.
     pub check_period_ms: Option<u64>,
-    /// The kinds of fault that this seed has.
+    /// The kinds of fault that are enabled in this run.
     pub kinds: BTreeSet<Kind>,
     /// The faults in time order, each with its index in the seed's full plan, before any shrinking.
     pub faults: Vec<(usize, Fault)>,
@@ -148,9 +148,9 @@ pub struct Cuts {
     pub clients: Option<usize>,
     /// Overrides the duration of the fault phase.
     pub safety_ms: Option<u64>,
-    /// Keeps only the faults with these numbers.
+    /// If set, only the faults with these indexes in the seed's full plan are injected.
     pub keep: Option<BTreeSet<usize>>,
-    /// Replaces the seed's kinds of fault.
+    /// If set, these kinds of fault replace those that the seed selects.
     pub only: Option<BTreeSet<Kind>>,
     /// Excludes these kinds of fault.
     pub without: BTreeSet<Kind>,
@@ -244,7 +244,7 @@ impl Plan {
             (plan.partitions, plan.think_ms_max) = (cuts.partitions.map_or(1, |_| plan.partitions), 60);
             plan.safety_ms = plan.safety_ms.max(BUSY_MS + QUIET_MS);
         }
-        // Draw the faults for the seed's full duration, so that a shortened run has a prefix of them.
+        // Draw the faults before overriding the duration, so that a shortened run has the same faults until it ends.
         plan.faults = draw::faults(&plan).into_iter().enumerate().collect();
         plan.safety_ms = cuts.safety_ms.unwrap_or(plan.safety_ms);
         plan.faults.retain(|(number, fault)| {

@@ -45,7 +45,7 @@ pub struct Report {
     pub planned: (usize, usize),
     /// A lower bound on the number of linearizable reads that followers served.
     pub follower_reads: u64,
-    /// Lower bounds on the numbers of spans and of complete rounds that replica checks have compared.
+    /// Lower bounds on how many spans (parts of a partition) and complete rounds (whole partitions) replica checks have compared.
     pub checked: (usize, usize),
     /// How often the resource limits were reached, in a run with `Extra::SmallBudgets`.
     pub reached: Option<Reached>,

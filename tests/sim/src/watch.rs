@@ -27,7 +27,7 @@ use kontiki_types::NodeId;
 pub const LOOK_EVERY_STEPS: u64 = 10;
 /// The number of 1 ms steps between two comparisons of the replicas' contents.
 pub const COMPARE_EVERY_STEPS: u64 = 500;
-/// The number of steps between two checks of durability, and of what replica checks have found.
+/// The number of 1 ms steps between two checks of the invariants about durability and about the findings of replica checks.
 pub const PLATTERS_EVERY_STEPS: u64 = 100;
 
 /// The current state of all nodes.

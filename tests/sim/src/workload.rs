@@ -131,7 +131,7 @@ pub struct Shared {
     is_prepared: AtomicBool,
     recorder: Mutex<Recorder>,
     ledger: Mutex<Ledger>,
-    /// The options, resume token and copy of the data that one watcher has saved for another to resume from.
+    /// The state that one watcher has saved for another to resume from: its options, its resume token and its copy of the data.
     kept: Mutex<Option<watchers::Place>>,
     phase: AtomicU8,
     busy: AtomicI64,

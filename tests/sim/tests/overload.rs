@@ -1,4 +1,4 @@
-//! Shows that a leader tells a majority with slow disks from one that is lost.
+//! Shows that a leader distinguishes a quorum that has slow disks from a quorum that it has lost.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 const LEADER: NodeId = NodeId(1);
 const FOLLOWERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
-/// Longer than the leader lease, and too short to count as a hung disk.
+/// The longest delay of a slow disk. It is longer than the leader lease, but too short to count as a hung disk.
 const DELAY_MAX: Duration = Duration::from_millis(900);
 
 /// Sends ten writes a second straight to the leader, without retries. Returns the errors that say that a write was not applied.

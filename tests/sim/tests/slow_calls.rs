@@ -1,5 +1,5 @@
-//! Makes one thing slow, such as a disk, a link or a lock, and checks that the largest stage of the slow calls names it, both in
-//! their explanations and in the nodes' lists.
+//! Slows down one thing, such as a disk, a link or a lock, and checks that the reports of the slow calls name it as the cause of
+//! their longest stage. This covers both the explanations that callers receive and the nodes' lists of slow calls.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ async fn listed(client: &Client) -> Outcome<Vec<CallReport>> {
     Ok(client.slow_calls().await?.into_iter().flat_map(|(_, calls)| calls.unwrap_or_default()).collect())
 }
 
-/// Returns the cause of a report's largest stage, if that is `stage` and is slow by itself.
+/// Returns the cause of a report's longest stage, provided that this stage is `stage` and took at least `SLOW`.
 fn cause(report: &CallReport, stage: Stage) -> Option<&str> {
     report.stages.first().filter(|time| time.stage == stage && time.took >= SLOW).map(|time| time.cause.as_str())
 }
@@ -63,7 +63,7 @@ fn ms_after(cause: &str, words: &str) -> Option<f64> {
     cause.split_once(words)?.1.split_once(" ms")?.0.parse().ok()
 }
 
-/// Checks that the explanation and the nodes' lists each have a report that fits.
+/// Checks that both the explanation and the nodes' lists of slow calls contain a report that satisfies `fits`.
 async fn expect_one(client: &Client, explanation: &Explanation, what: &str, fits: impl Fn(&CallReport) -> bool) -> Outcome {
     for (source, reports) in [("explanation", &explanation.reports), ("slow calls", &listed(client).await?)] {
         let text = shown(reports);
@@ -72,10 +72,10 @@ async fn expect_one(client: &Client, explanation: &Explanation, what: &str, fits
     Ok(())
 }
 
-/// Writes through n1, and checks that most of the slow writes spend their time in a commit whose cause fits. Each delay is
-/// random, so some writes are quick, and a few wait for two things.
+/// Writes through n1, and checks that for most slow writes the longest stage is the commit, with a cause that satisfies `fits`.
+/// Each delay is random, so some writes are quick, and a few are delayed by two causes.
 async fn expect_slow_commits(client: &Client, what: &str, fits: impl Fn(&str) -> bool) -> Outcome {
-    // These writes let the median of the fsyncs and the average of the round trips settle.
+    // Warm up, so that the median fsync time and the average round-trip time become stable.
     for _ in 0..30 {
         client.put(KEY, VALUE).await?;
     }

@@ -1,4 +1,5 @@
-//! What the subscriber of an application that embeds a node receives: spans below its own, and no values.
+//! Tests the `tracing` output that an application with an embedded node receives. Kontiki's spans are nested in the application's
+//! own spans, and contain no stored values.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ const VALUE: &str = "private-value";
 struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Log {
-    /// Receives the events that pass `filter`, and a line for each new span that begins with the names of its ancestors.
+    /// Captures this thread's events that pass `filter`. Each new span also adds a line, which begins with the names of the
+    /// span's ancestors.
     fn of_this_thread(filter: &str) -> (Self, impl Drop + use<>) {
         let (log, format) = (Self::default(), tracing_subscriber::fmt().without_time().with_ansi(false));
         let writer = log.clone();
@@ -51,7 +53,7 @@ fn the_spans_of_a_call_are_below_the_applications_span_and_background_work_is_no
         let has_chain = |line: &str| ["checkout:call{", "}:attempt{", "}:serve{"].iter().all(|part| line.contains(part));
         assert!(text.lines().any(has_chain), "{text}");
 
-        // The first write has opened a session and started the client's background tasks.
+        // The first write has opened a session and started the client's background tasks, which must not inherit its span.
         sleep(Duration::from_secs(120)).await;
         let text = log.take();
         assert!(!text.contains("checkout"), "{text}");

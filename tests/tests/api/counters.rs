@@ -96,8 +96,8 @@ fn a_refused_add_refuses_its_whole_write_and_names_the_key() {
             ("1", Increment::by(-2).at_least(0), AddRefusal::OutOfBounds),
         ];
         for (value, increment, reason) in cases {
-            // The counter is in a single-partition write, in the coordinator's partition of a transaction, and in a participant's
-            // partition.
+            // Test three positions of the counter: in a single-partition write, in the partition that coordinates a transaction,
+            // and in a participant's partition.
             for (key, other) in [("a", "b"), ("a", "y"), ("z", "b")] {
                 client.put(key, value).await?;
                 let error = client.write(WriteBatch::new().put(other, "").add(key, increment)).await.expect_err("refused");
@@ -106,7 +106,7 @@ fn a_refused_add_refuses_its_whole_write_and_names_the_key() {
                 assert_eq!(client.get(other).await?, None);
             }
         }
-        // An add in the branch that is not taken does not matter.
+        // An add that would be refused causes no error if its branch is not taken.
         let then = WriteBatch::new().if_absent("a").add("z", i64::MAX);
         let (branch, reply) = client.write_or_else(then, WriteBatch::new().put("b", "").add("z", -3)).await?;
         assert_eq!((branch, numbers(&reply)), (Branch::Else, vec![-2]));
@@ -218,7 +218,7 @@ async fn plain_grpc_has_results_reasons_ttls_and_clocks() -> Outcome {
     let ttl = LeasesClient::new(connect(node.addr()).await).ttl(v1::TtlRequest { key: "z".into(), ..Default::default() }).await?;
     assert!(matches!(ttl.get_ref().end, Some(v1::ttl_response::End::LeftMs(3_000_000..=3_600_000))), "{ttl:?}");
 
-    // A read validates against its lookup's `clock` until the key is written, whether or not the key had a value.
+    // `Validate` with a lookup's `clock` reports the key as unchanged until it is written, whether or not it had a value.
     let keys = ["b", "i", "z"].map(Bytes::from).to_vec();
     node.client().write(WriteBatch::new().put("i", "").delete("i")).await?;
     let lookups = kv.batch_get(v1::BatchGetRequest { keys: keys.clone(), ..Default::default() }).await?.into_inner().lookups;

@@ -140,7 +140,8 @@ async fn appends(case: &Case) {
         async |prefix| case.rows(case.starting(prefix)).await.into_iter().map(|row| (row.key, row.value)).collect::<Vec<_>>();
     assert_eq!(rows("a/log/").await, expected);
 
-    // In a write across partitions, an append keeps its index within the whole batch, and a retry creates no second key.
+    // In a write across partitions, an appended key contains the operation's index in the whole batch, and a retry creates no
+    // second key.
     let lease = case.client.new_lease(case.key("k"), LONG);
     let session = case.client.open_session(case.key("a")).await.expect("a session").value;
     let request = Some(RequestId { session, sequence: 1, acknowledged_below: 0 });

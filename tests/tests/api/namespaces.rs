@@ -163,8 +163,8 @@ async fn a_cluster_with_an_older_node_has_only_default() -> Outcome {
     Ok(())
 }
 
-/// Requests that name no partition (no route) specify the namespace by name, as clients in other languages do. `client` uses the
-/// namespace `default`.
+/// Tests requests as clients in other languages send them: they name no partition (no route), and specify the namespace by name.
+/// `client` uses the namespace `default`.
 #[tokio::test(flavor = "multi_thread")]
 async fn over_plain_grpc() {
     let cluster = kontiki_tests::processes::Cluster::start(3, kontiki_tests::processes::Cuts::Even(1)).await;

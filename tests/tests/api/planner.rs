@@ -43,7 +43,7 @@ async fn boundaries(client: &Client) -> Outcome<Vec<(String, BoundaryReason)>> {
     loop {
         let (reports, map) = (client.replica_reports().await?, client.refresh_map().await?);
         let all: Vec<_> = reports.into_iter().flat_map(|report| report.boundaries).collect();
-        // The counts differ while the system partition is changing its leader, or just after the partition map has changed.
+        // The reports disagree with the map while the system partition is changing its leader, or just after the map has changed.
         if all.len() + 2 == map.partitions.len() {
             let user = |at: &[u8]| String::from_utf8_lossy(&at[key::NAMESPACE_PREFIX_BYTES..]).into_owned();
             return Ok(all.into_iter().map(|(at, reason)| (user(&at), reason)).collect());

@@ -98,7 +98,8 @@ async fn window(case: &Case) {
         let batch = WriteBatch::new().put(key.clone(), sequence.to_string());
         case.client.write_with(batch, request(session, sequence, 0))
     };
-    // Send many writes at once, but fewer than a session stores responses for, so that none becomes too old before it is applied.
+    // Keep fewer writes in flight than the number of responses that a session stores, so that no write becomes too old before it
+    // is applied.
     let mut writes = futures::stream::iter((1..=1100).map(write)).buffered(64);
     while let Some(result) = writes.next().await {
         result.expect("write");

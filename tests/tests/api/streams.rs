@@ -221,7 +221,7 @@ async fn unread(door: &Door, case: &Case) {
     // The first responses fill the flow control window.
     talk.send((1..=6).map(|n| (n, Question::Get(get(&large)))));
     talk.send((7..=1000).map(|n| (n, Question::Put(put(&small, "unread")))));
-    // This is more requests than a session may have outstanding.
+    // Other callers send more requests than a session may have outstanding.
     let others = (0..1100).map(|_| {
         let (mut kv, request) = (kv.clone(), put(&small, "read"));
         async move { kv.put(request).await }

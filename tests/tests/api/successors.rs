@@ -73,7 +73,7 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
             let copy = root.create_namespace("copy", QuotaChange::default()).await?;
             copy.put("k", "copied").await?;
             if seed % 2 == 0 {
-                // Give the namespace that will take over the name its own partition, and move the old namespace's clock far
+                // Move `copy`, which will take over the name, to its own partition, and advance the old namespace's clock far
                 // ahead.
                 copy.split_at("a").await?;
                 old.advance_clock("", Version::from_ms(old.snapshot_version().await?.ms() + 600_000)).await?;

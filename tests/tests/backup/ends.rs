@@ -84,8 +84,8 @@ async fn a_stale_export_knows_the_ends_without_a_majority() {
     client.write(WriteBatch::new().put_for(HOUR, "k", "v")).await.expect("written");
     kontiki_tests::progress::caught_up(&client, 3, DEADLINE).await.expect("it has the write");
     let (left, export) = (cluster.addrs().split_off(2), ["export", "--level", "stale:600000"]);
-    // A replica rejects stale reads until a leader has told it how stale it is. A read that names its partition makes this
-    // replica ask for that.
+    // A replica rejects stale reads until it has learned its staleness from a leader. A read that names its partition (a route)
+    // makes this replica ask the leader.
     let route =
         client.map().lookup(&key::internal(NamespaceId::DEFAULT, b"k")).map(|partition| convert::route_to(partition.route()));
     let level = Some(v1::ReadLevel { level: Some(v1::read_level::Level::BoundedStaleMs(600_000)) });

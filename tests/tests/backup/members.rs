@@ -98,7 +98,8 @@ async fn no_cluster_is_created_beside_a_restored_node_that_was_started_without_i
     assert!(code == Some(2) && said.contains("start it with the same members"), "{code:?}: {said}");
     assert_eq!(cluster.node(3).ended().await.code(), Some(2));
 
-    // A supervisor restarts nodes 1 and 3 while the restored node is down. They remember that it already has a cluster.
+    // A supervisor restarts nodes 1 and 3 while the restored node is down. They remember that the restored node already has a
+    // cluster, so they wait for it.
     alone.stop().await;
     cluster.node(1).start();
     cluster.node(3).start();

@@ -200,8 +200,8 @@ fn check(operations: &[Operation], rows: &Rows, looks: &BTreeMap<u64, Vec<Look>>
     share
 }
 
-/// Kills all nodes under load, in the order of `deaths`. Only the disks of the minority in `left` survive, and `left` ends with
-/// the one of those nodes that died last. A new cluster is recovered from these disks, checked and used.
+/// Kills all nodes under load, in the order of `deaths`. Only the disks of the nodes in `left`, a minority, survive. Of those
+/// nodes, the one that dies last must be listed last. A new cluster is recovered from these disks, checked and used.
 async fn a_majority_is_lost(nodes: u64, deaths: &[&[u64]], left: &[u64]) -> Share {
     let mut cluster = Cluster::prepare(nodes, cuts());
     // A cluster of fewer than five nodes gets one replica of each partition on every node.

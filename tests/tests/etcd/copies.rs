@@ -192,7 +192,7 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
     for watch in [&mut with_rows, &mut without] {
         until("the watch has caught up", async || watch.next().await.unwrap().unwrap().age.is_some()).await;
     }
-    // Two of these pairs do not fit into one write of the import, so `a` is written when `b` is pushed.
+    // One write of the import has room for only one such pair, so `a` is written when `b` is pushed.
     let large = |key: &'static str| Pair {
         key: key.into(),
         value: vec![0; 600_000].into(),

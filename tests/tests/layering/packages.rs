@@ -71,8 +71,8 @@ struct Wanted {
 }
 
 impl Package {
-    /// Returns whether this is one of our crates and `other` is an optional dependency of it. A build of the whole
-    /// workspace enables such a dependency, because another crate requests it.
+    /// Returns whether this is one of our crates and `other` is an optional dependency of it. Such a dependency appears in the
+    /// graph of the whole workspace as soon as another crate enables it.
     fn leaves_out(&self, other: &str) -> bool {
         self.name.starts_with("kontiki") && self.dependencies.iter().any(|wanted| wanted.name == other && wanted.optional)
     }

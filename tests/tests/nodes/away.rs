@@ -28,8 +28,8 @@ async fn what_a_node_missed_is_trimmed_and_it_comes_back_by_a_snapshot() {
     let bulk = Bulk::put(&load.client, VALUES).await;
     let until = Instant::now() + DEADLINE;
     for id in [1, 2] {
-        // Wait only until the log no longer holds all the values, because node 3 has none of them. How many remain depends
-        // on when the trimming ran.
+        // Wait until at least one value has been trimmed from the log. That is enough, because node 3 lacks all of them. How many
+        // remain depends on when the trimming ran.
         while metric(cluster.node(id), "kontiki_log_entries_bytes").await >= bulk.bytes() {
             assert!(Instant::now() < until, "node {id} does not trim its log:\n{}", cluster.node(id).log_tail(30));
             sleep(ASK_EVERY).await;

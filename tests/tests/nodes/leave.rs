@@ -16,8 +16,8 @@ fn is_spread(map: &PartitionMap) -> bool {
     map.partitions.iter().all(|descriptor| zones(&descriptor.replicas).len() == 3)
 }
 
-/// Waits until `kontiki status` succeeds, and warns about zone `a` exactly if `is_expected`. The nodes' zones appear in the
-/// partition map only some time after startup.
+/// Waits until `kontiki status` succeeds and its output warns about zone `a` if and only if `is_expected` is set. The nodes'
+/// zones appear in the partition map only some time after startup.
 async fn until_status_warns(addrs: &[String], is_expected: bool) {
     let deadline = Instant::now() + DEADLINE;
     loop {

@@ -315,7 +315,7 @@ async fn has_reasons(client: &Client) {
     assert_eq!(all[&key::internal(NamespaceId::DEFAULT, b"b")], BoundaryReason::Manual);
 }
 
-/// Compares the replicas of all partitions, of which there must be `replicas` each, and finds nothing. Needs cluster level 14.
+/// Runs a replica check on all partitions. Each must have `replicas` replicas, and they must not differ. Needs cluster level 14.
 pub(crate) async fn check(client: &Client, replicas: usize) {
     let (mut check, mut records) = (client.check_replicas(), 0);
     while let Some(span) = check.next().await.expect("checked") {
@@ -325,7 +325,7 @@ pub(crate) async fn check(client: &Client, replicas: usize) {
     assert!(records > 0, "nothing was compared");
 }
 
-/// Waits until every replica reports the complete round of [`check`].
+/// Waits until every replica reports that the replica check of [`check`] has completed.
 async fn is_checked(client: &Client) {
     let reported = async {
         loop {

@@ -195,7 +195,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
         led_by(&load, 3).await;
     }
 
-    // Each replica was written by both programs, at different entries.
+    // The replicas must be equal, although each switched between the two programs at different log entries.
     left::check(&load.client.with_timeout(DEADLINE), 3).await;
 
     let rows = others.end().await;

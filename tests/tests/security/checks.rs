@@ -1,4 +1,4 @@
-//! A replica check can stop a replica, and its findings name keys. It requires the permission `admin`.
+//! Running a replica check requires the permission `admin`, because a check can stop a replica and its findings reveal keys.
 
 use kontiki::ErrorKind;
 use kontiki::access::Right;
@@ -11,7 +11,7 @@ async fn only_an_administrator_checks_replicas() {
     let cluster = Closed::start(3, |node| node).await;
     let observer = cluster.user("observer", &[Right::Read, Right::Write, Right::Observe].map(Right::everywhere)).await;
     let admin = cluster.user("admin", &[Right::Admin.everywhere()]).await;
-    // One of the embedded clients is on the leader's node, and reaches it without a connection.
+    // Try the embedded client of every node, because the one on the leader's node calls the leader without a connection.
     let embedded = |name: &'static str| cluster.nodes.iter().map(move |node| node.client().acting_as(name));
     for (number, client) in embedded("observer").chain([cluster.client(&observer).await]).enumerate() {
         let error = client.with_timeout(DEADLINE).check_replicas().next().await.unwrap_err();

@@ -1,5 +1,5 @@
-//! The causes in an explanation, and the lists of slow calls, describe the nodes and other users' transactions. They require
-//! the permission `observe`.
+//! The permission `observe` is required to list slow calls and to see the causes in a call's explanation, because both reveal
+//! details of the nodes and of other users' transactions.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tonic::metadata::MetadataValue;
 
 use super::{Closed, channel, with_token};
 
-/// Checks that the reports have the time of a commit, and returns whether any stage has a cause.
+/// Checks that the reports include a commit stage, and returns whether any stage names a cause.
 fn has_causes(reports: &[CallReport]) -> bool {
     let stages = || reports.iter().flat_map(|report| &report.stages);
     assert!(stages().any(|time| time.stage == Stage::Commit), "no commit is timed: {reports:#?}");

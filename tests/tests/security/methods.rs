@@ -31,7 +31,7 @@ fn expected(service: &str, method: &str) -> &'static str {
         // An empty change is rejected as invalid before it is authorized.
         ("Access", "Users" | "Change" | "AwaitRules" | "CheckWrite") => "UU.....",
         ("Diagnostics", "SlowCalls") => "UUP....",
-        // An empty message changes no setting.
+        // An empty `Settings` request changes nothing, so an observer may send it.
         ("Cluster", "Status" | "Nodes") | ("Partitioning", "Settings" | "Report") => "UUP....",
         _ => "UUPP...",
     }

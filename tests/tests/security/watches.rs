@@ -74,8 +74,8 @@ async fn the_number_of_a_lease_gives_no_right_on_it() {
     let ann = cluster.client(&cluster.user("ann", &[Right::Write.on_prefix("b/")]).await).await;
     let lease = cluster.root.new_lease("a", Duration::from_secs(600));
     cluster.root.write(WriteBatch::new().put_with(&lease, "a", "").put_with(&lease, "z", "")).await.unwrap();
-    // Try to revoke the lease under a false home key that `ann` may write. The first is in the lease's own partition, and the
-    // second in the partition of its key `z`.
+    // Try to revoke the lease under false home keys that `ann` may write. `b/a` is in the lease's own partition, and `b/z` is in
+    // the partition of the leased key `z`.
     for at in ["b/a", "b/z"] {
         assert!(!ann.end_lease(lease.id(), at).await.unwrap_or(false));
     }

@@ -270,7 +270,8 @@ impl Model for Register {
             match call {
                 RegisterCall::Get { value, .. } => drop(needs.values.insert(*value)),
                 RegisterCall::Set { condition, .. } => drop(needs.condition(*condition)),
-                // A call whose condition fails in the current state is already linearized, so this one needs the state to change.
+                // If this call's condition failed in the current state, it would already be linearized. So it needs the state to
+                // change.
                 RegisterCall::Refused { .. } => needs.change = true,
             }
         }

@@ -143,7 +143,8 @@ fn edn_stands_still() {
     let mut bytes = Vec::new();
     write_edn(&mut bytes, &one_of_each()).expect("memory takes it");
     let edn = String::from_utf8(bytes).expect("EDN is text");
-    // Process 2 counts as dead after its delete, so its next call belongs to process 3.
+    // The outcome of process 2's delete is unknown, so Jepsen's format treats the process as crashed, and its next call belongs
+    // to process 3.
     let expected = r#"{:index 0, :time 100000, :type :invoke, :process 1, :f :write, :value ["x" "say \"hi\"\n"]}
 {:index 1, :time 150000, :type :ok, :process 1, :f :write, :value ["x" "say \"hi\"\n"], :version 3}
 {:index 2, :time 200000, :type :invoke, :process 1, :f :read, :value ["x" nil]}

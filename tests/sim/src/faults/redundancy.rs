@@ -163,7 +163,7 @@ fn begins_clusters(host: &Host) -> bool {
     (1..=replicas.saturating_sub(1) | (replicas & 1)).contains(&id.0)
 }
 
-/// Returns whether the machine once had a replica of the system partition that was moved away.
+/// Returns whether the machine once had a replica of the system partition, and that replica was moved to another node.
 fn had_map(host: &Host) -> Result<bool, String> {
     let tombstone = Machine::tombstone(host.engine().as_ref(), PartitionId::SYSTEM).map_err(|fault| fault.to_string())?;
     Ok(tombstone.is_some())

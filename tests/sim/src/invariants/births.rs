@@ -10,7 +10,8 @@ use kontiki_types::PartitionMap;
 use super::Invariant;
 use crate::watch::Seen;
 
-/// Checks that each child partition's log has its state. It keeps the newest partition descriptors seen.
+/// Checks that a node that has a child partition's log also has that partition's state. `map` holds the newest partition
+/// descriptors seen.
 #[derive(Default)]
 pub(crate) struct Births {
     map: PartitionMap,

@@ -1,5 +1,5 @@
-//! No replica check has a finding. No fault of a run changes a replica's data, so every finding is a false alarm. The checks
-//! are also counted here, to show that they run.
+//! Replica checks, which compare the data of a partition's replicas, never find a difference. No simulated fault changes a
+//! replica's data, so any finding is a false alarm. This module also counts the checks, to show that they run.
 //!
 //! Source: `docs/design/checks.md`.
 
@@ -13,10 +13,10 @@ use kontiki_types::{Bytes, PartitionId, encoding};
 use super::Invariant;
 use crate::watch::Seen;
 
-/// The spans and rounds whose end has been seen.
+/// The replica checks that were seen to finish. A round checks a whole partition once, in parts called spans.
 #[derive(Default)]
 pub(crate) struct NoFinding {
-    /// The start time of each span's round, and the position at which the span ends.
+    /// Each finished span, identified by its partition, the start time of its round, and the position at which it ends.
     spans: BTreeSet<(PartitionId, u64, Bytes)>,
     /// The start time of each complete round.
     rounds: BTreeSet<(PartitionId, u64)>,

@@ -35,7 +35,7 @@ struct Applied {
     mark: Mark,
     voters: Vec<NodeId>,
     on: NodeId,
-    /// The voters that were seen to hold it durably.
+    /// The voters that were seen to hold the entry durably.
     held: BTreeSet<NodeId>,
 }
 

@@ -24,7 +24,7 @@ use crate::env::SimulatedDial;
 
 /// The port of the etcd front ends.
 pub(crate) const PORT: u16 = 2379;
-/// Keys are single digits below this.
+/// The number of keys. Each key is a single digit.
 const KEYS: u64 = 8;
 /// A watcher that has received nothing for this long requests a progress notification. After three such periods it
 /// disconnects.

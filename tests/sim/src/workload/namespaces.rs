@@ -107,7 +107,8 @@ impl Team {
         self.watch(&new).await;
         let purge = NamespaceChange::Delete { name: format!("replaced-{}", old.namespace_id()), now: true };
         if self.caller.shared.plan.kinds.contains(&Kind::ClockJump) {
-            // The replaced namespace is kept for a day, so it may already have been purged if a clock has jumped.
+            // The replaced namespace is kept for a day by the wall clock, so it may already have been purged if a clock has
+            // jumped.
             self.root.change_namespace(purge).await.ok()?;
         } else {
             self.change(purge).await?;

@@ -15,7 +15,8 @@ use tokio::time::sleep;
 use super::{Caller, Phase};
 use crate::faults::Kind;
 
-/// The number of writes per session. It is limited so that later sessions are newer than some of the splits and evictions.
+/// The number of writes per session. The limit makes callers open new sessions, so that some are opened after a split or an
+/// eviction.
 const WRITES_PER_SESSION: u64 = 8;
 /// The longest pause between two calls, which keeps this workload a small part of a run.
 const PAUSE_MS_MAX: u64 = 200;
@@ -31,7 +32,7 @@ struct Sent {
 /// Writes and retries until the clients stop.
 pub(super) async fn run(mut caller: Caller) {
     let (mut sent, mut current) = (Vec::<Sent>::new(), None::<(SessionId, u64)>);
-    // The other workloads expect sessions to expire only in runs whose clocks jump.
+    // Evict sessions only in runs whose clocks jump, because only there do the other workloads tolerate expired sessions.
     let mut may_evict = caller.shared.plan.kinds.contains(&Kind::ClockJump);
     while caller.turn().await {
         sleep(Duration::from_millis(caller.dice.between(0, PAUSE_MS_MAX))).await;

@@ -31,8 +31,8 @@ const CAUGHT_UP_WITHIN_US: u64 = 10_000_000;
 /// The interval between comparisons of a copy with a scan.
 const COMPARE_EVERY_US: u64 = 700_000;
 
-/// How long after a leap of a node's clock the staleness that watches report may be wrong. It is the longest leap, plus the
-/// second until a client receives its next timestamp.
+/// After a node's clock leaps, watches may report a wrong staleness for this long. It is the longest leap, plus one second until
+/// a client receives its next timestamp.
 const LEAP_MISLEADS_US: u64 = 7_000_000;
 
 /// Value and version of each key.

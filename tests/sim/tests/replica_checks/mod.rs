@@ -1,5 +1,5 @@
-//! Changes a record behind a replica's back, and shows that replica checks find it and repair it. Also shows that checks which
-//! cannot reach a verdict change nothing.
+//! Corrupts a record in one replica's storage engine, and shows that replica checks find the difference and replace the replica.
+//! Also shows that checks which cannot reach a verdict change nothing.
 
 mod scene;
 
@@ -126,7 +126,7 @@ fn a_stopped_replica_serves_no_read_and_its_repair_survives_crashes() {
         scene.first_finding().await?.ok_or("no finding")?;
         let is_stopped = || scene.replica(N3).is_some_and(|replica| replica.fault().is_some());
         scene.until("the replica stops", is_stopped).await?;
-        // Without the leader, the other replicas are no majority, so the stopped one cannot be removed.
+        // Crash the leader. The one healthy replica that remains is not a majority, so the stopped replica cannot be removed.
         scene.cluster.power_cut(N1).await?;
         assert_eq!(scene.read_on(N3).await?, None);
         assert_eq!(scene.descriptor_on(N2), Some(before.clone()), "the removal has begun before the crash");
@@ -151,7 +151,7 @@ fn without_a_majority_nothing_changes_and_the_finding_lasts_until_the_data_is_eq
         values.iter().try_for_each(|(node, value)| scene.set_value(*node, KEY, value))?;
         let finding = scene.first_finding().await?.ok_or("no finding")?;
         assert_eq!((finding.detail.as_str(), &finding.replaced[..]), ("the replicas on n1, n2, n3 differ", &[][..]));
-        // A removal would begin within a second.
+        // Wait long enough to notice the removal of a replica, which would begin within a second.
         sleep(Duration::from_secs(3)).await;
         assert_eq!(scene.descriptor().await?, before);
         for (node, value) in values {
@@ -160,7 +160,8 @@ fn without_a_majority_nothing_changes_and_the_finding_lasts_until_the_data_is_eq
             assert!(scene.saved(node)?.contains(value));
             assert_eq!(scene.read_on(node).await?.as_deref(), Some(value));
         }
-        // Overwriting the key would not be enough, because its old version stays until the GC horizon passes it.
+        // Repair the records directly. A put would not be enough, because the differing old version would stay until it is
+        // garbage-collected.
         values.iter().try_for_each(|(node, _)| scene.set_value(*node, KEY, RIGHT))?;
         scene.cluster.restart(N2).await?;
         scene.cluster.restart(N3).await?;
@@ -172,7 +173,8 @@ fn without_a_majority_nothing_changes_and_the_finding_lasts_until_the_data_is_eq
 #[test]
 fn a_check_continues_across_a_split_and_skips_no_key() {
     run(Cluster::builder().latency(Duration::from_millis(10)), |scene| async move {
-        // Each of these values fills a page, so the partition has several spans, and `KEY` is in the last.
+        // Each of these values fills one page of a check. The partition is therefore checked in several parts (spans), and `KEY`
+        // is in the last.
         futures::future::try_join_all((0..80).map(|at| scene.client.put(format!("big/{at:02}"), vec![0; 600]))).await?;
         scene.set_value(N3, KEY, WRONG)?;
         let mut check = scene.client.check_partition(PARTITION).await?;
@@ -236,7 +238,7 @@ fn a_view_is_released_when_its_check_ends_or_is_abandoned() {
                 views.push(Arc::downgrade(&scene.replica(node).ok_or("no replica")?.check_view(state.begun).await?));
             }
             let kept = || views.iter().filter(|view| view.strong_count() > 0).count();
-            // A span in the background takes 25 s.
+            // A background check takes 25 s for one span, so the views must be kept for longer than that.
             sleep(Duration::from_secs(if is_abandoned { 30 } else { 1 })).await;
             assert_eq!(kept(), 3);
             let since = scene.cluster.now();
@@ -256,7 +258,7 @@ fn nothing_is_proposed_below_the_level_of_replica_checks() {
     run(builder.machines(|host| host.set_check_period(Duration::from_secs(1))), |scene| async move {
         let error = scene.client.with_timeout(Duration::from_secs(3)).check_replicas().next().await.expect_err("too early");
         assert!(error.to_string().contains("replica checks need cluster level 14"), "{error}");
-        // A plain gRPC caller does not look at the level.
+        // A plain gRPC caller does not check the cluster level first, so the node itself must refuse the call.
         let call = CheckCall::Span(scene.descriptor().await?.route(), Bytes::new());
         let checked =
             scene.cluster.on(N1, |node| async move { node.endpoint().check(call, Duration::from_secs(1)).await }).await?;

@@ -90,7 +90,8 @@ impl Scene {
         Ok(Some(String::from_utf8(rows[0].as_ref().ok_or("the key is absent")?.value.to_vec())?))
     }
 
-    /// Returns the page that a node has saved. There must be exactly one.
+    /// Returns the page of records that a node saved to a file when a check found a difference. There must be exactly one such
+    /// file.
     pub(super) fn saved(&self, node: NodeId) -> Outcome<String> {
         let root = &self.cluster.host(node)?.root;
         let names: Vec<_> = root.list()?.into_iter().filter(|name| name.starts_with("check-")).collect();
@@ -101,7 +102,7 @@ impl Scene {
         Ok(String::from_utf8(text)?)
     }
 
-    /// Expects a sample whose name starts with `kontiki_replica_check_` and continues with `rest`.
+    /// Checks that the node's metrics have a line that consists of `kontiki_replica_check_` followed by `rest`.
     pub(super) fn expect_metric(&self, node: NodeId, rest: &str) {
         let metrics = self.cluster.host(node).ok().and_then(|host| host.running()).expect("the node runs").metrics();
         let samples: Vec<_> = metrics.lines().filter_map(|line| line.strip_prefix("kontiki_replica_check_")).collect();
@@ -131,7 +132,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Waits until placement has moved no replica and no leadership for three of its rounds. Returns the partition's leader.
+    /// Waits until replicas and leadership have stayed in place for three rounds of rebalancing. Returns the partition's leader.
     pub(super) async fn until_balanced(&self) -> Outcome<NodeId> {
         let mut before = None;
         loop {
@@ -143,7 +144,7 @@ impl Scene {
         }
     }
 
-    /// Waits until the partition has as many voters as `before`: those that were right, and a new one for each of `wrong`.
+    /// Waits until each replica in `wrong` has been replaced by a new voter, while the other replicas of `before` remain.
     pub(super) async fn until_replaced(&self, before: &Descriptor, wrong: &[Replica]) -> Outcome {
         let is_repaired = |now: Descriptor| {
             let is_kept_if_right = |old: &Replica| now.replicas.iter().any(|new| new.id == old.id) != wrong.contains(old);

@@ -25,9 +25,9 @@ pub(crate) struct Args {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Runs one seed and prints its story. Fails if anything was wrong.
+    /// Runs one seed and prints its event log. Fails if any check fails.
     Run(Run),
-    /// Runs many seeds in parallel processes, up to the first that fails.
+    /// Runs many seeds in parallel processes, and stops at the first failure.
     Sweep(Sweep),
     /// Runs each seed twice and compares the complete traces.
     Meta(Meta),
@@ -44,10 +44,10 @@ pub(crate) struct Run {
     pub(crate) seed: u64,
     #[command(flatten)]
     pub(crate) cut: Cut,
-    /// Print the figures and the verdict only.
+    /// Print only the statistics and the verdict, without the event log.
     #[arg(long)]
     pub(crate) quiet: bool,
-    /// Write log lines of this filter to stderr, with simulated times, such as `kontiki=debug,openraft=info`.
+    /// Write the log lines that match this filter, such as `kontiki=debug,openraft=info`, to stderr with simulated times.
     #[arg(long, value_name = "FILTER")]
     pub(crate) log: Option<String>,
     /// Write the complete trace to stdout: every packet, every log line, every call of the history.
@@ -56,36 +56,38 @@ pub(crate) struct Run {
     /// Write the history to this file, as JSON lines (docs/formats/history.md).
     #[arg(long, value_name = "FILE")]
     pub(crate) history: Option<PathBuf>,
-    /// Let the entropy of the operating system in, to see the comparison of traces fail.
+    /// Use the operating system's entropy, to show that `sim meta` detects nondeterminism.
     #[arg(long, hide = true)]
     pub(crate) unseeded: bool,
 }
 
-/// Changes to what the seed decides.
+/// Overrides of the plan that the seed determines.
 #[derive(clap::Args, Default)]
 pub(crate) struct Cut {
-    /// Another number of nodes, 2 to 9. A lone node that loses its disk cannot learn of its cluster, and makes a new one.
+    /// Override the number of nodes, 2 to 9. One is not allowed, because a lone node that loses its disk creates a new cluster.
     #[arg(long, value_parser = number(NODES))]
     nodes: Option<usize>,
-    /// Another number of partitions, up to 26.
+    /// Override the number of partitions, up to 26.
     #[arg(long, value_parser = number(1..=26))]
     partitions: Option<usize>,
-    /// Another number of clients, up to 100.
+    /// Override the number of clients, up to 100.
     #[arg(long, value_parser = number(1..=100))]
     clients: Option<usize>,
-    /// Another length of the phase in which clients work, in simulated ms. A shorter one has the first of the seed's faults, a longer one has no more of them.
+    /// Override the duration of the fault phase, in simulated ms. A shorter phase omits the seed's later faults, and a longer one
+    /// adds no faults.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=600_000))]
     ms: Option<u64>,
-    /// Only the faults of these numbers, such as `0,3,4`; `none` for none.
+    /// Inject only the faults with these numbers in the event log, such as `0,3,4`, or `none`.
     #[arg(long, value_name = "NUMBERS")]
     keep: Option<String>,
-    /// Only these kinds of fault, whatever the seed has (see `sim kinds`).
+    /// Use these kinds of fault instead of those that the seed selects (see `sim kinds`).
     #[arg(long, value_name = "KINDS")]
     only: Option<String>,
-    /// Without these kinds of fault.
+    /// Exclude these kinds of fault.
     #[arg(long, value_name = "KINDS")]
     without: Option<String>,
-    /// These workloads beside the usual clients, whatever the seed has: `watchers`, `ends`, `recipes`, `namespaces`, `etcd`, `backups`, `small-budgets`, or `none`.
+    /// Run these optional workloads instead of those that the seed selects: `watchers`, `ends`, `recipes`, `namespaces`, `etcd`,
+    /// `backups`, `small-budgets`, or `none`. The usual clients always run.
     #[arg(long, value_name = "NAMES")]
     extras: Option<String>,
 }
@@ -126,19 +128,19 @@ fn kinds(text: &str) -> Result<BTreeSet<Kind>, String> {
 
 #[derive(clap::Args)]
 pub(crate) struct Sweep {
-    /// How many seeds.
+    /// The number of seeds to run.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) seeds: u64,
-    /// The first.
+    /// The first seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) from: u64,
-    /// Processes at once. Default: one for each core.
+    /// The number of parallel processes. Default: one for each core.
     #[arg(long)]
     pub(crate) jobs: Option<usize>,
     /// Begin no more seeds after this many seconds.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) within: Option<u64>,
-    /// Go on after a failure, and list all that fail.
+    /// Continue after a failure, and list all seeds that fail.
     #[arg(long)]
     pub(crate) all: bool,
     #[command(flatten)]
@@ -147,13 +149,13 @@ pub(crate) struct Sweep {
 
 #[derive(clap::Args)]
 pub(crate) struct Meta {
-    /// How many seeds.
+    /// The number of seeds to run.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) seeds: u64,
-    /// The first.
+    /// The first seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) from: u64,
-    /// Let the entropy of the operating system in: the comparison must fail.
+    /// Use the operating system's entropy, which must make the comparison fail.
     #[arg(long)]
     pub(crate) unseeded: bool,
 }
@@ -171,7 +173,8 @@ pub(crate) struct Shrink {
 mod tests {
     use super::*;
 
-    /// A sweep hands its cuts on to each run, and a failed run prints them.
+    /// Overrides must parse as they are printed, because a sweep passes them to each run as arguments, and a failed run prints
+    /// them in its replay command.
     #[test]
     fn cuts_are_read_as_they_are_written() {
         for typed in [

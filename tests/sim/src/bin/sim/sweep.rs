@@ -1,4 +1,4 @@
-//! `sim sweep`: many seeds, one process for each, up to the first that fails.
+//! `sim sweep`: runs many seeds, each in its own process, and by default stops at the first failure.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
