@@ -61,8 +61,8 @@ pub struct Size {
     /// An internal key with about half of the stored bytes before it. `None` if no key leaves at least a fifth of those bytes on
     /// each side, which can happen because a split cannot divide the versions of one key.
     pub stored_middle: Option<Bytes>,
-    /// When the range last grew at its end, measured as the oldest current version among its last keys. `None` unless that
-    /// version is newer than the version of the range's first key.
+    /// When keys were last appended at the end of the range. Of the range's last few keys, this is the version of the one that
+    /// was written least recently. `None` unless that version is newer than the version of the range's first key.
     pub end_written: Option<Version>,
     /// The cost of computing the estimate, in bytes read. Each byte takes roughly a nanosecond.
     pub effort_bytes: u64,

@@ -82,7 +82,8 @@ proptest! {
         }
     }
 
-    /// A round continues in a later view, in which the version at its position may have become obsolete.
+    /// A round of replica checks resumes at a saved position, but in a later engine snapshot. By then, the version at that
+    /// position may have become obsolete.
     #[test]
     fn a_page_may_begin_at_any_version_of_a_key(plans in any_history()) {
         let [never, compacted] = [usize::MAX, plans.len() - 1].map(|last| applied(On::Memory, &plans, |at| at == last).0);

@@ -89,7 +89,8 @@ impl Run {
         Ok(log)
     }
 
-    /// Asserts that the recovered state is one of the prefixes, no earlier than the synced one, and continues from it.
+    /// Asserts that the recovered state is one of the prefixes, no earlier than the synced one. Then makes that state the
+    /// starting point for further writes.
     fn check(&mut self, log: &Log, recovered: &Recovered, context: &str) {
         let reader = log.reader();
         let found = (self.synced..self.prefixes.len()).find(|at| self.prefixes[*at].equals(&reader, recovered));

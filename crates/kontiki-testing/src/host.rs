@@ -244,8 +244,8 @@ impl Host {
         *self.check_period.lock() = period;
     }
 
-    /// Returns the newest cluster level (feature version) that the simulated release supports in the process start numbered
-    /// `start`.
+    /// Returns the newest cluster level (feature version) that the node supports when its process starts for the `start`-th time.
+    /// Each start may simulate a different release.
     fn level_of(&self, start: u64) -> Level {
         if !self.varies.load(Ordering::Relaxed) {
             return self.options.level_max;

@@ -25,8 +25,8 @@ pub const PORT: u16 = 7601;
 /// The result of a machine's program.
 pub type Ended = Result<(), Box<dyn Error>>;
 
-/// The machines of one simulated network. There are two numberings, both from 0 in order of addition: one of the nodes only, and
-/// one of all machines. If all nodes are added first, a node has the same index in both.
+/// The machines of one simulated network. Each machine has a machine index, and one that runs a node also has a node index. Both
+/// count from 0 in order of addition. If all nodes are added first, a node's two indexes are equal.
 pub struct Machines {
     sim: Sim<'static>,
     hosts: Vec<Arc<Host>>,

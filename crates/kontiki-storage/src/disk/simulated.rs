@@ -67,8 +67,8 @@ enum Change {
 struct File {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// For each sector written since the last sync, the contents that it had after the durable version and before the current
-    /// one.
+    /// For each sector written since the last sync, its intermediate versions: those that are newer than the durable version but
+    /// have since been overwritten.
     unsynced: BTreeMap<usize, Vec<Sector>>,
     /// Sectors that were ever written.
     allocated: BTreeSet<usize>,

@@ -28,8 +28,8 @@ impl Ends {
         at_most("keys of one lease", largest.unwrap_or(0), LEASE_KEYS_MAX)
     }
 
-    /// Returns the highest utilization, in percent, among the limits on the number of leases, the number of leased keys and their
-    /// bytes.
+    /// Returns how full the table is, in percent of the limit to which it is closest. There are three limits: the number of
+    /// leases, the number of leased keys, and their bytes.
     pub fn fullest_percent(&self) -> u64 {
         self.lock().percents().into_iter().max().unwrap_or(0) as u64
     }

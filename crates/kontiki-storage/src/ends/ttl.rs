@@ -16,7 +16,8 @@ use super::{Ends, Table, decode, walk};
 use crate::engine::{Batch, Engine};
 use crate::schema::{self, Key};
 
-/// The memory limit for one partition's keys that expire soon, in bytes. A later scan finds the rest once there is room.
+/// The maximum size of one partition's in-memory set of keys that expire soon, in bytes. Keys that do not fit are found by a
+/// later scan, once there is room.
 const SOON_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The memory overhead of each such key, in bytes.
 const SOON_KEY_BYTES: usize = 128;
@@ -103,8 +104,9 @@ impl Table {
         (version, deadline)
     }
 
-    /// Carries the deadline of a key's `old` record over to a new version, and returns the new record. The offsets from earlier
-    /// merges (`Shift`) do not apply to new versions, so they are added to the stored deadline.
+    /// Carries the deadline of a key's `old` record over to a new version, and returns the new record. The new record stores the
+    /// deadline already converted to this partition's lease clock, because `deadline_of` adds a merge's offset (`Shift`) only to
+    /// records that were written before that merge.
     pub(crate) fn keep_deadline(&self, key: &[u8], old: (Version, u64), version: Version, batch: &mut Batch) -> (Version, u64) {
         let record = (version, self.deadline_of(key, old));
         batch.put(&Key::Timed { key }.encode(), &encoding::encode(&record));

@@ -238,8 +238,8 @@ impl Engine for MemoryEngine {
 /// A snapshot of the map.
 struct MemoryView {
     map: Arc<Map>,
-    /// A copied map is safe from compaction without this pin. RocksDB's views need it, and both engines must drop the same
-    /// records.
+    /// Holds back the GC horizons. This view does not need that, because compactions cannot change its copy of the map. But
+    /// RocksDB's views do, and both engines must drop the same records.
     _horizons: Pin,
 }
 

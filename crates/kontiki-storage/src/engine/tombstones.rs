@@ -46,7 +46,7 @@ pub struct Sweep {
 struct Reported {
     from: Vec<u8>,
     to: Vec<u8>,
-    /// The GC horizon from which removing this range's tombstones is worthwhile.
+    /// Removing this range's tombstones is worthwhile once the GC horizon has reached this version.
     due: Version,
     /// The version of the newest tombstone.
     newest: Version,
@@ -198,7 +198,7 @@ fn sweep_page(engine: &dyn Engine, from: &[u8], to: &[u8], batch: &mut Batch) ->
             cursor.next()?;
             hidden += 1;
         }
-        // A tombstone that hides a whole page of older records or more stays until the next sweep. Meanwhile, compaction drops
+        // If the tombstone hides `PAGE_RECORDS` or more older records, keep it until the next sweep. Meanwhile, compaction drops
         // the older records that remain.
         if hidden < PAGE_RECORDS {
             batch.delete(&tombstone);

@@ -12,10 +12,10 @@
 //! the later rename from spare to new segment, so that one file has two names. Recovery removes both names: the old segment's
 //! without reading the file, and the newest segment's after copying its frames to a fresh file.
 //!
-//! **Invariant:** a spare that is put to use holds no valid frame of a future segment. While the log runs, a segment
-//! receives frames only after its name is durable, and later ids continue from that name. Recovery, however, writes the
-//! frames before it renames the file, so an interrupted recovery may leave them in a spare. A spare is therefore used only
-//! by the process that created it, and the next process removes it.
+//! **Invariant:** a spare that is put to use holds no valid frame of a future segment. While the log runs, a segment receives
+//! frames only after its name is durable, so no future segment can get the id that those frames carry. Recovery, however, writes
+//! the frames before it renames the file, so an interrupted recovery may leave them in a spare. A spare is therefore used only by
+//! the process that created it, and the next process removes it.
 
 use std::io;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ struct State {
     ready: Vec<u64>,
     next_number: u64,
     preparing: Preparing,
-    /// The bytes of zeros that should be written to the next spare file now. This grows in proportion to the log.
+    /// How many bytes of zeros are due to be written to the next spare file. Each byte written to the log adds two.
     due: u64,
 }
 

@@ -85,9 +85,9 @@ pub(super) struct Changed {
 pub struct Held(Done);
 
 impl Held {
-    /// Returns whether [`Machine::finish`] needs exclusive access for this batch. If so, it must not run concurrently with
-    /// `install`, `create`, `destroy` or another exclusive `finish` on the same engine. This is the case if the batch removes a
-    /// replica that is sealed (frozen for a merge), or belongs to such a replica.
+    /// Returns whether [`Machine::finish`] needs exclusive access for this batch. If so, `finish` must not run concurrently with
+    /// `install`, `create`, `destroy` or another exclusive `finish` on the same engine. Exclusive access is needed if the batch
+    /// removes a replica that is sealed (frozen for a merge), or belongs to such a replica.
     pub fn is_exclusive(&self) -> bool {
         self.0.is_exclusive()
     }
@@ -115,7 +115,8 @@ impl Machine {
     /// reply. An undecodable command, an out-of-order index or an engine failure is a fault, after which this machine
     /// applies nothing more and every later call returns the same fault. Blocks during a write stall.
     ///
-    /// The batch ends early after an entry that begins a replica check. The caller must then apply the entries without a reply next.
+    /// The batch ends early after an entry that begins a replica check. The remaining entries then get no reply, and the caller
+    /// must pass them to the next call.
     pub fn apply(&mut self, entries: &[Entry<'_>]) -> Result<Applied, Fault> {
         match self.apply_now(entries)? {
             Ok(applied) => Ok(applied),
@@ -184,7 +185,8 @@ impl Machine {
             |_| Err(Fault::Invariant(format!("{} has panicked before entry {} was applied", self.partition(), last.index)));
         done.unwrap_or_else(panicked).inspect_err(|fault| {
             self.fault = Some(fault.clone());
-            // A replica that has stopped for another reason still serves reads of the versions that it has.
+            // Only a failed replica check also stops reads. After any other fault, the replica still serves reads of the versions
+            // that it has.
             if self.has_failed_check() {
                 self.reader().retire();
             }
@@ -230,8 +232,8 @@ impl Machine {
             return Ok(None);
         }
         let done = self.run(entries, &commands, last)?;
-        // If entries are left over for the next call, their ranges have already been pre-scanned, so an empty survey stands in
-        // for them.
+        // If entries are left over for the next call, their ranges have already been pre-scanned, so give that call an empty
+        // survey, which it finishes at once.
         self.survey = (done.replies.len() < entries.len()).then(Survey::default);
         Ok(Some(done))
     }
@@ -404,8 +406,8 @@ impl<'e> ApplyContext<'_, 'e> {
     }
 
     fn steps(&mut self, stamp_ms: u64, after: Version, steps: &[Step<&'e [u8]>]) -> Result<Reply, Fault> {
-        // This leaves a counter clock (one that counts writes) unchanged, because its versions are never compared with
-        // those of other partitions.
+        // `advance_clock` does nothing if the partition has a counter clock (one that counts writes), because such a clock's
+        // versions are never compared with those of other partitions.
         self.advance_clock(after);
         let replies = steps.iter().map(|step| match step {
             Step::Write(write) => self.write(stamp_ms, write),

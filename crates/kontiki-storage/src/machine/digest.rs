@@ -15,8 +15,8 @@ use crate::engine::Engine;
 use crate::mvcc::{self, Kind};
 use crate::schema::{self, Key};
 
-/// The share of a round that the data records account for, in parts per million. The rest is a margin for the other records and
-/// for interruptions.
+/// The share of a round (one pass of replica checks over a whole partition) that the progress estimate assigns to the data
+/// records, in parts per million. The rest is a margin for the other records and for interruptions.
 const DATA_PPM: u32 = ROUND_PPM / 10 * 9;
 
 impl Export {
@@ -79,8 +79,9 @@ impl Export {
         text
     }
 
-    /// If a position lies among the versions of a key, and one of the newer versions is at or below the horizon, returns the key's
-    /// prefix. That happens when a span continues in a later view, in which the horizon has advanced.
+    /// Returns a key's prefix if `position` lies among the key's obsolete versions, because a newer version is at or below the GC
+    /// horizon. Otherwise returns an empty vector. Such a position arises when a check continues in a later view, in which the
+    /// horizon has advanced.
     fn settled_before(&self, position: &[u8]) -> Result<Vec<u8>, Fault> {
         let Some(prefix) = schema::data_prefix(position) else { return Ok(Vec::new()) };
         let at_horizon = [prefix, &(!self.header().horizon.0).to_be_bytes()].concat();

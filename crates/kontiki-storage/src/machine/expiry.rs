@@ -114,8 +114,8 @@ impl ApplyContext<'_, '_> {
 
     fn renew(&mut self, lease: LeaseId) -> u64 {
         match self.state.ends.lock().renew(lease, &mut self.batch) {
-            // A transaction that grants the lease may be acknowledged but not yet resolved here. The TTL starts when it is
-            // resolved, which is later than this renewal.
+            // A transaction that grants the lease may be acknowledged but not yet resolved here. Returning the TTL of that grant
+            // is safe, because the TTL starts when the transaction is resolved, which is later than this renewal.
             0 => self.state.locks.granting(lease).unwrap_or(0),
             ttl_ms => ttl_ms,
         }

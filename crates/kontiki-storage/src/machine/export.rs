@@ -39,7 +39,8 @@ pub struct Chunk {
     pub rows: Rows,
 }
 
-/// Rows in wire format. Each is `length of the key:4 length of the value:4 key value`, with little-endian lengths.
+/// Rows in wire format. Each row is the key's length, the value's length, the key and the value. Each length takes four bytes and
+/// is little endian.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
     bytes: Bytes,

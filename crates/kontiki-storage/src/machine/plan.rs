@@ -145,13 +145,14 @@ impl ApplyContext<'_, '_> {
         self.state.locks.using(lease).map_or_else(|| self.check_keys_free(keys), |txn| Err(Stop::Locked(txn)))
     }
 
-    /// Checks that the given leases exist. A transaction attaches keys to them, possibly in other partitions. Their home keys
-    /// must be in this partition.
+    /// Checks the existence of the leases to which a transaction attaches keys. The attached keys may be in other partitions, but
+    /// the leases' home keys must be in this one.
     pub(super) fn check_leases_exist(&self, leases: &BTreeSet<(LeaseId, Bytes)>) -> Result<(), Stop> {
         for (id, at) in leases {
             let ttl_ms = self.state.ends.lock().ttl_of(&LeaseRef { id: *id, at: at.clone() });
             if ttl_ms.ok_or_else(|| self.stale_epoch())? == 0 {
-                // A transaction that grants the lease may be acknowledged but not yet resolved here.
+                // If the home key is locked, report that instead of a missing lease. A transaction that grants the lease may be
+                // acknowledged but not yet resolved here.
                 self.check_keys_free([at].into_iter())?;
                 return Err(Reject::lease_ended(at.clone()).into());
             }
@@ -181,7 +182,8 @@ impl ApplyContext<'_, '_> {
             !deeds.grants.contains_key(&id) && table.ttl_of(&LeaseRef { id, at: at.clone() }) == Some(0)
         };
         let Some((_, _, at)) = deeds.leased().find(|(_, id, at)| is_gone(*id, at)) else { return Ok(()) };
-        // A transaction that grants the lease may be acknowledged but not yet resolved here.
+        // If the home key is locked, report that instead of a missing lease. A transaction that grants the lease may be
+        // acknowledged but not yet resolved here.
         self.check_keys_free([at].into_iter())?;
         Err(Reject::lease_ended(at.clone()).into())
     }

@@ -29,7 +29,7 @@ pub(super) fn of<'c, 'e: 'c>(descriptor: &Descriptor, commands: impl Iterator<It
 
 impl Keys<'_> {
     fn add(&mut self, key: &[u8]) {
-        // The commands have not been validated yet.
+        // The commands have not been validated yet, so a key may be too short or belong to another partition.
         let is_valid = key.len() > key::NAMESPACE_PREFIX_BYTES && self.descriptor.range.contains(key);
         if is_valid && self.found.len() < PREFETCH_KEYS_MAX {
             self.found.push(Key::Data { key, version: Version::MAX }.encode());

@@ -272,8 +272,8 @@ impl MachineReader {
         self.try_read(read, at)?.map_err(|_| CallError::unavailable("a transaction holds a key; ask again"))
     }
 
-    /// Like [`MachineReader::read`], for a caller that can wait for write intents. A read of the newest clock value is blocked by
-    /// any intent, because a transaction may already be acknowledged at a version above the clock.
+    /// Like [`MachineReader::read`], for a caller that can wait for write intents. A `Read::Clock` without a version is blocked
+    /// by any intent in the partition, because a transaction may already be acknowledged at a version above the clock.
     pub fn try_read(&self, read: &Read, at: Option<Version>) -> Result<Result<ReadReply, Hidden>, CallError> {
         self.read_in(self.open()?.as_ref(), read, at)
     }
@@ -300,8 +300,9 @@ impl MachineReader {
         limits::check_read(read)?;
         let view = self.published.view();
         view.check_holds(read)?;
-        // A read token names the partition that held a key when the key was written. After a split or merge, the token therefore
-        // cannot reveal that this empty replica is missing the write.
+        // Reject the read if this replica is still empty and the partition has been through a split or merge. A read token names
+        // the partition that held a key when the key was written, which may have been another one. So the token cannot reveal
+        // that this replica is missing the write.
         if !view.has_state && view.descriptor.epoch.bounds > 1 {
             return Err(later("caught up").into());
         }
@@ -332,8 +333,8 @@ impl MachineReader {
                 ReadData::Changes { changes, resume }
             }
         };
-        // If the GC horizon passed the read version during the read, or the keys moved to another partition, a compaction may
-        // have removed records that the read needed.
+        // Validate the read again. If the GC horizon passed the read version during the read, or the keys moved to another
+        // partition, a compaction may have removed records that the read needed.
         let now = self.published.view.read();
         if now.seal.is_some() || !Arc::ptr_eq(&now.descriptor, &view.descriptor) {
             now.check_holds(read)?;

@@ -107,8 +107,9 @@ impl ApplyContext<'_, '_> {
     }
 
     /// Merges the right neighbour into this partition, reading its state from this node's engine. The neighbour is sealed
-    /// (frozen), so its state is identical on all nodes. Only the epoch check may reject the command: after a rejection the
-    /// neighbour is unsealed, and some nodes may unseal it before they apply this entry.
+    /// (frozen), so its state is identical on all nodes. Only the epoch check may reject the command. A rejection must not depend
+    /// on the neighbour's state, because the neighbour is unsealed after a rejection, and some nodes may unseal it before they
+    /// apply this entry.
     fn absorb(&mut self, right: PartitionId, seal: Seal) -> Result<Reply, Stop> {
         let left = Arc::clone(&self.state.descriptor);
         check_may_reshape(&left, seal.into.epoch)?;

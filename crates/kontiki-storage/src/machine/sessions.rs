@@ -26,8 +26,8 @@ impl ApplyContext<'_, '_> {
             Err(reject) => Reply::Rejected(reject),
             Ok(version) => {
                 // Advance the clock, so that every write of the session gets a version above the one in the session's id. A
-                // restored cluster relies on this: that version alone tells it to reject a session whose writes may be in the
-                // backup.
+                // restored cluster relies on this. It must reject every session whose writes may be in the backup, and it
+                // recognises those sessions only by the version in their ids.
                 self.state.clock = version.max(session.opened);
                 self.state.sessions.adopt(session, self.state.clock);
                 Reply::SessionOpened(session)

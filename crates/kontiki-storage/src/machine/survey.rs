@@ -194,8 +194,9 @@ impl Survey {
     fn advance(&mut self, engine: &dyn Engine, own: &KeyRange, gaps: Option<&Gaps>, mut keys_left: usize) -> Result<bool, Fault> {
         while let Some(((start, end, since), mut left)) = self.ranges.pop_first() {
             let range = KeyRange { start, end };
-            // The commands have not been validated yet, and the partition may have been split. A cached run of deleted keys in
-            // another replica's range would go stale, because this replica does not see the writes to it.
+            // Skip a range that extends outside this partition. That can happen because the commands have not been validated yet,
+            // and the partition may have been split. A cached run of deleted keys in another replica's range would go stale,
+            // because this replica does not see the writes to it.
             if !own.contains_range(&range) {
                 continue;
             }

@@ -17,8 +17,8 @@ use crate::ends::Deeds;
 use crate::locks::{Decided, Rows, Terms};
 use crate::sessions::Admission;
 
-/// The leases that each branch needs and the participants' rejections of each branch. `TxnStep::CommitBranches` checks them for
-/// the chosen branch. `None` for `TxnStep::Commit`.
+/// For each branch of a transaction: the leases that it needs, and a participant's rejection of it, if any.
+/// `TxnStep::CommitBranches` checks both for the chosen branch. `None` for `TxnStep::Commit`.
 type Checks<'a> = Option<(&'a LeaseUses, &'a BranchRefusals)>;
 
 impl ApplyContext<'_, '_> {

@@ -3,11 +3,11 @@
 //!
 //! A replica learns its gaps from pre-scans (`Survey`), and from the ranges that applied commands have scanned or emptied. A long
 //! run of deleted keys is stored as a chain of adjacent gaps, each with an upper bound on its tombstones' versions. A condition
-//! that a range is unchanged since some version must find the first key deleted after that version. It therefore has to iterate
-//! over only one gap of the chain.
+//! that a range is unchanged since some version must find the first key deleted after that version. Thanks to the upper bounds,
+//! it skips the gaps with only older tombstones, and iterates over just one gap of the chain.
 //!
-//! **Invariant:** no key in a gap has a value at version [`Gap::newest`], or a newer record in the engine. So no result depends
-//! on which gaps a replica knows, and any of them may be forgotten.
+//! **Invariant:** every key in a gap is absent at version [`Gap::newest`], and has no newer record in the engine. So no result
+//! depends on which gaps a replica knows, and any of them may be forgotten.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -33,7 +33,8 @@ pub struct Forward<'a> {
     skipping: Option<Skipping<'a>>,
 }
 
-/// The state with which a scan skips its replica's cached ranges of deleted keys (gaps), and adds new ones.
+/// Connects a scan to its replica's cache of gaps (key ranges in which all keys are deleted). The scan skips the gaps that are
+/// cached, and adds the gaps that it discovers to the cache.
 struct Skipping<'a> {
     gaps: &'a Gaps,
     /// Tombstones at or below this version may be skipped.
@@ -83,8 +84,8 @@ impl<'a> Forward<'a> {
         Ok(Self { cursor, at, part: Vec::new(), steps: 0, tally: Tally::new(engine), skipping: None })
     }
 
-    /// Lets the iterator use `gaps` to skip keys that were deleted at or below `upto`. Only for scans that apply entries or
-    /// pre-scan for them.
+    /// Lets the iterator use `gaps` to skip keys that were deleted at or below `upto`. Use it only while log entries are being
+    /// applied, or in the pre-scan (`Survey`) that precedes their application.
     pub(crate) fn skipping(mut self, gaps: Option<&'a Gaps>, upto: Version) -> Self {
         let upto = upto.min(self.at);
         self.skipping = gaps.map(|gaps| Skipping { gaps, upto, passed: None });

@@ -16,8 +16,8 @@ use crate::schema::{self, Key};
 /// The capacity of the in-memory event buffer, in bytes. It holds a second or more of writes, which is enough for a watcher
 /// that keeps up.
 pub(crate) const RECENT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A revision's list of changed keys continues in a new record after this many bytes of keys, because a snapshot sends each
-/// record in one message. Part of the replicated format.
+/// A revision's list of changed keys is divided into records of about this many bytes, because each record must fit in one
+/// message of a snapshot transfer. Part of the replicated format.
 const PART_BYTES: usize = 256 * 1024;
 /// The maximum number of revisions with events in one page, as in etcd.
 const PAGE_REVISIONS_MAX: usize = 1000;

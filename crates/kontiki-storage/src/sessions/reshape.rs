@@ -12,8 +12,8 @@ use super::{Outcome, Session, Sessions};
 /// What the session table remembers about splits and merges. It is stored once the partition has split or merged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Inheritance {
-    /// The partition's clock at the last split or merge. Another partition can know a session that was opened later only by
-    /// adopting it.
+    /// The partition's clock at the last split or merge. If a session was opened after that, the only way for another partition
+    /// to know it is to adopt it.
     pub(super) reshaped_at: Version,
     /// The highest opening version of any session that was evicted here but may still be known to another partition.
     forgotten_upto: Version,
@@ -86,7 +86,8 @@ impl Sessions {
 
 impl Session {
     fn merged(mut self, other: Self) -> Self {
-        // One side may hold an abort from before the split, and the other a later outcome of the same request.
+        // One side may hold an abort from before the split, and the other a later outcome of the same request. The later outcome
+        // wins.
         let progress = |outcome: &Outcome| if let Outcome::Aborted(attempt) = outcome { u64::from(*attempt) } else { u64::MAX };
         for (sequence, reply) in other.replies {
             if self.replies.get(&sequence).is_none_or(|own| progress(&own.outcome) < progress(&reply.outcome)) {

@@ -76,8 +76,8 @@ pub fn set_reason(at: &[u8], reason: Option<BoundaryReason>) -> Op<Bytes> {
     }
 }
 
-/// Reads whether an operator has allowed merges across partition boundaries of unknown origin, as if the cluster had created them
-/// itself.
+/// Reads whether an operator has allowed merges across partition boundaries of unknown origin. Such boundaries are then treated
+/// like those that the cluster has chosen itself.
 pub fn read_merges_unknown(reader: &MachineReader) -> Result<bool, Fault> {
     Ok(value(reader, named(MERGE_UNKNOWN), reader.clock())?.unwrap_or(false))
 }

@@ -25,7 +25,7 @@ pub(crate) enum Plan {
 pub(crate) struct PlannedWrite {
     /// The number of an opened session, the sequence number, and `acknowledged_below`.
     request: Option<(usize, u64, u64)>,
-    /// Each condition, and whether to use the key's actual version or value in it.
+    /// The conditions. If a condition's flag is set, its expected version or value is replaced by the key's actual one.
     conditions: Vec<(Condition<Bytes>, bool)>,
     ops: Vec<Op<Bytes>>,
     bounds: u64,

@@ -143,7 +143,8 @@ fn frames_of_an_earlier_attempt_behind_the_end_are_left_out() {
         let context = format!("{kind:?}");
         let mut lives = Lives::new(1, kind);
         lives.live(1, 4, &context);
-        // The segment that a recovery builds from all five records, as it is just before the power fails.
+        // Run a recovery on a copy of the disk. This builds the segment with all five records that an interrupted recovery would
+        // have left behind.
         let abandoned = lives.run.disk.copy();
         drop(open(&abandoned, &lives.run.options).expect("opens"));
         // The next recovery finds one record, and uses the same segment id.

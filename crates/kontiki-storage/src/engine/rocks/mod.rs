@@ -52,8 +52,8 @@ use super::{
     tombstones,
 };
 
-/// How often and how many times to poll for running calls to finish before the database is closed. Compacting one part of a range
-/// takes seconds.
+/// How often and how many times to poll for running calls to finish before the database is closed. The total wait is long because
+/// a running call may be a manual compaction, which takes seconds.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 const POLLS_MAX: u32 = 1000;
 
@@ -200,12 +200,12 @@ impl Store {
         options.set_wait(true);
         let announced = self.horizons.flushing();
         if !self.is_flushed() {
-            // After a background error, RocksDB recovers only while no flush is in progress, and a rejected flush counts as
-            // in progress for a second.
+            // Do not attempt a flush after a background error, because that would delay the recovery. RocksDB recovers only while
+            // no flush is in progress, and a rejected flush counts as in progress for a second.
             if let Some(fault) = self.refusal() {
                 return Err(fault);
             }
-            // If level 0 has many tables, the flush waits for a compaction.
+            // Update the compaction throttle first, because the flush waits for a compaction if level 0 has many tables.
             self.set_pace();
             self.db.flush_opt(&options).map_err(|error| self.fault("flushing the memtables", error))?;
         }
@@ -392,7 +392,8 @@ impl Engine for RocksEngine {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        // When restricted to the cache, RocksDB's `Get` may report "this key may exist" as a success.
+        // Treat every cache-only `get` as a cache miss. When restricted to the cache, RocksDB's `Get` may report "this key may
+        // exist" as a success, so its result cannot be trusted.
         if !self.may_read_disk() {
             return Err(Fault::io("reading a key from the cache", io::ErrorKind::WouldBlock.into()));
         }

@@ -2,11 +2,12 @@
 //!
 //! RocksDB compacts the level with the highest score first. The score of level 0 is its number of tables divided by the
 //! compaction trigger, which is 4. Under a bulk load, `throttle` lets about 30 tables accumulate, so the level below must grow to
-//! many times its target size before RocksDB picks it. Every compaction of level 0 rewrites all of that level. Random keys
-//! overlap all of it, and so do sorted keys, because each table also holds the record of the applied log position.
+//! many times its target size before RocksDB picks it. That is costly, because every compaction of level 0 rewrites the whole
+//! level below. A table of random keys overlaps that whole level. So does a table of sorted keys, because it also holds the
+//! record of the applied log position.
 //!
-//! A higher trigger lowers the score. But it would also leave more tables for every read to search, so it applies only from
-//! the moment compaction falls behind until it has nothing left to do.
+//! A higher trigger lowers the score. But it also leaves more tables for every read to search. So the trigger is raised only when
+//! compaction falls behind, and restored when compaction has nothing left to do.
 //!
 //! **Invariant:** only the trigger changes. No data is touched, and a failure costs nothing but speed.
 

@@ -10,10 +10,9 @@
 //! A range tombstone covers older data but not the rows of its own file, so each file replaces exactly its sub-ranges.
 //! Older views see none of the change, and a crash leaves either all of it or none.
 //!
-//! Small ranges share a file. RocksDB slows writes at twenty uncompacted files, however small they are. With one file per
-//! range, a node that receives forty partitions within seconds would stall its clients for hundreds of milliseconds. A
-//! large range is streamed into large files, so it needs little memory. `level0` keeps the number of files from stalling
-//! writes.
+//! Small ranges share a file. Write stalls depend on the number of level 0 files, however small they are. With one file per
+//! range, a node that receives forty partitions within seconds would stall its clients for hundreds of milliseconds. A large
+//! range is streamed into large files, so it needs little memory. `level0` keeps the number of files from stalling writes.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};

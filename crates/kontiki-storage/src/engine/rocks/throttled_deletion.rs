@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 const DIRECTORY: &str = "leaving";
 /// The bytes freed at once: a few milliseconds of disk time.
 const PIECE_BYTES: u64 = 8 * 1024 * 1024;
-/// Each step truncates one in this many of the tables that await deletion, each by `PIECE_BYTES`.
+/// Each step frees one piece (`PIECE_BYTES`) per group of this many tables that await deletion.
 const TABLES_PER_PIECE: usize = 16;
 /// With less free space than this, everything is freed at once. It is more than the input of one compaction.
 const ROOM_BYTES_MIN: u64 = 4 * 1024 * 1024 * 1024;

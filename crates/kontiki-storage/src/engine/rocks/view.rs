@@ -49,7 +49,8 @@ impl View for RocksView {
 
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
         let mut options = between(from, to);
-        // A view is scanned once, and often in large part. That must not evict frequently read rows from the cache.
+        // A view is usually scanned only once, and the scan is often large. It must not evict frequently read rows from the
+        // cache.
         options.fill_cache(false);
         let rows = self.pinned.borrow_dependent().raw_iterator_opt(options);
         Ok(Box::new(RocksCursor::new(&self.pinned.borrow_owner().path, rows)))

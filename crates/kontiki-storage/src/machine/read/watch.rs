@@ -100,8 +100,8 @@ impl MachineReader {
         Some((found, asked.upto.max(asked.after)))
     }
 
-    /// Returns one page of the keys that have a TTL or a lease at version `at`, at which the caller has already scanned the
-    /// range. Blocks.
+    /// Returns one page of the keys that have a TTL or a lease at version `at`. The caller has already scanned the range at that
+    /// version. Blocks.
     pub fn lifetimes(&self, range: &KeyRange, at: Version) -> Result<Lifetimes, CallError> {
         let View { clock, has_ends, .. } = self.published.view();
         if at > clock {

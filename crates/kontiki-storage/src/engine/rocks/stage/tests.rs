@@ -81,9 +81,9 @@ fn files_named(path: &Path, part: &str) -> Vec<PathBuf> {
     entries.filter(|entry| entry.file_name().to_string_lossy().contains(part)).map(|entry| entry.path()).collect()
 }
 
-/// Runs `install`, and then opens the database as crashes during that call would have left it. RocksDB first adds the
-/// flushed and the staged tables to its directory, and then appends to the MANIFEST. So each image has all those tables,
-/// the stage, and a prefix of the appended bytes.
+/// Runs `install`, and then opens the database as crashes during that call would have left it. RocksDB first adds the flushed and
+/// the staged tables to its directory, and then appends to the MANIFEST. So each simulated crash leaves a disk image with all
+/// those tables, the staging directory, and a prefix of the appended bytes.
 ///
 /// Returns the distinct database contents in the order of the crashes. Calls `retry` on the last image that lacks the ingested
 /// tables.
