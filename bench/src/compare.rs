@@ -44,7 +44,8 @@ pub struct Plan {
     pub server: PathBuf,
     /// The etcd to compare with, if any.
     pub etcd: Option<Etcd>,
-    /// The parent directory for the data, which is removed at the end.
+    /// The directory in which the run creates a temporary subdirectory for its data. Only that subdirectory is removed at the
+    /// end.
     pub directory: PathBuf,
     /// The cells (benchmark configurations) that are measured in every round.
     pub cells: Vec<Cell>,

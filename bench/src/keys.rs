@@ -18,9 +18,10 @@ use crate::workload::{key, mix};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Distribution {
-    /// All alike
+    /// Every key is equally likely
     Uniform,
-    /// Few keys most of the time: the nth most popular one n^0.99 times less often than the first, and these spread over all keys
+    /// Skewed: the nth most popular key is chosen n^0.99 times less often than the first; popular keys are spread over the key
+    /// space
     Zipfian,
 }
 
@@ -47,7 +48,7 @@ impl Chooser {
         })
     }
 
-    /// One of them.
+    /// Returns a random number from the distribution.
     pub fn choose(&self, rng: &mut impl Rng) -> u64 {
         match self {
             Self::Uniform(count) => rng.random_range(0..*count),
@@ -61,13 +62,13 @@ impl Chooser {
 pub struct Keyspace {
     loaded: u64,
     value_bytes: usize,
-    /// The loaded keys in key order, for scans. Built by the first one: millions of keys take gigabytes.
+    /// The loaded keys in key order, for scans. The first scan builds this list, because millions of keys take gigabytes.
     ordered: OnceLock<Vec<Bytes>>,
     taken: AtomicU64,
     written: Mutex<Written>,
 }
 
-/// Inserted keys: all below `below` are there, and those in `above` too.
+/// The numbers of the keys that have been written: all numbers less than `below`, and those in `above`.
 struct Written {
     below: u64,
     above: BTreeSet<u64>,
@@ -90,8 +91,9 @@ impl Keyspace {
         self.value_bytes
     }
 
-    /// First key and end of a range that holds this many loaded keys, which must be fewer than there are. The end is given because a store may
-    /// look at the whole range, whatever the limit is: etcd counts it.
+    /// Returns the start and end key of a range that holds `rows` loaded keys. `rows` must be less than the number of loaded
+    /// keys. A scan needs the end key because a store may examine the whole range regardless of the limit, as etcd does to count
+    /// its keys.
     pub fn range(&self, chosen: u64, rows: usize) -> (Bytes, Bytes) {
         // Hash the choice, so that popular ranges are spread over the key space like popular keys.
         let ordered = self.ordered();
@@ -107,12 +109,12 @@ impl Keyspace {
         })
     }
 
-    /// The number of a new key.
+    /// Reserves the number of a new key, which the caller then writes.
     pub fn insert(&self) -> u64 {
         self.taken.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The new key is there.
+    /// Records that the new key with number `n` has been written.
     pub fn inserted(&self, n: u64) {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         written.above.insert(n);
@@ -123,7 +125,7 @@ impl Keyspace {
         written.below = next;
     }
 
-    /// All keys below this number are there.
+    /// Returns a number below which all keys have been written.
     pub fn below(&self) -> u64 {
         self.written.lock().unwrap_or_else(PoisonError::into_inner).below
     }

@@ -19,11 +19,12 @@ use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::workload::{Source, key, mix};
 
 const VALUE_BYTES: usize = 1024;
-/// The quiet namespace takes this part of what a lone one can.
+/// The quiet namespace's put rate, as a fraction of the peak throughput that a namespace reaches alone.
 const QUIET_PART: f64 = 0.05;
-/// Puts that a namespace has under way at most. One that is due beyond them is left out.
+/// The maximum number of puts in flight per namespace. A put that is due while this many are in flight is skipped.
 const UNDER_WAY_MAX: usize = 1024;
-/// Before each measurement, under its load. A namespace that has stopped calling no longer competes by then.
+/// How long the load runs before each measurement. After this time, a namespace that has stopped calling no longer competes for a
+/// share.
 const WARM_UP: Duration = Duration::from_millis(2500);
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -31,15 +32,15 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 /// What to measure.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Plan {
-    /// Turns of each case
+    /// How many times each case is measured
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub rounds: u64,
-    /// Seconds of one turn
+    /// How many seconds each measurement lasts
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
     pub seconds: u64,
 }
 
-/// The puts of one namespace in one turn.
+/// The throughput and latency of one namespace's puts in one measurement.
 #[derive(Clone, Copy, Debug)]
 struct Puts {
     per_second: f64,
@@ -47,7 +48,7 @@ struct Puts {
     p99_ms: f64,
 }
 
-/// Offers puts at a rate through the warm-up and `time`.
+/// Sends puts at a fixed rate, first for `WARM_UP` and then for `time`. Only the second period is measured.
 async fn offer(client: Client, per_second: f64, time: Duration, seed: u64) -> Outcome<Puts> {
     let (pool, places) = (Source::pool(1), Arc::new(Semaphore::new(UNDER_WAY_MAX)));
     let (mut source, mut puts, mut took) = (Source::new(seed, &pool), JoinSet::new(), Vec::new());
@@ -87,7 +88,7 @@ async fn offer_apart(addrs: Vec<String>, namespace: &'static str, per_second: f6
     tokio::task::spawn_blocking(|| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(puts)).await?
 }
 
-/// Measures, and hands a line to `say` after each turn.
+/// Runs the benchmark, and passes a line of progress to `say` after each measurement.
 pub async fn run(plan: &Plan, server: PathBuf, directory: PathBuf, say: &dyn Fn(&str)) -> Result<Vec<Figure>, Failure> {
     measure(plan, server, directory, say).await.map_err(Failure::doing("measuring namespaces"))
 }

@@ -76,7 +76,8 @@ impl Experiment {
 pub struct Plan {
     /// The server binary.
     pub server: PathBuf,
-    /// The parent directory for the data, which is removed at the end.
+    /// The directory in which the run creates a temporary subdirectory for its data. Only that subdirectory is removed at the
+    /// end.
     pub directory: PathBuf,
     /// The experiments to run.
     pub experiments: Vec<Experiment>,

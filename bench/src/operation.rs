@@ -68,12 +68,12 @@ impl Operation {
         }
     }
 
-    /// Whether it is a mix: these choose their keys by a zipfian distribution.
+    /// Returns whether this is a YCSB workload or the service mix. These always choose keys from a Zipfian distribution.
     pub fn is_mix(self) -> bool {
         !matches!(self, Self::Put | Self::Get | Self::Scan)
     }
 
-    /// The step that a number of 0 to 99, drawn at random, stands for.
+    /// Returns the step to run, given a random number `drawn` from 0 to 99.
     pub fn step(self, drawn: u32) -> Step {
         let (rare, often, percent_rare) = match self {
             Self::Put => (Step::Update, Step::Update, 0),

@@ -30,7 +30,8 @@ use crate::{Failure, leaders, stall, workload};
 pub struct Plan {
     /// The server binary.
     pub server: PathBuf,
-    /// The parent directory for the data, which is removed at the end.
+    /// The directory in which the run creates a temporary subdirectory for its data. Only that subdirectory is removed at the
+    /// end.
     pub directory: PathBuf,
     /// The numbers of concurrent callers to measure.
     pub clients: Vec<usize>,

@@ -49,29 +49,29 @@ const NODES: u64 = 3;
 /// The number of nodes after others have joined.
 const NODES_MAX: u64 = 5;
 const CALLERS: usize = 64;
-/// The size of a value in the parts that count keys, and in those that count gigabytes.
+/// The value sizes: small for the experiments that `--keys` sizes, and large for those that `--gigabytes` sizes.
 const SMALL_VALUE_BYTES: usize = 16;
 const LARGE_VALUE_BYTES: usize = 4096;
 
 /// What to measure.
 #[derive(Clone, Debug, Args)]
 pub struct Plan {
-    /// Only these [default: all]
+    /// Run only these experiments [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     pub part: Vec<Part>,
     /// keys, embedded, steady, checks, console: the number of keys
     #[arg(long, default_value_t = 3_000_000, value_parser = clap::value_parser!(u64).range(1000..=100_000_000))]
     pub keys: u64,
-    /// keys: Kontiki is measured again with this many times the keys; 1 leaves that out
+    /// keys: measure Kontiki again with this many times as many keys; 1 skips that measurement
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub growth: u64,
     /// budget, grown, catch-up, five-nodes: gigabytes of rows; the disk needs five times as much
     #[arg(long, default_value_t = 10.0, value_parser = crate::splits::gigabytes)]
     pub gigabytes: f64,
-    /// Turns of each measurement
+    /// How many times each measurement is repeated
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub rounds: u64,
-    /// The length of a turn
+    /// How long each measurement lasts
     #[arg(long, value_name = "MS", default_value_t = 5000, value_parser = clap::value_parser!(u64).range(100..=3_600_000))]
     pub window: u64,
     /// steady: how long the load lasts
@@ -91,29 +91,30 @@ pub struct Plan {
 /// One experiment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Part {
-    /// Gets, puts and memory with millions of small keys, beside etcd
+    /// Gets, puts and memory with millions of small keys, compared with etcd
     Keys,
-    /// Gets from one embedded node, beside RocksDB
+    /// Gets from one embedded node, compared with direct calls to RocksDB
     Embedded,
     /// The latency of puts at 70 % of the peak rate
     Steady,
-    /// Adds to one hot counter, beside puts
+    /// Atomic adds to one hot counter, compared with puts
     Counter,
-    /// The leader's processor time for a get on an embedded follower, beside a forwarded get
+    /// The leader's processor time for a get on an embedded follower, compared with a forwarded get
     Follower,
-    /// Throughput with one call in a hundred traced, beside none
+    /// Throughput with one call in a hundred traced, compared with no tracing
     Tracing,
-    /// The 99th percentile of gets and puts during a replica check, beside none
+    /// The 99th percentile latency of gets and puts, with and without a replica check
     Checks,
     /// The time of each page of the console, with 200 partitions
     Console,
     /// Failed calls and peak memory of an import and heavy loads under a small budget; name a slow disk with --dir
     Budget,
-    /// Gets, puts and a service mix in a store that has grown by itself, beside one partition; transfers beside etcd
+    /// Gets, puts and a service mix in a store that splits automatically, compared with one partition; transfers compared with
+    /// etcd
     Grown,
-    /// A node that was away and a node that was wiped, beside 10 MB/s of writes
+    /// Catch-up of a node that was down and of a node that was wiped, under 10 MB/s of writes
     CatchUp,
-    /// Balance and puts after two nodes have joined that store
+    /// Data balance and puts after two more nodes have joined the three-node cluster
     FiveNodes,
 }
 
@@ -125,7 +126,7 @@ pub struct Run<'a> {
     pub server: PathBuf,
     /// Where the data lies.
     pub directory: PathBuf,
-    /// The peer of the parts `keys` and `grown`. Without it, Kontiki is measured alone.
+    /// The etcd that the experiments `keys` and `grown` compare with. Without it, Kontiki is measured alone.
     pub etcd: Option<Etcd>,
     /// Takes lines of progress.
     pub say: &'a dyn Fn(&str),
@@ -167,13 +168,13 @@ impl Run<'_> {
         made.map_err(Failure::doing(format!("making a directory in {}", self.directory.display())))
     }
 
-    /// The keys of the parts that count gigabytes.
+    /// Returns the keyspace of the data set with large values, whose size `--gigabytes` sets.
     fn large_rows(&self) -> Arc<Keyspace> {
         let rows = (self.plan.gigabytes * 1e9) as u64 / (KEY_BYTES + LARGE_VALUE_BYTES) as u64;
         Arc::new(Keyspace::new(rows, LARGE_VALUE_BYTES))
     }
 
-    /// One turn of 64 callers with uniform keys.
+    /// Returns the load for one measurement: 64 callers that choose keys uniformly.
     fn turn<'a>(&self, connections: &'a [Connection], keyspace: &'a Arc<Keyspace>, operation: Operation, round: u64) -> Load<'a> {
         let window = Duration::from_millis(self.plan.window);
         Load {
@@ -194,7 +195,7 @@ impl Run<'_> {
     }
 }
 
-/// The operations per second of a turn. A turn with failed calls has no rate.
+/// Returns the operations per second of a measurement, or an error if any of its calls failed.
 fn rate(tally: &Tally) -> Result<f64, Failure> {
     match &tally.first_error {
         Some(error) => Err(Failure::new(format!("{} calls failed, the first with: {error}", tally.errors))),

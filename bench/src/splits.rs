@@ -24,10 +24,10 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 /// What to measure.
 #[derive(Clone, Debug, Args)]
 pub struct Plan {
-    /// Only these [default: all]
+    /// Run only these experiments [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     pub part: Vec<Part>,
-    /// standstill: splits of the idle cluster, and of the busy one
+    /// standstill: the number of splits, on each of the idle and the busy cluster
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub splits: u32,
     /// standstill, zipf: callers that make the load
@@ -39,16 +39,17 @@ pub struct Plan {
     /// import: the size above which a partition is split
     #[arg(long, value_name = "MIB", default_value_t = 512, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     pub split_size: u64,
-    /// import, zipf: whether rows come, and are popular, in the order of their keys
+    /// import, zipf: how the write order (import) or the popularity rank (zipf) of rows maps to their keys
     #[arg(long, value_enum, default_value_t = Order::Scattered)]
     pub order: Order,
     /// zipf: the load above which a partition is split, in ms per second
     #[arg(long, value_name = "MS", default_value_t = 400, value_parser = clap::value_parser!(u64).range(1..))]
     pub split_load: u64,
-    /// zipf: it has settled when nothing was split or handed over for so many seconds; finding a cut takes 65
+    /// zipf: the cluster has settled after this many seconds without a split or leader transfer; finding a split key takes 65
+    /// seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 80, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub settled_after: u64,
-    /// zipf: it is measured as it is after so many seconds
+    /// zipf: measure after this many seconds even if the cluster has not settled
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub settle_within: u64,
     /// Seed of keys and values
@@ -59,11 +60,11 @@ pub struct Plan {
 /// One experiment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Part {
-    /// How long the keys of both halves stand still at a split
+    /// How long writes to both halves of a partition stall during a split
     Standstill,
-    /// An import into an uncut cluster, beside one that was cut by hand
+    /// An import into an unsplit cluster, compared with one into a pre-split cluster
     Import,
-    /// How evenly a Zipfian load on text keys is led in the end
+    /// How evenly a Zipfian load on text keys ends up spread over the nodes that lead its partitions
     Zipf,
 }
 
@@ -102,7 +103,7 @@ impl Run<'_> {
                 Part::Import => import::measure(self).await.map_err(Failure::doing("measuring imports")),
                 Part::Zipf => zipf::measure(self).await.map_err(Failure::doing("measuring a Zipfian load")),
             }?;
-            // That part reports each of its two clusters as soon as it is measured.
+            // The standstill experiment has already reported its figures, after measuring each of its two clusters.
             if *part != Part::Standstill {
                 measured.iter().for_each(|figure| (self.say)(&figure.line()));
             }
@@ -139,11 +140,11 @@ struct Cluster {
     _directory: TempDir,
 }
 
-/// The user partitions with their leaders and figures.
+/// The leader of each user partition, and the size and load that the leader has measured.
 type Led = BTreeMap<PartitionId, (NodeId, Figures)>;
 
 impl Cluster {
-    /// `None` while some partition has no figures.
+    /// Returns the leader, size and load of each user partition, or `None` while some partition has not reported them.
     async fn led(&mut self) -> Outcome<Option<Led>> {
         self.servers.check()?;
         let mut reports = self.client.replica_reports().await?;
@@ -153,7 +154,7 @@ impl Cluster {
     }
 }
 
-/// The sum of a figure for each node, also for those that lead nothing.
+/// Returns, for each node, the sum of a metric over the partitions that it leads. The sum is 0 for a node that leads none.
 fn per_node(led: &Led, figure: impl Fn(&Figures) -> u64) -> Vec<u64> {
     let sum = |node| led.values().filter(|(leader, _)| *leader == NodeId(node)).map(|(_, figures)| figure(figures)).sum();
     (1..=NODES).map(sum).collect()

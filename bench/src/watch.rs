@@ -37,16 +37,16 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 /// What to measure.
 #[derive(Clone, Debug, Args)]
 pub struct Plan {
-    /// Only these [default: all]
+    /// Run only these experiments [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     pub part: Vec<Part>,
-    /// Turns of each system; memory and leases have one
+    /// How many times each system is measured; memory and leases are measured only once
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
-    /// Counted time of each cell; a quarter as much comes before it
+    /// How long each configuration is measured, after a warm-up of a quarter of this time
     #[arg(long, value_name = "MS", default_value_t = 2000, value_parser = clap::value_parser!(u64).range(100..=600_000))]
     pub window: u64,
-    /// Connections of watchers; each has one watcher, then ten
+    /// Number of connections for watchers; they are measured with one watcher each, and then with ten
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(2..=250))]
     pub connections: u32,
     /// lag: puts a second
@@ -75,7 +75,7 @@ impl Plan {
 /// One experiment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Part {
-    /// Events a second to few and to many watchers, and the puts beside them
+    /// Events per second delivered to few and to many watchers, and the put throughput meanwhile
     Events,
     /// The time from a put to its event at a steady rate, and the servers' processor time
     Lag,
@@ -83,11 +83,11 @@ pub enum Part {
     Silence,
     /// Taking and releasing a lock that no other caller wants
     Lock,
-    /// Ending many leases at once, and keeping them alive
+    /// Letting many leases expire at once, and keeping as many alive
     Leases,
     /// The servers' memory while a tenth of the watchers read nothing
     Memory,
-    /// Kontiki's front end for etcd: puts, ranges and the delay of events, by the same client
+    /// Kontiki's etcd-compatible API: puts, range reads and event delay, measured with the same client as etcd
     Etcd,
 }
 
@@ -115,12 +115,12 @@ pub struct Run<'a> {
     pub directory: PathBuf,
     /// What to compare with.
     pub etcd: Option<Etcd>,
-    /// Is given each measurement and each figure as soon as it is known.
+    /// Receives each measurement and each result as a line of text, as soon as it is known.
     pub say: &'a dyn Fn(&str),
 }
 
 impl Run<'_> {
-    /// Measures. A part that fails has no figures and does not stop the others; the error names it.
+    /// Runs the selected experiments. One that fails yields no results and does not stop the others; the returned error names it.
     pub async fn measure(&self) -> (Vec<Figure>, Result<(), Failure>) {
         if self.etcd.is_none() {
             (self.say)(HOW_TO_INSTALL);

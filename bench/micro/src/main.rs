@@ -32,7 +32,7 @@ use kontiki_micro::{Figures, compare};
 // The simulated nodes need this. Outside a simulation, it passes all calls through.
 kontiki_testing::deterministic!();
 
-/// What one operation of each hot path costs.
+/// Measures the cost of one operation on each hot path.
 #[derive(Debug, Parser)]
 #[command(name = "micro", version)]
 struct Cli {
@@ -44,16 +44,16 @@ struct Cli {
 enum Command {
     /// Count instructions and allocations, and compare with the recorded figures: fails if a path costs over 15 % more
     Guard(Guard),
-    /// Time the paths that run by themselves, with criterion
+    /// Time the hot paths that need no simulated cluster, with criterion
     Time {
         /// Only paths whose names contain one of these
         only: Vec<String>,
     },
-    /// The hot paths
+    /// List the hot paths
     List,
-    /// Do one path as often as it is counted, and say what was allocated: what `guard` starts under callgrind
+    /// Run one hot path a fixed number of times and print its allocations; `guard` runs this command under callgrind
     Count {
-        /// Its name
+        /// The name of the hot path
         name: String,
     },
 }
@@ -66,7 +66,7 @@ struct Guard {
     /// Write the figures instead of comparing with them
     #[arg(long)]
     record: bool,
-    /// Where the figures are
+    /// The file with the recorded figures
     #[arg(long, value_name = "FILE", default_value = "bench/micro/figures.txt")]
     figures: PathBuf,
 }
@@ -95,7 +95,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether no path costs too much.
+/// Measures the hot paths, and records their costs or compares them with the recorded ones. Returns whether the check passed.
 fn run(asked: &Guard) -> Result<bool, Failure> {
     let file = asked.figures.display();
     let own = std::env::current_exe().map_err(Failure::doing("finding this program's own path"))?;

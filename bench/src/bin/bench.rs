@@ -18,7 +18,7 @@ use kontiki_bench::quick::{self, Plan};
 use kontiki_bench::{Failure, figure, floor, neighbour, processes, size, splits, tls, txn, watch};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// As in `kontiki`: a node may run in this process.
+/// Uses the same allocator as the `kontiki` binary, because a node may run in this process.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -32,23 +32,26 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Kontiki beside etcd in turns, each figure held against its target. About a quarter of an hour; --rounds 1 takes four minutes
+    /// Measure Kontiki and etcd alternately, and compare each result with its target. About a quarter of an hour; --rounds 1
+    /// takes four minutes
     Compare(Box<Compare>),
-    /// Puts and linearizable gets at 1, 16, 64 and 256 clients, over gRPC and embedded; killed leaders. About two minutes
+    /// Measure puts and linearizable gets at 1, 16, 64 and 256 clients, over gRPC and embedded, and the outage after a leader is
+    /// killed. About two minutes
     Quick(Quick),
-    /// Catch-up of a wiped replica, join, decommission, planned hand-overs, restarts, overwriting: each figure with its limit. About a quarter of an hour
+    /// Measure catch-up of a wiped replica, joining, decommissioning, planned leader transfers, restarts and repeated overwrites,
+    /// and compare each result with its limit. About a quarter of an hour
     Nodes(Nodes),
-    /// What TLS and rights cost: a closed cluster beside an open one, in turns
+    /// Measure the cost of TLS and authorization, alternating between an authenticated and an unauthenticated cluster
     Tls {
-        /// Turns of each cell
+        /// How many times each configuration is measured
         #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u64).range(1..=100))]
         rounds: u64,
         #[command(flatten)]
         common: Common,
     },
-    /// Transactions: their latency beside a put's, and transfers between accounts beside etcd, in turns
+    /// Compare the latency of transactions with that of a put, and transfers between accounts with those on etcd
     Txn {
-        /// Turns of each cell
+        /// How many times each configuration is measured
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=100))]
         rounds: u64,
         /// Partitions that the accounts are spread over
@@ -60,14 +63,15 @@ enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// The latency of a quiet namespace beside a noisy one. About three minutes, 10 GB
+    /// Measure how a heavily loaded namespace affects the latency of a lightly loaded one. About three minutes, 10 GB
     Neighbour {
         #[command(flatten)]
         plan: neighbour::Plan,
         #[command(flatten)]
         common: Common,
     },
-    /// Millions of keys beside etcd, a hot counter, gets on a follower, and 10 GB: under a memory budget, with defaults, catch-up, five nodes. Over ninety minutes, 50 GB
+    /// Measure millions of keys against etcd, a hot counter, gets on a follower, and 10 GB of data (under a memory budget, with
+    /// default settings, during catch-up and on five nodes). Over ninety minutes, 50 GB
     Size {
         #[command(flatten)]
         plan: size::Plan,
@@ -80,7 +84,8 @@ enum Command {
         #[arg(long, default_value_t = 14_400)]
         give_up_after: u64,
     },
-    /// Splits: how long keys stand still, an import into an uncut cluster, a Zipfian load. About twenty minutes, 40 GB
+    /// Measure partition splits: how long writes stall, an import into an unsplit cluster, and a Zipfian load. About twenty
+    /// minutes, 40 GB
     Splits {
         #[command(flatten)]
         plan: splits::Plan,
@@ -90,7 +95,8 @@ enum Command {
         #[arg(long, default_value_t = 7200)]
         give_up_after: u64,
     },
-    /// Watchers, leases and locks beside etcd in turns, each figure held against its target. About four minutes, 7 GB
+    /// Measure watchers, leases and locks on Kontiki and etcd alternately, and compare each result with its target. About four
+    /// minutes, 7 GB
     Watch {
         #[command(flatten)]
         plan: watch::Plan,
@@ -103,23 +109,23 @@ enum Command {
         #[arg(long, default_value_t = 3600)]
         give_up_after: u64,
     },
-    /// A process of `compare`: the least that a replicated put can cost
+    /// Run one process of the baseline for `compare`, which shows the minimum cost of a replicated put
     #[command(hide = true)]
     Floor(Floor),
 }
 
 #[derive(Debug, Args)]
 struct Floor {
-    /// Where it listens
+    /// The address to listen on
     #[arg(long)]
     listen: String,
-    /// The followers of the leader; a follower has none
+    /// The addresses of the followers; without any, this process is a follower
     #[arg(long, value_delimiter = ',')]
     followers: Vec<String>,
-    /// Where it writes
+    /// The log file to write to
     #[arg(long)]
     file: PathBuf,
-    /// Bytes of the value that every read finds
+    /// Size in bytes of the value that every read returns
     #[arg(long)]
     value_bytes: usize,
 }
@@ -145,19 +151,19 @@ struct Nodes {
     /// What is printed: a table for people, or the JSON
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
-    /// Gigabytes of rows of the replica that is wiped; the restart with much data has twice as many
+    /// Gigabytes of rows in the replica that is wiped; the large data set of the restart experiment is twice this size
     #[arg(long, default_value_t = 5.0)]
     gigabytes: f64,
-    /// Leaders that are stopped, and restarts of each kind
+    /// How many leaders are stopped, and how many restarts of each kind are measured
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// User partitions of the cluster that a node joins and another one leaves
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=512))]
     partitions: u32,
-    /// How often a thousand keys are overwritten, all together
+    /// Total number of overwrites, spread over a thousand keys
     #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1000..))]
     overwrites: u64,
-    /// Only these
+    /// Run only these experiments
     #[arg(long, value_enum, value_delimiter = ',', value_name = "EXPERIMENT")]
     only: Vec<Measured>,
     /// Seed of keys and values
@@ -172,7 +178,7 @@ struct Nodes {
 struct Compare {
     #[command(flatten)]
     common: Common,
-    /// Where the JSON goes; the page goes beside it [default: bench.json beside this program]
+    /// The JSON output file; the HTML report is written next to it [default: bench.json beside this program]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// What is printed: tables for people, or the JSON
@@ -184,19 +190,20 @@ struct Compare {
     /// How often everything is measured
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Leaders killed in each round, of each system [default: 4; 0 if something else was chosen]
+    /// Number of leaders killed per round and system [default: 4; 0 if any option under "What is measured" is given]
     #[arg(long)]
     kills: Option<u32>,
-    /// Partitions of clusters that are left idle, to see what they cost [default: 200; none if something else was chosen]
+    /// Also measure the cost of an idle cluster with each of these partition counts [default: 200; none if any option under "What
+    /// is measured" is given]
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=1000))]
     idle: Vec<u32>,
-    /// Counted seconds of each cell
+    /// How many seconds each configuration is measured
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
     /// Seconds before counting starts
     #[arg(long, default_value_t = 0.7)]
     warm_up: f64,
-    /// Keys that exist [default: 20000, or fewer where values are large: 128 MiB]
+    /// Number of keys loaded before measuring [default: 20000, or fewer if the data would exceed 128 MiB]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1000..=10_000_000))]
     keys: Option<u64>,
     /// Seed of keys and values
@@ -210,7 +217,8 @@ struct Compare {
     chosen: Chosen,
 }
 
-/// Every combination of what is chosen is measured. If nothing is, it is what the targets ask for.
+/// Every combination of the given values is measured. If none are given, the run measures the configurations that the performance
+/// targets need.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "What is measured [default: what the targets ask for]")]
 struct Chosen {
@@ -220,7 +228,7 @@ struct Chosen {
     /// What clients do
     #[arg(long, value_enum, value_delimiter = ',')]
     operation: Vec<Operation>,
-    /// How often each key is chosen (YCSB: zipfian)
+    /// The key distribution; mixed workloads such as YCSB always use zipfian
     #[arg(long, value_enum, value_delimiter = ',')]
     distribution: Vec<Distribution>,
     /// Numbers of clients
@@ -235,10 +243,10 @@ struct Chosen {
     /// Open loop: requests a second, all clients together
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
     rate: Vec<u32>,
-    /// Connections of plain gRPC and of etcd, which clients share
+    /// Number of connections that the clients share, for plain gRPC and etcd
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1024))]
     connections: Option<u32>,
-    /// Clients of the library, which clients share
+    /// Number of client library instances that the concurrent clients share
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1024))]
     library_clients: Option<u32>,
 }
@@ -251,7 +259,7 @@ impl Chosen {
         lists && self.connections.is_none() && self.library_clients.is_none()
     }
 
-    /// What is measured in every round, and what in the first only.
+    /// Returns the configurations that are measured in every round, and those that are measured in the first round only.
     fn cells(&self) -> (Vec<Cell>, Vec<Cell>) {
         if self.is_all() {
             return (compare::of_targets(), compare::once());
@@ -284,7 +292,7 @@ enum Output {
     Json,
 }
 
-/// An experiment, as it is typed.
+/// The command-line name of an experiment of `bench nodes`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Measured {
     HandOver,
@@ -322,7 +330,7 @@ struct Quick {
     /// User partitions of the gRPC cluster
     #[arg(long, default_value_t = 3)]
     partitions: u32,
-    /// Counted seconds of each cell
+    /// How many seconds each configuration is measured
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
     /// Seconds before counting starts
@@ -339,10 +347,11 @@ struct Quick {
     give_up_after: u64,
 }
 
-/// Leaders that `compare` kills in each round, of each system, and partitions of its idle cluster, if nothing else was chosen.
+/// The defaults of `compare` if no option in `Chosen` is given: the number of leaders killed per round and system, and the number
+/// of partitions in the idle cluster.
 const KILLS: u32 = 4;
 const IDLE_PARTITIONS: u32 = 200;
-/// What a run that was cut short has left running gets this long.
+/// How long the exit waits for tasks that an aborted run has left running.
 const END_WITHIN: Duration = Duration::from_secs(2);
 
 fn main() -> ExitCode {
@@ -386,7 +395,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Ends by itself: finished, out of time, or interrupted. In each case the run is dropped, and its servers with it.
+/// Awaits `run` until it finishes, `give_up_after` seconds have passed, or SIGINT or SIGTERM arrives. In each case `run` is
+/// dropped, which kills its servers.
 async fn bounded(give_up_after: u64, run: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::doing("listening for SIGTERM"))?;
     tokio::select! {

@@ -17,15 +17,16 @@ pub enum Way {
     Grpc,
     /// Kontiki, its own client library over gRPC
     Client,
-    /// Kontiki, function calls to the node in the same process, which leads two others
+    /// Kontiki, function calls to a node in the same process, which is the leader of a three-node cluster
     Embedded,
     /// etcd, plain unary gRPC
     Etcd,
-    /// The gRPC library and three synced files without a store, as a measure of this machine
+    /// A baseline for this machine: only the gRPC library and three fsynced files, without a store
     Floor,
 }
 
-/// What must run for it. Cells with the same home and data share a cluster.
+/// The kind of cluster that an access path needs. Configurations with the same `Home`, partition count and value size share a
+/// cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Home {
     Floor,
@@ -35,7 +36,7 @@ pub(super) enum Home {
 }
 
 impl Way {
-    /// The words for it.
+    /// Returns the access path's label in reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Grpc => "plain gRPC",
@@ -56,29 +57,29 @@ impl Way {
     }
 }
 
-/// What is measured.
+/// One benchmark configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Cell {
     /// How callers reach the store.
     pub way: Way,
     /// What they do.
     pub operation: Operation,
-    /// With which keys.
+    /// The distribution from which callers choose keys.
     pub distribution: Distribution,
     /// How many callers.
     pub clients: usize,
-    /// Connections that they share; clients of the library, where it is that.
+    /// The number of connections that the callers share. For `Way::Client`, it is the number of library clients.
     pub connections: usize,
     /// User partitions; etcd has one.
     pub partitions: u32,
     /// Bytes of a value.
     pub value_bytes: usize,
-    /// Open loop: requests a second. Closed loop: none.
+    /// The requests per second of an open loop, or `None` for a closed loop.
     pub rate: Option<u32>,
 }
 
 impl Cell {
-    /// The cell without its way: the same for all ways that can be compared.
+    /// Describes the workload without the access path, so that comparable configurations get the same text.
     pub fn question(&self) -> String {
         let mut text = format!("{}, {} clients", self.operation.name(), self.clients);
         if self.distribution == Distribution::Zipfian && !self.operation.is_mix() {
@@ -93,7 +94,7 @@ impl Cell {
         text
     }
 
-    /// The system that answers, in words.
+    /// Describes the measured system: the access path, and the number of partitions if there are several.
     pub fn answered_by(&self) -> String {
         match self.partitions {
             1 => self.way.name().to_owned(),
@@ -101,7 +102,7 @@ impl Cell {
         }
     }
 
-    /// Whether `other` is the same question, asked in another way.
+    /// Returns whether `other` has the same workload but a different access path.
     pub(super) fn is_beside(&self, other: &Self) -> bool {
         let question = |cell: &Self| (cell.operation, cell.distribution, cell.clients, cell.value_bytes, cell.rate);
         self.way != other.way && question(self) == question(other)
@@ -125,11 +126,13 @@ pub struct Measurement {
     pub max_us: f64,
     /// The longest time in which no operation succeeded, in ms.
     pub gap_ms: f64,
-    /// CPU time of all server processes for one operation, in us. Embedded: of all three nodes and of the callers, which share a process.
+    /// CPU time of all server processes for one operation, in us. For `Way::Embedded` it includes the callers, because they share
+    /// a process with one of the three nodes.
     pub server_cpu_us: Option<f64>,
     /// CPU time of the load generator's process for one operation, in us.
     pub client_cpu_us: Option<f64>,
-    /// Bytes written to the disk under the data, for each byte of keys and values written in the same time.
+    /// Write amplification: the bytes written to the data's disk, divided by the bytes of keys and values written in the same
+    /// time.
     pub disk_per_payload: Option<f64>,
     /// Resident memory of all servers at the end, in bytes.
     pub resident_bytes: u64,
@@ -163,7 +166,7 @@ impl Measurement {
     }
 }
 
-/// A cell with all its rounds.
+/// A benchmark configuration with its measurements from all rounds.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
     /// What was measured.
@@ -174,13 +177,14 @@ pub struct Row {
 }
 
 impl Row {
-    /// One figure of all rounds; none if no round has it.
+    /// Returns the median and range of one metric over all rounds, or `None` if no round has that metric.
     pub fn spread(&self, figure: impl Fn(&Measurement) -> Option<f64>) -> Option<Spread> {
         let values: Vec<f64> = self.rounds.iter().filter_map(figure).collect();
         (!values.is_empty()).then(|| Spread::of(&values))
     }
 
-    /// One figure of this row divided by that of another in the same round. Rounds in which one of both is missing are left out.
+    /// Divides one metric of this row by that of `other` in each round, and returns the median and range of the ratios. Rounds in
+    /// which either value is missing, or the divisor is zero, are left out.
     pub fn ratio(&self, other: &Self, figure: impl Fn(&Measurement) -> Option<f64>) -> Option<Spread> {
         let pairs = self.rounds.iter().filter_map(|ours| {
             let theirs = other.rounds.iter().find(|theirs| theirs.round == ours.round)?;
@@ -195,7 +199,7 @@ impl Row {
 pub(super) mod tests {
     use super::*;
 
-    /// A put with 64 clients, with so many operations a second in each round.
+    /// Builds a row for puts with 64 clients. `per_second` has the throughput of each round.
     pub(crate) fn row(way: Way, per_second: &[f64]) -> Row {
         let cell = Cell {
             way,

@@ -20,7 +20,7 @@ use crate::operation::Operation;
 use crate::{Failure, workload};
 
 const OPERATIONS: [Operation; 2] = [Operation::Get, Operation::Put];
-/// The number of keys for the cost of tracing. They fit in the caches, so that the cost is not hidden behind that of reading.
+/// The number of keys used to measure tracing. They fit in the caches, so that slow reads do not hide the cost of tracing.
 const TRACED_KEYS: u64 = 20_000;
 /// The rate at which latencies are measured, as a fraction of the peak rate.
 const LOAD_SHARE: f64 = 0.3;
@@ -75,13 +75,13 @@ fn start_collector(tasks: &mut JoinSet<()>, batches: Arc<AtomicU64>) -> Result<S
             Ok::<_, Infallible>(grpc.unary(discard, request).await)
         }
     });
-    // A collector that fails shows in the count of batches.
+    // The error is ignored, because a failed collector shows up in the reported number of batches.
     tasks.spawn(async move { drop(Server::builder().serve_with_incoming(service, incoming).await) });
     Ok(url)
 }
 
-/// Compares the latency of calls during a background check with that between checks. The period is shorter than a round
-/// takes, so a check is always in progress, at the same pace as with the default period.
+/// Compares the latency of calls with and without background replica checks. The check period is shorter than one pass over the
+/// data takes, so a check is always in progress, and it reads at the same rate as with the default period.
 pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let (mut cluster, keyspace) = filled_cluster(run).await?;
     let (library, mut figures, mut rates) = (cluster.library(), Vec::new(), Vec::new());
@@ -100,9 +100,10 @@ pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     for operation in OPERATIONS {
         rates.push(LOAD_SHARE * rate(&run.turn(&library, &keyspace, operation, 0).run().await?)?);
     }
-    // A much shorter period would also shorten the spans, each of which costs two log entries.
+    // A much shorter period would also shrink the key ranges (spans) that are checked in one step, and each step costs two log
+    // entries.
     let period = format!("{}s", (bytes / TWICE_THE_PACE).max(1));
-    // For each operation, the 99th percentiles of all turns without a check, and of those with one.
+    // For each operation, the 99th percentile latencies of all rounds without a check, and of those with one.
     let mut latencies: [[Vec<f64>; 2]; 2] = Default::default();
     for round in 1..=run.plan.rounds {
         for at in if round % 2 == 0 { [0, 1] } else { [1, 0] } {

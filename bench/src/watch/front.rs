@@ -12,7 +12,7 @@ use super::{Outcome, Plan, events};
 use crate::figure::Limit::AtLeast;
 use crate::workload::{Source, VALUE_BYTES, key, mix};
 
-/// The number of keys that are put and read.
+/// The number of keys that puts choose from. For reads, each caller repeatedly reads one key of its own.
 const KEYS: u64 = 100_000;
 
 /// Measures the calls per second of either puts or linearizable single-key `Range` calls.

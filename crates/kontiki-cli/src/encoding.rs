@@ -28,7 +28,7 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// The bytes of what was typed. `what` names it in the error, such as "key".
+    /// Decodes a command-line argument to bytes. `what` names the argument in an error, such as "key".
     pub fn decode(self, what: &str, typed: &str) -> Result<Bytes, Failure> {
         match self {
             Self::Text => Ok(Bytes::copy_from_slice(typed.as_bytes())),
@@ -43,8 +43,8 @@ impl Encoding {
         }
     }
 
-    /// For a table: one line, nothing that moves the cursor. Exact in hex and base64; in text, `\xNN` stands for what
-    /// cannot be shown.
+    /// Formats bytes for a table, on one line and without control characters. Hex and base64 are lossless. In text, bytes that
+    /// cannot be shown appear as `\xNN`.
     pub fn show(self, bytes: &[u8]) -> String {
         match self {
             Self::Text => show_text(bytes),
@@ -53,7 +53,8 @@ impl Encoding {
         }
     }
 
-    /// Exactly, for a program that reads the output of `get`. An error if it is not text and text was asked.
+    /// Encodes bytes losslessly, for a program that reads the output of `get`. Fails if the encoding is `Text` and the bytes are
+    /// not UTF-8.
     pub fn exact(self, what: &str, bytes: &[u8]) -> Result<String, Failure> {
         match self {
             Self::Text => match std::str::from_utf8(bytes) {
@@ -68,7 +69,7 @@ impl Encoding {
         }
     }
 
-    /// For JSON: adds the field whose name says the encoding.
+    /// Adds the bytes to a JSON object as the field `name`, `name_hex` or `name_base64`, depending on the encoding used.
     pub fn add_field(self, object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
         let (name, text) = match (self, std::str::from_utf8(bytes)) {
             (Self::Text, Ok(text)) => (name.to_owned(), text.to_owned()),
@@ -78,7 +79,8 @@ impl Encoding {
         object.insert(name, Value::String(text));
     }
 
-    /// How to type these bytes: the encoding to name and the text. Text where the bytes are text that a shell can hold.
+    /// Returns the `--encoding` and the argument with which a user can pass these bytes on a command line. `Text` falls back to
+    /// base64 if the bytes are not UTF-8 or contain control characters.
     pub fn to_type(self, bytes: &[u8]) -> (Self, String) {
         match (self, std::str::from_utf8(bytes)) {
             (Self::Text, Ok(text)) if !text.chars().any(char::is_control) => (self, text.to_owned()),
@@ -87,7 +89,7 @@ impl Encoding {
         }
     }
 
-    /// The name of it, as it is given to `--encoding`.
+    /// Returns the encoding's name, as `--encoding` accepts it.
     pub fn name(self) -> &'static str {
         match self {
             Self::Text => "text",

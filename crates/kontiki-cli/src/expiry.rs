@@ -57,8 +57,8 @@ impl SavedRow {
     }
 }
 
-/// Returns the TTL or lease of each expiring key from the first to the last of `keys`. They must be in ascending order, and have
-/// been read at `version`.
+/// Returns the TTL or lease, as of `version`, of every expiring key in the range that `keys` spans, both ends included. `keys`
+/// must be sorted in ascending order, and must have been read at `version`.
 pub async fn lifetimes(client: &Client, keys: Vec<Bytes>, version: Version) -> Result<BTreeMap<Bytes, Lifetime>, Error> {
     let Some((first, last)) = keys.first().zip(keys.last()) else { return Ok(BTreeMap::new()) };
     Ok(client.lifetimes(first.clone(), key::successor(last), version).await?.into_iter().collect())

@@ -49,7 +49,8 @@ pub fn start(filter: &str, format: LogFormat, never_blocks: bool, server: Option
     started.map_err(|error| Failure::internal(format!("logging could not be started: {error}")))
 }
 
-/// Parses a log filter. At no level does it admit the spans of traces, which would otherwise appear as the context of log lines.
+/// Parses a log filter. The filter always excludes the spans used for tracing, which would otherwise appear as the context of log
+/// lines.
 fn parse(filter: &str) -> Result<EnvFilter, Failure> {
     EnvFilter::builder().parse(format!("{},{TRACE_TARGET}=off", directives(filter))).map_err(|error| {
         Failure::usage(format!("the log filter `{filter}` does not parse ({error}); give a level (error, warn, info, debug, trace) or info,kontiki_raft=debug"))

@@ -15,7 +15,8 @@ use tokio::sync::mpsc;
 
 /// All signals that a command can listen for.
 pub const HANDLED: [Signal; 8] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM];
-/// The signal with which `lock` tells its supervisor about Ctrl-C or Ctrl-\. The supervisor receives it as a typed SIGINT.
+/// The signal with which `lock` tells its supervisor about Ctrl-C or Ctrl-\. The supervisor treats it as a SIGINT from the
+/// terminal.
 pub const RELAYED_INTERRUPT: Signal = SIGVTALRM;
 /// The signals that stop a command. After cleaning up, the process re-raises the signal, because a shell aborts a running loop
 /// only if the command died from the signal.

@@ -28,14 +28,15 @@ pub struct CredentialArgs {
     /// Name patterns that identify a certificate as a node's, such as '*.kv.example' [default: the hosts of the nodes' addresses]
     #[arg(long, global = true, env = "KONTIKI_NODE_NAMES", hide_env_values = true, value_name = "PATTERNS")]
     pub node_names: Vec<String>,
-    /// File with the cluster's secret, instead of certificates; a client that has it is root. KONTIKI_SECRET takes the text
-    /// itself
+    /// File with the cluster's secret, instead of certificates; a client that has the secret is root. Alternatively, put the
+    /// secret itself in KONTIKI_SECRET
     #[arg(long, global = true, env = "KONTIKI_SECRET_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
     pub secret_file: Option<OsString>,
-    /// File with a user's access token, for a client. KONTIKI_TOKEN takes the text itself
+    /// File with a user's access token, for a client. Alternatively, put the token itself in KONTIKI_TOKEN
     #[arg(long, global = true, env = "KONTIKI_TOKEN_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
     pub token_file: Option<OsString>,
-    /// Whether a secret or certificate was typed, and no token: one from the environment then does not count.
+    /// Whether to ignore an access token from the environment, because the command line gives a secret or certificate but no
+    /// token.
     #[arg(skip)]
     pub ignores_token: bool,
     /// Whether an address of `--endpoints` asks for TLS.

@@ -85,7 +85,7 @@ pub enum LeaseCommand {
     },
 }
 
-/// A refusal without the words that are meant for a request.
+/// Returns the reason for a rejection, without the surrounding text that describes it as an invalid request.
 fn reason(reject: Reject) -> String {
     match reject {
         Reject::Invalid { reason } => reason,

@@ -20,7 +20,8 @@ use crate::paths;
 use crate::values::addresses::{self, Addresses};
 use crate::values::{self, OneOf, amounts};
 
-/// The heading of what every command but `server` takes. They are global all the same, so that they may stand before the command.
+/// The help heading for options that every command except `server` takes. They are still declared global, so that they can
+/// precede the command name.
 const CLIENT_OPTIONS: &str = "Global options, of every command but server";
 
 const AFTER_HELP: &str = "\
@@ -491,12 +492,12 @@ pub struct BackupArgs {
     /// Size in bytes at which a new part file begins; an interruption loses at most one part
     #[arg(long, value_name = "BYTES", hide = true, value_parser = amounts::bytes)]
     pub part_bytes: Option<u64>,
-    /// Something else about backups.
+    /// A subcommand to run instead of making a backup.
     #[command(subcommand)]
     pub other: Option<BackupCommand>,
 }
 
-/// What else there is to do about backups.
+/// The subcommands of `backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// Verify every byte of a backup and of the backups it is based on
@@ -509,7 +510,7 @@ pub struct VerifyArgs {
     /// The backup
     #[arg(value_parser = paths::parser())]
     pub dir: PathBuf,
-    /// Current directory of a base backup that was moved; may be given several times
+    /// New location of a base backup that was moved; may be given several times
     #[arg(long, value_name = "DIR", value_parser = paths::parser())]
     pub base: Vec<PathBuf>,
 }
@@ -523,7 +524,7 @@ pub struct RestoreArgs {
     /// The backup
     #[arg(long, value_name = "DIR", value_parser = paths::parser())]
     pub from: PathBuf,
-    /// Current directory of a base backup that was moved; may be given several times
+    /// New location of a base backup that was moved; may be given several times
     #[arg(long, value_name = "DIR", value_parser = paths::parser())]
     pub base: Vec<PathBuf>,
     /// The new data directory: new or empty

@@ -59,10 +59,10 @@ pub struct QuotaArgs {
     /// Total size of keys and values at which puts are refused, such as 20GiB; or unlimited
     #[arg(long, value_name = "SIZE", value_parser = |typed: &str| limit(typed, amounts::bytes))]
     bytes: Option<u64>,
-    /// Reads per second in the whole cluster, one for each 4 KiB; or unlimited
+    /// Reads per second in the whole cluster, or unlimited; a read counts once for each 4 KiB that it returns
     #[arg(long, value_name = "N", value_parser = rate)]
     reads: Option<u64>,
-    /// Writes per second in the whole cluster, one for each KiB; or unlimited
+    /// Writes per second in the whole cluster, or unlimited; a write counts once for each KiB
     #[arg(long, value_name = "N", value_parser = rate)]
     writes: Option<u64>,
     /// The namespace's share of a busy node, relative to other namespaces; a new namespace has 1
@@ -99,7 +99,7 @@ impl QuotaArgs {
 }
 
 impl NamespaceCommand {
-    /// The change that it asks for; `None`: it only lists.
+    /// Returns the change that the command requests, or `None` for `list`.
     pub fn change(self) -> Option<NamespaceChange> {
         Some(match self {
             Self::List => return None,

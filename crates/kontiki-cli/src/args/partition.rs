@@ -48,10 +48,12 @@ pub struct MergeArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Without an option, shows the settings. They apply to the whole cluster; those not given stay unchanged.")]
 pub struct SettingsArgs {
-    /// Split a partition above this size, such as 1GiB; auto is 16GiB with old versions, or less if the machines need it
+    /// Split a partition above this size, such as 1GiB; auto is 16GiB including old versions of keys, or less for small disks or
+    /// to balance the nodes
     #[arg(long, value_name = "BYTES|auto|off", value_parser = split_size)]
     pub split_size: Option<SplitLimit>,
-    /// Split a partition that takes more processor time per second, such as 400ms; auto follows the nodes' cores
+    /// Split a partition that uses more processor time per second than this, such as 400ms; auto depends on the nodes' core
+    /// counts
     #[arg(long, value_name = "TIME|auto|off", value_parser = split_load)]
     pub split_load: Option<SplitLimit>,
     /// Automatically merge adjacent partitions that have no reason to stay apart
@@ -59,12 +61,12 @@ pub struct SettingsArgs {
     pub merge: Option<bool>,
 }
 
-/// What to do with partitions, checked.
+/// The validated arguments of `partition`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PartitionTask {
     /// Show them.
     List,
-    /// Split at these user keys, which rise.
+    /// Split at these user keys, which are in ascending order.
     Split(Vec<Bytes>),
     /// Merge at this user key.
     Merge(Bytes),
@@ -73,7 +75,7 @@ pub enum PartitionTask {
 }
 
 impl PartitionCommand {
-    /// Checks all arguments, so that a mistake in the last key leaves the first one uncut.
+    /// Validates all arguments up front, so that no partition is split if any of the split keys is invalid.
     pub fn checked(self, encoding: Encoding) -> Result<PartitionTask, Failure> {
         Ok(match self {
             Self::List => PartitionTask::List,
@@ -125,7 +127,8 @@ fn split_size(typed: &str) -> Result<SplitLimit, String> {
     limit(typed, amounts::bytes)
 }
 
-/// Takes `400ms` and `400ms/s`. A bare number is refused: elsewhere it means seconds, and here it would be meant as ms.
+/// Parses `400ms` or `400ms/s`. A bare number is rejected, because other options read it as seconds, whereas here the user would
+/// probably mean milliseconds.
 fn split_load(typed: &str) -> Result<SplitLimit, String> {
     limit(typed, |typed| {
         let time = bare(typed).strip_suffix("/s").unwrap_or(bare(typed));

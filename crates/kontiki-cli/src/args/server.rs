@@ -124,7 +124,7 @@ pub struct ServerArgs {
     /// The global options for credentials.
     #[arg(skip)]
     pub credentials: CredentialArgs,
-    /// Which of these were not typed, but come from the environment.
+    /// The names of the settings whose values came from environment variables rather than from the command line.
     #[arg(skip)]
     pub from_environment: Vec<String>,
 }

@@ -245,8 +245,8 @@ pub struct Progress {
     format: u32,
     /// The manifest so far, which lists the part files that are finished.
     pub manifest: Manifest,
-    /// The key to resume at, stored in hex. It follows the last key of the finished part files. The list is empty once all parts
-    /// are finished.
+    /// A list of at most one key, stored in hex: the key to resume at, which follows the last key of the finished part files. The
+    /// list is empty once all parts are finished.
     #[serde(with = "as_hex")]
     next: Vec<Bytes>,
 }

@@ -18,7 +18,8 @@ use crate::values::show_bytes;
 /// The maximum number of partitions that the final error names.
 const NAMED_MAX: usize = 8;
 
-/// Checks one partition or all of them. Exits with 1 after a finding, and otherwise with 3 if a partition could not be checked.
+/// Checks one partition or all of them. Exits with 1 if a check found a problem, and otherwise with 3 if a partition could not be
+/// checked.
 pub async fn run(client: &Client, output: Output, only: Option<PartitionId>) -> Result<(), Stop> {
     let (started, down) = (Instant::now(), down_nodes(client).await);
     let mut check = Check { client, format: output.format, bar: bar(None), down, outcomes: Vec::new(), printed: Ok(()) };
@@ -51,15 +52,15 @@ async fn down_nodes(client: &Client) -> Vec<NodeId> {
     down.map(|(node, _)| node.id).collect()
 }
 
-/// A running command.
+/// The state of a running `check` command.
 struct Check<'a> {
     client: &'a Client,
     format: OutputFormat,
     bar: ProgressBar,
-    /// Partitions with a voter on one of these nodes are skipped, because each would only use up the whole timeout.
+    /// The nodes that are down. Partitions with a voter on one of them are skipped, because their checks would only time out.
     down: Vec<NodeId>,
     outcomes: Vec<Outcome>,
-    /// The first failure to print an outcome.
+    /// The first error from printing a partition's result, if any.
     printed: Result<(), Stop>,
 }
 
@@ -83,8 +84,9 @@ impl Check<'_> {
         }
     }
 
-    /// Checks the keys of one partition, and returns the end of their range. Fails only if the partition does not exist, or if
-    /// no other one could be checked either.
+    /// Checks the keys of one partition, and returns the end key of its range. Fails only if the partition does not exist, or on
+    /// an error that would affect every partition, such as a missing permission. Other errors are recorded in the partition's
+    /// result.
     async fn partition(&mut self, partition: PartitionId) -> Result<Bytes, Error> {
         let client = self.client;
         let range_end = || client.map().get(partition).map(|descriptor| descriptor.range.end.clone());
@@ -129,7 +131,7 @@ impl Check<'_> {
 
     fn record(&mut self, outcome: Outcome) {
         if outcome.replicas.is_none() && outcome.error.is_none() {
-            // The partition was merged away before its first span.
+            // Nothing was compared, because the partition was merged into its neighbour before its first key range was checked.
             return;
         }
         if self.format == OutputFormat::Table && self.printed.is_ok() {

@@ -10,12 +10,13 @@ use crate::log::say;
 const NO_REPORT: &str = "no node has sent a report: the call was refused before it reached a partition, no node answered in \
                          time, or the node is of an older release";
 
-/// The format in which a command is to be explained, if it is.
+/// The output format for `--explain`, or `None` if that option was not given.
 #[derive(Clone, Copy)]
 pub struct Explain(pub Option<OutputFormat>);
 
 impl Explain {
-    /// Runs a command, and explains it even if it fails. The command must not make its calls in other tasks.
+    /// Runs a command, and with `--explain` prints where its calls spent their time, even if it fails. The command must not make
+    /// its calls in other tasks.
     pub async fn run<F: Future>(self, command: F) -> F::Output {
         let Some(format) = self.0 else { return command.await };
         let (ended, explanation) = kontiki::explained(command).await;

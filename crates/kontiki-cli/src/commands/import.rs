@@ -157,7 +157,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let bar = bar(lines.size_bytes);
     let mut progress = Progress::new(start, import.state.clone(), bar);
     let put = putter(client.clone(), import.patience);
-    // The first signal waits for the puts in flight. A second signal stops the import at once.
+    // After the first signal, the import waits for the puts in flight. A second signal stops it at once.
     let ended = tokio::select! {
         ended = put_rows(&mut lines, &put, import.concurrency, &mut progress, interrupted(1)) => ended,
         () = interrupted(2) => Err(Failure::interrupted("interrupted twice")),

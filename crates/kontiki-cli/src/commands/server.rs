@@ -72,7 +72,7 @@ fn budgeted(settings: &ServerSettings) -> NodeBuilder {
     }
 }
 
-/// Logs where traces go, or that a ratio is given in vain.
+/// Logs where traces are sent, or warns that `--trace-ratio` has no effect without a collector.
 fn announce_traces(diagnostics: &Diagnostics) {
     match (&diagnostics.otlp, diagnostics.trace_ratio) {
         (Some(url), _) => tracing::info!("traces are sent to {url}"),

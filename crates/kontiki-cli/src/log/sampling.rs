@@ -15,7 +15,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, Filter};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The maximum number of requests that are traced in one second. It also limits callers that sample every call.
+/// The maximum number of requests that are traced in one second. The limit also applies to requests that the caller has sampled.
 pub const TRACES_PER_SECOND_MAX: u32 = 1000;
 
 /// Where traces go, and how many.
@@ -36,9 +36,9 @@ impl Traces {
             .with_location(false)
             .with_threads(false)
             .with_target(false);
-        // The registry creates a span even if all per-layer filters refuse it, and the libraries would then treat its call as
-        // traced. Only the refusal of a layer prevents the span. So the sampler is a layer, which the filter shields from
-        // everything that belongs to the log.
+        // The registry creates a span even if all per-layer filters reject it, and Kontiki's libraries would then treat the call
+        // as traced. Only a `Layer` can prevent a span from being created, so the sampler is a layer. `SpansOfCalls` hides the
+        // log's spans and events from the sampler, so that it cannot suppress them.
         layer.and_then(Sampler::new(self.ratio)).with_filter(SpansOfCalls)
     }
 }
@@ -59,7 +59,8 @@ impl<S> Filter<S> for SpansOfCalls {
         if is_span_of_call(metadata) { Interest::sometimes() } else { Interest::never() }
     }
 
-    /// The answer of `enabled` is forgotten if the fields of an event log something themselves, so events are refused again.
+    /// Rejects events a second time. If evaluating an event's fields logs another event, `tracing_subscriber` forgets that
+    /// `enabled` has rejected the outer event.
     fn event_enabled(&self, _: &Event<'_>, _: &Context<'_, S>) -> bool {
         false
     }
@@ -88,7 +89,7 @@ impl Sampler {
         f64::from(u32::from_be_bytes([a, b, c, d])) < self.ratio * (f64::from(u32::MAX) + 1.0)
     }
 
-    /// Counts a trace, unless the current second has had its maximum.
+    /// Counts a trace and returns `true`, unless the current second has already reached `TRACES_PER_SECOND_MAX`.
     pub fn admit(&self, now: Instant) -> bool {
         let (since, traces) = &mut *self.second.lock().unwrap_or_else(PoisonError::into_inner);
         if now.saturating_duration_since(*since) >= Duration::from_secs(1) {
@@ -107,7 +108,7 @@ impl<S: Subscriber + for<'span> LookupSpan<'span>> Layer<S> for Sampler {
 
     fn enabled(&self, metadata: &Metadata<'_>, context: Context<'_, S>) -> bool {
         if metadata.name() != "request" {
-            // The context shows only the spans that this sampler has taken.
+            // The context contains only spans that this sampler has accepted, so a current span means that the request is traced.
             return context.lookup_current().is_some();
         }
         // The span has this field only if the caller has sampled the request.

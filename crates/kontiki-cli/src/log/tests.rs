@@ -67,7 +67,7 @@ fn serve() -> Span {
     debug_span!(target: TRACE_TARGET, "serve")
 }
 
-/// Logs within a traced request that also has a span of the log.
+/// Logs events inside a traced request, and inside an ordinary span that is meant only for the log.
 fn log_in_a_request() {
     let _request = request(Some(TRACEPARENT)).entered();
     let _logged = info_span!("logged", id = 7).entered();

@@ -108,7 +108,8 @@ async fn ctrl_c_ends_a_shell_loop_that_waits_for_the_lock() {
     leases(&server, 1).await;
 }
 
-/// If Ctrl-C is typed before the supervisor exists, the supervisor gets only the signal with which its parent reports that.
+/// If Ctrl-C is typed before the supervisor process exists, the supervisor misses the terminal's SIGINT. It receives only the
+/// SIGVTALRM with which its parent relays the Ctrl-C.
 #[tokio::test]
 async fn a_relayed_ctrl_c_ends_a_waiter_with_sigint() {
     let server = server().await;

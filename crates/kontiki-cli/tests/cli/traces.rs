@@ -10,7 +10,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::{DEADLINE, Server, free_addr};
 
-/// A stop takes one second more at most. Waiting for the export to time out would take ten.
+/// The time limit for the server to stop. A failing collector may delay the stop by at most one second, whereas waiting for the
+/// export to time out would take ten.
 const STOPS_WITHIN: Duration = Duration::from_secs(6);
 
 async fn serves_and_stops_promptly(server: Server) {
@@ -45,7 +46,7 @@ async fn a_collector_that_never_answers_delays_neither_calls_nor_the_stop() {
     let mut server = Server::start(&[], &variables, Stdio::piped()).await;
     let (mut log, mut text) = (server.child.stderr.take().expect("piped"), String::new());
     let _connection = timeout(DEADLINE, collector.accept()).await.expect("it connects in time").expect("accepted");
-    // These calls have more spans than the queue holds. A full queue that blocked would outlast their timeout.
+    // These calls create more spans than the export queue holds. If a full queue blocked, the calls would time out.
     let client = kontiki::Client::connect([server.addr.clone()]).await.expect("connects").with_timeout(STOPS_WITHIN);
     let mut pace = tokio::time::interval(Duration::from_millis(1));
     for _ in 0..6000 {
@@ -68,7 +69,7 @@ async fn the_variables_of_opentelemetry_start_no_export() {
     ];
     let mut server = Server::start(&["--trace-ratio", "1"], &variables, Stdio::piped()).await;
     let (mut log, mut text) = (server.child.stderr.take().expect("piped"), String::new());
-    // An export would send its spans at the stop, at the latest.
+    // If an export were running, it would send its spans no later than when the server stops.
     serves_and_stops_promptly(server).await;
     collector.set_nonblocking(true).expect("a socket");
     assert_eq!(collector.accept().expect_err("the node does not connect").kind(), ErrorKind::WouldBlock);

@@ -65,8 +65,9 @@ pub fn pages(client: &Client, manifest: &Manifest, base: Option<&Manifest>, from
     stream::iter(each).flat_map(of_one).and_then(checked).boxed()
 }
 
-/// Returns the page, or an error if the page reports a namespace as deleted that was really replaced, or is still served under
-/// its id, name or an alias. Otherwise the backup would lack a namespace that, to its users, never disappeared.
+/// Returns the page unchanged, unless it reports a namespace as deleted although that namespace was replaced, or its id, name or
+/// an alias is still served. That case is an error, because the backup would lack a namespace that, to its users, never
+/// disappeared.
 async fn unless_replaced(client: Client, vanished: Option<Namespace>, page: Page) -> Result<Page, Error> {
     let Some(old) = vanished else { return Ok(page) };
     let (id, name) = (old.id, &old.name);
