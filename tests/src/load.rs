@@ -99,10 +99,10 @@ impl Load {
         self.workload.shared_history()
     }
 
-    /// Waits until writes called from now on are acknowledged in every partition.
+    /// Waits until each partition has acknowledged a write that was issued after this call began.
     ///
     /// # Panics
-    /// If they are not in time.
+    /// If that does not happen before the deadline.
     pub async fn serves(&self) {
         let partitions: Vec<u64> = self.groups.iter().map(|group| group.partition).collect();
         let served = self.history().served_since(&partitions, self.history().now_us(), DEADLINE).await;

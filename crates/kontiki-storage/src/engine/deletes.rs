@@ -110,8 +110,9 @@ struct Run {
     read_bytes: usize,
 }
 
-/// Counts the keys around the key prefix `part` that were deleted at or below the GC horizon. If there are many, adds their range
-/// to `ranges`. Returns whether it added the range, and the cost of the probe in bytes.
+/// Walks backwards and forwards from the encoded key `part`, and counts the neighbouring keys that were deleted at or below the GC
+/// horizon. If there are many, adds the range that they span to `ranges`. Returns whether it added the range, and the cost of the
+/// probe in bytes.
 pub(super) fn probe(
     cursor: &mut dyn Cursor,
     part: &[u8],

@@ -1,5 +1,5 @@
 //! A program as it could be written at commit 9ff9579. It uses what this release added. The release added no exhaustive
-//! struct or enum, so the programs of the earlier releases cover those.
+//! struct or enum. Those that already existed are covered by the programs of the earlier releases.
 
 use kontiki::namespace::Namespace;
 use kontiki::{Error, ErrorKind, Level, Node, Version, limits};
