@@ -18,8 +18,6 @@ use crate::{Failure, leaders};
 
 const FLAGS: [&str; 4] = ["--memory", "512MiB", "--retention", "1m"];
 const WRITTEN_BYTES_PER_SECOND: f64 = 10e6;
-/// An allowance for snapshots of the system partition, which is so small that no extra log is kept for it while a node is away.
-const SYSTEM_SNAPSHOT_GB: f64 = 0.001;
 
 /// The failures and the longest stall that the writers observed.
 #[derive(Default)]
@@ -51,7 +49,7 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
         let one_transfer = run.plan.gigabytes * 1.05 / 0.75 + 90.0 * WRITTEN_BYTES_PER_SECOND / 1e9;
         figures.extend([
             of("from its start until it has caught up", took.as_secs_f64(), "s", Limit::None),
-            of("snapshots received", received, "GB", Limit::AtMost(if is_wiped { one_transfer } else { SYSTEM_SNAPSHOT_GB })),
+            of("snapshots received", received, "GB", Limit::AtMost(if is_wiped { one_transfer } else { 0.0 })),
             of("failed calls", writes.failed as f64, "calls", Limit::AtMost(0.0)),
             of("longest pause of writes", writes.longest_pause.as_secs_f64() * 1000.0, "ms", Limit::AtMost(250.0)),
         ]);
