@@ -27,6 +27,8 @@ mod grown;
 mod keys;
 mod observe;
 mod page_cache;
+mod tail;
+mod timeline;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -77,8 +79,8 @@ pub struct Plan {
     /// steady: how long the load lasts
     #[arg(long, value_name = "SECONDS", default_value_t = 1200, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub steady_for: u64,
-    /// catch-up: how long a node is away
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    /// catch-up: how long a node is away; 0 measures only the wiped node
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(0..=3600))]
     pub away_for: u64,
     /// five-nodes: the cluster has settled when nothing was split or moved for so many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=3600))]

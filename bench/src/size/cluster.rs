@@ -96,6 +96,11 @@ impl Cluster {
         (1..=NODES).map(|node| page_cache::tables_of(&self.servers.settings().data_dir(node))).collect()
     }
 
+    /// Returns the file that holds a node's output, across its restarts.
+    pub(super) fn log(&self, node: u64) -> PathBuf {
+        self.servers.settings().data_dir(node).with_extension("log")
+    }
+
     /// The address of a node's metrics and readiness.
     pub(super) fn http(&self, node: u64) -> String {
         self.servers.settings().http.as_ref().and_then(|http| http.addr(node)).unwrap_or_default().to_owned()

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::cluster::await_quiet;
 use super::fill::fill;
-use super::{Cluster, Run, SMALL_VALUE_BYTES, page_cache, rate};
+use super::{Cluster, Run, SMALL_VALUE_BYTES, page_cache, rate, timeline};
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit, Spread};
 use crate::keys::Keyspace;
@@ -168,8 +168,9 @@ pub(super) async fn steady(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let asked = STEADY_SHARE * library_rate(run, &cluster, &keyspace, Operation::Put).await?;
     (run.say)(&format!("{asked:.0} puts per second for {} s", run.plan.steady_for));
     let window = Duration::from_secs(run.plan.steady_for);
-    let load = Load { callers: STEADY_CALLERS, rate: Some(asked), window, ..run.turn(&library, &keyspace, Operation::Put, 0) };
-    let tally = load.run().await?;
+    let load = Load { callers: STEADY_CALLERS, window, ..run.turn(&library, &keyspace, Operation::Put, 0) };
+    let (tally, seconds) = timeline::record(&cluster, load, asked).await?;
+    timeline::report(run, &seconds);
     Ok(vec![
         run.figure("steady", "puts", tally.per_second(), "per second", Limit::Beside(asked)),
         run.figure("steady", "99.9th percentile", tally.latency_us(0.999) / 1000.0, "ms", Limit::AtMost(50.0)),
