@@ -163,6 +163,11 @@ impl Operation {
         matches!(self.outcome, Outcome::Ok { .. })
     }
 
+    /// Returns whether the call is an acknowledged write.
+    pub fn is_acknowledged_write(&self) -> bool {
+        self.is_ok() && self.call.changes()
+    }
+
     /// Returns the version in the acknowledgement, if known.
     pub fn version(&self) -> Option<u64> {
         match self.outcome {

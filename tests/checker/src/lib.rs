@@ -1,5 +1,5 @@
-//! History checkers: pure functions from what clients observed to a verdict. The simulator and the chaos harness share
-//! them.
+//! History checkers: pure functions from what clients observed to a verdict. The simulator, the chaos harness and the
+//! end-to-end tests share them.
 //!
 //! ```text
 //!   history ── json, edn        the calls, their times and their results; also exported for other checkers
@@ -15,12 +15,6 @@
 //!   ends                        whether leases and keys with a TTL expire on time, and never early
 //!   turns                       whether a lock has one holder, and a queue completes each job once and in order
 //! ```
-//!
-//! The end-to-end tests have their own checks (`tests/src/checks.rs`), which rely on versions and the final state. `linear` needs
-//! neither, and finds the same violations as their `registers`, `counters`, `unfailed` and `claims` checks, provided that the
-//! history includes the final state as reads, and conditional writes as compare-and-swaps. `tests/histories/finals.txt` contains
-//! each invalid record that those checks reject. The end-to-end check `ordered`, for the order of a scan's rows, has no
-//! counterpart here.
 //!
 //! **Invariant:** this crate uses no other Kontiki crate, so that it cannot share a bug with the code that it checks.
 //!

@@ -1,13 +1,13 @@
-//! Workloads: callers that use the public client and record their calls for the checkers. The simulator and the chaos tests
-//! share them.
+//! Workloads: callers that use the public client and record their calls for the checkers. The simulator, the chaos tests
+//! and the end-to-end tests share them.
 //!
 //! ```text
 //!   simulator ─┐                   ┌── register, counter, set, session    loops of calls
-//!              ├── impl Caller ── run
+//!   tests ─────┼── impl Caller ── run
 //!   chaos ─────┘                   └── get, put, count, members, ...      one call, recorded
 //! ```
 //!
-//! [`Caller`] abstracts what differs between the two: time, random numbers, keys, and the recorder.
+//! [`Caller`] abstracts what differs between them: time, random numbers, keys, and the recorder.
 //!
 //! **Invariant:** an outcome is `Failed` only if the error guarantees that the write was not applied.
 

@@ -2,7 +2,7 @@
 
 use kontiki_checker::history::{Call, Outcome, Reply, Ticket};
 use kontiki_client::WriteBatch;
-use kontiki_types::{Error, ReadLevel, Row, Version};
+use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version};
 
 use crate::{Caller, failed_read, failed_write};
 
@@ -93,24 +93,34 @@ pub async fn delete(caller: &impl Caller, key: &str, session: Option<u64>) -> bo
     finish(caller, ticket, result.map(|deletion| deletion.existed.then_some(deletion.version)))
 }
 
-async fn compare_version(caller: &mut impl Caller, key: &str, row: Option<&Row>) -> bool {
-    let (value, expected) = (caller.value(), row.map_or(Version::ZERO, |row| row.version));
-    let call = Call::CasVersion { expected: expected.0, value: value.clone() };
-    compare(caller, key, call, WriteBatch::new().if_version(key.to_owned(), expected), value).await
+/// Writes `value` if the register has the version `expected`, and returns the new version.
+///
+/// # Errors
+///
+/// Returns the client's error, after recording it.
+pub async fn put_if_version(caller: &impl Caller, key: &str, expected: Version, value: String) -> Result<Version, Error> {
+    let ticket = caller.invoke(key, Call::CasVersion { expected: expected.0, value: value.clone() }, |_| {});
+    let batch = WriteBatch::new().if_version(key.to_owned(), expected).put(key.to_owned(), value);
+    let result = caller.client().write(batch).await.map(|reply| reply.version);
+    finish(caller, ticket, result.clone().map(Some));
+    result
 }
 
-async fn compare_value(caller: &mut impl Caller, key: &str, row: Option<&Row>) -> bool {
+async fn compare_version(caller: &mut impl Caller, key: &str, row: Option<&Row>) -> bool {
+    let (value, expected) = (caller.value(), row.map_or(Version::ZERO, |row| row.version));
+    put_if_version(caller, key, expected, value).await.err().is_none_or(|error| error.kind() == ErrorKind::ConditionFailed)
+}
+
+/// Writes a new value if the register has the value of `row`, or is absent if `row` is `None`. Returns `false` on an error other
+/// than a failed condition.
+pub async fn compare_value(caller: &mut impl Caller, key: &str, row: Option<&Row>) -> bool {
     let value = caller.value();
     let expected = row.map(|row| String::from_utf8_lossy(&row.value).into_owned());
     let condition = match row {
         Some(row) => WriteBatch::new().if_value(key.to_owned(), row.value.clone()),
         None => WriteBatch::new().if_absent(key.to_owned()),
     };
-    compare(caller, key, Call::Cas { expected, value: value.clone() }, condition, value).await
-}
-
-async fn compare(caller: &impl Caller, key: &str, call: Call, condition: WriteBatch, value: String) -> bool {
-    let ticket = caller.invoke(key, call, |_| {});
+    let ticket = caller.invoke(key, Call::Cas { expected, value: value.clone() }, |_| {});
     let result = caller.client().write(condition.put(key.to_owned(), value)).await;
     finish(caller, ticket, result.map(|reply| Some(reply.version)))
 }
