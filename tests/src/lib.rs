@@ -5,7 +5,7 @@
 //! ```text
 //!   processes ── program ── ports        real processes: start, SIGKILL, SIGTERM, restart, wait until ready
 //!        │
-//!   workload ─── history ─── checks      clients write; every call is recorded; pure functions check the history
+//!   callers ──── checks                  clients run `kontiki-workload`; `kontiki-checker` checks their history
 //!      load                              the standard workload of most tests: three partitions, checked at the end
 //!      bulk ── installation              large values, and the steps by which a snapshot of them is installed
 //!   progress ── catalogue                leaders and replication progress; real documents to store
@@ -22,17 +22,17 @@
 
 pub mod abandoned;
 pub mod bulk;
+pub mod callers;
 pub mod catalogue;
 pub mod checks;
 #[cfg(doctest)]
 mod documents;
-pub mod history;
 pub mod installation;
 pub mod load;
-pub mod ports;
 pub mod processes;
 pub mod program;
 pub mod progress;
 pub mod skip;
 pub mod small_disk;
-pub mod workload;
+
+pub use kontiki_launcher::ports;

@@ -1,21 +1,22 @@
-//! The background load of a test: a [`Workload`] on three partitions. Its stalls are reported, and its history is checked
+//! The background load of a test: [`Callers`] on three partitions. Their stalls are reported, and their history is checked
 //! at the end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{Client, ClientOptions};
+use futures::TryStreamExt as _;
+use kontiki_checker::history::Operation;
+use kontiki_client::{Client, ClientOptions, ScanOptions};
 use tokio::time::{Instant, sleep};
 
-use crate::checks::Finals;
+use crate::callers::{Callers, History, Role};
 use crate::checks::kept::Rows;
-use crate::history::{History, Operation, longest_gap};
+use crate::checks::{Finals, LONE_COUNTER, SHARED_COUNTER, judge};
 use crate::processes::{Cluster, Cuts, DEADLINE};
-use crate::workload::{Group, Workload, everything, judge};
 
 /// Fewer acknowledged writes than this prove little.
-const ENOUGH: u64 = 200;
+const ENOUGH: usize = 200;
 /// The key prefix for each of the three partitions, which are split at `b` and `c`.
 const PREFIXES: [&str; 3] = ["a/", "b/", "c/"];
 /// The polling interval.
@@ -27,6 +28,15 @@ const GOES_ON_WITHIN_MS: u128 = 5_000;
 const RECOVERS_WITHIN_MS: u128 = 10_000;
 /// The maximum number of violations shown.
 const SHOWN: usize = 20;
+
+/// A group of keys that share a prefix and lie in one partition.
+#[derive(Clone, Debug)]
+pub struct Group {
+    /// The partition.
+    pub partition: u64,
+    /// The prefix of its keys, which ends with `/`.
+    pub prefix: String,
+}
 
 /// Returns the split keys `b` and `c`, which make three user partitions.
 pub fn cuts() -> Cuts {
@@ -49,7 +59,7 @@ pub struct Load {
     /// A client whose calls may time out during an outage.
     pub client: Client,
     patient: Client,
-    workload: Workload,
+    callers: Callers,
     groups: Vec<Group>,
 }
 
@@ -69,7 +79,7 @@ impl Load {
     ///
     /// If a partition acknowledges no write in time.
     pub async fn start_beside(cluster: &Cluster) -> Self {
-        Self::begin(cluster.client().await, patient(cluster).await, groups_in("again/")).await
+        Self::on(cluster.client().await, patient(cluster).await, groups_in("again/")).await
     }
 
     /// Like [`Load::start`], but with the given clients. The timeout of `patient` must exceed any outage in the test, or
@@ -79,24 +89,41 @@ impl Load {
     ///
     /// If a partition acknowledges no write in time.
     pub async fn of(client: Client, patient: Client) -> Self {
-        Self::begin(client, patient, groups()).await
+        Self::on(client, patient, groups()).await
     }
 
-    async fn begin(client: Client, patient: Client, groups: Vec<Group>) -> Self {
-        let workload = Workload::start(&client, &patient, &groups);
-        let load = Self { client, patient, workload, groups };
+    /// Like [`Load::of`], but on the given groups of keys.
+    ///
+    /// # Panics
+    ///
+    /// If a partition acknowledges no write in time.
+    pub async fn on(client: Client, patient: Client, groups: Vec<Group>) -> Self {
+        let mut callers = Callers::default();
+        for Group { partition, prefix } in &groups {
+            let mut spawn = |client, role, name: &str| {
+                callers.spawn(client, *partition, role, format!("{}{name}", prefix.trim_end_matches('/')));
+            };
+            for _ in 0..2 {
+                spawn(&client, Role::Count, SHARED_COUNTER);
+                spawn(&client, Role::Put, "/register");
+            }
+            spawn(&client, Role::Get, "/register");
+            spawn(&patient, Role::CountAlone, LONE_COUNTER);
+            spawn(&patient, Role::Claim, "/claim/");
+        }
+        let load = Self { client, patient, callers, groups };
         load.serves().await;
         load
     }
 
     /// What the clients saw so far.
     pub fn history(&self) -> &History {
-        self.workload.history()
+        &self.callers.history
     }
 
     /// Returns a shared handle to the history, for use in another task.
     pub fn shared_history(&self) -> Arc<History> {
-        self.workload.shared_history()
+        Arc::clone(&self.callers.history)
     }
 
     /// Waits until each partition has acknowledged a write that was issued after this call began.
@@ -105,8 +132,7 @@ impl Load {
     /// If that does not happen before the deadline.
     pub async fn serves(&self) {
         let partitions: Vec<u64> = self.groups.iter().map(|group| group.partition).collect();
-        let served = self.history().served_since(&partitions, self.history().now_us(), DEADLINE).await;
-        served.unwrap_or_else(|why| panic!("{why}"));
+        self.history().served(&partitions, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     }
 
     /// Waits until every client has discovered at least `nodes` nodes by itself.
@@ -128,17 +154,14 @@ impl Load {
     ///
     /// If they are not in time.
     pub async fn writes(&self, more: u64) {
-        let done = acknowledged(&self.history().operations());
+        let done = self.history().writes();
         self.history().written(done + more, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     }
 
     /// Prints each partition's longest time without an acknowledged write since `from_us`. Returns the maximum, in ms.
     pub fn tell(&self, what: &str, from_us: u64) -> u128 {
-        let (operations, now) = (self.history().operations(), self.history().now_us());
-        let stall = |group: &Group| {
-            longest_gap(&operations, from_us, now, |operation| operation.key.starts_with(&group.prefix)).as_millis()
-        };
-        let stalls: Vec<u128> = self.groups.iter().map(stall).collect();
+        let (stalls, now) = (self.history().stalls(from_us), self.history().now_us());
+        let stalls: Vec<u128> = self.groups.iter().map(|group| stalls[&group.partition].as_millis()).collect();
         println!(
             "{what}: took {} ms, longest time without an acknowledgement by partition, ms: {stalls:?}",
             (now - from_us) / 1000
@@ -176,8 +199,8 @@ impl Load {
     ///
     /// If a client does not finish, or there was too little load.
     pub async fn stop(self) -> Vec<Operation> {
-        let operations = self.workload.stop(DEADLINE).await.operations();
-        let acknowledged = acknowledged(&operations);
+        let operations = self.callers.stop(DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
+        let acknowledged = operations.iter().filter(|operation| operation.is_acknowledged_write()).count();
         println!("{} calls, {acknowledged} writes acknowledged", operations.len());
         assert!(acknowledged >= ENOUGH, "only {acknowledged} writes were acknowledged: this proves little");
         operations
@@ -201,7 +224,7 @@ impl Load {
         self.serves().await;
         let client = self.client.clone().with_timeout(DEADLINE);
         let operations = self.stop().await;
-        let mut finals: Finals = everything(&client).await.expect("the store can be read");
+        let mut finals = finals(&client).await;
         let mut violations = Vec::new();
         for (key, value) in others {
             match finals.remove(key) {
@@ -215,13 +238,19 @@ impl Load {
     }
 }
 
-fn acknowledged(operations: &[Operation]) -> u64 {
-    operations.iter().filter(|operation| operation.is_acknowledged_write()).count() as u64
+/// Connects a client whose timeout exceeds any outage in a test.
+pub async fn patient(cluster: &Cluster) -> Client {
+    cluster.client_with(ClientOptions { timeout: Duration::from_secs(90), ..ClientOptions::default() }).await
 }
 
-/// Connects a client whose timeout exceeds any outage in a test.
-async fn patient(cluster: &Cluster) -> Client {
-    cluster.client_with(ClientOptions { timeout: Duration::from_secs(90), ..ClientOptions::default() }).await
+/// Returns everything in a store, read with one scan at one version.
+///
+/// # Panics
+/// If it cannot be read.
+pub async fn finals(client: &Client) -> Finals {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let rows = client.scan(ScanOptions::default()).map_ok(|row| (text(&row.key), (text(&row.value), row.version.0)));
+    rows.try_collect().await.expect("the store can be read")
 }
 
 /// Returns all keys and values in a store, without their versions.
@@ -229,8 +258,7 @@ async fn patient(cluster: &Cluster) -> Client {
 /// # Panics
 /// If it cannot be read.
 pub async fn rows(client: &Client) -> Rows {
-    let finals = everything(client).await.expect("the store can be read");
-    finals.into_iter().map(|(key, (value, _))| (key, value)).collect()
+    finals(client).await.into_iter().map(|(key, (value, _))| (key, value)).collect()
 }
 
 /// Asserts that there are no violations.

@@ -9,19 +9,17 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kontiki_client::{Client, ClientOptions, ScanOptions, WriteBatch};
+use kontiki_checker::history::{Operation, Outcome};
+use kontiki_client::{Client, ClientOptions, ScanOptions};
+use kontiki_tests::callers::{Callers, Role};
 use kontiki_tests::catalogue::{self, Catalogue};
 use kontiki_tests::checks::{self, Finals};
-use kontiki_tests::history::{Action, History, Operation, Outcome, longest_gap};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::{program, progress};
 use kontiki_types::{Bytes, NamespaceId, PartitionId, ReadLevel, Row, key};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 /// The longest that writes may stall when a leader is killed. It allows for failure detection (0.95 to 1.2 s), an election, and a
@@ -236,36 +234,15 @@ fn partition_of(client: &Client, name: &str) -> Result<u64, Failed> {
     client.map().lookup(&internal).map(|descriptor| descriptor.id.0).ok_or_else(|| format!("the map has no place for {name}"))
 }
 
-/// Writes notes about one package sequentially, each under a new key.
-async fn write_notes(client: Client, history: Arc<History>, stopping: Arc<AtomicBool>, partition: u64, id: u32, package: String) {
-    for number in 0_u64.. {
-        if stopping.load(Ordering::Relaxed) {
-            return;
-        }
-        let (key, value) = (format!("{package}{NOTE}{id}-{number}"), format!("note {number} of writer {id}"));
-        let invoked_us = history.now_us();
-        let batch = WriteBatch::new().if_absent(key.clone()).put(key.clone(), value.clone());
-        let outcome = match client.write(batch).await {
-            Ok(reply) => Outcome::Ok { version: reply.version.0, value: None },
-            Err(error) => Outcome::of_error(&error),
-        };
-        let completed_us = history.now_us();
-        let action = Action::Write { value };
-        history.add(partition, Operation { client: id, key, action, invoked_us, completed_us, outcome });
-    }
-}
-
 async fn kill_a_leader(
     cluster: &mut Cluster,
     client: &Client,
     catalogue: &Catalogue,
     leaders: &Leaders,
     claims: &mut Claims,
-) -> Result<Arc<History>, Failed> {
+) -> Result<Vec<Operation>, Failed> {
     title("SIGKILL in the middle of writes");
-    let history = Arc::new(History::default());
-    let stopping = Arc::new(AtomicBool::new(false));
-    let mut writers = JoinSet::new();
+    let mut writers = Callers::default();
     let mut by_partition: BTreeMap<u64, Vec<&String>> = BTreeMap::new();
     for package in catalogue.keys() {
         by_partition.entry(partition_of(client, package)?).or_default().push(package);
@@ -274,16 +251,16 @@ async fn kill_a_leader(
     for (partition, packages) in &by_partition {
         for package in packages.iter().take(WRITERS_PER_PARTITION) {
             id += 1;
-            let shared = (client.clone(), Arc::clone(&history), Arc::clone(&stopping));
-            writers.spawn(write_notes(shared.0, shared.1, shared.2, *partition, id, (*package).clone()));
+            writers.spawn(client, *partition, Role::Claim, format!("{package}{NOTE}{id}-"));
         }
     }
     let all: Vec<u64> = by_partition.keys().copied().collect();
-    history.served_since(&all, 0, DEADLINE).await?;
+    let history = writers.history.clone();
+    history.served(&all, DEADLINE).await?;
     let flow_us = history.now_us();
     sleep(FLOW).await;
-    let before = longest_gap(&history.operations(), flow_us, history.now_us(), |_| true);
-    let rate = count(&history) as f64 / FLOW.as_secs_f64();
+    let before = history.stalls(flow_us).into_values().max().unwrap_or_default();
+    let rate = history.writes() as f64 / FLOW.as_secs_f64();
     say(format!("{id} writers, each write acknowledged by a majority after fsync: {rate:.0} writes/s."));
 
     let victim = leaders.victim;
@@ -292,32 +269,21 @@ async fn kill_a_leader(
     let killed_us = history.now_us();
     cluster.node(victim).kill().await;
     say(format!("kill -9 {pid}: node {victim} is gone, the leader of partitions {led:?}."));
-    history.served_since(&all, history.now_us(), DEADLINE).await?;
+    history.served(&all, DEADLINE).await?;
     sleep(FLOW).await;
-    stopping.store(true, Ordering::Relaxed);
-    while let Some(ended) = writers.join_next().await {
-        ended.map_err(|error| error.to_string())?;
-    }
-    let operations = history.operations();
-    let end_us = operations.iter().map(|operation| operation.completed_us).max().unwrap_or(0);
+    let operations = writers.stop(DEADLINE).await?;
     let mut worst = Duration::ZERO;
-    for (partition, packages) in &by_partition {
-        let own = |operation: &Operation| packages.iter().any(|package| operation.key.starts_with(&format!("{package}{NOTE}")));
-        let gap = longest_gap(&operations, killed_us.saturating_sub(50_000), end_us, own);
-        let role = if led.contains(partition) { "its leader was killed" } else { "led by another node" };
+    for (partition, gap) in history.stalls(killed_us.saturating_sub(50_000)) {
+        let role = if led.contains(&partition) { "its leader was killed" } else { "led by another node" };
         say(format!("partition {partition}: longest time without an acknowledgement {:>8}   {role}", ms(gap)));
-        worst = if led.contains(partition) { worst.max(gap) } else { worst };
+        worst = if led.contains(&partition) { worst.max(gap) } else { worst };
     }
-    say(format!("Before the kill the longest pause of all writers together was {}.", ms(before)));
+    say(format!("Before the kill the longest pause in any partition was {}.", ms(before)));
     claims.holds(worst < STALL_MAX, format!("writes go on after {}, below {}", ms(worst), ms(STALL_MAX)))?;
-    Ok(history)
+    Ok(operations)
 }
 
-fn count(history: &History) -> usize {
-    history.operations().iter().filter(|operation| operation.is_acknowledged_write()).count()
-}
-
-async fn prove(client: &Client, catalogue: &Catalogue, history: &History, claims: &mut Claims) -> Result<(), Failed> {
+async fn prove(client: &Client, catalogue: &Catalogue, history: &[Operation], claims: &mut Claims) -> Result<(), Failed> {
     title("Nothing acknowledged is lost");
     let all = rows(client, ScanOptions::all()).await?;
     let (mut notes, mut documents) = (Finals::new(), 0);
@@ -330,10 +296,9 @@ async fn prove(client: &Client, catalogue: &Catalogue, history: &History, claims
         }
     }
     claims.holds(documents == catalogue.len(), format!("all {} documents are there, unchanged", catalogue.len()))?;
-    let operations = history.operations();
-    let acknowledged = count(history);
-    let open = operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Unknown { .. })).count();
-    let violations = checks::claims(&operations, &notes);
+    let acknowledged = history.iter().filter(|operation| operation.is_acknowledged_write()).count();
+    let open = history.iter().filter(|operation| matches!(operation.outcome, Outcome::Unknown { .. })).count();
+    let violations = checks::judge(history, &notes);
     for violation in violations.iter().take(10) {
         say(format!("violation: {violation}"));
     }

@@ -10,8 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{by_key, written};
-use crate::history::{Operation, Outcome};
+use kontiki_checker::history::{Operation, Outcome, Reply};
+
+use super::{LONE_COUNTER, SHARED_COUNTER};
 
 /// The keys and values of a store.
 pub type Rows = BTreeMap<String, String>;
@@ -38,6 +39,20 @@ pub struct Look {
     pub committed: u64,
 }
 
+/// Groups the operations by key, each group in order of invocation.
+fn by_key(operations: &[Operation]) -> BTreeMap<&str, Vec<&Operation>> {
+    let mut keys: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
+    for operation in operations {
+        keys.entry(&operation.key).or_default().push(operation);
+    }
+    keys.values_mut().for_each(|of_key| of_key.sort_by_key(|operation| operation.start_us));
+    keys
+}
+
+fn written(operation: &Operation) -> Option<&str> {
+    operation.written().flatten()
+}
+
 /// What the clients know of the writes of one key.
 #[derive(Debug, Default)]
 struct Known<'a> {
@@ -61,14 +76,14 @@ impl<'a> Known<'a> {
         let mut known = Self::default();
         for operation in operations.iter().copied() {
             match (&operation.outcome, written(operation)) {
-                (Outcome::Ok { version, .. }, Some(value)) => {
+                (Outcome::Ok { version: Some(version), .. }, Some(value)) => {
                     known.versions.insert(value, *version);
                 }
-                (Outcome::Ok { version, value: Some(value) }, None) => {
+                (Outcome::Ok { version: Some(version), reply: Reply::Value(Some(value)) }, None) => {
                     known.versions.insert(value, *version);
                 }
                 (Outcome::Unknown { .. }, Some(value)) => {
-                    known.open.entry(value).or_insert(operation.invoked_us);
+                    known.open.entry(value).or_insert(operation.start_us);
                 }
                 _ => {}
             }
@@ -132,11 +147,11 @@ pub fn cut(operations: &[Operation], rows: &Rows, made: &Cut) -> Vec<String> {
     let mut violations = up_to(&known, rows, made.version);
     let at = made.version;
     for operation in operations.iter().filter(|operation| operation.is_acknowledged_write()) {
-        let (Outcome::Ok { version, .. }, key) = (&operation.outcome, &operation.key) else { continue };
-        if operation.completed_us < made.began_us && *version > at {
+        let (Some(version), key) = (operation.version(), &operation.key) else { continue };
+        if operation.end_us.is_some_and(|end| end < made.began_us) && version > at {
             violations.push(format!("{key}: version {version} was acknowledged before the backup was begun, which is of {at}"));
         }
-        if operation.invoked_us > made.ended_us && *version <= at {
+        if operation.start_us > made.ended_us && version <= at {
             violations.push(format!("{key}: version {version} was given out after the backup of {at} had ended"));
         }
     }
@@ -176,12 +191,8 @@ pub fn ends_at(operations: &[Operation], rows: &Rows, looks: &[Look], last: u64)
     let mut violations = Vec::new();
     for (key, of_key) in by_key(operations) {
         let known = Known::new(&of_key);
-        let early = of_key.iter().filter(|operation| operation.completed_us < whole_until_us);
-        let needed = early.filter_map(|operation| match operation.outcome {
-            Outcome::Ok { version, .. } => Some(version),
-            _ => None,
-        });
-        let needed = needed.max().unwrap_or(0);
+        let early = of_key.iter().filter(|operation| operation.end_us.is_some_and(|end| end < whole_until_us));
+        let needed = early.filter_map(|operation| operation.version()).max().unwrap_or(0);
         let source = rows.get(key).map(|value| known.source(value));
         let has = match source {
             Some(Source::Version(version)) => version,
@@ -192,10 +203,30 @@ pub fn ends_at(operations: &[Operation], rows: &Rows, looks: &[Look], last: u64)
             violations.push(format!("{key}: version {needed} is not after entry {last}, and is lost: version {has} is there"));
         }
         let late: BTreeSet<&str> =
-            of_key.iter().filter(|operation| operation.invoked_us > nothing_from_us).filter_map(|late| written(late)).collect();
-        let earlier = |value: &str| of_key.iter().any(|one| one.invoked_us <= nothing_from_us && written(one) == Some(value));
+            of_key.iter().filter(|operation| operation.start_us > nothing_from_us).filter_map(|late| written(late)).collect();
+        let earlier = |value: &str| of_key.iter().any(|one| one.start_us <= nothing_from_us && written(one) == Some(value));
         if let Some(value) = rows.get(key).filter(|value| late.contains(value.as_str()) && !earlier(value)) {
             violations.push(format!("{key}: {value} is there, but was called for when the log was longer than {last} already"));
+        }
+    }
+    violations
+}
+
+/// Checks the counters among `rows`. Each acknowledged increment up to version `at` must be counted exactly once, and every
+/// other increment at most once.
+pub fn counts(operations: &[Operation], rows: &Rows, at: u64) -> Vec<String> {
+    let mut violations = Vec::new();
+    let is_counter = |key: &str| key.ends_with(SHARED_COUNTER) || key.ends_with(LONE_COUNTER);
+    for (key, of_key) in by_key(operations).into_iter().filter(|(key, _)| is_counter(key)) {
+        let is_in = |operation: &&Operation| operation.version().is_some_and(|version| version <= at);
+        let made: Vec<&str> = of_key.iter().copied().filter(is_in).filter_map(written).collect();
+        let (least, most) = (made.len(), of_key.iter().filter(|operation| operation.may_have_applied()).count());
+        if BTreeSet::from_iter(made).len() < least {
+            violations.push(format!("{key}: two acknowledged increments made the same number: updates are lost"));
+        }
+        let count = rows.get(key).map_or("0", String::as_str);
+        if !count.parse::<usize>().is_ok_and(|count| (least..=most).contains(&count)) {
+            violations.push(format!("{key}: the counter has {count}, but must have {least} to {most}"));
         }
     }
     violations

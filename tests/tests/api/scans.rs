@@ -6,7 +6,6 @@ use kontiki_types::{ReadLevel, Row, Version};
 
 use super::case::Case;
 use super::setups::with_every_client;
-use kontiki_tests::checks;
 
 with_every_client!(directions_and_pages, limits_and_keys_only, nothing, resume, one_version);
 
@@ -154,8 +153,8 @@ async fn one_version(case: &Case) {
             rows.reverse();
         }
         let version = scan.version().expect("a version");
-        let keys: Vec<_> = rows.iter().map(|row| (String::from_utf8_lossy(&row.key).into_owned(), row.version.0)).collect();
-        assert_eq!(checks::ordered(&keys, version.0), Vec::<String>::new());
+        assert!(rows.is_sorted_by(|row, next| row.key < next.key), "not strictly ascending: {rows:?}");
+        assert!(rows.iter().all(|row| row.version <= version), "a row is above the snapshot {version:?}: {rows:?}");
         let number = |name: &str| -> u64 {
             let row = rows.iter().find(|row| row.key.as_ref() == case.key(name).as_bytes()).expect("it was put");
             String::from_utf8_lossy(&row.value).parse().expect("a number")

@@ -1,12 +1,12 @@
 //! Full and incremental backups of a cluster under load are consistent snapshots of the history that its clients observed.
 //! Clients then keep working with the restored cluster while it grows to three nodes.
 
-use kontiki_tests::checks::kept::{Cut, Rows, cut};
-use kontiki_tests::history::{History, Operation, Outcome};
+use kontiki_checker::history::Operation;
+use kontiki_tests::callers::History;
+use kontiki_tests::checks::kept::{Cut, Rows, counts, cut};
 use kontiki_tests::load::{Load, cuts, none, rows};
 use kontiki_tests::processes::{Cluster, DEADLINE, Server};
 use kontiki_tests::program;
-use kontiki_tests::workload::judge_counts;
 
 use super::{fill, goes_on, interrupted, json, text, version};
 
@@ -21,8 +21,8 @@ fn made(said: &serde_json::Value, began_us: u64, history: &History) -> Cut {
 /// Checks the restored rows against the clients' history.
 fn check(operations: &[Operation], rows: &Rows, made: &Cut) {
     let mut violations = cut(operations, rows, made);
-    let is_in = |write: &Operation| matches!(write.outcome, Outcome::Ok { version, .. } if version <= made.version);
-    violations.extend(judge_counts(operations, rows, is_in));
+    let is_in = |write: &Operation| write.version().is_some_and(|version| version <= made.version);
+    violations.extend(counts(operations, rows, made.version));
     none(&violations);
     // The check proves little unless there are many writes both before and after the backup's version.
     let (before, after): (Vec<_>, Vec<_>) =

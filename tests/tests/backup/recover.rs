@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use kontiki_checker::history::Operation;
 use kontiki_client::Client;
-use kontiki_tests::checks::kept::{Look, Rows, ends_at, newest, prefix};
-use kontiki_tests::history::{History, Operation, Outcome};
+use kontiki_tests::callers::History;
+use kontiki_tests::checks::kept::{Look, Rows, counts, ends_at, newest, prefix};
 use kontiki_tests::load::{Load, by_partition, cuts, groups, none, rows};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::progress::{leaders, statuses};
-use kontiki_tests::workload::judge_counts;
 use kontiki_tests::{abandoned, program};
 use kontiki_types::{ErrorKind, ReadLevel};
 use tokio::task::JoinHandle;
@@ -187,8 +187,8 @@ fn check(operations: &[Operation], rows: &Rows, looks: &BTreeMap<u64, Vec<Look>>
         violations.extend(prefix(&operations, &rows));
         violations.extend(ends_at(&operations, &rows, looks, last(id)));
         let end = newest(&operations, &rows);
-        let is_in = |write: &Operation| matches!(write.outcome, Outcome::Ok { version, .. } if version <= end);
-        violations.extend(judge_counts(&operations, &rows, is_in));
+        let is_in = |write: &Operation| write.version().is_some_and(|version| version <= end);
+        violations.extend(counts(&operations, &rows, end));
         let acknowledged = operations.iter().filter(|operation| operation.is_acknowledged_write());
         let (kept, lost): (Vec<_>, Vec<_>) = acknowledged.partition(|write| is_in(write));
         println!("p{id}: {} looks, the log ends with entry {}: {} kept, {} lost", looks.len(), last(id), kept.len(), lost.len());

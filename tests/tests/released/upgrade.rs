@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kontiki_checker::history::{Operation, Outcome};
 use kontiki_client::Client;
 use kontiki_tests::checks::kept::Rows;
-use kontiki_tests::history::{Operation, Outcome};
 use kontiki_tests::load::{self, Load};
 use kontiki_tests::processes::{Cluster, DEADLINE};
 use kontiki_tests::program;
@@ -133,12 +133,8 @@ async fn levels(client: &Client) -> Vec<Level> {
 
 /// Checks that no call failed. Graceful restarts must be invisible to a client that retries.
 pub(crate) fn nothing_failed(operations: &[Operation]) {
-    let failed = operations.iter().filter(|operation| match &operation.outcome {
-        Outcome::Ok { .. } => false,
-        // Conditions may fail, because two clients increment the same key.
-        Outcome::Failed { kind, .. } => kind != "condition_failed",
-        Outcome::Unknown { .. } => true,
-    });
+    // Conditions may fail, because two clients increment the same key.
+    let failed = operations.iter().filter(|operation| !operation.is_ok() && operation.outcome != Outcome::Refused);
     load::none(&failed.map(|operation| format!("{operation:?}")).collect::<Vec<_>>());
 }
 

@@ -1,27 +1,28 @@
 //! Each checker must accept a correct history, and reject histories that are each wrong in one way.
 
+use kontiki_checker::history::Call;
+
 use super::*;
-use crate::history::Action;
 
 fn operation(key: &str, value: Option<&str>, at: u64, outcome: Outcome) -> Operation {
-    let action = value.map_or(Action::Read, |value| Action::Write { value: value.to_owned() });
-    Operation { client: 1, key: key.to_owned(), action, invoked_us: at, completed_us: at + 5, outcome }
+    let call = value.map_or(Call::Get, |value| Call::Put { value: value.to_owned() });
+    Operation { start_us: at, end_us: Some(at + 5), outcome, ..Operation::invoked(1, key, call) }
 }
 
 fn write(key: &str, value: &str, at: u64, version: u64) -> Operation {
-    operation(key, Some(value), at, Outcome::Ok { version, value: None })
+    operation(key, Some(value), at, Outcome::Ok { reply: Reply::Done, version: Some(version) })
 }
 
 fn read(key: &str, value: &str, at: u64, version: u64) -> Operation {
-    operation(key, None, at, Outcome::Ok { version, value: Some(value.to_owned()) })
+    operation(key, None, at, Outcome::Ok { reply: Reply::Value(Some(value.to_owned())), version: Some(version) })
 }
 
 fn open(key: &str, value: &str, at: u64) -> Operation {
-    operation(key, Some(value), at, Outcome::Unknown { why: "no answer".into() })
+    operation(key, Some(value), at, Outcome::Unknown { error: "no answer".into() })
 }
 
 fn failed(key: &str, value: &str, at: u64) -> Operation {
-    operation(key, Some(value), at, Outcome::Failed { kind: "unavailable".into(), why: "said no".into() })
+    operation(key, Some(value), at, Outcome::Failed { error: "said no".into() })
 }
 
 fn rows(pairs: &[(&str, &str)]) -> Rows {
@@ -88,6 +89,25 @@ fn a_cut_out_of_its_time_is_found() {
     one(&cut(&[write("k", "a", 10, 25)], &rows(&[]), &MADE), "acknowledged before the backup was begun");
     one(&cut(&[write("k", "a", 300, 15)], &rows(&[("k", "a")]), &MADE), "given out after the backup of 20 had ended");
     one(&cut(&[open("k", "a", 300)], &rows(&[("k", "a")]), &MADE), "called for after the backup had ended");
+}
+
+#[test]
+fn a_copy_has_each_count_once() {
+    for key in ["a/counter", "a/exact"] {
+        let history = [write(key, "1", 10, 1), read(key, "1", 20, 1), failed(key, "2", 30), write(key, "2", 40, 2)];
+        let check = |count, at| counts(&history, &rows(&[(key, count)]), at);
+        nothing(&check("2", 9));
+        for wrong in ["1", "3", "two"] {
+            one(&check(wrong, 9), "must have 2 to 2");
+        }
+        // A write that is not required to be in the copy may be counted once.
+        nothing(&check("1", 1));
+        nothing(&check("2", 1));
+        one(&check("3", 1), "must have 1 to 2");
+        nothing(&counts(&[open(key, "1", 10)], &rows(&[(key, "1")]), 9));
+        one(&counts(&history, &rows(&[]), 9), "has 0");
+        one(&counts(&[write(key, "1", 10, 1), write(key, "1", 20, 2)], &rows(&[(key, "2")]), 9), "updates are lost");
+    }
 }
 
 #[test]
