@@ -1,14 +1,15 @@
 //! Server processes of a run: `kontiki server` as a user would start it, on loopback, with data in a directory of the run.
 
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
 use kontiki::{Error, NodeInfo};
 use kontiki_client::{Client, ClientOptions, NodeStatus};
+use kontiki_launcher::ports::try_free_port;
+use kontiki_launcher::{ASK_EVERY, until};
 use nix::sys::signal::Signal;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::Failure;
 use crate::children::Children;
@@ -17,8 +18,6 @@ use crate::children::Children;
 const BINARY: &str = "kontiki";
 /// The time limit for a cluster to serve.
 const SERVES_WITHIN: Duration = Duration::from_secs(30);
-/// The interval for polling a starting cluster.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Returns the given server binary, or the one next to this program. One `cargo build` builds both.
 pub fn server_binary(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
@@ -37,9 +36,6 @@ pub fn server_binary(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
         path.display()
     )))
 }
-
-/// Ports below the kernel's ephemeral range, so that a killed server's port is still free when it restarts.
-const PORTS: std::ops::Range<u16> = 20_000..30_000;
 
 /// The members of a cluster: node ids from 1, each with an address that was free a moment ago.
 #[derive(Clone, Debug)]
@@ -60,18 +56,8 @@ impl Members {
 
     /// Creates `count` members on loopback.
     pub fn on_loopback(count: u64) -> Result<Self, Failure> {
-        // Start at an offset derived from the process id, so that concurrent runs do not collide.
-        let (from, span) = (std::process::id().wrapping_mul(97), u32::from(PORTS.end - PORTS.start));
-        let ports = (0..span).filter_map(|step| u16::try_from(u32::from(PORTS.start) + from.wrapping_add(step) % span).ok());
-        let free = ports.filter_map(|port| TcpListener::bind(("127.0.0.1", port)).ok());
-        // Hold all ports at once so that they are distinct, and then release them for the servers.
-        let held: Vec<TcpListener> = free.take(usize::try_from(count).unwrap_or(usize::MAX)).collect();
-        let addrs: Result<Vec<String>, _> = held.iter().map(|held| held.local_addr().map(|addr| addr.to_string())).collect();
-        let addrs = addrs.map_err(Failure::doing("reading a bound port"))?;
-        if addrs.len() as u64 != count {
-            return Err(Failure::new(format!("127.0.0.1 has {} free ports in {PORTS:?}, {count} are needed", addrs.len())));
-        }
-        Ok(Self((1..).zip(addrs).collect()))
+        let members = (1..=count).map(|id| try_free_port().map(|port| (id, format!("127.0.0.1:{port}"))));
+        members.collect::<Result<_, _>>().map(Self).map_err(Failure::new)
     }
 
     /// Creates `count` members, each on its own loopback address, so that placement treats them as separate machines.
@@ -180,7 +166,7 @@ impl Servers {
 
     /// Returns the process id of a running node.
     pub fn pid(&self, node: u64) -> Result<u32, Failure> {
-        self.children.pid(node)
+        Ok(self.children.process(node)?.child.id())
     }
 
     /// Kills a node with SIGKILL and waits for it to exit.
@@ -225,21 +211,23 @@ fn command(settings: &ClusterSettings, node: u64, addr: &str, place: &[String]) 
     command
 }
 
+/// Repeats `attempt` until it succeeds, a server exits, or the time limit passes.
+async fn while_starting<T, F>(servers: &mut Servers, what: &str, attempt: impl Fn() -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let checked = || {
+        let (running, attempt) = (servers.check(), attempt());
+        async move { if let Err(exited) = running { Ok(Err(exited)) } else { attempt.await.map(Ok) } }
+    };
+    until(SERVES_WITHIN, ASK_EVERY, checked).await.map_err(Failure::doing(what))?
+}
+
 /// Waits until every node is ready and knows a leader for every partition. Returns how long that took.
 pub async fn wait_until_served(servers: &mut Servers, client: &Client, nodes: usize) -> Result<Duration, Failure> {
     let start = Instant::now();
-    loop {
-        servers.check()?;
-        let missing = match client.status().await {
-            Ok(statuses) => missing(&statuses, nodes),
-            Err(error) => Some(error.to_string()),
-        };
-        let Some(missing) = missing else { return Ok(start.elapsed()) };
-        if start.elapsed() > SERVES_WITHIN {
-            return Err(Failure::new(format!("the cluster did not serve within {SERVES_WITHIN:?}: {missing}")));
-        }
-        sleep(LOOK_EVERY).await;
-    }
+    let served = || async { missing(&client.status().await.map_err(|error| error.to_string())?, nodes).map_or(Ok(()), Err) };
+    while_starting(servers, "the cluster does not serve", served).await.map(|()| start.elapsed())
 }
 
 type Statuses = [(NodeInfo, Result<NodeStatus, Error>)];
@@ -260,17 +248,8 @@ fn missing(statuses: &Statuses, nodes: usize) -> Option<String> {
 
 /// Connects a client to a cluster that may still be starting.
 pub async fn connect(servers: &mut Servers, addrs: &[String], options: &ClientOptions) -> Result<Client, Failure> {
-    let start = Instant::now();
-    loop {
-        servers.check()?;
-        match Client::connect_with(addrs.to_vec(), options.clone()).await {
-            Ok(client) => return Ok(client),
-            Err(error) if start.elapsed() > SERVES_WITHIN => {
-                return Err(Failure::new(format!("no connection within {SERVES_WITHIN:?}: {error}")));
-            }
-            Err(_) => sleep(LOOK_EVERY).await,
-        }
-    }
+    let connect = || async { Client::connect_with(addrs.to_vec(), options.clone()).await.map_err(|error| error.to_string()) };
+    while_starting(servers, "no connection", connect).await
 }
 
 #[cfg(test)]

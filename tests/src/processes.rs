@@ -2,30 +2,26 @@
 //! folder. Only processes that this program started are killed, by their id. Dropping the [`Cluster`] kills those that
 //! remain and removes the folder.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
 use kontiki_client::{Client, ClientOptions};
+pub use kontiki_launcher::DEADLINE;
+use kontiki_launcher::{ASK_EVERY, Process, ensure, log_to, until};
 use kontiki_types::PartitionId;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::process::Child;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::installation::Receiver;
 use crate::ports::free_addr;
 use crate::program;
 
-/// The timeout for anything that a healthy cluster does quickly. It is generous because the machine may be busy.
-pub const DEADLINE: Duration = Duration::from_secs(60);
-/// The interval at which a process is polled.
-const ASK_EVERY: Duration = Duration::from_millis(20);
 /// The number of log lines per process in the report of a failed test.
 const LOG_LINES: usize = 40;
 
@@ -50,7 +46,7 @@ pub struct Server {
     /// Which program it runs.
     program: PathBuf,
     env: Vec<(String, String)>,
-    child: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Server {
@@ -77,7 +73,7 @@ impl Server {
             args,
             program: program::kontiki(),
             env: Vec::new(),
-            child: None,
+            process: None,
         }
     }
 
@@ -178,7 +174,7 @@ impl Server {
 
     /// Its process id, while it runs.
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().and_then(Child::id)
+        self.process.as_ref().map(|process| process.child.id())
     }
 
     /// Starts the process without waiting for it. Its output is appended to its log file.
@@ -187,18 +183,16 @@ impl Server {
     ///
     /// If it is already running, or cannot be started.
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "node {} runs already", self.id);
-        let log = File::options().create(true).append(true).open(&self.log).expect("the log file can be written");
-        let errors = log.try_clone().expect("a file can be opened twice");
-        let env = self.env.iter().map(|(name, value)| (name, value));
-        let child = program::command_of(&self.program, &self.args).envs(env).stdout(log).stderr(errors).spawn();
-        self.child = Some(child.expect("the server can be started"));
+        assert!(self.process.is_none(), "node {} runs already", self.id);
+        let mut command = kontiki_launcher::command(&self.program);
+        let started = log_to(command.args(&self.args).envs(self.env.clone()), &self.log).and_then(Process::spawn);
+        self.process = Some(started.expect("the server can be started"));
     }
 
     /// Sends a signal.
     fn signal(&self, signal: Signal) {
-        let pid = self.pid().unwrap_or_else(|| panic!("node {} does not run", self.id));
-        kill(Pid::from_raw(pid as i32), signal).expect("own children can be signalled");
+        let process = self.process.as_ref().unwrap_or_else(|| panic!("node {} does not run", self.id));
+        process.signal(signal).expect("own children can be signalled");
     }
 
     /// Runs `work` while the process is stopped with SIGSTOP.
@@ -232,11 +226,9 @@ impl Server {
     ///
     /// If it is not running, or does not exit in time.
     pub async fn ended(&mut self) -> ExitStatus {
-        let child = self.child.as_mut().unwrap_or_else(|| panic!("node {} does not run", self.id));
-        let status = timeout(DEADLINE, child.wait()).await;
-        let status = status.unwrap_or_else(|_| panic!("node {} does not end:\n{}", self.id, self.log_tail(LOG_LINES)));
-        self.child = None;
-        status.expect("own children can be waited for")
+        let status = self.process.as_mut().unwrap_or_else(|| panic!("node {} does not run", self.id)).ended(DEADLINE).await;
+        self.process = None;
+        status.unwrap_or_else(|why| panic!("node {}, {why}:\n{}", self.id, self.log_tail(LOG_LINES)))
     }
 
     /// Waits until `/readyz` returns 200.
@@ -259,13 +251,13 @@ impl Server {
     }
 
     async fn ready_or_says(&mut self, reasons: &[&str]) -> Result<(), String> {
-        let until = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + DEADLINE;
         let mut last = String::from("it was not asked");
         loop {
-            if let Some(child) = &mut self.child
-                && let Some(status) = child.try_wait().map_err(|error| error.to_string())?
+            if let Some(process) = &mut self.process
+                && let Some(status) = process.child.try_wait().map_err(|error| error.to_string())?
             {
-                self.child = None;
+                self.process = None;
                 return Err(format!("node {} ended ({status}) before it was ready:\n{}", self.id, self.log_tail(LOG_LINES)));
             }
             match get(&self.http, "/readyz").await {
@@ -273,7 +265,7 @@ impl Server {
                 Ok((code, body)) => last = format!("/readyz said {code}: {body}"),
                 Err(error) => last = format!("/readyz: {error} (before: {last})").chars().take(300).collect(),
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 let tail = self.log_tail(LOG_LINES);
                 return Err(format!("node {} is not ready after {DEADLINE:?}: {last}\n{tail}", self.id));
             }
@@ -287,15 +279,7 @@ impl Server {
     ///
     /// If it does not in time.
     pub async fn says(&self, words: &str, or: &str) {
-        let until = Instant::now() + DEADLINE;
-        loop {
-            let said = self.log_text();
-            if said.contains(words) || said.contains(or) {
-                return;
-            }
-            assert!(Instant::now() < until, "node {} has said neither `{words}` nor `{or}`:\n{said}", self.id);
-            sleep(ASK_EVERY).await;
-        }
+        self.logs(&format!("`{words}` or `{or}`"), |log| log.contains(words) || log.contains(or)).await;
     }
 
     /// Waits until the log contains `words` at least `times` times, counted over all starts.
@@ -304,11 +288,12 @@ impl Server {
     ///
     /// If it does not in time.
     pub async fn says_often(&self, words: &str, times: usize) {
-        let until = Instant::now() + DEADLINE;
-        while self.log_text().matches(words).count() < times {
-            assert!(Instant::now() < until, "node {} has not said `{words}` {times} times:\n{}", self.id, self.log_text());
-            sleep(ASK_EVERY).await;
-        }
+        self.logs(&format!("`{words}` {times} times"), |log| log.matches(words).count() >= times).await;
+    }
+
+    async fn logs(&self, what: &str, holds: impl Fn(&str) -> bool) {
+        let logged = until(DEADLINE, ASK_EVERY, || std::future::ready(ensure(holds(&self.log_text()), what))).await;
+        logged.unwrap_or_else(|why| panic!("node {} has not logged, {why}\n{}", self.id, self.log_text()));
     }
 
     /// Returns a handle for following the installation of a partition's snapshot. Call this before the server is started.
@@ -339,15 +324,6 @@ impl Drop for Server {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("--- the last of node {} ({})\n{}", self.id, self.addr, self.log_tail(LOG_LINES));
-        }
-        let Some(mut child) = self.child.take() else { return };
-        // Wait for the process to exit, or it would keep writing to its folder while that is removed.
-        let _ = child.start_kill();
-        for _ in 0..1000 {
-            if !matches!(child.try_wait(), Ok(None)) {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(1));
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Locates the real `kontiki` program, and runs its commands to completion.
 
 use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
+pub use kontiki_launcher::tail;
 use tokio::process::Command;
 
 /// The timeout of one command. It is generous because the machine may be busy.
@@ -72,12 +73,8 @@ pub fn command<S: AsRef<std::ffi::OsStr>>(args: impl IntoIterator<Item = S>) -> 
 
 /// Like `command`, for another program such as an older version.
 pub fn command_of<S: AsRef<std::ffi::OsStr>>(program: &Path, args: impl IntoIterator<Item = S>) -> Command {
-    let mut command = Command::new(program);
-    command.args(args).stdin(Stdio::null()).kill_on_drop(true);
-    // The `KONTIKI_` variables of the user who runs the tests must not affect them.
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KONTIKI_")) {
-        command.env_remove(name);
-    }
+    let mut command = Command::from(kontiki_launcher::command(program));
+    command.args(args).kill_on_drop(true);
     command
 }
 
@@ -108,14 +105,4 @@ pub async fn run_at(addrs: &[String], args: &[&str]) -> Said {
     let addrs = addrs.join(",");
     let all: Vec<&str> = ["--endpoints", &addrs].into_iter().chain(args.iter().copied()).collect();
     run(all).await
-}
-
-/// Returns the last lines of a file for a report, or a note if the file cannot be read.
-pub fn tail(path: &Path, lines: usize) -> String {
-    let text = match std::fs::read(path) {
-        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Err(error) => return format!("({} cannot be read: {error})", path.display()),
-    };
-    let all: Vec<&str> = text.lines().collect();
-    all[all.len().saturating_sub(lines)..].join("\n")
 }

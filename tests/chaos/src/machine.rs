@@ -5,10 +5,11 @@
 //! through `Wire`.
 
 use std::net::Ipv4Addr;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
+use kontiki_launcher::Process;
 use nix::sched::{CloneFlags, unshare};
 
 use crate::kernel;
@@ -20,7 +21,7 @@ const CARD: &str = "wire";
 /// The maximum packet size in bytes. It is Ethernet's, so that packet loss has a realistic effect.
 const MTU: &str = "1500";
 
-type Started = std::io::Result<Child>;
+type Started = std::io::Result<Process>;
 
 /// A handle to the thread that starts a machine's processes. The thread must outlive them, because they are killed when it
 /// exits.
@@ -79,7 +80,7 @@ impl Machine {
 
 fn serve(jobs: &Receiver<(Command, Sender<Started>)>) {
     while let Ok((mut command, answer)) = jobs.recv() {
-        let _ = answer.send(command.spawn());
+        let _ = answer.send(Process::spawn(&mut command));
     }
 }
 

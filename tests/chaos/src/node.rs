@@ -1,13 +1,10 @@
 //! A node of the cluster: a `kontiki server` process with its machine, disk, log file and simulated faults.
 
-use std::fs::File;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 
 use kontiki_client::Secret;
-use kontiki_tests::program;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use kontiki_launcher::{Process, log_to, tail};
+use nix::sys::signal::Signal;
 
 use crate::disk::Disk;
 use crate::machine::Machine;
@@ -44,6 +41,8 @@ pub struct Node {
     /// The command-line arguments that tell it which cluster to form or join.
     belongs: Vec<String>,
     common: Common,
+    // Declared before the machine and the disk, so that the process has exited when they are removed.
+    process: Option<Process>,
     machine: Machine,
     proxy: Option<Proxy>,
     /// Its disk.
@@ -51,7 +50,6 @@ pub struct Node {
     told: Told,
     /// Its current clock and disk faults.
     pub suffering: Suffering,
-    child: Option<Child>,
     /// Whether it was sent SIGSTOP.
     pub paused: bool,
     /// Whether the process is allowed to exit, because the harness is stopping it or started it under a fault that may make it
@@ -117,7 +115,7 @@ impl Node {
             disk,
             told,
             suffering,
-            child: None,
+            process: None,
             paused: false,
             may_end: true,
             ended: Vec::new(),
@@ -131,7 +129,7 @@ impl Node {
 
     /// Returns the last lines of its log.
     pub fn log_tail(&self, lines: usize) -> String {
-        program::tail(&self.log(), lines)
+        tail(&self.log(), lines)
     }
 
     /// Makes the node join through these addresses when it next starts with an empty disk.
@@ -153,11 +151,7 @@ impl Node {
             return Ok(());
         }
         let trouble = |error: std::io::Error| format!("node {} cannot be started: {error}", self.number);
-        let log = File::options().create(true).append(true).open(self.log()).map_err(trouble)?;
-        let mut command = Command::new(&self.common.program);
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KONTIKI_")) {
-            command.env_remove(name);
-        }
+        let mut command = kontiki_launcher::command(&self.common.program);
         command
             .args(self.args.iter().chain(&self.belongs))
             .env("LD_PRELOAD", &self.common.library)
@@ -168,8 +162,8 @@ impl Node {
         if self.proxy.is_some() {
             command.env(preload::ADDRESS, &self.host).env(preload::PARENT, std::process::id().to_string());
         }
-        command.stdin(Stdio::null()).stdout(log.try_clone().map_err(trouble)?).stderr(log);
-        self.child = Some(self.machine.start(command).map_err(trouble)?);
+        log_to(&mut command, &self.log()).map_err(trouble)?;
+        self.process = Some(self.machine.start(command).map_err(trouble)?);
         (self.paused, self.may_end) = (false, false);
         Ok(())
     }
@@ -186,13 +180,13 @@ impl Node {
 
     /// Returns whether the process exists, even if it is paused.
     pub fn is_running(&mut self) -> bool {
-        let Some(child) = &mut self.child else { return false };
-        let how = match child.try_wait() {
+        let Some(process) = &mut self.process else { return false };
+        let how = match process.child.try_wait() {
             Ok(None) => return true,
             Ok(Some(status)) => status.to_string(),
             Err(error) => error.to_string(),
         };
-        self.child = None;
+        self.process = None;
         if !self.may_end {
             self.ended.push(format!("node {} has ended by itself: {how}\n{}", self.number, self.log_tail(10)));
         }
@@ -206,8 +200,8 @@ impl Node {
     }
 
     fn signal(&mut self, signal: Signal) -> Result<(), String> {
-        let Some(child) = &self.child else { return Ok(()) };
-        kill(Pid::from_raw(child.id() as i32), signal).map_err(|error| format!("node {}: {signal}: {error}", self.number))
+        let Some(process) = &self.process else { return Ok(()) };
+        process.signal(signal).map_err(|error| format!("node {}: {signal}: {error}", self.number))
     }
 
     /// Sends SIGKILL without waiting for the exit.
@@ -259,15 +253,6 @@ impl Node {
     pub fn suffer(&mut self, suffering: Suffering) -> Result<(), String> {
         self.suffering = suffering;
         self.told.tell(&suffering).map_err(|error| error.to_string())
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // The process must exit before its disk is removed.
-        let Some(mut child) = self.child.take() else { return };
-        let _ = child.kill();
-        let _ = child.wait();
     }
 }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kontiki_chaos::preload::{self, Suffering, Told};
 use kontiki_client::Client;
-use kontiki_tests::processes::{DEADLINE, Server};
-use tokio::time::{Instant, sleep};
+use kontiki_launcher::{ensure, eventually};
+use kontiki_tests::processes::Server;
 
 const VALUE_BYTES: usize = 1024 * 1024;
 /// More values than the server ever holds in memory.
@@ -35,20 +35,13 @@ async fn fails_and_goes_on(ill: Suffering) {
         written += 1;
         assert!(written < VALUES_MAX, "the disk fails, and nothing comes of it");
     }
-    let until = Instant::now() + DEADLINE;
-    while server.http_get("/readyz").await.expect("it lives").0 != 503 {
-        assert!(Instant::now() < until, "it takes no writes, and says that it is ready");
-        sleep(Duration::from_millis(20)).await;
-    }
+    let unready = || async { ensure(server.http_get("/readyz").await.expect("it lives").0 == 503, "it takes no writes") };
+    eventually("it says that it is not ready", unready).await;
     let (code, body) = server.http_get("/livez").await.expect("it lives");
     assert_eq!(code, 200, "{body}");
 
     told.tell(&Suffering::default()).expect("written");
-    let until = Instant::now() + DEADLINE;
-    while let Err(error) = client.put("after", "it works again").await {
-        assert!(Instant::now() < until, "the disk works again, and the server does not: {error}");
-        sleep(Duration::from_millis(100)).await;
-    }
+    eventually("the server works again", || client.put("after", "it works again")).await;
     server.ready().await.unwrap_or_else(|why| panic!("{why}"));
     for at in 0..written {
         let row = client.get(key(at)).await.expect("got").unwrap_or_else(|| panic!("{} was acknowledged, and is gone", key(at)));

@@ -7,16 +7,16 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use kontiki_chaos::nemesis::draw::Plan;
 use kontiki_chaos::nemesis::{Fault, Kind, Shape};
 use kontiki_chaos::report::gaps;
 use kontiki_chaos::run::Outcome;
 use kontiki_checker::history::read_json;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use kontiki_launcher::{ASK_EVERY, Process, ensure, until};
+use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 /// The time limit for a run to exit.
@@ -36,17 +36,6 @@ fn left(folder: &Path) -> Vec<String> {
     let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
     let lines = processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
     lines.map(|line| String::from_utf8_lossy(&line).replace('\0', " ")).filter(|line| line.contains(&folder)).collect()
-}
-
-fn wait(mut child: Child) -> Option<i32> {
-    let until = Instant::now() + END_WITHIN;
-    loop {
-        match child.try_wait().expect("own children can be waited for") {
-            Some(status) => return status.code(),
-            None if Instant::now() > until => panic!("{child:?} does not end"),
-            None => std::thread::sleep(Duration::from_millis(20)),
-        }
-    }
 }
 
 #[test]
@@ -121,23 +110,20 @@ fn without_a_room_networks_are_cut_all_the_same() {
     assert_eq!(left(folder.path()), Vec::<String>::new());
 }
 
-#[test]
-fn nothing_is_left_after_an_interrupt_nor_after_a_sudden_death() {
+#[tokio::test]
+async fn nothing_is_left_after_an_interrupt_nor_after_a_sudden_death() {
     let (interrupt, death) = ((Signal::SIGINT, Some(130)), (Signal::SIGKILL, None));
     for ((signal, code), room) in [(interrupt, None), (death, None), (interrupt, Some("--no-room")), (death, Some("--no-room"))] {
         let folder = tempfile::tempdir().expect("a folder");
         let args: Vec<&str> = ["--time", "60s", "--nemesis", "none"].into_iter().chain(room).collect();
-        let mut child = chaos(&folder, &args).stdout(Stdio::piped()).spawn().expect("it runs");
-        let out = BufReader::new(child.stdout.take().expect("piped"));
+        let mut process = Process::spawn(chaos(&folder, &args).stdout(Stdio::piped())).expect("it runs");
+        let out = BufReader::new(process.child.stdout.take().expect("piped"));
         let begun = out.lines().map_while(Result::ok).any(|line| line.contains("callers begin"));
         assert!(begun, "it ended before the cluster served");
         assert!(left(folder.path()).len() > 3, "the harness and three nodes run");
-        kill(Pid::from_raw(child.id() as i32), signal).expect("own children can be signalled");
-        assert_eq!(wait(child), code);
-        let until = Instant::now() + END_WITHIN;
-        while !left(folder.path()).is_empty() {
-            assert!(Instant::now() < until, "still running after {signal}: {:?}", left(folder.path()));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        process.signal(signal).expect("own children can be signalled");
+        assert_eq!(process.ended(END_WITHIN).await.expect("it ends").code(), code);
+        let gone = || async { ensure(left(folder.path()).is_empty(), format!("{signal} leaves {:?}", left(folder.path()))) };
+        until(END_WITHIN, ASK_EVERY, gone).await.expect("nothing is left");
     }
 }

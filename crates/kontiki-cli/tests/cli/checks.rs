@@ -1,12 +1,11 @@
 //! `check` and `server --check-period`, on clusters whose data is intact.
 
 use std::process::Stdio;
-use std::time::Duration;
 
+use kontiki_launcher::{ensure, eventually};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
-use crate::{DEADLINE, Server, command, run};
+use crate::{Server, command, run};
 
 async fn json_of(server: &Server, args: &[&str]) -> Value {
     serde_json::from_str(&server.ok(&[args, &["-o", "json"]].concat()).await).expect("JSON")
@@ -14,15 +13,11 @@ async fn json_of(server: &Server, args: &[&str]) -> Value {
 
 /// Waits until every partition in the JSON of `kontiki partitions` meets a condition.
 async fn all_partitions(server: &Server, are: impl Fn(&Value) -> bool) {
-    let until = Instant::now() + DEADLINE;
-    loop {
+    let all_are = || async {
         let listed = json_of(server, &["partitions"]).await;
-        if listed["partitions"].as_array().expect("a list").iter().all(&are) {
-            return;
-        }
-        assert!(Instant::now() < until, "{listed}");
-        sleep(Duration::from_millis(100)).await;
-    }
+        ensure(listed["partitions"].as_array().expect("a list").iter().all(&are), listed)
+    };
+    eventually("all partitions are as expected", all_are).await;
 }
 
 #[tokio::test]

@@ -3,12 +3,13 @@
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
 
+use kontiki_launcher::{ensure, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::{DEADLINE, Server};
 
@@ -53,14 +54,12 @@ impl Running {
 
 /// Waits until there are `count` leases, and returns them.
 pub(crate) async fn leases(server: &Server, count: usize) -> Vec<Value> {
-    let until = Instant::now() + DEADLINE;
-    loop {
+    let counted = || async {
         let listed: Value = serde_json::from_str(&server.ok(&["lease", "list", "-o", "json"]).await).expect("JSON");
-        match listed["leases"].as_array().expect("a list") {
-            leases if leases.len() == count => return leases.clone(),
-            leases => assert!(Instant::now() < until, "{leases:?}"),
-        }
-    }
+        let leases = listed["leases"].as_array().expect("a list").clone();
+        ensure(leases.len() == count, listed).map(|()| leases)
+    };
+    eventually(&format!("there are {count} leases"), counted).await
 }
 
 #[tokio::test]
@@ -142,6 +141,6 @@ async fn a_command_is_stopped_when_the_cluster_falls_silent() {
     let mut server = Server::start(&[], &[], Stdio::null()).await;
     let mut holder = Running::start(&server, &["lock", "job", "--ttl", "3s", "--", "sh", "-c", "echo holds; exec sleep 100"]);
     assert_eq!(holder.line().await, "holds");
-    server.child.kill().await.expect("its own child");
+    server.process.kill().expect("its own child");
     assert_eq!(holder.end().await.0, Some(75));
 }

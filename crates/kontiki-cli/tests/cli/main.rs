@@ -18,29 +18,22 @@ mod signals;
 mod traces;
 mod variables;
 
-use std::net::TcpListener;
 use std::process::{ExitStatus, Output, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use kontiki_launcher::ports::free_addr;
+use kontiki_launcher::{DEADLINE, Process};
+use nix::sys::signal::Signal;
 use tempfile::TempDir;
-use tokio::process::{Child, Command};
+use tokio::process::{ChildStderr, Command};
 use tokio::time::{Instant, timeout};
 
 /// The program.
 const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
-/// The timeout for any wait. It is generous because the machine may be busy.
-const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Builds a command of the program, without the `KONTIKI_` variables of the user who runs the tests.
 fn command(args: &[&str]) -> Command {
-    let mut command = Command::new(KONTIKI);
-    command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KONTIKI_")) {
-        command.env_remove(name);
-    }
+    let mut command = Command::from(kontiki_launcher::command(KONTIKI));
+    command.args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command
 }
 
@@ -53,24 +46,9 @@ async fn run(command: &mut Command) -> (Option<i32>, String, String) {
     (status.code(), text(stdout), text(stderr))
 }
 
-/// Returns a free local address with a port below the kernel's ephemeral range.
-fn free_addr() -> String {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let begin = (std::process::id() % 50) as u16 * 50;
-    loop {
-        let port = 30_000 + (begin + NEXT.fetch_add(1, Ordering::Relaxed)) % 2700;
-        // Reserve the port number by leaving a UDP socket bound to it. Tests in other processes then skip it, even while the
-        // server is down.
-        let is_reserved = std::net::UdpSocket::bind(("127.0.0.1", port)).map(std::mem::forget).is_ok();
-        if is_reserved && TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return format!("127.0.0.1:{port}");
-        }
-    }
-}
-
 /// A single-node server.
 struct Server {
-    child: Child,
+    process: Process,
     addr: String,
     // Declared last, so that the folder is removed after the process has been killed.
     _folder: TempDir,
@@ -87,11 +65,12 @@ impl Server {
         let (addr, data) = (free_addr(), folder.path().join("data").to_string_lossy().into_owned());
         let mut command = command(&["server", "--data", &data, "--listen", &addr]);
         command.args(options).envs(variables.iter().copied()).stdout(Stdio::null()).stderr(log);
-        let mut server = Self { child: command.spawn().expect("it can be started"), addr, _folder: folder };
+        let mut server =
+            Self { process: Process::spawn(command.as_std_mut()).expect("it can be started"), addr, _folder: folder };
         let until = Instant::now() + DEADLINE;
         // Exit code 6 (denied) also shows that the server is up, if it requires authentication.
         while !matches!(server.run(&["--timeout", "2s", "scan", "--count"]).await.0, Some(0 | 6)) {
-            let ended = server.child.try_wait().expect("its own child");
+            let ended = server.process.child.try_wait().expect("its own child");
             assert!(ended.is_none() && Instant::now() < until, "it does not serve: {ended:?}");
         }
         server
@@ -116,10 +95,14 @@ impl Server {
         out
     }
 
+    /// Takes the pipe of its log.
+    fn log(&mut self) -> ChildStderr {
+        ChildStderr::from_std(self.process.child.stderr.take().expect("piped")).expect("a pipe")
+    }
+
     /// Sends SIGTERM, and returns the exit status.
     async fn stop(mut self) -> ExitStatus {
-        let pid = self.child.id().expect("it runs");
-        kill(Pid::from_raw(pid as i32), Signal::SIGTERM).expect("own children can be signalled");
-        timeout(DEADLINE, self.child.wait()).await.expect("it ends in time").expect("its own child")
+        self.process.signal(Signal::SIGTERM).expect("own children can be signalled");
+        self.process.ended(DEADLINE).await.expect("it ends in time")
     }
 }

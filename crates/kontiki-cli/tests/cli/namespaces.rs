@@ -137,8 +137,8 @@ async fn restore_and_recover_keep_all_namespaces_with_their_users() {
     ] {
         ok(&old, &format!("{line} {root}")).await;
     }
-    let Server { mut child, _folder: data, .. } = old;
-    child.kill().await.expect("killed");
+    let Server { mut process, _folder: data, .. } = old;
+    process.kill().expect("killed");
 
     let recover = format!("recover --force --from {}/data --to", data.path().display());
     for line in [format!("restore --from {dir}/4 --data"), recover] {

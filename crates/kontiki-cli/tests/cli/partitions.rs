@@ -1,12 +1,11 @@
 //! Tests `partition` and `partitions` against a server, both their human-readable output and the output that scripts rely on.
 
 use std::process::Stdio;
-use std::time::Duration;
 
+use kontiki_launcher::{ensure, eventually};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
-use crate::{DEADLINE, Server};
+use crate::Server;
 
 async fn json_of(server: &Server, line: &str) -> Value {
     let args: Vec<&str> = ["-o", "json"].into_iter().chain(line.split(' ')).collect();
@@ -33,11 +32,8 @@ async fn splits_and_merges_say_what_is_so_and_can_be_repeated() {
     let merged = json_of(&server, "partition merge -e base64 --at /wA=").await;
     assert_eq!((&merged["changed"], &merged["gone"]), (&json!(true), &split["partitions"][2]["partition"]));
 
-    let until = Instant::now() + DEADLINE;
-    while !json_of(&server, "partitions").await["partitions"][1]["size_bytes"].is_u64() {
-        assert!(Instant::now() < until, "no size is told");
-        sleep(Duration::from_millis(100)).await;
-    }
+    let sized = || async { ensure(json_of(&server, "partitions").await["partitions"][1]["size_bytes"].is_u64(), "none is") };
+    eventually("a size is reported", sized).await;
     let listed = said("partition list").await;
     assert!(listed.contains("SIZE") && listed.contains(" ms/s") && !listed.contains("REMARK"), "{listed}");
     assert!(listed.contains("STORED") && listed.contains(" manual "), "{listed}");

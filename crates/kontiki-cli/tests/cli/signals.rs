@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use kontiki_launcher::{Process, ensure, eventually, until};
+use nix::sys::signal::Signal;
 use tokio::net::UnixDatagram;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::shell::Shell;
 use crate::{DEADLINE, Server, command, free_addr};
@@ -17,17 +17,13 @@ use crate::{DEADLINE, Server, command, free_addr};
 async fn a_server_that_waits_for_others_is_stopped_as_any_other() {
     let folder = tempfile::tempdir().expect("a folder");
     let data = folder.path().join("data").to_string_lossy().into_owned();
-    let mut child =
-        command(&["server", "--data", &data, "--listen", &free_addr(), "--join", &free_addr()]).spawn().expect("it starts");
+    let mut server = command(&["server", "--data", &data, "--listen", &free_addr(), "--join", &free_addr()]);
+    let mut server = Process::spawn(server.as_std_mut()).expect("it starts");
     // The server listens for signals before it opens its data directory.
-    let until = Instant::now() + DEADLINE;
-    while !Path::new(&data).exists() {
-        assert!(Instant::now() < until, "it makes no data directory");
-        sleep(Duration::from_millis(5)).await;
-    }
-    kill(Pid::from_raw(child.id().expect("it runs") as i32), Signal::SIGTERM).expect("own children can be signalled");
-    let status = timeout(DEADLINE, child.wait()).await.expect("it ends").expect("its own child");
-    assert_eq!(status.code(), Some(0));
+    let opened = || async { ensure(Path::new(&data).exists(), "there is no data directory") };
+    until(DEADLINE, Duration::from_millis(5), opened).await.expect("it opens its data");
+    server.signal(Signal::SIGTERM).expect("own children can be signalled");
+    assert_eq!(server.ended(DEADLINE).await.expect("it ends").code(), Some(0));
 }
 
 #[tokio::test]
@@ -128,10 +124,8 @@ async fn an_import_notes_its_progress_at_every_stopping_signal() {
     for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM] {
         let mut import = Shell::start(&server.addr, "exec kontiki import - --state state");
         import.write(&format!("{{\"key\":\"{signal}\",\"value\":\"v\"}}\n"));
-        let until = Instant::now() + DEADLINE;
-        while server.run(&["get", signal.as_str()]).await.0 != Some(0) {
-            assert!(Instant::now() < until, "the row is not imported");
-        }
+        let found = || async { ensure(server.run(&["get", signal.as_str()]).await.0 == Some(0), "it is missing") };
+        eventually("the row is imported", found).await;
         import.signal(signal);
         import.until("1 row put and checkpointed").await;
         assert_eq!(import.end().await.signal(), Some(signal as i32));

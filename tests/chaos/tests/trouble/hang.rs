@@ -4,13 +4,15 @@
 use std::path::Path;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kontiki_chaos::preload::{self, Suffering, Told};
 use kontiki_client::{Client, ScanOptions, WriteBatch};
+use kontiki_launcher::{ASK_EVERY, ensure, eventually, until};
 use kontiki_tests::processes::{Cluster, Cuts, Server};
 use kontiki_types::NodeId;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 
-use super::{ASK_EVERY, WITHIN};
+use super::WITHIN;
 
 /// Makes the server preload the fault injection library at its next start.
 fn preloaded(server: &mut Server, folder: &Path) -> Told {
@@ -23,12 +25,11 @@ fn preloaded(server: &mut Server, folder: &Path) -> Told {
 
 /// Waits until an HTTP health probe fails because the disk hangs.
 async fn reports_the_hang(server: &Server, probe: &str) {
-    let reported = async {
-        while !matches!(server.http_get(probe).await, Ok((503, body)) if body.contains("the disk hangs")) {
-            sleep(ASK_EVERY).await;
-        }
+    let reported = || async {
+        let answer = server.http_get(probe).await;
+        ensure(matches!(&answer, Ok((503, body)) if body.contains("the disk hangs")), format!("{probe} says {answer:?}"))
     };
-    timeout(WITHIN, reported).await.unwrap_or_else(|_| panic!("{probe} does not report the hang:\n{}", server.log_tail(20)));
+    until(WITHIN, ASK_EVERY, reported).await.unwrap_or_else(|why| panic!("{why}\n{}", server.log_tail(20)));
 }
 
 /// Returns how many partitions a node claims to lead.
@@ -39,11 +40,8 @@ async fn led_by(client: &Client, node: NodeId) -> usize {
 }
 
 async fn until_it_leads(client: &Client, node: NodeId, holds: impl Fn(usize) -> bool) {
-    let until = Instant::now() + WITHIN;
-    while !holds(led_by(client, node).await) {
-        assert!(Instant::now() < until, "{node} leads {} partitions", led_by(client, node).await);
-        sleep(ASK_EVERY).await;
-    }
+    let leads = || led_by(client, node).map(|led| ensure(holds(led), format!("{node} leads {led} partitions")));
+    eventually("the leaderships have moved", leads).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,12 +15,7 @@ use kontiki_chaos::cluster::{Cluster, Shape};
 use kontiki_chaos::node::Common;
 use kontiki_chaos::preload;
 use kontiki_client::{Client, ClientOptions};
-use tokio::time::{Instant, sleep};
-
-/// The time limit for any wait, generous enough for a busy machine.
-const WITHIN: Duration = Duration::from_secs(60);
-/// The polling interval.
-const ASK_EVERY: Duration = Duration::from_millis(20);
+use kontiki_launcher::{DEADLINE as WITHIN, eventually};
 
 /// Returns the configuration for three nodes with three user partitions.
 fn shape(folder: &Path) -> Shape {
@@ -47,13 +42,6 @@ fn start(shape: Shape) -> Result<Cluster, String> {
 
 /// Connects a client as soon as a node responds.
 async fn client(cluster: &Cluster, timeout: Duration) -> Client {
-    let until = Instant::now() + WITHIN;
     let options = ClientOptions { timeout, ..ClientOptions::default() };
-    loop {
-        match cluster.client(0, options.clone()).await {
-            Ok(client) => return client,
-            Err(why) => assert!(Instant::now() < until, "{why}"),
-        }
-        sleep(ASK_EVERY).await;
-    }
+    eventually("a node responds", || cluster.client(0, options.clone())).await
 }

@@ -8,11 +8,11 @@ use kontiki_chaos::links::Rule;
 use kontiki_chaos::preload::Suffering;
 use kontiki_chaos::room;
 use kontiki_client::Client;
+use kontiki_launcher::{ASK_EVERY, ensure};
 use kontiki_tests::load::Load;
 use nix::sched::{CloneFlags, unshare};
-use tokio::time::{Instant, sleep};
 
-use super::{ASK_EVERY, WITHIN, client, shape, start};
+use super::{WITHIN, client, shape, start};
 
 /// The delay of a sync or response. It is twice the minimum latency at which a node counts as slow.
 const SLOW_MS: u64 = 40;
@@ -23,19 +23,15 @@ type Leaders = BTreeMap<u64, u64>;
 
 /// Waits until the leaders satisfy `holds`.
 async fn until(what: &str, cluster: &Cluster, client: &Client, holds: impl Fn(&Leaders) -> bool) {
-    let deadline = Instant::now() + WITHIN;
-    loop {
-        let leaders = cluster.leaders(client).await;
-        if leaders.as_ref().is_ok_and(|leaders| leaders.len() == 4 && holds(leaders)) {
-            return;
-        }
-        if Instant::now() >= deadline {
-            // Report the latencies, because an overloaded test machine makes all nodes equally slow, so that none stands out.
-            let statuses = client.status().await.unwrap_or_default().into_iter().filter_map(|(_, status)| status.ok());
-            let latencies: Vec<_> = statuses.map(|status| (status.node.id, status.fsync_us, status.round_trips_us)).collect();
-            panic!("{what}: {leaders:?}; fsyncs and round trips in us: {latencies:?}");
-        }
-        sleep(ASK_EVERY).await;
+    let led = || async {
+        let leaders = cluster.leaders(client).await?;
+        ensure(leaders.len() == 4 && holds(&leaders), format!("{leaders:?}"))
+    };
+    if let Err(why) = kontiki_launcher::until(WITHIN, ASK_EVERY, led).await {
+        // Report the latencies, because an overloaded test machine makes all nodes equally slow, so that none stands out.
+        let statuses = client.status().await.unwrap_or_default().into_iter().filter_map(|(_, status)| status.ok());
+        let latencies: Vec<_> = statuses.map(|status| (status.node.id, status.fsync_us, status.round_trips_us)).collect();
+        panic!("{what}: {why}; fsyncs and round trips in us: {latencies:?}");
     }
 }
 

@@ -4,21 +4,23 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use kontiki_chaos::cluster::Shape;
 use kontiki_chaos::disk::Disk;
 use kontiki_chaos::links::Rule;
 use kontiki_chaos::node::Node;
 use kontiki_chaos::operator::Operator;
 use kontiki_client::Client;
+use kontiki_launcher::{ensure, eventually};
 use kontiki_tests::bulk::Bulk;
 use kontiki_tests::installation::{LOG, Moment, Receiver};
 use kontiki_tests::load::Load;
 use kontiki_tests::program;
 use kontiki_types::{PartitionMap, Role};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::{ASK_EVERY, WITHIN, client, shape, start};
+use super::{WITHIN, client, shape, start};
 
 const MIB: u64 = 1024 * 1024;
 /// The node that loses its disk.
@@ -52,15 +54,8 @@ async fn cluster(shape: Shape) -> (Operator, Client) {
 
 /// Waits until the partition map satisfies `holds`.
 async fn until(what: &str, client: &Client, holds: impl Fn(&PartitionMap) -> bool) {
-    let deadline = Instant::now() + WITHIN;
-    loop {
-        let map = client.refresh_map().await;
-        if map.as_ref().is_ok_and(|map| holds(map)) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "not in time: {what}: {map:?}");
-        sleep(ASK_EVERY).await;
-    }
+    let checked = || client.refresh_map().map(|map| ensure(map.as_ref().is_ok_and(|map| holds(map)), format!("{map:?}")));
+    eventually(what, checked).await;
 }
 
 /// Returns whether each partition has three voters, all on member nodes.
@@ -171,11 +166,8 @@ async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() 
         let node = cluster.node(sender).expect("there");
         Receiver::new(node.http.clone(), node.log(), bulk.partition())
     };
-    let deadline = Instant::now() + WITHIN;
-    while sends.figure("kontiki_snapshots_failed").await == 0 {
-        assert!(Instant::now() < deadline, "the transfer is not given up though nothing arrives");
-        sleep(ASK_EVERY).await;
-    }
+    let failed = || async { ensure(sends.figure("kontiki_snapshots_failed").await > 0, "no snapshot has failed") };
+    eventually("the transfer is given up", failed).await;
     operator.cluster().await.links.mend();
     until("three replicas again", &client, is_redundant).await;
     let (took, received) = (begun.elapsed(), receiver.figure("kontiki_snapshots_received_bytes").await);

@@ -18,28 +18,29 @@ const BLOCK_PORTS: u16 = 50;
 static RESERVED: Mutex<(Vec<UdpSocket>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
 
 /// Reserves a block of ports until the socket is closed.
-fn reserve() -> (UdpSocket, Range<u16>) {
+fn reserve() -> Result<(UdpSocket, Range<u16>), String> {
     let begin = (std::process::id() % u32::from(BLOCKS)) as u16;
     let mut starts = (0..BLOCKS).map(|step| FIRST + (begin + step) % BLOCKS * BLOCK_PORTS);
     let found = starts.find_map(|start| Some((UdpSocket::bind(("127.0.0.1", start)).ok()?, start..start + BLOCK_PORTS)));
-    found.unwrap_or_else(|| panic!("none of the ports {FIRST} to {} on 127.0.0.1 is free", FIRST + BLOCKS * BLOCK_PORTS - 1))
+    found.ok_or_else(|| format!("none of the ports {FIRST} to {} on 127.0.0.1 is free", FIRST + BLOCKS * BLOCK_PORTS - 1))
 }
 
-/// Returns a free port of 127.0.0.1 that no running test has been given before.
-///
-/// # Panics
-///
-/// If no port is free.
-pub fn free_port() -> u16 {
-    let (held, unused) = &mut *RESERVED.lock().expect("an earlier test has found no free port");
+/// Returns a free port of 127.0.0.1 that no running test or benchmark has been given before.
+pub fn try_free_port() -> Result<u16, String> {
+    let (held, unused) = &mut *RESERVED.lock().expect("nothing panics under this lock");
     loop {
         if let Some(port) = unused.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
-            return port;
+            return Ok(port);
         }
-        let (socket, block) = reserve();
+        let (socket, block) = reserve()?;
         held.push(socket);
         *unused = block;
     }
+}
+
+/// Like [`try_free_port`], but panics if no port is free.
+pub fn free_port() -> u16 {
+    try_free_port().expect("a free port")
 }
 
 /// `127.0.0.1:port` for a free port.
@@ -62,7 +63,7 @@ mod tests {
 
     #[test]
     fn a_reserved_block_is_given_to_nobody_else() {
-        let ((_held, one), (_, other)) = (reserve(), reserve());
+        let ((_held, one), (_, other)) = (reserve().unwrap(), reserve().unwrap());
         assert!(one.end <= other.start || other.end <= one.start, "{one:?} overlaps {other:?}");
     }
 }
