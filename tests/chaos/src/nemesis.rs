@@ -91,10 +91,22 @@ pub enum Whom {
     One,
     /// The largest minority of the nodes, but at least one node.
     Minority,
-    /// A majority of the nodes, or exactly half if their number is even. The remaining nodes are not a majority.
+    /// The smallest majority of the nodes.
     Majority,
     /// All nodes.
     All,
+}
+
+impl Whom {
+    /// Returns how many of `nodes` nodes are targeted.
+    fn count(self, nodes: usize) -> usize {
+        match self {
+            Self::Leader | Self::One => 1,
+            Self::Minority => (nodes.saturating_sub(1) / 2).max(1),
+            Self::Majority => nodes / 2 + 1,
+            Self::All => nodes,
+        }
+    }
 }
 
 /// A class of disk system calls.
@@ -113,7 +125,7 @@ pub enum Calls {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Shape {
-    /// A majority on one side, a minority on the other; clients reach both.
+    /// A majority on one side, a minority on the other; clients reach both. Two nodes are cut off from each other.
     Halves {
         /// Whether the node that leads the most partitions is forced into the minority. Otherwise the sides are random.
         leader_in_minority: bool,

@@ -188,13 +188,7 @@ async fn victims(operator: &Operator, fault: Fault, dice: &mut Dice) -> Vec<u64>
         Fault::Partition(_) | Fault::Churn | Fault::TransferStorm => return Vec::new(),
     };
     let mut all = in_order(operator, whom == Whom::Leader, dice).await;
-    let minority = all.len().saturating_sub(1) / 2;
-    all.truncate(match whom {
-        Whom::Leader | Whom::One => 1,
-        Whom::Minority => minority.max(1),
-        Whom::Majority => minority + 1,
-        Whom::All => all.len(),
-    });
+    all.truncate(whom.count(all.len()));
     all
 }
 
@@ -228,6 +222,11 @@ async fn links(operator: &Operator, numbers: &[u64], rule: Rule) {
     }
 }
 
+/// Splits one or more nodes into a minority, which includes the first node, and the rest.
+fn halves(order: &[u64]) -> (&[u64], &[u64]) {
+    order.split_at(Whom::Minority.count(order.len()))
+}
+
 /// Partitions the network in the given shape, and returns a description of the partition.
 async fn cut(operator: &Operator, shape: Shape, dice: &mut Dice) -> Result<String, String> {
     let anybody = matches!(shape, Shape::Halves { leader_in_minority: false } | Shape::Bridge);
@@ -246,7 +245,7 @@ async fn cut(operator: &Operator, shape: Shape, dice: &mut Dice) -> Result<Strin
     let clients = cluster.client_addresses();
     Ok(match shape {
         Shape::Halves { .. } => {
-            let (few, many) = order.split_at(order.len().saturating_sub(1) / 2);
+            let (few, many) = halves(&order);
             cut(&few.iter().map(address).collect::<Vec<_>>(), &many.iter().map(address).collect::<Vec<_>>());
             format!("{} | {}", named(many), named(few))
         }
@@ -400,4 +399,22 @@ async fn storm(operator: &Operator, lasts_ms: u64, dice: &mut Dice) -> String {
         sleep(STORM_EVERY).await;
     }
     format!("{moved} of {asked} handed over")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_is_more_than_half_of_the_nodes() {
+        assert_eq!([1, 2, 3, 4, 5, 6].map(|nodes| Whom::Majority.count(nodes)), [1, 2, 2, 3, 3, 4]);
+    }
+
+    #[test]
+    fn halves_have_a_node_on_each_side() {
+        let order = [5, 4, 3, 2, 1];
+        for (nodes, few) in [(2, 1), (3, 1), (4, 1), (5, 2)] {
+            assert_eq!(halves(&order[..nodes]), (&order[..few], &order[few..nodes]));
+        }
+    }
 }
