@@ -5,26 +5,18 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Client, Endpoint as _};
+use kontiki_proto::v1;
 use kontiki_proto::v1::access_server::Access;
-use kontiki_proto::{error, v1};
-use kontiki_types::{CallError, Error, limits};
+use kontiki_types::limits;
 use tonic::{Request, Response, Status};
 
-use super::{administering, origin, space_of, time_for};
+use super::{administering, client_failed, counted, failed, origin, space_of, time_for};
 use crate::local::Local;
 
 /// `kontiki.v1.Access`.
 pub(crate) struct AccessService {
     local: Local,
     client: Client,
-}
-
-fn failed(error: impl Into<CallError>) -> Status {
-    error::to_status(&error.into())
-}
-
-fn client_failed(error: Error) -> Status {
-    error::error_to_status(&error)
 }
 
 impl AccessService {
@@ -36,11 +28,6 @@ impl AccessService {
     /// Returns the local endpoint for a request's caller, the request's timeout, and its message.
     fn open<T>(&self, request: Request<T>) -> (Local, Duration, T) {
         (self.local.called_from(origin(request.extensions())), time_for(&request), request.into_inner())
-    }
-
-    fn counted<T>(&self, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
-        self.local.this().metrics().grpc(method, &result);
-        result.map(Response::new)
     }
 }
 
@@ -56,7 +43,7 @@ impl Access for AccessService {
         if without_users && let Ok(all) = &mut users {
             all.users.clear();
         }
-        self.counted("Access/Users", users.map(Into::into))
+        counted(&self.local, "Access/Users", users.map(Into::into))
     }
 
     async fn revoked_keys(&self, request: Request<v1::RevokedKeysRequest>) -> Result<Response<v1::RevokedKeysResponse>, Status> {
@@ -66,7 +53,7 @@ impl Access for AccessService {
         } else {
             administering(&self.client, &local, time).revoked_node_keys().await.map_err(client_failed)
         };
-        self.counted("Access/RevokedKeys", revoked.map(Into::into))
+        counted(&self.local, "Access/RevokedKeys", revoked.map(Into::into))
     }
 
     async fn change(&self, request: Request<v1::ChangeAccessRequest>) -> Result<Response<v1::ChangeAccessResponse>, Status> {
@@ -82,13 +69,13 @@ impl Access for AccessService {
             }
         };
         let response = |(version, unconfirmed_node_ids)| v1::ChangeAccessResponse { version, unconfirmed_node_ids };
-        self.counted("Access/Change", changed.map(response))
+        counted(&self.local, "Access/Change", changed.map(response))
     }
 
     async fn await_rules(&self, request: Request<v1::AwaitRulesRequest>) -> Result<Response<v1::AwaitRulesResponse>, Status> {
         let (local, time, message) = self.open(request);
         let kept = local.await_rules(message.version, time).await;
-        self.counted("Access/AwaitRules", kept.map(|()| v1::AwaitRulesResponse {}).map_err(failed))
+        counted(&self.local, "Access/AwaitRules", kept.map(|()| v1::AwaitRulesResponse {}).map_err(failed))
     }
 
     async fn check_write(&self, request: Request<v1::CheckWriteRequest>) -> Result<Response<v1::CheckWriteResponse>, Status> {
@@ -98,12 +85,12 @@ impl Access for AccessService {
             limits::check_range(&range)?;
             local.check_write(range, time).await
         };
-        self.counted("Access/CheckWrite", allowed.await.map(|()| v1::CheckWriteResponse {}).map_err(failed))
+        counted(&self.local, "Access/CheckWrite", allowed.await.map(|()| v1::CheckWriteResponse {}).map_err(failed))
     }
 
     async fn refusals(&self, request: Request<v1::RefusalsRequest>) -> Result<Response<v1::RefusalsResponse>, Status> {
         let (local, time, _) = self.open(request);
-        self.counted("Access/Refusals", local.refusals(time).await.map(Into::into).map_err(failed))
+        counted(&self.local, "Access/Refusals", local.refusals(time).await.map(Into::into).map_err(failed))
     }
 
     type AuditStream = BoxStream<'static, Result<v1::AuditResponse, Status>>;
@@ -115,6 +102,6 @@ impl Access for AccessService {
         } else {
             Ok(administering(&self.client, &local, time).audit(after, follow).map_err(client_failed).boxed())
         };
-        self.counted("Access/Audit", rows.map(|rows| rows.map_ok(Into::into).boxed()))
+        counted(&self.local, "Access/Audit", rows.map(|rows| rows.map_ok(Into::into).boxed()))
     }
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use kontiki_client::{Client, ClusterChange, Join, Joined};
 use kontiki_proto::v1;
 use kontiki_proto::v1::cluster_server::Cluster;
-use kontiki_proto::{CLUSTER_METADATA, convert, error};
+use kontiki_proto::{CLUSTER_METADATA, convert};
 use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId};
 use tonic::{Request, Response, Status};
 
-use super::{administering, origin, time_for};
+use super::{administering, client_failed, failed, origin, time_for};
 use crate::local::Local;
 use crate::state::metrics::Metrics;
 
@@ -40,10 +40,10 @@ impl ClusterService {
         let (partition, to) = (PartitionId(partition_id), NodeId(to_node_id));
         if local_only {
             use kontiki_client::Endpoint as _;
-            local.transfer_leader(partition, to, time).await.map_err(|error| error::to_status(&error))?;
+            local.transfer_leader(partition, to, time).await.map_err(failed)?;
         } else {
             let done = administering(&self.client, &local, time).transfer_leader(partition, to).await;
-            done.map_err(|error| error::error_to_status(&error))?;
+            done.map_err(client_failed)?;
         }
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
@@ -60,7 +60,7 @@ impl ClusterService {
     ) -> Result<Option<Joined>, Status> {
         use kontiki_client::Endpoint as _;
         if local_only {
-            return local.change_cluster(change, time).await.map_err(|error| error::to_status(&error));
+            return local.change_cluster(change, time).await.map_err(failed);
         }
         let client = administering(&self.client, &local, time);
         let done = match change {
@@ -71,29 +71,25 @@ impl ClusterService {
             ClusterChange::Decommission(node) => client.decommission(node).await.map(|()| None),
             ClusterChange::Remove { node, force } => client.remove_node(node, force).await.map(|()| None),
         };
-        done.map_err(|error| error::error_to_status(&error))
+        done.map_err(client_failed)
     }
 
     async fn take_in(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
         let (local, time) = self.caller(&request);
         let v1::JoinRequest { addr, store_id, zone, cluster_name, former_node_id, local_only, known_level } =
             request.into_inner();
-        let store = convert::store_id(&store_id).map_err(refused)?;
+        let store = convert::store_id(&store_id).map_err(failed)?;
         let store =
-            store.ok_or_else(|| refused(Reject::invalid("store_id is not set; a node joins with its data directory's id")))?;
+            store.ok_or_else(|| failed(Reject::invalid("store_id is not set; a node joins with its data directory's id")))?;
         let addr = kontiki_types::address::without_url(&addr).to_owned();
         if addr.is_empty() {
-            return Err(refused(Reject::invalid("addr is not set; give the address that the node will serve at, as host:port")));
+            return Err(failed(Reject::invalid("addr is not set; give the address that the node will serve at, as host:port")));
         }
         let join = Join { addr, store, zone, cluster_name, former: former_node_id.map(NodeId), level: known_level.into() };
         let joined = self.change(local, ClusterChange::Join(join), local_only, time).await?;
         let joined = joined.ok_or_else(|| Status::internal("a join was answered without a number"))?;
         Ok(Response::new(joined.into()))
     }
-}
-
-fn refused(reject: Reject) -> Status {
-    error::to_status(&reject.into())
 }
 
 #[tonic::async_trait]

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use http::HeaderMap;
 use kontiki_client::Endpoint as _;
 use kontiki_proto::v1::diagnostics_server::Diagnostics;
-use kontiki_proto::{TRACEPARENT_METADATA, convert, error, v1};
+use kontiki_proto::{TRACEPARENT_METADATA, convert, v1};
 use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::{CallError, Fault, Reject, encoding};
 use tonic::body::Body;
@@ -15,7 +15,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use tracing::{Instrument as _, Span};
 
-use super::{origin, time_for};
+use super::{counted, failed, origin, time_for};
 use crate::local::Local;
 
 /// `kontiki.v1.Diagnostics`.
@@ -35,9 +35,7 @@ impl DiagnosticsService {
             let reply = local.check(call(request.into_inner())?, time).await?;
             response(reply).ok_or_else(|| CallError::from(Fault::Invariant(format!("{method} has the wrong kind of reply"))))
         };
-        let result = serve.await.map(Response::new).map_err(|failure| error::to_status(&failure));
-        self.0.this().metrics().grpc(method, &result);
-        result
+        counted(&self.0, method, serve.await.map_err(failed))
     }
 }
 
@@ -45,9 +43,7 @@ impl DiagnosticsService {
 impl Diagnostics for DiagnosticsService {
     async fn slow_calls(&self, _: Request<v1::SlowCallsRequest>) -> Result<Response<v1::SlowCallsResponse>, Status> {
         let calls = self.0.this().slow_calls().recent().into_iter().map(Into::into).collect();
-        let result = Ok(Response::new(v1::SlowCallsResponse { node_id: self.0.this().node().0, calls }));
-        self.0.this().metrics().grpc("Diagnostics/SlowCalls", &result);
-        result
+        counted(&self.0, "Diagnostics/SlowCalls", Ok(v1::SlowCallsResponse { node_id: self.0.this().node().0, calls }))
     }
 
     async fn check_span(&self, request: Request<v1::CheckSpanRequest>) -> Result<Response<v1::CheckSpanResponse>, Status> {

@@ -22,20 +22,20 @@ use futures::{FutureExt as _, Stream, StreamExt, TryFutureExt as _};
 use kontiki_client::{ChangesOptions, Client, Endpoint, ScanOptions};
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
+use kontiki_proto::v1;
 use kontiki_proto::v1::kv_server::Kv;
 use kontiki_proto::v1::pinned_server::Pinned;
 use kontiki_proto::wire::ITEM_BYTES;
-use kontiki_proto::{error, v1};
 use kontiki_types::access::Caller;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
-use kontiki_types::{Bytes, CallError, Error, Read, ReadLevel, ReadReply, Reject, Version, Write, WriteReply};
+use kontiki_types::{Bytes, Read, ReadLevel, ReadReply, Reject, Version, Write, WriteReply};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::answers::Answers;
 use super::held::Holding;
 use super::metered::{Calls, Undecoded};
-use super::{names_caller, origin, space_of, time_for};
+use super::{client_failed, failed, names_caller, origin, space_of, time_for};
 use crate::local::Local;
 use crate::state::admission::ForwardPlace;
 use crate::state::buffers::{Hold, SMALL_REQUEST_BYTES_MAX};
@@ -51,21 +51,9 @@ pub(crate) struct KvService {
     client: Client,
 }
 
-fn refused(reject: Reject) -> Status {
-    error::to_status(&reject.into())
-}
-
-fn failed(call: CallError) -> Status {
-    error::to_status(&call)
-}
-
-fn client_failed(public: Error) -> Status {
-    error::error_to_status(&public)
-}
-
 /// Converts a request's route, or rejects the request if it has none.
 fn route_of(route: Option<v1::Route>) -> Result<Route, Status> {
-    route.map(convert::route_from).ok_or_else(|| refused(Reject::invalid("the request has no route")))
+    route.map(convert::route_from).ok_or_else(|| failed(Reject::invalid("the request has no route")))
 }
 
 impl KvService {
@@ -124,12 +112,7 @@ impl KvService {
     /// Returns the node's own client with the caller's namespace, timeout and permissions, and an admission slot for a
     /// forwarded call.
     fn forward(&self, space: Space, time: Duration) -> Result<(Client, ForwardPlace), Status> {
-        let place = self
-            .local
-            .this()
-            .admission()
-            .forward_in(self.local.this().tenants(), space.id())
-            .map_err(|retry| failed(retry.into()))?;
+        let place = self.local.this().admission().forward_in(self.local.this().tenants(), space.id()).map_err(failed)?;
         let (this, origin, client) =
             (self.local.this(), self.local.origin(), self.client.in_namespace(space.id()).with_timeout(time));
         Ok((if names_caller(this, origin) { client.on_behalf(this.forwarded(origin)) } else { client }, place))
@@ -144,7 +127,7 @@ impl KvService {
         let items = txn.write.conditions.len() + txn.write.ops.len() + txn.otherwise.as_ref().map_or(0, Vec::len);
         let encoded = txn.size_bytes() + items * ITEM_FRAMING_BYTES;
         let bytes = if encoded > SMALL_REQUEST_BYTES_MAX { encoded + items * ITEM_BYTES } else { encoded };
-        buffers.forwarded.admit(txn.namespace().0 as usize, bytes).map_err(|retry| failed(retry.into()))
+        buffers.forwarded.admit(txn.namespace().0 as usize, bytes).map_err(failed)
     }
 
     /// Returns the reader of the caller's multiplexed stream.
@@ -167,13 +150,13 @@ impl KvService {
 
     async fn scan_page(&self, request: v1::ScanRequest, time: Duration) -> Result<v1::ScanResponse, Status> {
         let route = route_of(request.route)?;
-        let asked = convert::read_of_scan(request).map_err(refused)?;
+        let asked = convert::read_of_scan(request).map_err(failed)?;
         let reply = self.read_here(route, asked.body, time).await?;
-        convert::scan_response(self.answerer(route), reply).map_err(refused)
+        convert::scan_response(self.answerer(route), reply).map_err(failed)
     }
 
     fn scan_all(&self, space: Space, request: v1::ScanRequest, time: Duration) -> Result<Scanned, Status> {
-        let options = ScanOptions::from_request(request).map_err(refused)?;
+        let options = ScanOptions::from_request(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node();
         let pages = client.scan_pages(options).map(move |page| {
@@ -202,13 +185,13 @@ impl KvService {
 
     async fn changes_page(&self, request: v1::ChangesRequest, time: Duration) -> Result<v1::ChangesResponse, Status> {
         let route = route_of(request.route)?;
-        let (at, changes) = convert::read_of_changes(request).map_err(refused)?.body;
+        let (at, changes) = convert::read_of_changes(request).map_err(failed)?.body;
         let reply = self.read_here(route, (ReadLevel::Snapshot(at), Read::Changes(changes)), time).await?;
-        convert::changes_response(self.answerer(route), reply).map_err(refused)
+        convert::changes_response(self.answerer(route), reply).map_err(failed)
     }
 
     fn changes_all(&self, space: Space, request: v1::ChangesRequest, time: Duration) -> Result<Changed, Status> {
-        let options = ChangesOptions::from_request(request).map_err(refused)?;
+        let options = ChangesOptions::from_request(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node();
         let pages = client.changes(options).map(move |page| {
@@ -263,10 +246,10 @@ impl Kv for KvService {
         kv.counted("Kv/DeleteRange", async {
             let space = kv.space(&mut request)?;
             let (start, end) = (request.start.clone(), request.end.clone());
-            let asked = convert::write_of_delete_range(request).map_err(refused)?;
+            let asked = convert::write_of_delete_range(request).map_err(failed)?;
             if let Some(route) = asked.route {
                 let reply = kv.write_here(route, asked.body, time).await?;
-                return convert::delete_range_response(kv.answerer(route), &reply).map_err(refused);
+                return convert::delete_range_response(kv.answerer(route), &reply).map_err(failed);
             }
             let (client, _place) = kv.forward(space, time)?;
             let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
@@ -284,7 +267,7 @@ impl Kv for KvService {
         let mut request = request.into_inner();
         kv.counted("Kv/DeletePrefix", async {
             let space = kv.space(&mut request)?;
-            let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(refused)?;
+            let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(failed)?;
             let (client, _place) = kv.forward(space, time)?;
             let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
             let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));

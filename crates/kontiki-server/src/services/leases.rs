@@ -5,12 +5,12 @@ use std::time::Duration;
 use kontiki_client::{Client, Endpoint as _};
 use kontiki_proto::convert::Space;
 use kontiki_proto::v1::leases_server::Leases;
-use kontiki_proto::{convert, error, v1};
+use kontiki_proto::{convert, v1};
 use kontiki_types::lease::{LeaseId, Listing};
-use kontiki_types::{CallError, Error, Version, limits};
+use kontiki_types::{Error, Version, limits};
 use tonic::{Request, Response, Status};
 
-use super::{forwarding, origin, space_of, time_for};
+use super::{client_failed, counted, failed, forwarding, origin, space_of, time_for};
 use crate::local::Local;
 
 /// `kontiki.v1.Leases`.
@@ -38,20 +38,8 @@ impl LeasesService {
         call: impl AsyncFnOnce(Client) -> Result<T, Error>,
     ) -> Result<T, Status> {
         let _place = local.this().admission().forward().map_err(failed)?;
-        call(forwarding(&self.client, local).in_namespace(space.id()).with_timeout(time))
-            .await
-            .map_err(|error| error::error_to_status(&error))
+        call(forwarding(&self.client, local).in_namespace(space.id()).with_timeout(time)).await.map_err(client_failed)
     }
-
-    fn counted<T>(&self, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
-        let result = result.map(Response::new);
-        self.local.this().metrics().grpc(method, &result);
-        result
-    }
-}
-
-fn failed(error: impl Into<CallError>) -> Status {
-    error::to_status(&error.into())
 }
 
 #[tonic::async_trait]
@@ -70,7 +58,7 @@ impl Leases for LeasesService {
                 }
             }
         };
-        self.counted("Leases/Renew", ttls.await.map(|ttl_ms| v1::RenewResponse { ttl_ms }))
+        counted(&self.local, "Leases/Renew", ttls.await.map(|ttl_ms| v1::RenewResponse { ttl_ms }))
     }
 
     async fn list(&self, request: Request<v1::ListLeasesRequest>) -> Result<Response<v1::ListLeasesResponse>, Status> {
@@ -81,7 +69,8 @@ impl Leases for LeasesService {
             (Ok(space), Some(route)) => local.leases_in(route, space.id(), listing, time).await.map_err(failed),
             (Ok(space), None) => self.forward(&local, space, time, async move |client| client.list_leases(listing).await).await,
         };
-        self.counted(
+        counted(
+            &self.local,
             "Leases/List",
             page.map(|page| v1::ListLeasesResponse { leases: page.into_iter().map(Into::into).collect() }),
         )
@@ -94,7 +83,7 @@ impl Leases for LeasesService {
             (Ok(space), Some(route)) => local.key_ttl(route, space.key(&asked.key), time).await.map_err(failed),
             (Ok(space), None) => self.forward(&local, space, time, async move |client| client.ttl(asked.key).await).await,
         };
-        self.counted("Leases/Ttl", ttl.map(Into::into))
+        counted(&self.local, "Leases/Ttl", ttl.map(Into::into))
     }
 
     async fn lifetimes(&self, request: Request<v1::LifetimesRequest>) -> Result<Response<v1::LifetimesResponse>, Status> {
@@ -110,6 +99,6 @@ impl Leases for LeasesService {
                 self.forward(&local, space, time, page).await
             }
         };
-        self.counted("Leases/Lifetimes", page.map(Into::into))
+        counted(&self.local, "Leases/Lifetimes", page.map(Into::into))
     }
 }

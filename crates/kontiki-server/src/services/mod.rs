@@ -27,7 +27,8 @@ use kontiki_proto::convert::Space;
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::{ATTEMPT_METADATA, CLUSTER_METADATA, error};
 use kontiki_types::access::Proof;
-use kontiki_types::{CallError, ClusterId, Level, Reject, Version};
+use kontiki_types::{CallError, ClusterId, Error, Level, Reject, Version};
+use tonic::{Response, Status};
 
 pub(crate) use access::AccessService;
 pub(crate) use cluster::ClusterService;
@@ -46,6 +47,22 @@ use self::held::Holding;
 use crate::local::Local;
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
+
+/// Converts the error of an endpoint, or a rejection, into a gRPC status.
+fn failed(error: impl Into<CallError>) -> Status {
+    error::to_status(&error.into())
+}
+
+/// Converts an error of the node's own client into a gRPC status.
+fn client_failed(error: Error) -> Status {
+    error::error_to_status(&error)
+}
+
+/// Counts the result of a call in the metrics, and returns it as the response.
+fn counted<T>(local: &Local, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
+    local.this().metrics().grpc(method, &result);
+    result.map(Response::new)
+}
 
 /// Returns the origin of a request (its connection and callers), as recorded by the connection and by `Gate`.
 fn origin(extensions: &::http::Extensions) -> Origin {
@@ -101,7 +118,7 @@ pub(crate) fn only_this_cluster(this: ThisNode) -> impl tonic::service::Intercep
             Reject::invalid(format!("the metadata {CLUSTER_METADATA} is not a UUID; give the cluster's id or leave it out"))
         });
         let checked = asked.and_then(|asked| this.check_cluster(Some(asked)));
-        checked.map(|()| request).map_err(|reject| error::to_status(&reject.into()))
+        checked.map(|()| request).map_err(failed)
     }
 }
 

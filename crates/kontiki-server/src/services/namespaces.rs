@@ -4,26 +4,17 @@ use std::time::Duration;
 
 use kontiki_client::{Client, Endpoint as _};
 use kontiki_proto::convert::namespace::usages_to;
+use kontiki_proto::v1;
 use kontiki_proto::v1::namespaces_server::Namespaces;
-use kontiki_proto::{error, v1};
-use kontiki_types::{CallError, Error};
 use tonic::{Request, Response, Status};
 
-use super::{administering, origin, time_for};
+use super::{administering, client_failed, counted, failed, origin, time_for};
 use crate::local::Local;
 
 /// `kontiki.v1.Namespaces`.
 pub(crate) struct NamespacesService {
     local: Local,
     client: Client,
-}
-
-fn failed(error: impl Into<CallError>) -> Status {
-    error::to_status(&error.into())
-}
-
-fn client_failed(error: Error) -> Status {
-    error::error_to_status(&error)
 }
 
 impl NamespacesService {
@@ -36,11 +27,6 @@ impl NamespacesService {
     fn open<T>(&self, request: Request<T>) -> (Local, Duration, T) {
         (self.local.called_from(origin(request.extensions())), time_for(&request), request.into_inner())
     }
-
-    fn counted<T>(&self, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
-        self.local.this().metrics().grpc(method, &result);
-        result.map(Response::new)
-    }
 }
 
 #[tonic::async_trait]
@@ -52,7 +38,7 @@ impl Namespaces for NamespacesService {
         } else {
             administering(&self.client, &local, time).list_namespaces(message.into()).await.map_err(client_failed)
         };
-        self.counted("Namespaces/List", list.map(Into::into))
+        counted(&self.local, "Namespaces/List", list.map(Into::into))
     }
 
     async fn change(
@@ -71,12 +57,12 @@ impl Namespaces for NamespacesService {
             }
         };
         let response = |(version, unconfirmed_node_ids)| v1::ChangeNamespaceResponse { version, unconfirmed_node_ids };
-        self.counted("Namespaces/Change", changed.map(response))
+        counted(&self.local, "Namespaces/Change", changed.map(response))
     }
 
     async fn usage(&self, request: Request<v1::UsageRequest>) -> Result<Response<v1::UsageResponse>, Status> {
         let (local, time, message) = self.open(request);
         let usages = local.usages(message.into(), time).await.map_err(failed);
-        self.counted("Namespaces/Usage", usages.map(|usages| v1::UsageResponse { usages: usages_to(usages) }))
+        counted(&self.local, "Namespaces/Usage", usages.map(|usages| v1::UsageResponse { usages: usages_to(usages) }))
     }
 }

@@ -3,23 +3,19 @@
 use std::time::Duration;
 
 use kontiki_client::{Client, Endpoint as _};
+use kontiki_proto::v1;
 use kontiki_proto::v1::partitioning_server::Partitioning;
-use kontiki_proto::{error, v1};
 use kontiki_types::reshape::Bound;
-use kontiki_types::{CallError, PartitionId, Reject, encoding};
+use kontiki_types::{PartitionId, Reject, encoding};
 use tonic::{Request, Response, Status};
 
-use super::{administering, origin, space_of, time_for};
+use super::{administering, client_failed, counted, failed, origin, space_of, time_for};
 use crate::local::Local;
 
 /// `kontiki.v1.Partitioning`.
 pub(crate) struct PartitioningService {
     local: Local,
     client: Client,
-}
-
-fn failed(error: impl Into<CallError>) -> Status {
-    error::to_status(&error.into())
 }
 
 impl PartitioningService {
@@ -36,9 +32,7 @@ impl PartitioningService {
         work: impl AsyncFnOnce(Local, M, Duration) -> Result<T, Status>,
     ) -> Result<Response<T>, Status> {
         let (local, time) = (self.local.called_from(origin(request.extensions())), time_for(&request));
-        let result = work(local, request.into_inner(), time).await.map(Response::new);
-        self.local.this().metrics().grpc(method, &result);
-        result
+        counted(&self.local, method, work(local, request.into_inner(), time).await)
     }
 
     async fn reshape(
@@ -58,7 +52,7 @@ impl PartitioningService {
             Bound::Add => client.split_at(asked.key).await,
             Bound::Remove => client.merge_at(asked.key).await,
         };
-        reshaped.map(Into::into).map_err(|error| error::error_to_status(&error))
+        reshaped.map(Into::into).map_err(client_failed)
     }
 }
 
@@ -79,7 +73,7 @@ impl Partitioning for PartitioningService {
                 return local.partition_settings(change, time).await.map(Into::into).map_err(failed);
             }
             let settings = administering(&self.client, &local, time).change_partition_settings(change).await;
-            settings.map(Into::into).map_err(|error| error::error_to_status(&error))
+            settings.map(Into::into).map_err(client_failed)
         };
         self.answer("Partitioning/Settings", request, work).await
     }

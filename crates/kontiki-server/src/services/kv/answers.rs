@@ -37,7 +37,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tracing::Instrument as _;
 
-use super::{KvService, refused};
+use super::{KvService, failed};
 use crate::services::metered::{Arrival, Calls};
 use crate::services::{diagnostics, time_within};
 
@@ -154,7 +154,7 @@ impl Work {
     fn take_on(&mut self, cx: &mut Context<'_>) {
         if self.reading && self.stopping.as_mut().poll(cx).is_ready() {
             let why = format!("{} is stopping; ask another node", self.service.local.this().node());
-            self.read_no_more(Some(error::to_status(&CallError::unavailable(why))));
+            self.read_no_more(Some(failed(CallError::unavailable(why))));
         }
         while self.reading && (self.has_room() || self.requests.is_within_call()) {
             match self.requests.poll_next(cx) {
@@ -162,9 +162,9 @@ impl Work {
                 Poll::Ready(Ok(None)) => self.read_no_more(None),
                 Poll::Ready(Err(Reject::Invalid { reason })) => {
                     let why = format!("a message of the stream cannot be read: {reason}");
-                    self.read_no_more(Some(refused(Reject::invalid(why))));
+                    self.read_no_more(Some(failed(Reject::invalid(why))));
                 }
-                Poll::Ready(Err(reject)) => self.read_no_more(Some(refused(reject))),
+                Poll::Ready(Err(reject)) => self.read_no_more(Some(failed(reject))),
                 Poll::Pending => return,
             }
         }
@@ -181,7 +181,7 @@ impl Work {
             Ok(counted) => counted,
             // If the id belongs to another call in flight, report the error under id 0. Otherwise the caller would conclude that
             // the other call was not applied.
-            Err(error) => return self.keep(if self.numbers.contains(&id) { 0 } else { id }, Err(error::to_status(&error))),
+            Err(error) => return self.keep(if self.numbers.contains(&id) { 0 } else { id }, Err(failed(error))),
         };
         if id == 0 {
             return self.refuse("a call has no number; number them from 1".to_owned());
@@ -191,7 +191,7 @@ impl Work {
         } else {
             match OnBehalf::decode(&on_behalf) {
                 Ok(callers) => Arc::new(self.service.called_from(self.service.local.origin().naming(Arc::new(callers)))),
-                Err(reject) => return self.keep(id, Err(refused(reject))),
+                Err(reject) => return self.keep(id, Err(failed(reject))),
             }
         };
         if !self.numbers.insert(id) {
@@ -218,7 +218,7 @@ impl Work {
 
     /// Reports an error that cannot be attributed to a call id.
     fn refuse(&mut self, why: String) {
-        self.keep(0, Err(refused(Reject::invalid(why))));
+        self.keep(0, Err(failed(Reject::invalid(why))));
     }
 
     /// Collects the responses of finished calls. It pauses while many bytes are unread, because each response may be as
@@ -248,14 +248,14 @@ impl Work {
         let mut size = response.encoded_len();
         if size > CARRIED_BYTES_MAX {
             let (what, actual, limit) = ("bytes of the answer".to_owned(), size as u64, CARRIED_BYTES_MAX as u64);
-            response = failure(refused(Reject::TooLarge { what, actual, limit }));
+            response = failure(failed(Reject::TooLarge { what, actual, limit }));
             size = response.encoded_len();
         }
         if self.ready_bytes >= STREAM_BYTES_MAX
             && size > SMALL_BYTES_MAX
             && let Some(error) = dropped(&response)
         {
-            response = failure(error::to_status(&error));
+            response = failure(failed(error));
             size = response.encoded_len();
         }
         self.ready_bytes += size;

@@ -16,7 +16,7 @@ use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Bytes, Error, NamespaceId, Op, OpResult, PartitionMap, ReadLevel, Reject, Token, Version, encoding, key};
 use tonic::Status;
 
-use super::{KvService, client_failed, failed, refused, route_of};
+use super::{KvService, client_failed, failed, route_of};
 use crate::local::Local;
 
 /// Converts the result of one operation as the client returns it, which already has user keys.
@@ -94,7 +94,7 @@ impl KvService {
             Some(Question::Validate(request)) => self.answer_validate(request, time).await.map(Answer::Validate),
             Some(Question::Step(request)) => self.answer_step(request, time).await.map(Answer::Step),
             Some(Question::Pinned(request)) => self.answer_pinned(request, time).await.map(Answer::Pinned),
-            None => Err(refused(Reject::invalid(
+            None => Err(failed(Reject::invalid(
                 "the call has no request that this node knows; give it one of get, batch_get, put, delete, write, clock, validate",
             ))),
         }
@@ -106,11 +106,11 @@ impl KvService {
             if request.route.is_some() {
                 let route = route_of(request.route)?;
                 let follower = self.follower_for(route, request.level.as_ref());
-                let (level, read) = convert::read_of_get(request).map_err(refused)?.body;
+                let (level, read) = convert::read_of_get(request).map_err(failed)?.body;
                 let reply = follower.as_ref().unwrap_or(&self.local).read(route, level, read, time).await.map_err(failed)?;
-                return convert::get_response(self.answerer(route), reply).map_err(refused);
+                return convert::get_response(self.answerer(route), reply).map_err(failed);
             }
-            let level = convert::read_level(request.level).map_err(refused)?;
+            let level = convert::read_level(request.level).map_err(failed)?;
             let (client, _place) = self.forward(space, time)?;
             let seen = Box::pin(client.get_with(request.key, level)).await.map_err(client_failed)?;
             let header = Some(header_with_token(self.local.this().node(), &seen.token, seen.age_ms));
@@ -129,11 +129,11 @@ impl KvService {
             if request.route.is_some() {
                 let route = route_of(request.route)?;
                 let follower = self.follower_for(route, request.level.as_ref());
-                let (level, read) = convert::read_of_batch_get(request).map_err(refused)?.body;
+                let (level, read) = convert::read_of_batch_get(request).map_err(failed)?.body;
                 let reply = follower.as_ref().unwrap_or(&self.local).read(route, level, read, time).await.map_err(failed)?;
-                return convert::batch_get_response(self.answerer(route), reply).map_err(refused);
+                return convert::batch_get_response(self.answerer(route), reply).map_err(failed);
             }
-            let level = convert::read_level(request.level).map_err(refused)?;
+            let level = convert::read_level(request.level).map_err(failed)?;
             let (client, _place) = self.forward(space, time)?;
             let seen = Box::pin(lookups(&client, space.id(), request.keys, level)).await.map_err(client_failed)?;
             let header = Some(header_with_token(self.local.this().node(), &seen.token, seen.age_ms));
@@ -145,7 +145,7 @@ impl KvService {
     pub(super) async fn answer_put(&self, mut request: v1::PutRequest, time: Duration) -> Result<v1::PutResponse, Status> {
         self.count("Kv/Put", async {
             self.space(&mut request)?;
-            let asked = convert::write_of_put(request).map_err(refused)?;
+            let asked = convert::write_of_put(request).map_err(failed)?;
             if let Some(route) = asked.route {
                 let reply = self.write_here(route, asked.body, time).await?;
                 return Ok(convert::put_response(self.answerer(route), &reply));
@@ -163,7 +163,7 @@ impl KvService {
     ) -> Result<v1::DeleteResponse, Status> {
         self.count("Kv/Delete", async {
             self.space(&mut request)?;
-            let asked = convert::write_of_delete(request).map_err(refused)?;
+            let asked = convert::write_of_delete(request).map_err(failed)?;
             if let Some(route) = asked.route {
                 let reply = self.write_here(route, asked.body, time).await?;
                 return Ok(convert::delete_response(self.answerer(route), &reply));
@@ -179,11 +179,11 @@ impl KvService {
         self.count("Kv/Write", async {
             self.space(&mut request)?;
             let others = std::mem::take(&mut request.participant_ids).into_iter().map(Into::into).collect();
-            let asked = convert::txn_of(request).map_err(refused)?;
+            let asked = convert::txn_of(request).map_err(failed)?;
             let adds = Adds::of(&asked.body);
             if let Some(route) = asked.route {
                 let (branch, reply) = self.local.commit_among(route, asked.body, others, time).await.map_err(failed)?;
-                let mut response = convert::write_response(self.answerer(route), &reply).map_err(refused)?;
+                let mut response = convert::write_response(self.answerer(route), &reply).map_err(failed)?;
                 adds.fill(branch, &reply.results, &mut response.results);
                 return Ok(v1::WriteResponse { took_else: branch == Branch::Else, ..response });
             }
@@ -202,7 +202,7 @@ impl KvService {
     ) -> Result<v1::ValidateResponse, Status> {
         self.count("Kv/Validate", async {
             let space = self.space(&mut request)?;
-            let asked = convert::read_ranges(request).map_err(refused)?;
+            let asked = convert::read_ranges(request).map_err(failed)?;
             if let Some(route) = asked.route {
                 let until = self.local.validate(route, asked.body, time).await.map_err(failed)?;
                 let header = convert::header(self.answerer(route), until.unwrap_or_default(), 0);
@@ -224,7 +224,7 @@ impl KvService {
             // step.
             self.local.this().authorize(self.local.origin(), "Kv/Step", Need::Node).map_err(failed)?;
             let step = encoding::decode(&request.step)
-                .map_err(|error| refused(Reject::invalid(format!("the step cannot be read: {error}"))))?;
+                .map_err(|error| failed(Reject::invalid(format!("the step cannot be read: {error}"))))?;
             let reply = self.local.step(route_of(request.route)?, step, request.waits, time).await.map_err(failed)?;
             Ok(v1::StepResponse { reply: encoding::encode(&reply).into() })
         })
@@ -234,7 +234,7 @@ impl KvService {
     pub(super) async fn answer_pinned(&self, request: v1::PinnedRequest, time: Duration) -> Result<v1::PinnedResponse, Status> {
         self.count("Pinned/Call", async {
             let call = encoding::decode(&request.call)
-                .map_err(|error| refused(Reject::invalid(format!("the call cannot be read: {error}"))))?;
+                .map_err(|error| failed(Reject::invalid(format!("the call cannot be read: {error}"))))?;
             let answer = self.local.pinned(route_of(request.route)?, call, time).await.map_err(failed)?;
             Ok(v1::PinnedResponse { answer: encoding::encode(&answer).into() })
         })
@@ -252,7 +252,7 @@ impl KvService {
                     let clock = self.advance_here(route, to, time).await?;
                     return Ok(convert::clock_response(from, clock, 0));
                 }
-                let asked = convert::read_of_clock(&request).map_err(refused)?;
+                let asked = convert::read_of_clock(&request).map_err(failed)?;
                 let reply = self.read_here(route, asked.body, time).await?;
                 return Ok(convert::clock_response(from, reply.clock, reply.age_ms));
             }
@@ -260,7 +260,7 @@ impl KvService {
             let seen = if to > Version::ZERO {
                 Box::pin(client.advance_clock(request.key, to)).await
             } else {
-                let level = convert::read_level(request.level).map_err(refused)?;
+                let level = convert::read_level(request.level).map_err(failed)?;
                 Box::pin(client.clock(request.key, level)).await
             };
             let seen = seen.map_err(client_failed)?;

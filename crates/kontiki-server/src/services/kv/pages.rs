@@ -33,7 +33,7 @@ pub(super) fn paced<T: Send + 'static>(
             let room = tokio::select! {
                 biased;
                 Ok(room) = sender.reserve() => room,
-                retry = this.admission().evicted() => return Err(failed(retry.into())),
+                retry = this.admission().evicted() => return Err(failed(retry)),
             };
             while place.is_none() {
                 match this.admission().forward_in(this.tenants(), namespace) {
