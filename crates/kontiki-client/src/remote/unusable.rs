@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kontiki_types::access::OnBehalf;
 use kontiki_types::command::Route;
 use kontiki_types::{
-    CallError, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId, Version, Write, WriteReply,
+    CallError, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId, Version, Write, WriteReply,
 };
 
 use crate::endpoint::status::NodeStatus;
@@ -45,11 +45,28 @@ impl Endpoint for Unusable {
     fn transfer_leader(&self, _: PartitionId, _: NodeId, _: Duration) -> Answer<()> {
         self.fail()
     }
+    fn check_write(&self, _: KeyRange, _: Duration) -> Answer<()> {
+        self.fail()
+    }
     fn on_behalf(&self, _: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
         Some(Arc::new(Self(self.0.clone())))
     }
 
     fn is_reachable(&self) -> bool {
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_types::NamespaceId;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_invalid_address_approves_no_write() {
+        let endpoint = Unusable(CallError::unavailable("the address is invalid"));
+        let range = KeyRange::in_namespace(NamespaceId::DEFAULT, b"a", b"z");
+        assert!(endpoint.check_write(range, Duration::from_secs(1)).await.is_err());
     }
 }
