@@ -3,6 +3,7 @@
 
 pub(crate) mod cluster_change;
 pub(crate) mod delivery;
+pub(crate) mod request;
 pub(crate) mod status;
 
 use std::collections::BTreeMap;
@@ -10,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use futures::{FutureExt as _, TryFutureExt as _};
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
 use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::command::Route;
@@ -31,6 +32,7 @@ use tokio::time::Instant;
 
 use self::cluster_change::{ClusterChange, Joined};
 use self::delivery::Delivery;
+use self::request::{NodeRequest, NodeResponse};
 use self::status::NodeStatus;
 
 /// The response of an endpoint, as an owned future that can be moved to another task.
@@ -248,6 +250,9 @@ pub trait Endpoint: Send + Sync + 'static {
     }
 
     /// Checks that the caller may write every key of a range.
+    ///
+    /// The default allows every range. This grants no permission, because each write is still authorized. But a range delete that
+    /// is denied in one partition may by then have deleted keys in others, so an endpoint that wraps another must forward this call.
     fn check_write(&self, _range: KeyRange, _timeout: Duration) -> Answer<()> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -273,16 +278,28 @@ pub trait Endpoint: Send + Sync + 'static {
         None
     }
 
+    /// Handles a [`NodeRequest`]. New kinds of call are variants of that enum, because this trait gains no more methods.
+    #[doc(hidden)]
+    fn handle(&self, request: NodeRequest, _timeout: Duration) -> Answer<NodeResponse> {
+        Box::pin(std::future::ready(Err(request.unsupported())))
+    }
+
     /// Returns the id of the node that responds, and its most recent slow calls.
     #[doc(hidden)]
-    fn recent_slow_calls(&self, _timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
-        Box::pin(std::future::ready(Err(CallError::unavailable("this node records no slow calls"))))
+    fn recent_slow_calls(&self, timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
+        Box::pin(self.handle(NodeRequest::SlowCalls, timeout).map(|response| match response? {
+            NodeResponse::SlowCalls(node, calls) => Ok((node, calls)),
+            other => Err(other.unexpected()),
+        }))
     }
 
     /// Handles a request of a replica check.
     #[doc(hidden)]
-    fn check(&self, _call: CheckCall, _timeout: Duration) -> Answer<CheckReply> {
-        Box::pin(std::future::ready(Err(CallError::unavailable("this node does not support replica checks"))))
+    fn check(&self, call: CheckCall, timeout: Duration) -> Answer<CheckReply> {
+        Box::pin(self.handle(NodeRequest::Check(call), timeout).map(|response| match response? {
+            NodeResponse::Check(reply) => Ok(reply),
+            other => Err(other.unexpected()),
+        }))
     }
 
     /// Passes a report to the node in this process. The node's embedded client uses this after a call that needed retries.

@@ -79,6 +79,8 @@ pub use dial::{
 };
 pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
 pub use endpoint::delivery::Delivery;
+#[doc(hidden)]
+pub use endpoint::request::{NodeRequest, NodeResponse};
 pub use endpoint::status::{NodeStatus, PartitionStatus};
 pub use endpoint::{Answer, Answers, Contact, Endpoint};
 pub use kontiki_observe::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
@@ -103,6 +105,8 @@ pub use kontiki_types::{
 };
 pub use options::ClientOptions;
 pub use remote::Remote;
+#[doc(hidden)]
+pub use router::retry::backoff;
 
 #[cfg(test)]
 mod tests;

@@ -25,7 +25,7 @@ mod pinned;
 mod read;
 mod refresh;
 mod replaced;
-mod retry;
+pub(crate) mod retry;
 mod session;
 mod stream;
 mod takeover;

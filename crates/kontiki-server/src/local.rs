@@ -28,9 +28,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt as _};
-use kontiki_client::{Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeStatus};
+use kontiki_client::{
+    Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeRequest, NodeResponse, NodeStatus,
+};
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, Need, OnBehalf, Refusals, Users};
-use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
@@ -488,14 +489,22 @@ impl Endpoint for Local {
         (!self.this.is_id_provisional()).then(|| self.this.identity().cluster)
     }
 
-    fn recent_slow_calls(&self, _: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
-        let allowed = self.authorize("Diagnostics/SlowCalls", Need::Observe);
-        std::future::ready(allowed.map(|()| (self.this.node(), self.this.slow_calls().recent()))).boxed()
-    }
-
-    fn check(&self, call: CheckCall, timeout: Duration) -> Answer<CheckReply> {
-        let local = self.clone();
-        async move { local.bounded("check", timeout, local.check_now(call, timeout), CallError::unavailable).await }.boxed()
+    #[deny(clippy::wildcard_enum_match_arm, reason = "every kind of request needs an arm, although the enum is non-exhaustive")]
+    fn handle(&self, request: NodeRequest, timeout: Duration) -> Answer<NodeResponse> {
+        match request {
+            NodeRequest::Check(call) => {
+                let local = self.clone();
+                let reply =
+                    async move { local.bounded("check", timeout, local.check_now(call, timeout), CallError::unavailable).await };
+                reply.map_ok(NodeResponse::Check).boxed()
+            }
+            NodeRequest::SlowCalls => {
+                let allowed = self.authorize("Diagnostics/SlowCalls", Need::Observe);
+                let calls = allowed.map(|()| NodeResponse::SlowCalls(self.this.node(), self.this.slow_calls().recent()));
+                std::future::ready(calls).boxed()
+            }
+            _ => std::future::ready(Err(request.unsupported())).boxed(),
+        }
     }
 
     fn report_retries(&self, report: CallReport) {

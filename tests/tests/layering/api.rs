@@ -57,3 +57,20 @@ pub fn check_compatible(recorded: &BTreeSet<String>, now: &Listing) -> Vec<Strin
 pub fn check_recorded(recorded: &BTreeSet<String>, now: &Listing) -> Vec<String> {
     now.to_record.difference(recorded).map(|fact| format!("not recorded, run `make api`: {fact}")).collect()
 }
+
+/// The number of methods of the trait `Endpoint`. It is final, because a released method can never be removed.
+const ENDPOINT_METHODS: usize = 48;
+
+/// Returns a violation unless the trait `Endpoint` has exactly [`ENDPOINT_METHODS`] methods.
+pub fn check_endpoint(now: &Listing) -> Vec<String> {
+    let methods: BTreeSet<_> =
+        now.all.iter().filter_map(|fact| fact.strip_prefix("kontiki::Endpoint::")?.split(' ').next()).collect();
+    if methods.len() == ENDPOINT_METHODS {
+        return Vec::new();
+    }
+    vec![format!(
+        "`Endpoint` has {} methods and must keep {ENDPOINT_METHODS}; for a new call, add a variant to `NodeRequest` and to \
+         `NodeResponse` (crates/kontiki-client/src/endpoint/request.rs), and send it with `Endpoint::handle`",
+        methods.len()
+    )]
+}

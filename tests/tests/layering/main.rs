@@ -153,6 +153,11 @@ fn the_released_api_is_unchanged() {
     }
 }
 
+#[test]
+fn the_endpoint_trait_gains_no_method() {
+    none(api::check_endpoint(&api::Listing::of(&api::Tree::read(&all_sources()))));
+}
+
 fn all_planted() -> Vec<Planted> {
     let folder = std::fs::read_dir(root().join("tests/planted")).expect("tests/planted is a folder");
     let paths = folder.map(|entry| entry.expect("readable").path());

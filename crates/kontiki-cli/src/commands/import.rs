@@ -204,11 +204,12 @@ fn putter(client: Client, patience: Duration) -> impl Fn(SavedRow) -> futures::f
                     Ok(_) => return Ok(()),
                     Err(error) => error,
                 };
-                let passing = matches!(
+                // Narrower than `Error::is_retryable`: a storage fault is reported immediately.
+                let is_transient = matches!(
                     error.kind(),
                     ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Ambiguous | ErrorKind::Session
                 );
-                if !passing || Instant::now() >= until {
+                if !is_transient || Instant::now() >= until {
                     return Err(error);
                 }
                 tokio::time::sleep(RETRY_PAUSE).await;

@@ -107,8 +107,9 @@ async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> 
 
 /// Appends the retry advice `again` to errors that may be transient. Retrying is safe, because splits and merges are idempotent.
 fn unfinished(error: Error, again: &str) -> Failure {
-    let may_pass = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Ambiguous);
-    if may_pass { Failure::from(error).with_advice(again) } else { error.into() }
+    // Narrower than `Error::is_retryable`: the advice suits only a change that did not finish in time.
+    let is_unfinished = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Ambiguous);
+    if is_unfinished { Failure::from(error).with_advice(again) } else { error.into() }
 }
 
 fn cut_json(key: &[u8], reshaped: &Reshaped, encoding: Encoding) -> Map<String, Value> {

@@ -12,12 +12,10 @@ use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{convert, error, v1};
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
-use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
-use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
@@ -33,6 +31,7 @@ use super::silence::Silence;
 use super::{Node, Remote, observe};
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 use crate::endpoint::delivery::Delivery;
+use crate::endpoint::request::{NodeRequest, NodeResponse};
 use crate::endpoint::status::NodeStatus;
 use crate::endpoint::{Answer, Answers, Contact, Endpoint};
 
@@ -369,12 +368,11 @@ impl Endpoint for Remote {
         Some(Arc::new(self.clone().yielding_until(deadline)))
     }
 
-    fn check(&self, call: CheckCall, timeout: Duration) -> Answer<CheckReply> {
-        self.send_check(call, timeout)
-    }
-
-    fn recent_slow_calls(&self, timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
-        self.send_slow_calls(timeout)
+    fn handle(&self, request: NodeRequest, timeout: Duration) -> Answer<NodeResponse> {
+        match request {
+            NodeRequest::Check(call) => self.send_check(call, timeout).map_ok(NodeResponse::Check).boxed(),
+            NodeRequest::SlowCalls => self.send_slow_calls(timeout),
+        }
     }
 
     fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use kontiki_proto::v1::diagnostics_client::DiagnosticsClient;
 use kontiki_proto::{EXPLAIN_METADATA, TRACEPARENT_METADATA, convert, error, v1};
-use kontiki_types::report::CallReport;
 use kontiki_types::{NodeId, Reject};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Response, Status};
 
 use super::Remote;
 use crate::endpoint::Answer;
+use crate::endpoint::request::NodeResponse;
 
 /// Adds the context of the current call to the metadata of a request.
 #[inline]
@@ -40,7 +40,7 @@ pub(super) fn message<T>(response: Response<T>) -> T {
 }
 
 impl Remote {
-    pub(super) fn send_slow_calls(&self, timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)> {
+    pub(super) fn send_slow_calls(&self, timeout: Duration) -> Answer<NodeResponse> {
         let this = self.clone();
         let too_old = |status: Status| match status.code() {
             Code::Unimplemented => {
@@ -53,7 +53,7 @@ impl Remote {
                 (DiagnosticsClient::new(this.node.channel.clone()), this.request(v1::SlowCallsRequest {}, timeout));
             let response =
                 this.call(timeout, false, async { node.slow_calls(request).await.map_err(too_old) }).await?.into_inner();
-            Ok((NodeId(response.node_id), response.calls.into_iter().map(Into::into).collect()))
+            Ok(NodeResponse::SlowCalls(NodeId(response.node_id), response.calls.into_iter().map(Into::into).collect()))
         })
     }
 }

@@ -53,6 +53,11 @@ pub(crate) fn may_be_applied(error: &CallError) -> bool {
 /// The number of successful calls that restore one retry to the budget.
 const SUCCESSES_PER_REPEAT: u32 = 5;
 
+/// Returns the delay of an exponential backoff: `min`, doubled `retry` times (at most 16), and capped at `max`. It adds no jitter.
+pub fn backoff(min: Duration, max: Duration, retry: u32) -> Duration {
+    min.saturating_mul(1 << retry.min(16)).min(max)
+}
+
 /// The delays between attempts: exponential backoff with jitter, and a retry budget for the whole client.
 pub(crate) struct Pace {
     min: Duration,
@@ -89,7 +94,7 @@ impl Pace {
             self.max
         } else {
             state.budget -= SUCCESSES_PER_REPEAT;
-            self.min.saturating_mul(1 << repeat.min(16)).min(self.max)
+            backoff(self.min, self.max, repeat)
         };
         step.mul_f64(state.rng.random_range(0.5..1.0))
     }
@@ -105,6 +110,12 @@ mod tests {
     use kontiki_types::{ClusterId, Fault, PartitionId, SessionId, Version};
 
     use super::*;
+
+    #[test]
+    fn the_backoff_doubles_up_to_its_maximum() {
+        let seconds = |retry| backoff(Duration::from_secs(4), Duration::from_secs(20), retry).as_secs();
+        assert_eq!([0, 1, 2, 3, u32::MAX].map(seconds), [4, 8, 16, 20, 20]);
+    }
 
     #[test]
     fn the_table() {

@@ -54,6 +54,7 @@ impl Router {
     }
 
     /// Returns a random backoff for the given number of consecutive conflicts.
+    /// Unlike the backoff between attempts, it may be zero, because the conflicting transaction may have finished already.
     pub(crate) fn backoff(&self, conflicts: u32) -> Duration {
         Duration::from_millis(self.pace.pick(1 << conflicts.min(BACKOFF_DOUBLINGS_MAX)) as u64)
     }

@@ -90,6 +90,7 @@ fn channel(
 }
 
 /// Returns whether an error is transient, so that another attempt may succeed.
+/// It goes by the gRPC code alone, because the error comes from etcd and has no `ErrorKind`.
 pub(super) fn is_transient(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal)
 }

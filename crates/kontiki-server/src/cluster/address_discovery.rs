@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use kontiki_client::{Endpoint, NodeStatus};
+use kontiki_client::{Endpoint, NodeStatus, backoff};
 use kontiki_types::PartitionMap;
 use tokio::time::sleep;
 
@@ -36,7 +36,7 @@ pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
     let mut map = this.map_copy().subscribe();
-    let mut pause = RETRY_AFTER_MIN;
+    let mut retries = 0;
     loop {
         let known = map.borrow_and_update().clone();
         let strange: Vec<&String> =
@@ -49,7 +49,7 @@ pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
-            () = sleep(pause), if !strange.is_empty() => pause = RETRY_AFTER_MAX.min(pause * 2),
+            () = sleep(backoff(RETRY_AFTER_MIN, RETRY_AFTER_MAX, retries)), if !strange.is_empty() => retries += 1,
             () = this.stopping().cancelled() => return,
         }
     }

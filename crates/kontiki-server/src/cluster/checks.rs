@@ -8,6 +8,7 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kontiki_client::backoff;
 use kontiki_placement::change;
 use kontiki_raft::Group;
 use kontiki_types::check::{CheckState, ROUND_PPM};
@@ -88,7 +89,7 @@ fn is_due(state: &CheckState, now_ms: u64, period: Duration) -> bool {
 
 /// Starts the removal of the replicas that a check has stopped. Placement then adds new ones.
 async fn remove_stopped(this: &ThisNode) {
-    let mut pause = RETRY_MIN;
+    let mut retries = 0;
     loop {
         let mut has_tried = false;
         for group in this.replicas().into_iter().filter(Group::is_leader) {
@@ -107,8 +108,8 @@ async fn remove_stopped(this: &ThisNode) {
             }
         }
         // Back off, because the placement driver cancels a removal as long as the remaining replicas have no majority.
-        pause = next_pause(pause, has_tried);
-        sleep(pause).await;
+        retries = if has_tried { retries + 1 } else { 0 };
+        sleep(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
     }
 }
 
@@ -116,7 +117,7 @@ async fn remove_stopped(this: &ThisNode) {
 async fn give_up_damaged(this: &ThisNode) {
     // `stopped` holds the replicas that a check has already stopped. No further check is requested for them, because it would
     // pass without them and clear the finding.
-    let (mut pause, mut stopped) = (RETRY_MIN, BTreeSet::new());
+    let (mut retries, mut stopped) = (0, BTreeSet::new());
     loop {
         let Some(groups) = this.groups() else { return };
         groups.all().iter().filter_map(Group::corruption).for_each(|fault| groups.note_fault(&fault));
@@ -152,13 +153,9 @@ async fn give_up_damaged(this: &ThisNode) {
                 tracing::info!(%partition, %error, "the replica in the damaged data files cannot be replaced yet");
             }
         }
-        pause = next_pause(pause, has_tried);
-        sleep(pause).await;
+        retries = if has_tried { retries + 1 } else { 0 };
+        sleep(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
     }
-}
-
-fn next_pause(pause: Duration, has_tried: bool) -> Duration {
-    if has_tried { (pause * 2).min(RETRY_MAX) } else { RETRY_MIN }
 }
 
 #[cfg(test)]

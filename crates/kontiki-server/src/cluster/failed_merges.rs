@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kontiki_client::backoff;
 use kontiki_types::Bytes;
 use tokio::time::Instant;
 
@@ -20,7 +21,7 @@ impl FailedMerges {
     /// Records a failure. `is_refused` means that the merge cannot succeed while the partitions stay as they are.
     pub(crate) fn note(&mut self, at: Bytes, is_refused: bool) {
         self.0.retain(|_, (failed, wait)| failed.elapsed() < *wait + WAIT_MAX);
-        let doubled = self.0.get(&at).map_or(WAIT_MIN, |(_, wait)| WAIT_MAX.min(*wait * 2));
+        let doubled = self.0.get(&at).map_or(WAIT_MIN, |(_, wait)| backoff(*wait, WAIT_MAX, 1));
         self.0.insert(at, (Instant::now(), if is_refused { WAIT_MAX } else { doubled }));
     }
 

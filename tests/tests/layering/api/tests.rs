@@ -80,3 +80,13 @@ fn an_addition_must_be_recorded() {
     assert_eq!(check_recorded(&recorded, &after), ["not recorded, run `make api`: kontiki::Node::report fn(&self)"]);
     assert_eq!(check_recorded(&parse(&extend(&recorded, &after)), &after), [""; 0]);
 }
+
+#[test]
+fn a_new_method_of_endpoint_is_refused_with_advice() {
+    let check = |methods: usize| {
+        let facts = |n| ["exists", "fn(&self)"].map(|fact| format!("kontiki::Endpoint::m{n} {fact}"));
+        check_endpoint(&Listing { all: (0..methods).flat_map(facts).collect(), ..Listing::default() })
+    };
+    assert!(check(ENDPOINT_METHODS).is_empty());
+    assert!(check(ENDPOINT_METHODS + 1)[0].contains("add a variant to `NodeRequest`"));
+}

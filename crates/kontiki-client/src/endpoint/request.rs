@@ -1,0 +1,44 @@
+//! The requests and responses of [`Endpoint::handle`](super::Endpoint::handle). A new kind of call is a variant of each enum,
+//! and a match arm in `Remote` and in the server's `Local`. Neither enum is sent over the network: `Remote` maps each variant to a
+//! gRPC call.
+
+use kontiki_types::check::{CheckCall, CheckReply};
+use kontiki_types::report::CallReport;
+use kontiki_types::{CallError, Fault, NodeId};
+
+/// A request to one node.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum NodeRequest {
+    /// A request of a replica check.
+    Check(CheckCall),
+    /// Asks for the node's most recent slow calls.
+    SlowCalls,
+}
+
+/// The response to the [`NodeRequest`] of the same name.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum NodeResponse {
+    /// The reply to a request of a replica check.
+    Check(CheckReply),
+    /// The id of the node that responds, and its most recent slow calls.
+    SlowCalls(NodeId, Vec<CallReport>),
+}
+
+impl NodeRequest {
+    /// Returns the error of an endpoint that does not implement this request.
+    pub fn unsupported(&self) -> CallError {
+        CallError::unavailable(match self {
+            Self::Check(_) => "this node does not support replica checks",
+            Self::SlowCalls => "this node records no slow calls",
+        })
+    }
+}
+
+impl NodeResponse {
+    /// Returns the error for a response that belongs to another kind of request.
+    pub(crate) fn unexpected(&self) -> CallError {
+        Fault::Invariant(format!("the response type does not match the request: {self:?}")).into()
+    }
+}
