@@ -41,8 +41,8 @@ impl Checkpoint {
         match self.target {
             Some((was_cluster, was_namespace)) if self.rows > 0 && (was_cluster, was_namespace) != (cluster, namespace) => {
                 Err(Failure::bad_file(format!(
-                    "the checkpoint is of an import into the namespace {was_namespace} of the cluster {was_cluster}, and this is \
-                     {namespace} of {cluster}, which may lack the first rows; add --restart to import from the start"
+                    "the checkpoint is from an import into the namespace {was_namespace} of the cluster {was_cluster}, and \
+                     this is {namespace} of {cluster}, which may lack the first rows; add --restart to import from the start"
                 )))
             }
             _ => Ok(Self { format: FORMAT, target: Some((cluster, namespace)), ..self }),

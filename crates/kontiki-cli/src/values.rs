@@ -67,7 +67,7 @@ pub fn level(typed: &str) -> Result<ReadLevel, String> {
         "at-least" => token(argument).map(ReadLevel::AtLeast),
         "snapshot" => match argument.parse() {
             Ok(version) => Ok(ReadLevel::Snapshot(Version(version))),
-            Err(_) => Err("give the version that a reply has named, such as snapshot:115000000000000000".to_owned()),
+            Err(_) => Err("give a version from an earlier reply, such as snapshot:115000000000000000".to_owned()),
         },
         _ => Err("give linearizable, stale:MS, at-least:TOKEN or snapshot:VERSION".to_owned()),
     }

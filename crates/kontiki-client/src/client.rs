@@ -224,7 +224,7 @@ impl Client {
         match &error {
             CallError::Retry(retry) if self.router().peers.is_over() => {
                 let message =
-                    format!("the node was stopped, and no other one serves ({retry}); take the client of a running node");
+                    format!("the node was stopped, and no other one serves ({retry}); use the client of a running node");
                 Error::with_source(ErrorKind::Stopped, message, error)
             }
             _ => public(error),

@@ -231,7 +231,7 @@ impl Router {
                 Box::pin(self.refresh_and_pause(
                     call,
                     view.generation,
-                    "the map names no node with an address for the partition",
+                    "the map has no address for any replica of the partition",
                 ))
                 .await?;
                 continue;

@@ -49,7 +49,7 @@ impl Front {
                 let own = Settings { seed: settings.seed.wrapping_add(served), ..settings.clone() };
                 let store = Arc::new(Store::new(host.clone(), own, client, stopping.child_token()));
                 let denied = store.run_background_tasks(|| drop(opened.send_replace(Opened::Yes(store.clone())))).await;
-                tracing::warn!("the namespace of etcd is not served any more: {denied}");
+                tracing::warn!("the etcd namespace is no longer served: {denied}");
                 opened.send_replace(Opened::Refused(denied.to_string()));
                 store.ended.cancel();
                 // If another namespace has replaced this one, serve it without delay.

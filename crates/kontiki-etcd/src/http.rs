@@ -94,6 +94,6 @@ pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Ca
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a connection of etcd has broken");
+        tracing::debug!(%error, "an etcd client connection failed");
     }
 }

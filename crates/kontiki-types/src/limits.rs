@@ -441,7 +441,7 @@ pub fn check_read(read: &Read) -> Result<(), Reject> {
         Read::Clock => Ok(()),
         Read::Get { keys } => {
             if keys.is_empty() {
-                return Err(Reject::invalid("the batch get names no key; give at least one"));
+                return Err(Reject::invalid("the batch get has no keys; give at least one"));
             }
             at_most("keys of one batch get", keys.len(), BATCH_GET_KEYS_MAX)?;
             keys.iter().try_for_each(|key| check_key(key))
@@ -503,7 +503,7 @@ mod tests {
     #[test]
     fn a_batch_get_without_keys_is_named() {
         let error = check_read(&Read::Get { keys: vec![] }).expect_err("no key");
-        assert_eq!(error.to_string(), "invalid request: the batch get names no key; give at least one");
+        assert_eq!(error.to_string(), "invalid request: the batch get has no keys; give at least one");
     }
 
     #[test]

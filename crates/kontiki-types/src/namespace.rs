@@ -112,7 +112,7 @@ impl QuotaChange {
     /// Returns the quotas after this change.
     pub fn applied_to(self, old: Quotas) -> Result<Quotas, Reject> {
         if self.reads == Some(0) || self.writes == Some(0) {
-            return Err(Reject::invalid("a rate of 0 would make callers wait for ever; give 1 or more, or revoke the right"));
+            return Err(Reject::invalid("a rate of 0 would make callers wait forever; give 1 or more, or revoke the right"));
         }
         if let Some(weight) = self.weight.filter(|weight| !(1..=NAMESPACE_WEIGHT_MAX).contains(weight)) {
             return Err(Reject::invalid(format!("the weight is {weight}; give 1 to {NAMESPACE_WEIGHT_MAX}")));

@@ -66,7 +66,7 @@ async fn batch_get(case: &Case) {
     }
     assert_eq!(rows.len(), asked.len());
     let error = case.client.batch_get(vec![], ReadLevel::Linearizable).await.expect_err("nothing asked");
-    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("names no key"), "{error}");
+    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("has no keys"), "{error}");
 
     // A read at a version sees no later write in any partition.
     let seen = case.client.batch_get_with(keys.clone(), ReadLevel::Linearizable).await.expect("batch get");

@@ -87,7 +87,7 @@ async fn snapshot(case: &Case) {
         assert_eq!(rows.first().map(|row| row.value.clone()), value.map(Bytes::from), "scan at {at}");
     }
     let future = case.client.get_with(key.clone(), ReadLevel::Snapshot(Version(u64::MAX - 7))).await;
-    let sentence = "version 18446744073709551608 lies in the future: the newest is *; read at a version that a reply has named";
+    let sentence = "version 18446744073709551608 lies in the future: the newest is *; read at a version from an earlier reply";
     refused(future, ErrorKind::Version, sentence);
 }
 
@@ -105,6 +105,6 @@ async fn clocks(case: &Case) {
     refused(
         refusal,
         ErrorKind::Version,
-        "version * lies in the future: the newest is *; read at a version that a reply has named",
+        "version * lies in the future: the newest is *; read at a version from an earlier reply",
     );
 }

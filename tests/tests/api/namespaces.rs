@@ -207,7 +207,7 @@ async fn over_plain_grpc() {
             (put("nowhere", 0, ""), Code::InvalidArgument, "there is no namespace nowhere"),
             (put("Plain", 0, ""), Code::InvalidArgument, "`Plain` is not a valid namespace name"),
             (put("plain", listed.id, ""), Code::InvalidArgument, "give one of them"),
-            (put("", u32::MAX, ""), Code::Unavailable, "knows no namespace ns4294967295"),
+            (put("", u32::MAX, ""), Code::Unavailable, "does not know namespace ns4294967295"),
         ] {
             // A node that has just started answers `Unavailable` for an unknown namespace, until it has confirmed that its access
             // rules are current.

@@ -196,7 +196,7 @@ impl Door {
 
         let at = |version| Some(v1::ReadLevel { level: Some(v1::read_level::Level::SnapshotVersion(version)) });
         let get = |version| v1::GetRequest { key: key.clone(), level: at(version), route: None, ..Default::default() };
-        let sentence = "version * lies in the future: the newest is *; read at a version that a reply has named";
+        let sentence = "version * lies in the future: the newest is *; read at a version from an earlier reply";
         refused(kv.get(get(u64::MAX - 7)).await, Code::OutOfRange, "VERSION_IN_FUTURE", sentence);
 
         let opened = kv

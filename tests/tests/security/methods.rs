@@ -108,7 +108,7 @@ async fn a_node_speaks_only_for_its_own_disk_and_only_until_it_is_removed() {
     };
     let mut answers = PeerClient::new(connection.clone()).append(futures::stream::iter([forged])).await.unwrap().into_inner();
     let refusal = answers.message().await.unwrap_err();
-    assert_eq!(refusal.message(), "a message of n2 came with the certificate of another node: give each node its own");
+    assert_eq!(refusal.message(), "a message from n2 came with the certificate of another node: give each node its own");
 
     assert_eq!(call(&connection, "/kontiki.v1.Kv/Scan").await, Code::Ok);
     cluster.nodes[2].stop().await;

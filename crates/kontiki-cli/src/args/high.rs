@@ -305,7 +305,7 @@ impl HighArgs {
         let encoding = global.encoding;
         let endpoints: Vec<String> = global.endpoints.into_iter().flat_map(|Addresses(each)| each).collect();
         if endpoints.is_empty() {
-            return Err(Failure::usage("--endpoints names no address; give HOST:PORT, or several separated by commas"));
+            return Err(Failure::usage("--endpoints has no address; give HOST:PORT, or several separated by commas"));
         }
         let is_single_call =
             matches!(command, Command::Get(_) | Command::Put(_) | Command::Add(_) | Command::Delete(_) | Command::Scan(_));

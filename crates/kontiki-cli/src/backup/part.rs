@@ -263,7 +263,7 @@ impl PartReader {
             )));
         }
         if found != header.encode() {
-            return Err(reader.damaged("its header is not the one that the manifest asks for"));
+            return Err(reader.damaged("its header does not match the manifest"));
         }
         Ok(reader)
     }
@@ -283,7 +283,7 @@ impl PartReader {
 
     fn fill(&mut self, bytes: &mut [u8]) -> Result<(), Failure> {
         self.file.read_exact(bytes).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => self.damaged("it ends in the middle"),
+            io::ErrorKind::UnexpectedEof => self.damaged("it is truncated"),
             _ => failed("reading", &self.path, &error),
         })?;
         self.sum.update(bytes);

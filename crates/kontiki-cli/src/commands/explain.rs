@@ -8,7 +8,7 @@ use crate::args::OutputFormat;
 use crate::log::say;
 
 const NO_REPORT: &str = "no node has sent a report: the call was refused before it reached a partition, no node answered in \
-                         time, or the node is of an older release";
+                         time, or the node runs an older release";
 
 /// The output format for `--explain`, or `None` if that option was not given.
 #[derive(Clone, Copy)]

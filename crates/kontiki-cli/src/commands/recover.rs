@@ -39,7 +39,7 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let sources = place.scratch(SOURCES);
     let from = asked.from.clone();
     let survey = tokio::task::spawn_blocking(move || Survey::new(&from, &sources)).await;
-    let survey = survey.map_err(|error| Failure::internal(format!("looking at the directories: {error}")))?;
+    let survey = survey.map_err(|error| Failure::internal(format!("inspecting the directories: {error}")))?;
     let survey = match survey.and_then(|survey| check(&survey, &asked).map(|()| survey)) {
         Ok(survey) => survey,
         Err(failure) => {

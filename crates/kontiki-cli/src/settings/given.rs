@@ -93,7 +93,7 @@ impl Sources<'_> {
 pub fn one_of(a: Option<Given>, b: Option<Given>) -> Result<(Option<Given>, Option<Given>), Failure> {
     match (a, b) {
         (Some(a), Some(b)) if a.source == b.source => {
-            Err(Failure::config(format!("{a} and {b} are both given, and exclude each other; leave one of them out")))
+            Err(Failure::config(format!("{a} and {b} are both given, but are mutually exclusive; leave one of them out")))
         }
         (Some(a), Some(b)) => Ok(if a.source > b.source { (Some(a), None) } else { (None, Some(b)) }),
         either => Ok(either),

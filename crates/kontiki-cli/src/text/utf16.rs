@@ -52,7 +52,7 @@ fn take(left: &mut BytesMut, order: Order, text: &mut BytesMut) -> io::Result<()
     let whole = units.len() - usize::from(units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)));
     for character in char::decode_utf16(units[..whole].iter().copied()) {
         let character = character.map_err(|error| {
-            io::Error::new(io::ErrorKind::InvalidData, format!("it is not whole UTF-16 text ({error}); save it as UTF-8"))
+            io::Error::new(io::ErrorKind::InvalidData, format!("it is not valid UTF-16 text ({error}); save it as UTF-8"))
         })?;
         text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
     }
@@ -61,7 +61,7 @@ fn take(left: &mut BytesMut, order: Order, text: &mut BytesMut) -> io::Result<()
 }
 
 fn cut() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "the text ends in the middle of a character of UTF-16")
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the text ends in the middle of a UTF-16 character")
 }
 
 /// Reads UTF-16 as UTF-8.

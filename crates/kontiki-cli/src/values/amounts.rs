@@ -41,7 +41,7 @@ pub fn duration(typed: &str) -> Result<Duration, String> {
             Some((_, seconds)) => *seconds,
             None if unit.is_empty() && after.is_empty() && rest == text => 1.0,
             None if unit.is_empty() => return Err(example()),
-            None => return Err(format!("the unit `{unit}` is none of ms, s, m, h, d")),
+            None => return Err(format!("the unit `{unit}` is not one of ms, s, m, h, d")),
         };
         let part = Duration::try_from_secs_f64(number * seconds).map_err(|error| error.to_string())?;
         total = total.checked_add(part).ok_or_else(|| format!("{text} is too large"))?;
@@ -61,7 +61,7 @@ pub fn bytes(typed: &str) -> Result<u64, String> {
         "m" | "mb" | "mi" | "mib" => 2,
         "g" | "gb" | "gi" | "gib" => 3,
         "t" | "tb" | "ti" | "tib" => 4,
-        _ => return Err(format!("the unit `{unit}` is none of KiB, MiB, GiB, TiB")),
+        _ => return Err(format!("the unit `{unit}` is not one of KiB, MiB, GiB, TiB")),
     };
     let scale = 1024_u64.pow(power);
     let (whole, part) = number.split_once('.').unwrap_or((number, "0"));
@@ -95,7 +95,7 @@ pub fn switch(typed: &str) -> Result<bool, String> {
     match bare(typed).to_lowercase().as_str() {
         "true" | "yes" | "on" | "1" | "t" | "y" => Ok(true),
         "false" | "no" | "off" | "0" | "f" | "n" => Ok(false),
-        _ => Err("give true or false, or the switch alone".to_owned()),
+        _ => Err("give true or false, or the flag without a value".to_owned()),
     }
 }
 
@@ -130,8 +130,8 @@ mod tests {
             ("-1s", "such as 500ms"),
             ("1m30", "such as 500ms"),
             ("1,5s", "such as 500ms"),
-            ("5M", "`M` is none of"),
-            ("1e3", "`e` is none of"),
+            ("5M", "`M` is not one of"),
+            ("1e3", "`e` is not one of"),
             ("infinity", "such as 500ms"),
             ("0", "above 0"),
             ("0.0ms", "above 0"),

@@ -65,7 +65,7 @@ impl Client {
     pub async fn join(&self, join: Join) -> Result<Joined, Error> {
         let joined =
             self.router().change_cluster(ClusterChange::Join(join), self.call()).await.map_err(|error| self.failed(error))?;
-        joined.ok_or_else(|| self.failed(Reject::invalid("the answer to a join names no node").into()))
+        joined.ok_or_else(|| self.failed(Reject::invalid("the response to a join has no node id").into()))
     }
 
     /// Moves replicas of a partition: adds a replica on each node in `add`, and removes the replicas in `remove`.

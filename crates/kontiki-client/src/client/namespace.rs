@@ -24,7 +24,7 @@ impl Client {
         }
         check_name(name)?;
         let found = self.list_namespaces(Selection::Named(name.to_owned())).await?.namespaces.pop();
-        let found = found.ok_or_else(|| Error::new(ErrorKind::Internal, "the node has answered a name with no namespace"))?;
+        let found = found.ok_or_else(|| Error::new(ErrorKind::Internal, "the node returned no namespace for the name"))?;
         Ok(Self { named_at: found.named_at, ..self.in_namespace(found.id) })
     }
 

@@ -60,7 +60,7 @@ impl Connector {
             Late { until, task: AbortOnDropHandle::new(task) }
         });
         *self.late.lock() = Some(late);
-        Err(io::Error::new(io::ErrorKind::TimedOut, format!("connecting has timed out after {:?}", self.timeout)))
+        Err(io::Error::new(io::ErrorKind::TimedOut, format!("connecting timed out after {:?}", self.timeout)))
     }
 }
 

@@ -141,7 +141,7 @@ impl TryFrom<v1::NodeStatus> for NodeStatus {
     type Error = CallError;
 
     fn try_from(wire: v1::NodeStatus) -> Result<Self, CallError> {
-        let node = wire.node.ok_or_else(|| Reject::invalid("the status names no node"))?;
+        let node = wire.node.ok_or_else(|| Reject::invalid("the status has no node id"))?;
         let cluster = convert::parse_uuid(&wire.cluster_id)
             .ok_or_else(|| Reject::invalid(format!("cluster id `{}` is not a UUID", wire.cluster_id)))?;
         Ok(Self {
@@ -231,7 +231,7 @@ mod tests {
         };
         let back = NodeStatus::try_from(v1::NodeStatus::from(&status)).expect("complete");
         assert_eq!(back, status);
-        let error = NodeStatus::try_from(v1::NodeStatus::default()).expect_err("names no node");
-        assert!(error.to_string().contains("names no node"));
+        let error = NodeStatus::try_from(v1::NodeStatus::default()).expect_err("has no node id");
+        assert!(error.to_string().contains("has no node id"));
     }
 }

@@ -177,7 +177,7 @@ impl Remote {
     pub(super) fn open_watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
         let this = self.clone();
         Box::pin(async move {
-            let cluster = this.known.get().ok_or_else(|| CallError::unavailable("no node has named its cluster yet"))?;
+            let cluster = this.known.get().ok_or_else(|| CallError::unavailable("no node has reported its cluster id yet"))?;
             let create = v1::CreateWatch {
                 credit: CREDIT,
                 caller: this.on_behalf.clone(),

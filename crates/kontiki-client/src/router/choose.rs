@@ -113,7 +113,7 @@ impl Router {
         answerer: impl Fn(&T) -> NodeId,
     ) -> Result<T, CallError> {
         let Some(direct) = self.peers.node(map, node) else {
-            return Err(CallError::unavailable(format!("the map knows no address of {node}")));
+            return Err(CallError::unavailable(format!("the map has no address for {node}")));
         };
         let deadline = Instant::now() + self.attempt_time(call)?;
         let ask = |endpoint: &Arc<dyn Endpoint>| {

@@ -170,7 +170,7 @@ impl Sessions {
                             session
                         }
                         (None, Some(open)) => slot.install(open().await?),
-                        (None, None) => return Err(CallError::unavailable("the session just opened is gone again")),
+                        (None, None) => return Err(CallError::unavailable("the newly opened session no longer exists")),
                     }
                 }
             };

@@ -73,7 +73,7 @@ async fn a_batch_keeps_its_order_over_partitions_and_a_split() {
     let values: Vec<_> = rows.iter().map(|row| row.as_ref().map(|row| row.value.clone())).collect();
     assert_eq!(values, [Some("i"), Some("a"), None, Some("g"), Some("f"), Some("a")].map(|value| value.map(Bytes::from)));
     let error = client.batch_get(vec![], ReadLevel::Linearizable).await.expect_err("no key");
-    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("names no key"), "{error}");
+    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("has no keys"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -71,7 +71,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
         return pages::refusal(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
     let Some(method) = method else {
-        return failure(&Status::unimplemented(format!("kontiki: {path} is not answered (docs/etcd.md)")));
+        return failure(&Status::unimplemented(format!("kontiki: {path} is not supported (docs/etcd.md)")));
     };
     let answered = call(&connection, method, request).await;
     connection.current.host.count(method.name, &answered.as_ref().map(drop).map_err(Status::clone));
@@ -119,7 +119,7 @@ async fn call(connection: &Connection, method: &services::Method, request: Reque
 fn broken_off(status: Status) -> Status {
     match status.code() {
         Code::ResourceExhausted => status,
-        _ => Status::cancelled(format!("the body has broken off: {}", status.message())),
+        _ => Status::cancelled(format!("the request body was cut short: {}", status.message())),
     }
 }
 

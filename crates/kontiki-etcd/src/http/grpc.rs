@@ -73,7 +73,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
     let Connection { current, caller } = connection;
     let answered = async {
         if head.headers.get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
-            return Err(Status::unimplemented("kontiki: compressed requests are not taken; send them plain"));
+            return Err(Status::unimplemented("kontiki: compressed requests are not supported; send them uncompressed"));
         }
         let call =
             current.begin(caller, method.name, needs_leader).await?.with_timeout(crate::services::stated_timeout(&head.headers));
@@ -99,7 +99,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
 /// all.
 async fn other(name: &str, requests: &mut Streaming<Bytes>) -> Result<Answers, Status> {
     let Some(method @ ("Check" | "Watch")) = name.strip_prefix("grpc.health.v1.Health/") else {
-        return Err(Status::unimplemented(format!("kontiki: the method {name} is not answered (docs/etcd.md)")));
+        return Err(Status::unimplemented(format!("kontiki: the method {name} is not supported (docs/etcd.md)")));
     };
     let asked = HealthCheckRequest::decode(only(requests).await?).map_err(|error| Status::internal(error.to_string()))?;
     let status = if asked.service.is_empty() { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };

@@ -142,7 +142,7 @@ fn too_large() -> Status {
 fn not_json(error: &serde_json::Error, text: &[u8]) -> Status {
     Status::invalid_argument(match text.first().filter(|first| !b"{[\"".contains(first)) {
         Some(first) => format!("invalid character '{}' looking for beginning of value", first.escape_ascii()),
-        None => format!("the body is no JSON: {error}"),
+        None => format!("the body is not valid JSON: {error}"),
     })
 }
 

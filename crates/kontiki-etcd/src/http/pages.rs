@@ -52,8 +52,8 @@ pub(super) async fn answer(Connection { current, caller }: Connection, request: 
         },
         // A node that is waiting for its cluster still counts as live.
         "/livez" if current.host.is_live() => page(StatusCode::OK, TEXT, "ok\n"),
-        "/livez" => refusal(StatusCode::SERVICE_UNAVAILABLE, "the node does not work; its log says why"),
-        "/readyz" if current.host.disk_hangs() => refusal(StatusCode::SERVICE_UNAVAILABLE, "the disk of the node hangs"),
+        "/livez" => refusal(StatusCode::SERVICE_UNAVAILABLE, "the node has failed; its log says why"),
+        "/readyz" if current.host.disk_hangs() => refusal(StatusCode::SERVICE_UNAVAILABLE, "the node's disk is stalled"),
         // Only `/readyz` checks readiness. `/health` is also used as a liveness probe, where a failure would kill a node that is
         // catching up.
         "/readyz" if !current.host.is_ready() => {
@@ -71,9 +71,10 @@ pub(super) async fn answer(Connection { current, caller }: Connection, request: 
                     page(StatusCode::SERVICE_UNAVAILABLE, TEXT, r#"{"health":"false","reason":"RAFT NO LEADER"}"#)
                 }
                 (true, _) => page(StatusCode::OK, TEXT, "ok\n"),
-                (false, _) => {
-                    refusal(StatusCode::SERVICE_UNAVAILABLE, "the namespace of etcd answers no read; the node's log says why")
-                }
+                (false, _) => refusal(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "the etcd namespace does not respond to reads; the node's log says why",
+                ),
             }
         }
     }

@@ -103,7 +103,7 @@ impl Source {
             |endpoint: &String| Ok((endpoint.clone(), channel(dial, endpoint, options.certificates.as_ref(), activity.clone())?));
         let channels = options.endpoints.iter().map(one).collect::<Result<Vec<_>, Error>>()?;
         if channels.is_empty() {
-            return Err(Error::new(ErrorKind::Config, "no etcd is named; give its URL, such as http://127.0.0.1:2379"));
+            return Err(Error::new(ErrorKind::Config, "no etcd endpoint is given; give its URL, such as http://127.0.0.1:2379"));
         }
         Ok(Self { channels, user: options.user, token: None, activity })
     }

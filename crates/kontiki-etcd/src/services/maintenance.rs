@@ -56,7 +56,7 @@ pub(super) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::Stat
 /// Reports the only supported alarm, which reflects the namespace's byte quota and clears automatically.
 pub(super) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
     if request.action() == AlarmAction::Activate && request.alarm() != AlarmType::None {
-        return Err(Status::unimplemented("kontiki: alarms are not raised by hand; set a quota with `kontiki namespace set`"));
+        return Err(Status::unimplemented("kontiki: alarms cannot be raised manually; set a quota with `kontiki namespace set`"));
     }
     let (revision, status) = own_status(call).await?;
     let header = call.header(revision);

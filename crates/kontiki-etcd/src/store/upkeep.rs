@@ -28,7 +28,7 @@ impl Store {
         let start = async {
             let mut announced = Box::pin(async {
                 while let Err(status) = self.announce().await {
-                    tracing::debug!(%status, "the front end of etcd is not announced yet");
+                    tracing::debug!(%status, "the etcd front end is not announced yet");
                     sleep(POLL_EVERY).await;
                 }
                 // The sender lives as long as the store.

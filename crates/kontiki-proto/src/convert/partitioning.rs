@@ -100,7 +100,7 @@ impl TryFrom<v1::ReplicaReport> for ReplicaReport {
     type Error = Reject;
 
     fn try_from(wire: v1::ReplicaReport) -> Result<Self, Reject> {
-        let of = wire.descriptor.ok_or_else(|| Reject::invalid("the report of a replica names no partition"))?;
+        let of = wire.descriptor.ok_or_else(|| Reject::invalid("the replica report has no partition"))?;
         let mut report = Self::new(NodeId(wire.node_id), descriptor(of));
         report.seal = wire.seal.map(|seal| {
             let epoch = Epoch { conf: seal.into_conf, bounds: seal.into_bounds };

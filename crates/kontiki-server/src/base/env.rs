@@ -199,7 +199,7 @@ impl Exec for ThreadExec {
         let running = tokio::task::spawn_blocking(work);
         async move {
             if let Err(error) = running.await {
-                tracing::error!(%error, "work that blocks did not end");
+                tracing::error!(%error, "a blocking task did not finish");
             }
         }
         .boxed()
@@ -243,7 +243,7 @@ fn make_dir(path: &Path) -> Result<(), Error> {
             let message = format!("data directory {} is a file; give the path of a directory", path.display());
             return Err(Error::new(ErrorKind::Storage, message));
         }
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(refused(path, "cannot be looked at", error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(refused(path, "cannot be inspected", error)),
         _ => create_dir(path).map_err(|error| refused(path, "cannot be created", error))?,
     }
     fs::read_dir(path).map(drop).map_err(|error| refused(path, "cannot be read", error))
@@ -255,7 +255,7 @@ fn refused(path: &Path, what: &str, error: io::Error) -> Error {
         io::ErrorKind::NotADirectory => "a part of the path is a file; correct the path",
         io::ErrorKind::StorageFull => "free space on that disk",
         io::ErrorKind::ReadOnlyFilesystem => "that file system is read-only; choose another directory",
-        _ => "look at that disk and path",
+        _ => "check that disk and path",
     };
     let message = format!("data directory {} {what}: {error}; {advice}", path.display());
     Error::with_source(ErrorKind::Storage, message, error)

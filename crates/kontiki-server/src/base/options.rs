@@ -260,7 +260,7 @@ impl NodeOptions {
     fn check_place(&self) -> Result<(), Error> {
         if !self.join.is_empty() && !self.members.is_empty() {
             return Err(config(
-                "join and members are both given; members is for a new cluster, join for one that is there: give one",
+                "join and members are both given; members is for a new cluster, join for an existing one: give one",
             ));
         }
         if !self.network && (!self.join.is_empty() || self.members.len() > 1) {
@@ -272,7 +272,7 @@ impl NodeOptions {
             return Err(config(format!("zone has {length} bytes; give it at most {ZONE_BYTES_MAX}")));
         }
         if !(1..=REPLICAS_MAX).contains(&self.replicas) {
-            return Err(config(format!("replicas is {}; give 1 to {REPLICAS_MAX}, best 3 or 5", self.replicas)));
+            return Err(config(format!("replicas is {}; give 1 to {REPLICAS_MAX}, preferably 3 or 5", self.replicas)));
         }
         if self.dead_after < DEAD_AFTER_MIN {
             let (given, least) = (self.dead_after.as_millis(), DEAD_AFTER_MIN.as_millis());

@@ -42,7 +42,7 @@ impl SecurityOptions {
                 format!("rules_max_age is {age:?}; give at least {RULES_CURRENT_WITHIN:?}: an election must not lock users out")
             }
             _ if !self.node_names.is_empty() && self.certificates.is_none() => {
-                "node_names is given without certificates; give these too, or leave it out".to_owned()
+                "node_names is given without certificates; give certificates too, or leave it out".to_owned()
             }
             _ if self.node_names.iter().any(|name| name.trim_matches('*').is_empty()) => {
                 "node_names has a pattern without any text, which would make users nodes; give one such as node-*".to_owned()

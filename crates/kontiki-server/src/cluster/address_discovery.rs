@@ -68,7 +68,7 @@ async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
         Ok(status) if is_member(known, &status) && status.node.id != this.node() => {
             let addr = &status.node.addr;
             if this.map_copy().note_found(status.node.id, addr) {
-                tracing::info!(node = %status.node.id, addr, "found a member at another address than the map has");
+                tracing::info!(node = %status.node.id, addr, "found a member at a different address from the one in the map");
             }
         }
         Ok(status) => {

@@ -69,7 +69,7 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
         }
     }
     Err(format!(
-        "the other members use the former address of {id}, and could not be told that it is at {addr} now: {last}; if they have moved too, start this node \
-         with `members` or `join` and their present addresses"
+        "the other members use the former address of {id}, and could not be notified that it is at {addr} now: {last}; \
+         if they have moved too, start this node with `members` or `join` and their present addresses"
     ))
 }

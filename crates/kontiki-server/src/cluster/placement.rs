@@ -255,7 +255,7 @@ impl Driver {
         let map = &view.map;
         let planned = |Route { partition, epoch }| {
             let known = map.get(partition).filter(|known| known.epoch == epoch);
-            known.ok_or_else(|| CallError::unavailable(format!("the map has {partition} at another epoch than {epoch}")))
+            known.ok_or_else(|| CallError::unavailable(format!("the map has {partition} at an epoch other than {epoch}")))
         };
         let done = match step.clone() {
             Step::TransferLeader { partition, from, to } if from == self.this.node() => {

@@ -103,7 +103,7 @@ impl<'a> Reshaper<'a> {
     async fn take_id(&self, id: PartitionId, mut ops: Vec<Op<Bytes>>) -> Result<(), CallError> {
         let partitioning = self.this.held(self.system).await?.partitioning;
         if partitioning.next > Some(id) {
-            return Err(CallError::unavailable("another split has come first; ask again"));
+            return Err(CallError::unavailable("another split happened first; ask again"));
         }
         let (is_known, next) = partitioning.put_next(PartitionId(id.0 + 1));
         ops.push(next);
@@ -271,5 +271,5 @@ fn has_changed(partition: PartitionId) -> CallError {
 }
 
 fn mixed_up() -> CallError {
-    Fault::Invariant("a step of a split or a merge was answered with the reply of another".to_owned()).into()
+    Fault::Invariant("a step of a split or a merge received the reply of a different step".to_owned()).into()
 }

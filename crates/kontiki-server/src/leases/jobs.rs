@@ -203,7 +203,7 @@ async fn delete_superseded(this: &ThisNode, group: &Group, remotes: &[LeaseRef],
         _ => None,
     };
     let Some(StepReply::GrantVersions(versions)) = versions else {
-        return Err(CallError::unavailable(format!("{home} has not said when its leases were granted")));
+        return Err(CallError::unavailable(format!("{home} has not reported when its leases were granted")));
     };
     let mut superseded: Vec<_> = {
         let expiry = group.reader().ends();

@@ -87,7 +87,7 @@ impl ClusterService {
         }
         let join = Join { addr, store, zone, cluster_name, former: former_node_id.map(NodeId), level: known_level.into() };
         let joined = self.change(local, ClusterChange::Join(join), local_only, time).await?;
-        let joined = joined.ok_or_else(|| Status::internal("a join was answered without a number"))?;
+        let joined = joined.ok_or_else(|| Status::internal("the response to a join has no node id"))?;
         Ok(Response::new(joined.into()))
     }
 }

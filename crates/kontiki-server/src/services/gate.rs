@@ -163,7 +163,8 @@ fn named_origin(request: &Request<Body>) -> Result<Origin, CallError> {
     }
     let bytes =
         MetadataMap::from_headers(request.headers().clone()).get_bin(CALLER_METADATA).and_then(|value| value.to_bytes().ok());
-    let bytes = bytes.ok_or_else(|| Reject::invalid(format!("the metadata {CALLER_METADATA} is no base64; leave it out")))?;
+    let bytes =
+        bytes.ok_or_else(|| Reject::invalid(format!("the metadata {CALLER_METADATA} is not valid base64; leave it out")))?;
     Ok(origin.naming(Arc::new(OnBehalf::decode(&bytes)?)))
 }
 

@@ -178,7 +178,7 @@ async fn open(this: &ThisNode, wire: v1::OpenReplicaRequest) -> Result<(), Trans
         return Err(TransportError::refused(Refusal::ReceiverReplaced, why));
     }
     let Some(descriptor) = wire.descriptor.map(convert::descriptor) else {
-        return Err(TransportError::refused(Refusal::Malformed, "the request names no partition"));
+        return Err(TransportError::refused(Refusal::Malformed, "the request has no partition id"));
     };
     let partition = descriptor.id;
     let Some(replica) = descriptor.replica_on(own.node).map(|replica| replica.id) else {
@@ -186,7 +186,9 @@ async fn open(this: &ThisNode, wire: v1::OpenReplicaRequest) -> Result<(), Trans
     };
     if let Some(held) = this.replica(partition).map(|group| group.replica()).filter(|held| *held != replica) {
         this.map_copy().suspect(Suspicion::UnknownReplica { partition });
-        return Err(TransportError::Unreachable(format!("replica {held} of {partition} is still here; it goes first")));
+        return Err(TransportError::Unreachable(format!(
+            "replica {held} of {partition} is still here and must be deleted first"
+        )));
     }
     replica::open(this, descriptor).await.map_err(|fault| TransportError::Unreachable(fault.to_string()))
 }

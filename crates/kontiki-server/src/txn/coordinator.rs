@@ -290,7 +290,7 @@ impl Coordinator {
                 // The caller gets this error only after the anchor's partition has confirmed that the attempt is aborted.
                 Err(failed @ (CallError::Ambiguous(_) | CallError::Fault(_))) => {
                     tracing::debug!(txn = %self.id, %failed, "the commit is in doubt");
-                    error = Some(CallError::unavailable("the partition that decides has not answered in time"));
+                    error = Some(CallError::unavailable("the deciding partition has not answered in time"));
                 }
                 Err(failed) => error = Some(failed),
             }

@@ -178,6 +178,6 @@ async fn more_raft_messages_at_once_than_a_node_sends_are_refused_unread() {
     let calls = v1::PeerCalls { calls: vec![v1::PeerCall::default(); 1025] };
     let mut answers = peer.converse(futures::stream::iter([calls])).await.expect("a stream").into_inner();
     let Err(status) = answers.message().await else { panic!("answered") };
-    assert!(status.message().contains("1025 calls came in one message, 1024 may"), "{status}");
+    assert!(status.message().contains("1025 calls came in one message, the limit is 1024"), "{status}");
     node.stop().await;
 }

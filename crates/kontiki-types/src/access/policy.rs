@@ -211,7 +211,7 @@ impl Policy {
             _ => true,
         };
         if is_another {
-            let why = format!("a message of {node} came with the certificate of another node: give each node its own");
+            let why = format!("a message from {node} came with the certificate of another node: give each node its own");
             return Err(Denial::PermissionDenied.because(why));
         }
         Ok(())

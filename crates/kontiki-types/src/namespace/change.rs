@@ -179,7 +179,7 @@ fn created(table: &Namespaces, name: &str) -> Result<Namespace, Reject> {
     }
     // The highest id is not used, because its key range would have no upper bound.
     if table.next.0 == u32::MAX {
-        return Err(Reject::invalid("the cluster has used up the ids of namespaces; restore it from a backup"));
+        return Err(Reject::invalid("the cluster has run out of namespace ids; restore it from a backup"));
     }
     Ok(Namespace::new(table.next, name))
 }

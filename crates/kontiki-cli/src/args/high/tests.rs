@@ -47,7 +47,7 @@ fn mistakes_are_found_before_anything_is_sent() {
         ("get -e hex 6", "hexadecimal"),
         ("get -e hex 61 --raw", "one of them"),
         ("delete --prefix a --if-exists", "one key"),
-        ("scan --endpoints ,", "names no address"),
+        ("scan --endpoints ,", "has no address"),
         ("delete --prefix=", "every key"),
         ("status --explain", "--explain works with get,"),
         ("--explain server --data d", "--explain works with get,"),

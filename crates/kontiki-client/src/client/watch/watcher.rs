@@ -129,7 +129,7 @@ impl Watcher {
         self.options.check()?;
         limits::check_watched(&self.range)?;
         self.client.router().await_level(Level::LEASES, "watches", &mut self.client.call()).await?;
-        self.cluster = self.client.cluster().ok_or_else(|| CallError::unavailable("no node has named its cluster yet"))?;
+        self.cluster = self.client.cluster().ok_or_else(|| CallError::unavailable("no node has reported its cluster id yet"))?;
         match self.options.from.clone() {
             Start::Now if self.options.rows_first => {
                 self.restart().await?;

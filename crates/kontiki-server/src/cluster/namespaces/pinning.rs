@@ -44,7 +44,7 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once:
             return change(NamespaceChange::Open { name: name.to_owned() }).await;
         }
         release_reservation(this, origin, &namespace).await?;
-        return Err(CallError::unavailable("another split has come first; ask again"));
+        return Err(CallError::unavailable("another split happened first; ask again"));
     }
     if namespace.gone_at_ms.is_some() {
         let why =
@@ -52,8 +52,7 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once:
         return Err(Reject::invalid(why).into());
     }
     if !this.held(&system).await?.map.lookup(&keys.start).is_some_and(Descriptor::is_pinned) {
-        let why =
-            format!("the namespace {name} is there, and is not pinned; rename it, or choose another name (--etcd-namespace)");
+        let why = format!("the namespace {name} exists and is not pinned; rename it, or choose another name (--etcd-namespace)");
         return Err(Reject::invalid(why).into());
     }
     Ok(this.access().version())

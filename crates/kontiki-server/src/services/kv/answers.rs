@@ -196,7 +196,7 @@ impl Work {
         };
         if !self.numbers.insert(id) {
             return self.refuse(format!(
-                "a call with the number {id} is under way already, so another one was not looked at; give each a number of its own"
+                "a call with the number {id} is under way already, so the second one was ignored; give each a number of its own"
             ));
         }
         let bytes = request.as_ref().map_or(0, Question::encoded_len);

@@ -86,7 +86,7 @@ impl<Calls: Stream<Item = Result<v1::PeerCalls, Status>> + Unpin> Stream for Ans
                 }
                 Poll::Ready(Some(message)) => {
                     let too_many = |message: v1::PeerCalls| {
-                        let why = format!("{} calls came in one message, {PACKED_MAX} may", message.calls.len());
+                        let why = format!("{} calls came in one message, the limit is {PACKED_MAX}", message.calls.len());
                         to_status(TransportError::refused(Refusal::Malformed, why))
                     };
                     let status = message.map_or_else(|status| status, too_many);

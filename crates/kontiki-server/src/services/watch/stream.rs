@@ -90,7 +90,9 @@ impl Watches {
         }
         match request {
             Some(Asked::Create(_)) if self.slots.contains_key(&id) => {
-                return Err(Reject::invalid(format!("watch {id} runs already; give each watch of a stream a number of its own")));
+                return Err(Reject::invalid(format!(
+                    "watch {id} is already running; give each watch of a stream a number of its own"
+                )));
             }
             Some(Asked::Create(create)) => {
                 match limits::at_most("watches of one stream", self.slots.len() + 1, STREAM_WATCHES_MAX) {

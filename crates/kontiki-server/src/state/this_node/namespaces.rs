@@ -48,7 +48,7 @@ impl ThisNode {
         // The caller may have got the id from the system partition's leader just before this node learns of the namespace.
         self.access().behind.notify_one();
         Err(CallError::unavailable(format!(
-            "{} knows no namespace {id} yet; `kontiki namespace list` shows the ids",
+            "{} does not know namespace {id} yet; `kontiki namespace list` shows the ids",
             self.node()
         )))
     }
