@@ -33,7 +33,7 @@ use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 
 use crate::adapter::raft::Raft;
-use crate::base::type_config::{ReplicaNode, TypeConfig};
+use crate::base::type_config::{LeaderId, ReplicaNode, TypeConfig};
 use crate::log::disk_watch::DiskWatch;
 use crate::log::flush::{FlushBarrier, ReplicaProgress};
 use crate::replica::bypass::Bypass;
@@ -82,6 +82,8 @@ struct Inner {
     leadership: Leadership,
     /// Allows only one leadership transfer at a time.
     handing_over: tokio::sync::Mutex<()>,
+    /// Allows only one change of the membership or the descriptor at a time.
+    changing: Arc<tokio::sync::Mutex<()>>,
     freshness: Freshness,
     quiescence: Arc<Quiescence>,
     acknowledged: Arc<Acknowledged>,
@@ -166,6 +168,7 @@ impl Group {
             applied,
             leadership,
             handing_over: tokio::sync::Mutex::default(),
+            changing: Arc::default(),
             freshness,
             quiescence,
             acknowledged,
@@ -253,6 +256,11 @@ impl Group {
         &self.inner.handing_over
     }
 
+    /// The lock that is held during a change of the membership or the descriptor.
+    pub(crate) fn changing(&self) -> &Arc<tokio::sync::Mutex<()>> {
+        &self.inner.changing
+    }
+
     /// Makes this replica stop reporting itself as the leader of `term`, because a leadership transfer begins.
     pub(crate) fn begin_hand_over(&self, term: u64) {
         self.inner.leadership.hands_over(term);
@@ -311,7 +319,12 @@ impl Group {
 
     /// Replicates and applies one command. The caller must check the limits.
     pub(crate) async fn propose(&self, command: Command<Bytes>) -> Result<Reply, CallError> {
-        match self.inner.proposer.command(command).await {
+        self.propose_as(None, command).await
+    }
+
+    /// Like [`Self::propose`]. If `leader` is given, the command is appended only in that leader's term.
+    pub(crate) async fn propose_as(&self, leader: Option<LeaderId>, command: Command<Bytes>) -> Result<Reply, CallError> {
+        match self.inner.proposer.command(command, leader).await {
             Err(error @ CallError::Retry(Retry::Overloaded { .. })) => Err(Box::pin(self.refusal(error)).await),
             result => result,
         }

@@ -1,6 +1,6 @@
 //! The membership of a group, and the steps that change it. Each step first checks whether it is already done, so it can be
-//! retried after any interruption. Each step is also a compare-and-swap on the membership that the caller has seen, so two
-//! callers cannot undo each other's decisions.
+//! retried after any interruption. Each step is also a compare-and-swap on the membership and the descriptor that the caller has
+//! seen, so two callers cannot undo each other's decisions.
 //!
 //! ```text
 //!   add_learner ──> (caught up) ──> change_voters: joint ──> uniform ──> set_descriptor
@@ -13,8 +13,13 @@
 //!
 //! **Invariant:** only a leader changes the membership. It never removes its own vote while another voter could lead, but
 //! transfers leadership first.
+//!
+//! **Invariant:** at every position of the log, the descriptor lists every voter, because a node deletes a replica that is not
+//! listed. A membership takes effect when it is appended, and a descriptor only when it is applied, so neither can be checked
+//! against the other while one is in flight. Changes of both therefore take turns (see [`Turn`]).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::{CallError, Command, Descriptor, NodeId, PartitionId, Reject, ReplicaId, Reply, Retry};
@@ -22,9 +27,10 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
-use crate::base::type_config::{LogId, ReplicaNode, TypeConfig};
+use crate::base::type_config::{LeaderId, LogId, ReplicaNode, StoredMembership, TypeConfig};
 use crate::replica::group::{Group, unexpected};
 
 /// A membership change that takes longer than this is reported as unconfirmed. It may have to replicate two entries.
@@ -33,9 +39,21 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A replica that has not replied within this time, about twenty heartbeats, counts as unresponsive.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 
-/// Identifies the membership that a caller has seen. The caller's next change succeeds only if that membership is still current.
+/// Identifies the membership and the descriptor that a caller has seen. The caller's next change succeeds only if both are still
+/// current.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MembershipSeen(Option<LogId>);
+pub struct MembershipSeen {
+    membership: Option<LogId>,
+    conf: u64,
+}
+
+/// The exclusive right to propose one change of the membership or the descriptor. All earlier changes have been applied.
+struct Turn {
+    /// The change must be proposed as this leader. In any other term, another leader may have changed the group in between.
+    leader: LeaderId,
+    membership: Arc<StoredMembership>,
+    lock: OwnedMutexGuard<()>,
+}
 
 /// The members of a group, as one replica knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,6 +103,7 @@ impl GroupMembership {
 impl Group {
     /// Returns the group's membership as this replica knows it.
     pub fn membership(&self) -> GroupMembership {
+        let conf = self.descriptor().epoch.conf;
         let watched = self.raft().metrics();
         let metrics = watched.borrow_watched();
         let stored = &metrics.membership_config;
@@ -92,7 +111,7 @@ impl Group {
         let told = metrics.replication.iter().flatten();
         let sets = stored.membership().get_joint_config().iter();
         GroupMembership {
-            seen: MembershipSeen(*stored.log_id()),
+            seen: MembershipSeen { membership: *stored.log_id(), conf },
             committed: stored.log_id() == metrics.committed_membership_config.log_id(),
             voters: sets.map(|set| set.iter().map(|id| ReplicaId(*id)).collect()).collect(),
             nodes: stored.nodes().map(|(id, node)| (ReplicaId(*id), NodeId(node.node))).collect(),
@@ -166,17 +185,26 @@ impl Group {
         self.change(ChangeMembers::RemoveNodes(present), true, seen).await
     }
 
-    /// Replaces the descriptor with a newer one. Returns `Reject::StaleEpoch` if it is not newer than the current one.
+    /// Replaces the descriptor with a newer one. Returns `Reject::StaleEpoch` if it is not newer than the current one, and
+    /// `Reject::Invalid` if it drops a replica that votes.
     pub async fn set_descriptor(&self, descriptor: Descriptor) -> Result<(), CallError> {
         self.check_leads()?;
         if *self.descriptor() == descriptor {
             return Ok(());
         }
-        match timeout(STEP_TIMEOUT, self.propose(Command::SetDescriptor { descriptor })).await {
-            Ok(Ok(Reply::Descriptor(_))) => Ok(()),
-            Ok(Ok(other)) => Err(unexpected(other)),
-            Ok(Err(error)) => Err(error),
-            Err(_) => Err(not_known(self.partition())),
+        let turn = self.turn().await?;
+        let current = self.descriptor();
+        let is_dropped = |replica: &ReplicaId| current.node_of(*replica).is_some() && descriptor.node_of(*replica).is_none();
+        if descriptor.epoch > current.epoch
+            && let Some(voter) = turn.membership.voter_ids().map(ReplicaId).find(is_dropped)
+        {
+            return Err(Reject::invalid(format!("{voter} of {} votes already; the change is nearly done", current.id)).into());
+        }
+        let (group, leader) = (self.clone(), turn.leader);
+        let proposal = async move { group.propose_as(Some(leader), Command::SetDescriptor { descriptor }).await };
+        match self.run(turn, proposal).await?? {
+            Reply::Descriptor(_) => Ok(()),
+            other => Err(unexpected(other)),
         }
     }
 
@@ -192,18 +220,57 @@ impl Group {
         retain: bool,
         seen: MembershipSeen,
     ) -> Result<(), CallError> {
+        let (turn, partition) = (self.turn().await?, self.partition());
+        if self.descriptor().epoch.conf != seen.conf {
+            return Err(CallError::unavailable(format!("the replicas of {partition} have changed meanwhile; look again")));
+        }
         self.quiescence().ensure_active().await;
-        let partition = self.partition();
-        let guard = Precondition::LastMembershipLogId { last_membership_log_id: seen.0 };
-        // Run the change in a separate task, so that a cancelled caller does not leave it half done.
+        let guards = [
+            Precondition::LastMembershipLogId { last_membership_log_id: seen.membership },
+            Precondition::CommittedLeaderId { committed_leader_id: turn.leader },
+        ];
         let raft = self.raft().clone();
-        let changing = tokio::spawn(async move { raft.change_membership_if(changes, retain, [guard]).await });
+        match self.run(turn, async move { raft.change_membership_if(changes, retain, guards).await }).await? {
+            Ok(_) => Ok(()),
+            Err(RaftError::APIError(error)) => Err(change_error(partition, error)),
+            Err(RaftError::Fatal(fatal)) => Err(self.stopped(&fatal)),
+        }
+    }
+
+    /// Waits until the previous change has finished, and the entries that are in the log by then have been applied. They
+    /// include the changes that a former leader has left behind.
+    async fn turn(&self) -> Result<Turn, CallError> {
+        let waiting = async {
+            let lock = self.changing().clone().lock_owned().await;
+            let state = self.raft().with_raft_state(|state| {
+                let leader = state.server_state.is_leader().then(|| state.vote_ref().leader_id);
+                (leader, state.log_ids.last().map_or(0, |last| last.index + 1), state.membership_state.effective().clone())
+            });
+            let (leader, last_next, membership) = state.await.map_err(|fatal| self.stopped(&fatal))?;
+            let leader = leader.ok_or(Retry::NotLeader { partition: self.partition(), leader: None })?;
+            let mut applied = self.applied();
+            applied.wait_for(|next| *next >= last_next).await.map_err(|_| self.stopped(&"it was shut down"))?;
+            Ok(Turn { leader, membership, lock })
+        };
+        let mut leadership = self.leadership();
+        tokio::select! {
+            biased;
+            turn = timeout(STEP_TIMEOUT, waiting) => turn.map_err(|_| self.late("earlier entries were not applied", STEP_TIMEOUT))?,
+            () = async { drop(leadership.wait_for(|leader| *leader != Some(self.node())).await) } => {
+                Err(Retry::NotLeader { partition: self.partition(), leader: self.leader() }.into())
+            }
+        }
+    }
+
+    /// Runs a change in a separate task, so that a cancelled caller neither leaves it half done nor ends its turn early.
+    async fn run<T: Send + 'static>(&self, turn: Turn, change: impl Future<Output = T> + Send + 'static) -> Result<T, CallError> {
+        let changing = tokio::spawn(async move {
+            let _lock = turn.lock;
+            change.await
+        });
         match timeout(STEP_TIMEOUT, changing).await {
-            Ok(Ok(Ok(_))) => Ok(()),
-            Ok(Ok(Err(RaftError::APIError(error)))) => Err(change_error(partition, error)),
-            Ok(Ok(Err(RaftError::Fatal(fatal)))) => Err(self.stopped(&fatal)),
-            Ok(Err(_)) => Err(self.stopped(&"the task that changed its members ended")),
-            Err(_) => Err(not_known(partition)),
+            Ok(outcome) => outcome.map_err(|_| self.stopped(&"the task that changed its members ended")),
+            Err(_) => Err(not_known(self.partition())),
         }
     }
 }

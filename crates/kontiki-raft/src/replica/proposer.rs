@@ -71,7 +71,7 @@ struct Queued {
 
 enum Proposal {
     Step(Queued),
-    Command { command: Command<Bytes>, since: Instant, answer: CommandAnswer },
+    Command { command: Command<Bytes>, only_as: Option<LeaderId>, since: Instant, answer: CommandAnswer },
 }
 
 /// The state of the queue, shared by its senders and its receiver.
@@ -222,11 +222,11 @@ impl Proposer {
             .unwrap_or_else(|_| Err(CallError::ambiguous("the replica stopped while the write was under way")))
     }
 
-    /// Proposes an internal command and waits for its reply.
-    pub(crate) async fn command(&self, command: Command<Bytes>) -> Result<Reply, CallError> {
+    /// Proposes an internal command and waits for its reply. With `only_as`, it is refused unless that leader still leads.
+    pub(crate) async fn command(&self, command: Command<Bytes>, only_as: Option<LeaderId>) -> Result<Reply, CallError> {
         self.level.check(command.level())?;
         let ((answer, reply), since) = (oneshot::channel(), Instant::now());
-        self.sender.try_send(Proposal::Command { command, since, answer }).map_err(|error| self.not_queued(&error))?;
+        self.sender.try_send(Proposal::Command { command, only_as, since, answer }).map_err(|error| self.not_queued(&error))?;
         replicating(since, reply)
             .await
             .unwrap_or_else(|_| Err(CallError::ambiguous("the replica stopped while the command was under way")))
@@ -291,9 +291,9 @@ impl Packer {
                         return;
                     }
                 }
-                Proposal::Command { command, since, answer } => {
+                Proposal::Command { command, only_as, since, answer } => {
                     let done = move |result| drop(answer.send(result));
-                    self.propose(encoding::encode(&command), None, since, permit.clone(), done).await;
+                    self.propose(encoding::encode(&command), only_as, since, permit.clone(), done).await;
                 }
             }
         }

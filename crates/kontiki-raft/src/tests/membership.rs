@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use kontiki_types::{CallError, NodeId, Reject, ReplicaId, Retry};
+use kontiki_types::{CallError, Descriptor, NodeId, Reject, ReplicaId, Retry};
+use tokio::time::timeout;
 
 use crate::testing::cluster::{Cluster, descriptor_on, eventually, get, put, seen};
 use crate::{Group, LogRetention, MembershipSeen};
@@ -119,6 +121,50 @@ async fn a_dead_voter_is_replaced_in_one_joint_change() {
     for (name, value) in [("before", "v"), ("while it joins", "w"), ("after", "x")] {
         assert_eq!(get(&newcomer, &seen(written), name).await.expect("reads"), Some(value.into()), "{name}");
     }
+}
+
+/// Begins to move a follower's replica to a new node, whose replica has caught up as a learner. Returns the leader, the joining
+/// and the leaving replica, and the descriptor that cancels the move.
+async fn begin_move(cluster: &mut Cluster) -> (Group, ReplicaId, ReplicaId, Descriptor) {
+    let at = cluster.add_node(4).await;
+    let joining = cluster.join(&cluster.leader().await, at).await;
+    cluster.add_learner(joining, NodeId(4)).await;
+    cluster.caught_up(joining).await;
+    let leader = cluster.leader().await;
+    let mut cancelled = Descriptor::clone(&leader.descriptor());
+    cancelled.replicas.retain(|replica| replica.id != joining);
+    cancelled.epoch.conf += 1;
+    let leaving = cancelled.replicas.iter().find(|replica| replica.id != leader.replica()).expect("a follower").id;
+    (leader, joining, leaving, cancelled)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_whose_cancellation_is_in_flight_does_not_change_the_voters() {
+    let mut cluster = Cluster::start_patient().await;
+    let (leader, joining, leaving, cancelled) = begin_move(&mut cluster).await;
+    // The cancellation waits in the queue, and its caller gives up.
+    let held = leader.hold_proposals().await;
+    let given_up = timeout(Duration::from_millis(200), leader.set_descriptor(cancelled.clone())).await;
+    assert!(given_up.is_err(), "{given_up:?}");
+    let (add, remove, seen) = ([joining].into(), [leaving].into(), leader.membership().seen);
+    let (promoted, ()) = tokio::join!(biased; leader.change_voters(&add, &remove, seen), async { drop(held) });
+    cluster.write("k", "v").await;
+    // On a slow machine, the caller may have given up before the cancellation was queued.
+    let is_cancelled = *leader.descriptor() == cancelled;
+    assert_eq!((promoted.is_ok(), leader.membership().votes(joining)), (!is_cancelled, !is_cancelled), "{promoted:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_whose_voter_change_is_in_flight_is_not_cancelled() {
+    let mut cluster = Cluster::start_patient().await;
+    let (leader, joining, leaving, cancelled) = begin_move(&mut cluster).await;
+    let (add, remove, seen) = ([joining].into(), [leaving].into(), leader.membership().seen);
+    let (promoted, cancellation) =
+        tokio::join!(biased; leader.change_voters(&add, &remove, seen), leader.set_descriptor(cancelled));
+    promoted.expect("it was first");
+    let error = cancellation.expect_err("the joining replica votes");
+    assert!(error.to_string().contains("votes already"), "{error}");
+    assert_eq!(leader.descriptor().node_of(joining), Some(NodeId(4)));
 }
 
 /// Records every membership that a replica sees until there is a different, non-joint set of three voters.
