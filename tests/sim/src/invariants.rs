@@ -20,6 +20,7 @@ mod sound;
 #[cfg(test)]
 mod tests;
 mod tiles;
+mod voters;
 
 use crate::watch::Seen;
 
@@ -52,6 +53,7 @@ pub(crate) fn cheap() -> Vec<Box<dyn Invariant>> {
         Box::<births::Births>::default(),
         Box::new(founding::Founding),
         Box::new(sound::Sound),
+        Box::new(voters::Voters),
     ]
 }
 

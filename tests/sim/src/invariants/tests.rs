@@ -29,6 +29,7 @@ use super::progress::Progress;
 use super::ranges::Ranges;
 use super::sound::Sound;
 use super::tiles::Tiles;
+use super::voters::Voters;
 use crate::faults::Lost;
 use crate::watch::{NodeSeen, Seen};
 
@@ -211,6 +212,18 @@ fn two_partitions_hold_one_key() {
     let behind = seen([holding(1, &[(whole.clone(), 1)]), holding(2, &[(left, 2), (right.clone(), 1)])]);
     Ranges::default().check(&behind).expect("n1 has not applied the split yet");
     finds(Ranges::default(), [seen([holding(1, &[(whole, 2)]), holding(2, &[(right, 1)])])], "on n1 overlaps p3");
+}
+
+#[test]
+fn a_voter_is_missing_from_the_descriptor() {
+    let leader = |last_next| {
+        let mut node = holding(1, &[(partition(2, "", "", 1), 2)]);
+        let group = &mut node.groups[0];
+        (group.leads, group.last_next, group.voters) = (true, last_next, vec![NodeId(1), NodeId(2), NodeId(4)]);
+        seen([node])
+    };
+    Voters.check(&leader(4)).expect("the entry that is not applied yet may be the descriptor");
+    finds(Voters, [leader(3)], "n4 votes in p2");
 }
 
 #[test]
