@@ -31,7 +31,7 @@ mod signals;
 mod text;
 mod values;
 
-use std::process::ExitCode;
+use std::io::Write;
 
 use args::typed::{sentence, wants_json};
 use args::{HighArgs, LowArgs, OutputFormat, Task};
@@ -43,7 +43,15 @@ use output::Stop;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-fn main() -> ExitCode {
+fn main() -> ! {
+    let code = execute();
+    // Commands flush their results themselves, and report a failure to do so.
+    let _ = std::io::stdout().flush();
+    signals::exit(code)
+}
+
+/// Runs the command, and returns the exit code.
+fn execute() -> u8 {
     let low = match LowArgs::parse_typed(std::env::args_os()) {
         Ok(low) => low,
         Err(error) => return refused(&error),
@@ -60,21 +68,7 @@ fn main() -> ExitCode {
     if let Some(signal) = signal.filter(|signal| signals::STOPPING.contains(signal)) {
         signals::raise_default(signal);
     }
-    limit_exit();
     code
-}
-
-/// Kills the process if exiting takes too long. On exit RocksDB joins its threads, and one of them may be blocked on a hung disk.
-/// Killing is safe, because every acknowledged write is in the Raft log.
-fn limit_exit() {
-    const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
-    // If the thread cannot be spawned, the exit merely has no time limit.
-    let _ = std::thread::Builder::new().spawn(|| {
-        std::thread::sleep(EXIT_TIMEOUT);
-        let _ = nix::sys::signal::raise(nix::sys::signal::Signal::SIGKILL);
-        // Reached only as PID 1 of a container, which cannot kill itself with SIGKILL.
-        std::process::abort();
-    });
 }
 
 fn run(args: HighArgs) -> Result<(), Stop> {
@@ -91,28 +85,28 @@ fn run(args: HighArgs) -> Result<(), Stop> {
 }
 
 /// Reports any failure, and returns the exit code.
-fn exit_code(format: OutputFormat, ended: Result<(), Stop>) -> ExitCode {
+fn exit_code(format: OutputFormat, ended: Result<(), Stop>) -> u8 {
     let failure = match ended {
-        Ok(()) | Err(Stop::ReaderGone) => return ExitCode::SUCCESS,
-        Err(Stop::Exited(code)) => return ExitCode::from(code),
-        Err(Stop::Signalled(signal)) => return ExitCode::from(signals::exit_code(signal)),
+        Ok(()) | Err(Stop::ReaderGone) => return 0,
+        Err(Stop::Exited(code)) => return code,
+        Err(Stop::Signalled(signal)) => return signals::exit_code(signal),
         Err(Stop::Failed(failure)) => failure,
     };
     log::say(&match format {
         OutputFormat::Json => failure.to_json(),
         OutputFormat::Table => format!("kontiki: {failure}"),
     });
-    ExitCode::from(failure.code())
+    failure.code()
 }
 
 /// Prints clap's output: help and version on stdout, and errors on stderr, as JSON if that was requested.
-fn refused(error: &clap::Error) -> ExitCode {
+fn refused(error: &clap::Error) -> u8 {
     let typed: Vec<_> = std::env::args_os().collect();
     if error.use_stderr() && wants_json(&typed, std::env::var_os("KONTIKI_OUTPUT").as_deref()) {
         return exit_code(OutputFormat::Json, Err(Failure::usage(sentence(error)).into()));
     }
     match error.print() {
         Err(failed) if !error.use_stderr() => exit_code(OutputFormat::Table, Err(Stop::of_stdout(&failed))),
-        _ => ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8)),
+        _ => u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8),
     }
 }

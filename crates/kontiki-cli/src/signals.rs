@@ -158,8 +158,15 @@ fn deliver(received: Received) {
     }
     raise_default(signal);
     if has_deadline || std::process::id() == 1 {
-        std::process::exit(exit_code(signal).into());
+        exit(exit_code(signal));
     }
+}
+
+/// Ends the process without running static destructors. RocksDB's destructors abort the process if another thread still uses a
+/// database, and wait for threads that may be blocked on a hung disk. Skipping them is safe, because every acknowledged write is
+/// in the Raft log.
+pub fn exit(code: u8) -> ! {
+    signal_hook::low_level::exit(code.into())
 }
 
 /// Returns the signals that were ignored when the process started. They must be filtered out on Linux, which queues an ignored

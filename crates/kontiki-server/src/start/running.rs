@@ -40,8 +40,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_millis(200);
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a task may take to finish after it is cancelled.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a stop waits for disk work in progress, such as a flush. The directory cannot be reopened until that work has
-/// finished.
+/// How long a stop waits for the replicas and for disk work in progress, such as a flush. The directory cannot be reopened until
+/// they have finished.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The polling interval while waiting for something to finish.
 const POLL_EVERY: Duration = Duration::from_millis(5);
@@ -136,11 +136,13 @@ impl Ground {
         let Self { groups, exec, engine, log, dir } = self;
         // Waiting does not help if the disk hangs.
         let patience = if groups.disk_hang().is_some() { END_TIMEOUT } else { SETTLE_TIMEOUT };
-        if timeout(END_TIMEOUT, groups.shutdown()).await.is_err() {
+        // A busy machine may be slow to stop the replicas. A process that exits while they use the engine can abort in RocksDB.
+        let deadline = Instant::now() + END_TIMEOUT + patience;
+        if timeout_at(deadline, groups.shutdown()).await.is_err() {
             tracing::warn!("the replicas did not stop in time; they are left to the runtime");
         }
         drop(groups);
-        let settled = timeout(patience, exec.idle()).await;
+        let settled = timeout_at(deadline, exec.idle()).await;
         let closed = timeout(END_TIMEOUT, async {
             while Arc::strong_count(&engine.0) > engine.1 || Arc::strong_count(&log.0) > log.1 {
                 sleep(POLL_EVERY).await;
