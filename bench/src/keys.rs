@@ -1,62 +1,12 @@
-//! The keys of a cluster under load: which exist, how often each is chosen, and which are new.
+//! The keys of a cluster under load: which exist, and which are new.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use bytes::Bytes;
-use clap::ValueEnum;
-use rand::Rng;
-use rand::distr::Distribution as _;
-use rand_distr::Zipf;
-use serde::Serialize;
-
-use crate::Failure;
+pub use crate::distribution::{Chooser, Distribution};
 use crate::workload::{key, mix};
-
-/// How often each key is chosen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum Distribution {
-    /// Every key is equally likely
-    Uniform,
-    /// Skewed: the nth most popular key is chosen n^0.99 times less often than the first; popular keys are spread over the key
-    /// space
-    Zipfian,
-}
-
-/// The exponent that YCSB uses.
-const THETA: f64 = 0.99;
-
-/// Chooses among the numbers below `count`; the most popular is 0.
-#[derive(Clone, Debug)]
-pub enum Chooser {
-    /// All alike.
-    Uniform(u64),
-    /// By Zipf's law.
-    Zipfian(Zipf<f64>),
-}
-
-impl Chooser {
-    /// Chooses among `count` numbers, at least 1.
-    pub fn new(distribution: Distribution, count: u64) -> Result<Self, Failure> {
-        Ok(match distribution {
-            Distribution::Uniform => Self::Uniform(count.max(1)),
-            Distribution::Zipfian => {
-                Self::Zipfian(Zipf::new(count as f64, THETA).map_err(Failure::doing(format!("choosing among {count} keys")))?)
-            }
-        })
-    }
-
-    /// Returns a random number from the distribution.
-    pub fn choose(&self, rng: &mut impl Rng) -> u64 {
-        match self {
-            Self::Uniform(count) => rng.random_range(0..*count),
-            // The sample ranges from 1 to `count`.
-            Self::Zipfian(zipf) => zipf.sample(rng) as u64 - 1,
-        }
-    }
-}
+use bytes::Bytes;
 
 /// All keys that the callers of a cluster share.
 pub struct Keyspace {
@@ -133,39 +83,7 @@ impl Keyspace {
 
 #[cfg(test)]
 mod tests {
-    use rand::SeedableRng;
-    use rand::rngs::SmallRng;
-
     use super::*;
-
-    /// How often each of `count` numbers is chosen in `draws`.
-    fn counts(distribution: Distribution, count: u64, draws: usize) -> Vec<usize> {
-        let (chooser, mut rng) = (Chooser::new(distribution, count).expect("a chooser"), SmallRng::seed_from_u64(3));
-        let mut counts = vec![0; count as usize];
-        for _ in 0..draws {
-            counts[chooser.choose(&mut rng) as usize] += 1;
-        }
-        counts
-    }
-
-    #[test]
-    fn zipfian_numbers_come_as_often_as_the_law_says() {
-        let (count, draws) = (1000_u64, 1_000_000);
-        let counts = counts(Distribution::Zipfian, count, draws);
-        let sum: f64 = (1..=count).map(|rank| (rank as f64).powf(-0.99)).sum();
-        for rank in [1_u64, 2, 3, 10, 100, 1000] {
-            let expected = draws as f64 * (rank as f64).powf(-0.99) / sum;
-            let seen = counts[rank as usize - 1] as f64;
-            // Five standard deviations of a count.
-            assert!((seen - expected).abs() < 5.0 * expected.sqrt(), "rank {rank}: {seen} times, {expected:.0} expected");
-        }
-    }
-
-    #[test]
-    fn uniform_numbers_come_alike() {
-        let counts = counts(Distribution::Uniform, 100, 1_000_000);
-        assert!(counts.iter().all(|seen| seen.abs_diff(10_000) < 500), "{counts:?}");
-    }
 
     #[test]
     fn popular_ranges_are_not_neighbours_and_hold_their_rows() {

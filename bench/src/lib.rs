@@ -31,6 +31,7 @@ pub mod children;
 pub mod compare;
 pub mod connection;
 pub mod disk;
+mod distribution;
 pub mod embedded;
 pub mod etcd;
 pub mod failure;

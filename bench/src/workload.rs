@@ -4,7 +4,7 @@ use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::keys::Chooser;
+use crate::distribution::Chooser;
 
 /// Bytes of a value.
 pub const VALUE_BYTES: usize = 256;

@@ -3,18 +3,28 @@
 
 mod chart;
 
+use std::path::Path;
+
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::cell::{Measurement, Row, Way};
-use super::report::{Report, number};
+use super::report::{Report, number, write};
+use crate::Failure;
 use crate::figure::{Figure, Limit, Spread};
 use crate::operation::Operation;
 use chart::{Bar, Line, bars, lines};
 
 const STYLE: &str = include_str!("page/style.css");
 
+impl Report {
+    /// Writes the report, with charts, to one HTML file.
+    pub fn write_page(&self, path: &Path) -> Result<(), Failure> {
+        write(path, page(self))
+    }
+}
+
 /// Renders the report as HTML.
-pub(super) fn page(report: &Report) -> String {
+fn page(report: &Report) -> String {
     let judged: Vec<bool> = report.targets.iter().filter_map(Figure::is_met).collect();
     let (met, all) = (judged.iter().filter(|met| **met).count(), judged.len());
     html! {

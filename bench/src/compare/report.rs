@@ -7,10 +7,10 @@ use std::time::Duration;
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 
+use super::Plan;
 use super::cell::{Cell, Measurement, Row, Way};
 use super::idle::Idle;
 use super::store::KEYS;
-use super::{Plan, page, targets};
 use crate::Failure;
 use crate::figure::{self, Figure, Spread};
 use crate::machine::Machine;
@@ -124,15 +124,6 @@ impl Report {
             progress(&failure);
             self.failures.push(failure);
         }
-    }
-
-    pub(super) fn finish(&mut self, took: Duration) {
-        // Keep the rows of the same workload together, across all access paths.
-        self.rows.sort_by_key(|Row { cell, .. }| {
-            (cell.value_bytes, cell.rate, cell.operation, cell.distribution, cell.clients, cell.way, cell.partitions)
-        });
-        self.targets = targets::held_against(self);
-        self.took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
     }
 
     /// Returns the row that has the same workload as `row` but the access path `way`. Of several, it picks the one with the
@@ -254,14 +245,9 @@ impl Report {
     pub fn write_json(&self, path: &Path) -> Result<(), Failure> {
         write(path, self.json()? + "\n")
     }
-
-    /// Writes the report, with charts, to one HTML file.
-    pub fn write_page(&self, path: &Path) -> Result<(), Failure> {
-        write(path, page::page(self))
-    }
 }
 
-fn write(path: &Path, text: String) -> Result<(), Failure> {
+pub(super) fn write(path: &Path, text: String) -> Result<(), Failure> {
     std::fs::write(path, text).map_err(Failure::doing(format!("writing {}", path.display())))
 }
 

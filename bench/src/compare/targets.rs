@@ -4,6 +4,8 @@
 //! `bench nodes` measures the targets for leader transfers and for restarts with much data. Nothing measures the ratio to
 //! bare openraft, or to ZooKeeper 3.8, whose put throughput is 1.3 to 1.8 times etcd's.
 
+use std::time::Duration;
+
 use super::cell::{Cell, Measurement, Row, Way};
 use super::idle::Idle;
 use super::report::{After, Report};
@@ -75,8 +77,20 @@ const KILL_WORST_MS_MAX: f64 = 500.0;
 const IDLE_CPU_PERCENT_MAX: (f64, u32) = (3.0, 1000);
 const IDLE_MB_MAX: (f64, u32) = (400.0, 200);
 
+impl Report {
+    /// Sorts the rows, compares them with the performance targets, and records how long the run took.
+    pub(super) fn finish(&mut self, took: Duration) {
+        // Keep the rows of the same workload together, across all access paths.
+        self.rows.sort_by_key(|Row { cell, .. }| {
+            (cell.value_bytes, cell.rate, cell.operation, cell.distribution, cell.clients, cell.way, cell.partitions)
+        });
+        self.targets = held_against(self);
+        self.took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+    }
+}
+
 /// Returns each result of the report that has a performance target, together with that target.
-pub(super) fn held_against(report: &Report) -> Vec<Figure> {
+fn held_against(report: &Report) -> Vec<Figure> {
     let mut figures = Vec::new();
     for (way, operation, clients, of, other, limit) in RATIOS {
         for count in *clients {
