@@ -13,6 +13,7 @@ pub mod low;
 pub mod namespace;
 pub mod partition;
 pub mod server;
+mod shared;
 pub mod typed;
 
 pub use copies::{BackupTo, Recover, Restore, RestoreInto};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use kontiki::{LeaseId, Mark, Reject, limits};
 
-use super::low::RangeArgs;
+use super::shared::RangeArgs;
 use crate::text::bare;
 use crate::values::amounts;
 

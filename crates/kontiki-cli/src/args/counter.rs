@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use kontiki::Increment;
 
-use super::low::ConditionArgs;
+use super::shared::ConditionArgs;
 use crate::failure::Failure;
 use crate::text::bare;
 

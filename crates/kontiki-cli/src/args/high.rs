@@ -12,10 +12,11 @@ use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::copies::{BackupTo, Recover, Restore, RestoreInto};
 use super::low::{
-    BackupArgs, BackupCommand, Command, ConditionArgs, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand,
-    OutputFormat, PutArgs, RangeArgs, RecoverArgs, RestoreArgs, TxnCommand, VerifyArgs,
+    BackupArgs, BackupCommand, Command, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand, OutputFormat,
+    PutArgs, RecoverArgs, RestoreArgs, TxnCommand, VerifyArgs,
 };
 use super::partition::PartitionTask;
+use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::settings::{Cut, ServerSettings, SettingList};

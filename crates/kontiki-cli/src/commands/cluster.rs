@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use kontiki::{
-    BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId, ReplicaReport,
-    Role, key,
+    BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId,
+    PartitionSettings, ReplicaReport, Role, SplitLimit, key,
 };
 use kontiki_client::{Client, NodeStatus, PartitionStatus};
 use serde_json::{Map, Value, json};
 
-use super::partition::merge_advice;
 use super::{access, findings};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
@@ -387,6 +386,23 @@ async fn advise_merging(client: &Client, unknown: usize, merges_unknown: bool) {
     }
 }
 
+/// Returns advice on how to merge away partition boundaries of unknown origin. `unknown` is the number of such boundaries.
+fn merge_advice(settings: PartitionSettings, unknown: usize) -> String {
+    let state = if settings.merge { "merges remove them only between very small, idle partitions" } else { "merging is off" };
+    let mut advice = format!(
+        "kontiki: no reason is known for {unknown} of the boundaries, and {state}. Fewer partitions are faster; to merge those \
+         that are not needed while the cluster serves, run: kontiki partition settings --merge on\n\
+         kontiki: to keep such a boundary, as one from --boundaries or --partitions, first run: kontiki partition split --at KEY"
+    );
+    let limits = [("split-size", settings.split_size, "small"), ("split-load", settings.split_load, "nearly idle")];
+    for (name, limit, what) in limits {
+        if limit != SplitLimit::Auto {
+            advice += &format!("\nkontiki: as long as {name} is not auto, only {what} partitions are merged");
+        }
+    }
+    advice
+}
+
 /// Transfers the leadership of a partition to `node`.
 pub async fn transfer_leader(client: &Client, output: Output, partition: PartitionId, node: NodeId) -> Result<(), Stop> {
     client.transfer_leader(partition, node).await?;
@@ -416,5 +432,16 @@ mod tests {
         let fields = |json: Value| json!(["size_bytes", "load_us", "hot", "hot_key"].map(|name| json[name].clone()));
         assert_eq!(fields(view.json(Some(&figures), None, Encoding::Text)), json!([3 << 20, 519_600, true, "counter"]));
         assert_eq!(fields(view.json(None, None, Encoding::Text)), json!([null, null, false, null]));
+    }
+
+    #[test]
+    fn the_advice_to_merge_leaves_explicit_limits_alone_and_names_them() {
+        let mut settings = PartitionSettings::default();
+        settings.split_load = SplitLimit::Off;
+        let advice = merge_advice(settings, 3);
+        assert!(advice.contains("merging is off") && advice.contains("run: kontiki partition settings --merge on\n"), "{advice}");
+        assert!(advice.contains("split-load is not auto") && !advice.contains("split-size"), "{advice}");
+        settings.merge = true;
+        assert!(!merge_advice(settings, 3).contains("merging is off"));
     }
 }

@@ -157,42 +157,9 @@ fn settings_json(settings: PartitionSettings) -> Value {
     json!({ "split_size_bytes": limit(settings.split_size), "split_load_ms": limit(settings.split_load), "merge": settings.merge })
 }
 
-/// Returns advice on how to merge away partition boundaries of unknown origin. `unknown` is the number of such boundaries.
-pub fn merge_advice(settings: PartitionSettings, unknown: usize) -> String {
-    let state = if settings.merge { "merges remove them only between very small, idle partitions" } else { "merging is off" };
-    let mut advice = format!(
-        "kontiki: no reason is known for {unknown} of the boundaries, and {state}. Fewer partitions are faster; to merge those \
-         that are not needed while the cluster serves, run: kontiki partition settings --merge on\n\
-         kontiki: to keep such a boundary, as one from --boundaries or --partitions, first run: kontiki partition split --at KEY"
-    );
-    let limits = [("split-size", settings.split_size, "small"), ("split-load", settings.split_load, "nearly idle")];
-    for (name, limit, what) in limits {
-        if limit != SplitLimit::Auto {
-            advice += &format!("\nkontiki: as long as {name} is not auto, only {what} partitions are merged");
-        }
-    }
-    advice
-}
-
 /// Returns the command line that applies these settings to another cluster.
 pub fn set_with(settings: PartitionSettings) -> String {
     let size = show_limit(settings.split_size, |bytes| bytes.to_string());
     let load = show_limit(settings.split_load, |ms| format!("{ms}ms"));
     format!("kontiki partition settings --split-size {size} --split-load {load} --merge {}", show_switch(settings.merge))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_advice_to_merge_leaves_explicit_limits_alone_and_names_them() {
-        let mut settings = PartitionSettings::default();
-        settings.split_load = SplitLimit::Off;
-        let advice = merge_advice(settings, 3);
-        assert!(advice.contains("merging is off") && advice.contains("run: kontiki partition settings --merge on\n"), "{advice}");
-        assert!(advice.contains("split-load is not auto") && !advice.contains("split-size"), "{advice}");
-        settings.merge = true;
-        assert!(!merge_advice(settings, 3).contains("merging is off"));
-    }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use kontiki::{Certificates, Error, Pem, Secret, UserToken};
 
-use super::file::{SettingValue, SettingsFile};
+use super::file::{SettingValue, SettingsFile, is_confidential};
 use super::given::Sources;
 use super::path_setting;
 use crate::args::ServerArgs;
@@ -60,13 +60,6 @@ impl Credentials {
     pub fn is_empty(&self) -> bool {
         self.secret.is_none() && self.token.is_none() && self.certificates.is_none()
     }
-}
-
-/// Whether a text holds a secret, a token or a private key.
-pub(super) fn is_confidential(text: &str) -> bool {
-    let is_body = |rest: &str| rest.chars().take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)).count() >= 40;
-    text.contains("PRIVATE KEY")
-        || ["kontiki_secret_", "kontiki_token_"].iter().any(|prefix| text.split(prefix).skip(1).any(is_body))
 }
 
 fn variable(name: &str) -> Option<String> {

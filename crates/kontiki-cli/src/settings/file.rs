@@ -92,7 +92,7 @@ impl SettingsFile {
         toml::from_str(&text).map_err(|error| {
             let error = error.to_string();
             // The error quotes the offending line, which may contain a secret.
-            if super::credentials::is_confidential(&error) {
+            if is_confidential(&error) {
                 return Failure::config(format!(
                     "the settings {shown} hold a secret or key; put it into a file of its own, and give secret_file or tls_key"
                 ));
@@ -103,6 +103,13 @@ impl SettingsFile {
             ))
         })
     }
+}
+
+/// Whether a text holds a secret, a token or a private key.
+pub(super) fn is_confidential(text: &str) -> bool {
+    let is_body = |rest: &str| rest.chars().take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)).count() >= 40;
+    text.contains("PRIVATE KEY")
+        || ["kontiki_secret_", "kontiki_token_"].iter().any(|prefix| text.split(prefix).skip(1).any(is_body))
 }
 
 /// A single value, in the syntax of its flag.

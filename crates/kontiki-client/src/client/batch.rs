@@ -8,7 +8,7 @@ use kontiki_types::lease::{LeaseId, Life, append_slot, appended_key};
 use kontiki_types::{Condition, Epoch, KeyRange, NamespaceId, Op, Version, Write, key};
 
 use super::keys::user;
-use super::lease::Lease;
+use super::lease::{Lease, ms};
 
 /// A lock or similar claim on which a write can be made conditional. It is represented by a key whose version stays the same for
 /// as long as the claim is held.
@@ -16,11 +16,6 @@ use super::lease::Lease;
 pub trait Fence {
     /// Returns the key, and the version that the key has while the fence is held.
     fn fence(&self) -> (Bytes, Version);
-}
-
-/// Converts a TTL to ms, rounding up.
-pub(super) fn ms(ttl: Duration) -> u64 {
-    u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 /// A set of operations that are applied atomically if all conditions hold, and not at all otherwise. The keys can be in any

@@ -1,5 +1,6 @@
 //! Leases: groups of keys that expire together when their holder stops renewing. `docs/leases.md` describes the guarantees.
 
+mod calls;
 pub(super) mod renewer;
 
 use std::sync::atomic::AtomicBool;
@@ -7,14 +8,18 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Lifetime, Listing, Ttl};
-use kontiki_types::{Error, KeyRange, Level, NamespaceId, OpResult, Version, key, limits};
+use kontiki_types::lease::{LeaseId, LeaseRef};
+use kontiki_types::{Error, NamespaceId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::Client;
-use super::batch::{WriteBatch, ms};
-use super::keys::{internal, user};
+use super::keys::user;
+
+/// Converts a TTL to ms, rounding up.
+pub(super) fn ms(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
 
 /// The state of a lease, as far as its holder knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,123 +160,5 @@ impl Lease {
 
     fn note_ended(&self) {
         self.0.state.send_replace(LeaseState::Ended);
-    }
-}
-
-/// Leases.
-impl Client {
-    /// Grants a lease. It expires no sooner than `ttl` after its last renewal, and the client renews it every third of
-    /// `ttl`.
-    ///
-    /// `at` is the home key, which selects the partition that stores the lease. That key is not read or written. Choose one
-    /// close to the keys that you will attach to the lease.
-    #[doc(alias = "lease_grant", alias = "keep_alive")]
-    pub async fn lease(&self, at: impl Into<Bytes>, ttl: Duration) -> Result<Lease, Error> {
-        let lease = self.new_lease(at, ttl);
-        self.write(WriteBatch::new().using(&lease)).await?;
-        Ok(lease)
-    }
-
-    /// Like [`Client::lease`], but the lease is granted by the first write that uses it, which saves a round trip.
-    pub fn new_lease(&self, at: impl Into<Bytes>, ttl: Duration) -> Lease {
-        self.new_delayed_lease(at, ttl, Duration::ZERO)
-    }
-
-    /// Like [`Client::new_lease`], but the cluster keeps the lease for `delay` longer than the holder considers it valid.
-    pub fn new_delayed_lease(&self, at: impl Into<Bytes>, ttl: Duration, delay: Duration) -> Lease {
-        let name = LeaseRef { id: LeaseId(self.router().new_lease_id()), at: key::internal(self.namespace, &at.into()) };
-        Lease(Arc::new(LeaseInner {
-            client: self.clone(),
-            name,
-            ttl,
-            delay,
-            state: watch::Sender::new(LeaseState::Ungranted),
-            first_sent: OnceLock::new(),
-            was_refused: AtomicBool::new(false),
-        }))
-    }
-
-    /// Revokes any lease, given its id and home key, and deletes its keys. Returns whether the lease existed.
-    #[doc(alias = "lease_revoke", alias = "revoke_lease")]
-    pub async fn end_lease(&self, id: LeaseId, at: impl Into<Bytes>) -> Result<bool, Error> {
-        let reply = self.write(WriteBatch::new().end(id, at.into())).await?;
-        Ok(reply.results.first() == Some(&OpResult::Deleted { existed: true }))
-    }
-
-    /// Lists all leases whose home key the caller may read, ordered by id.
-    pub async fn leases(&self) -> Result<Vec<LeaseStatus>, Error> {
-        let (mut all, mut from) = (Vec::new(), Some(0));
-        while let Some(first) = from {
-            let page = self.list_leases(Listing::From(LeaseId(first))).await?;
-            from = page.last().and_then(|last| last.id.0.checked_add(1));
-            all.extend(page.into_iter().filter(|lease| lease.ttl_ms > 0));
-        }
-        Ok(all)
-    }
-
-    /// Returns the status and the keys of one lease, or `None` if it has expired or been revoked.
-    #[doc(alias = "lease_time_to_live")]
-    pub async fn lease_status(&self, id: LeaseId) -> Result<Option<LeaseStatus>, Error> {
-        Ok(self.list_leases(Listing::Only(id)).await?.into_iter().find(|lease| lease.ttl_ms > 0))
-    }
-
-    /// Returns when a key expires, or `None` if it does not exist. It reflects every write acknowledged before the call. For
-    /// a leased key, [`Client::lease_status`] gives the time that the lease has left. Needs cluster level 12.
-    #[doc(alias = "expiry", alias = "time_to_live", alias = "get_key_ttl")]
-    pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>, Error> {
-        let key = internal(self.namespace, &key.into())?;
-        self.router().ttl(&key, self.call()).await.map_err(|error| self.failed(error))
-    }
-
-    /// Returns one page of leases, as the gRPC services return it.
-    #[doc(hidden)]
-    pub async fn list_leases(&self, listing: Listing) -> Result<Vec<LeaseStatus>, Error> {
-        self.router().leases(&KeyRange::namespace(self.namespace), listing, self.call()).await.map_err(|error| self.failed(error))
-    }
-
-    /// Renews leases, or with `only_look` just queries them. Their home keys must be internal keys. Returns the TTL of each lease
-    /// in ms, or 0 for a lease that no longer exists.
-    #[doc(hidden)]
-    pub async fn renew_leases(&self, leases: &[LeaseRef], only_look: bool) -> Result<Vec<u64>, Error> {
-        self.router().renew_all(leases, only_look, self.call()).await.map_err(|error| self.failed(error))
-    }
-
-    /// Returns the keys in `[start, end)` that have a TTL or a lease, in key order, as of `version`.
-    ///
-    /// In a partition that has ever had such keys, this examines every key in the range. Pass only the range of one scan
-    /// page at a time.
-    pub async fn lifetimes(
-        &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
-        version: Version,
-    ) -> Result<Vec<(Bytes, Lifetime)>, Error> {
-        let (mut all, end, mut from) = (Vec::new(), end.into(), Some(start.into()));
-        while let Some(start) = from {
-            let (page, resume) = self.lifetimes_page(&start, &end, version).await?;
-            all.extend(page);
-            from = resume;
-        }
-        Ok(all)
-    }
-
-    /// Returns one page of [`Client::lifetimes`].
-    #[doc(hidden)]
-    pub async fn lifetimes_page(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        version: Version,
-    ) -> Result<kontiki_types::lease::Lifetimes, Error> {
-        let (router, range) = (self.router(), KeyRange::in_namespace(self.namespace, start, end));
-        limits::check_range(&range)?;
-        if router.map.view().map.level < Level::LEASES {
-            self.refresh_map().await?;
-        }
-        if range.is_empty() || router.map.view().map.level < Level::LEASES {
-            return Ok((Vec::new(), None));
-        }
-        let ((page, resume), cut) = router.lifetimes(&range, version, self.call()).await.map_err(|error| self.failed(error))?;
-        Ok((page, resume.or_else(|| (cut.end != range.end).then(|| user(&cut.end)))))
     }
 }
