@@ -77,6 +77,13 @@ impl Default for Builder {
     }
 }
 
+impl Cluster {
+    /// Starts building a cluster. The default has three nodes and one partition.
+    pub fn builder() -> Builder {
+        Builder::default()
+    }
+}
+
 /// Settings.
 impl Builder {
     /// Sets the seed from which all random choices derive, such as message and disk latencies, election results and the

@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 thread_local! {
     /// The simulated time since the run began. It is thread-local because each run has its own thread, and the replacement for
@@ -10,6 +11,8 @@ thread_local! {
     static NOW_US: Cell<u64> = const { Cell::new(0) };
 }
 
+/// The length of one simulation step.
+pub(crate) const STEP: Duration = Duration::from_millis(1);
 /// The time that a correct wall clock shows at the start of a run, in ms since the Unix epoch.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 

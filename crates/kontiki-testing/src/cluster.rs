@@ -21,7 +21,6 @@ use kontiki_types::{Error, ErrorKind, NamespaceId, NodeId, key};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::builder::Builder;
 use crate::clock;
 use crate::dice::mix;
 use crate::env::SimulatedDial;
@@ -58,11 +57,6 @@ impl std::fmt::Debug for Cluster {
 
 /// Properties of the run.
 impl Cluster {
-    /// Starts building a cluster. The default has three nodes and one partition.
-    pub fn builder() -> Builder {
-        Builder::default()
-    }
-
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Self { shared, clients: Arc::default() }
     }

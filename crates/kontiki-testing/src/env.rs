@@ -19,8 +19,8 @@ use kontiki_tls::{Credentials, Guard};
 use kontiki_types::{Error, ErrorKind, Fault, PartitionId};
 use turmoil::net::{TcpListener, TcpStream};
 
+use crate::clock::STEP;
 use crate::host::{Hang, Host};
-use crate::machines::STEP;
 use crate::tags::Tags;
 
 /// The environment of a process that starts on this host.

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use kontiki_server::env::Periods;
+use kontiki_server::env::{Env, Periods};
 use kontiki_server::{Node, NodeOptions};
 use kontiki_storage::disk::SimulatedDisk;
 use kontiki_storage::engine::MemoryEngine;
@@ -29,7 +29,6 @@ use tokio::sync::mpsc;
 use crate::applies::Applies;
 use crate::clock::{self, Wall};
 use crate::dice::Dice;
-use crate::env;
 use crate::story::Story;
 
 /// The default period of replica checks, which is a week as in production.
@@ -174,12 +173,12 @@ impl Host {
         })
     }
 
-    /// Runs the machine's process, from one start until it dies.
-    pub(crate) async fn live(self: Arc<Self>) {
+    /// Runs the machine's process, from one start until it dies. `env_of` creates its environment from a seed.
+    pub(crate) async fn live(self: Arc<Self>, env_of: fn(&Arc<Self>, u64) -> Env) {
         let start = self.starts.fetch_add(1, Ordering::Relaxed) + 1;
         *self.refused.lock() = None;
         let options = NodeOptions { level_max: self.level_of(start), ..self.options.clone() };
-        match Node::start_in(env::of(&self, self.seed.wrapping_add(start)), options).await {
+        match Node::start_in(env_of(&self, self.seed.wrapping_add(start)), options).await {
             Ok(node) => {
                 let node = Arc::new(node);
                 let NodeInfo { id, store, incarnation, .. } = node.status().node;

@@ -11,12 +11,12 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use turmoil::Sim;
 
-use crate::clock;
 use crate::host::{Death, Host};
 use crate::links::{Links, Trouble};
+use crate::{clock, env};
 
 /// The length of one step.
-pub const STEP: Duration = Duration::from_millis(1);
+pub const STEP: Duration = clock::STEP;
 /// The maximum number of TCP segments in flight on one connection. turmoil panics if a burst exceeds it.
 const TCP_CAPACITY: usize = 64 * 1024;
 /// The port of every node.
@@ -60,7 +60,7 @@ impl Machines {
         self.sim.host(host.name.as_str(), move || {
             let host = Arc::clone(&running);
             async move {
-                host.live().await;
+                host.live(env::of).await;
                 Ok(())
             }
         });
