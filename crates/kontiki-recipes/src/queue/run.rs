@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kontiki_client::{Client, WriteBatch};
+use kontiki_client::{Client, WriteBatch, backoff};
 use kontiki_types::{Error, ErrorKind, Version};
 
 use super::stored::{Keys, Stored};
@@ -16,7 +16,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Returns a job's backoff after the given number of failures.
 pub(super) fn pause(failures: u32) -> Duration {
-    PAUSE_MAX.min(PAUSE_FIRST * 2u32.pow(failures.saturating_sub(1).min(16)))
+    backoff(PAUSE_FIRST, PAUSE_MAX, failures.saturating_sub(1))
 }
 
 /// Returns the error for a worker that has lost its claims on the queue's lanes (shards).

@@ -10,7 +10,7 @@ use http::{Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use kontiki_client::{Dial, KeepAlive, Monitored};
+use kontiki_client::{Dial, KeepAlive, Monitored, backoff};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::io::InspectReader;
@@ -82,14 +82,14 @@ impl Connection {
 /// Keeps reconnecting to an instance, and keeps the connection in the pool while the instance responds. Calls in progress
 /// outlive this future.
 pub(super) async fn keep(instance: Instance, dial: Arc<dyn Dial>, pool: Pool) {
-    let mut pause = PAUSE_FIRST;
+    let mut retry = 0_u32;
     loop {
         let began = Instant::now();
         if let Err(error) = serve(&instance, &*dial, &pool).await {
             tracing::debug!(address = instance.address, %error, "an instance is not connected");
         }
-        pause = if began.elapsed() > PAUSE_MAX { PAUSE_FIRST } else { PAUSE_MAX.min(2 * pause) };
-        sleep(pause).await;
+        retry = if began.elapsed() > PAUSE_MAX { 0 } else { retry.saturating_add(1) };
+        sleep(backoff(PAUSE_FIRST, PAUSE_MAX, retry)).await;
     }
 }
 
