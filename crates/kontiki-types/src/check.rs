@@ -6,9 +6,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Route;
 use crate::id::{PartitionId, ReplicaId};
-use crate::partition::{Descriptor, Epoch, Replica, Role};
+use crate::partition::{Descriptor, Epoch, Replica, Role, Route};
 
 /// The value of [`CheckState::done_ppm`] for a complete round.
 pub const ROUND_PPM: u32 = 1_000_000;

@@ -12,7 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, ErrorKind, OpResult, Reject, key, limits};
+use crate::limits::bounds::check_ttl;
+use crate::{Error, ErrorKind, OpResult, Reject, key};
 
 /// The maximum length of a counter's decimal text in bytes, which is the length of `i64::MIN`.
 pub const TEXT_BYTES_MAX: usize = 20;
@@ -57,7 +58,7 @@ impl Increment {
         if let Some((min, max)) = self.min.zip(self.max).filter(|(min, max)| min > max) {
             return Err(Reject::invalid(format!("the minimum {min} of an add is above its maximum {max}; swap or change them")));
         }
-        self.ttl_ms.map_or(Ok(()), limits::check_ttl)
+        self.ttl_ms.map_or(Ok(()), check_ttl)
     }
 }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{KeyRange, Reject, Version, key, limits};
+use crate::limits::bounds::{LEASE_CALL_MAX, SCAN_PAGE_BYTES_MAX};
+use crate::{KeyRange, Reject, Version, key};
 
 /// The length of the suffix that an append adds to its key prefix. It holds the write's version and the operation's index.
 pub const APPENDED_BYTES: usize = 10;
@@ -205,7 +206,7 @@ pub fn page_of(leases: impl IntoIterator<Item = LeaseStatus>) -> (Vec<LeaseStatu
     for lease in leases {
         bytes += lease.at.len();
         page.push(lease);
-        if page.len() >= limits::LEASE_CALL_MAX || bytes >= limits::SCAN_PAGE_BYTES_MAX as usize {
+        if page.len() >= LEASE_CALL_MAX || bytes >= SCAN_PAGE_BYTES_MAX as usize {
             return (page, true);
         }
     }

@@ -34,8 +34,6 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::CallError;
-
 /// A set of commands and formats. Each level includes all lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[doc(alias = "cluster_version")]
@@ -137,17 +135,6 @@ impl ClusterLevel {
     /// Whether this node may propose, send and store the commands and formats that `level` introduced.
     pub fn allows(&self, level: Level) -> bool {
         level <= self.now()
-    }
-
-    /// Like [`ClusterLevel::allows`], but returns an error for the caller. A retry succeeds once all nodes are upgraded.
-    pub fn check(&self, level: Level) -> Result<(), CallError> {
-        if self.allows(level) {
-            return Ok(());
-        }
-        Err(CallError::unavailable(format!(
-            "this needs cluster level {level}, and the cluster is at {}: a node runs an older program, or is down; `kontiki status` shows which",
-            self.now()
-        )))
     }
 
     /// Raises the level to one that the cluster has reached. It never falls.

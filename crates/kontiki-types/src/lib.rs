@@ -49,17 +49,21 @@ pub mod session;
 pub mod txn;
 pub mod version;
 pub mod watch;
+mod write;
+mod write_reply;
 
 pub use bytes::Bytes;
 
-pub use command::{Command, Condition, Op, Write};
+pub use command::Command;
 pub use error::{Ambiguous, CallError, Denial, Denied, Error, ErrorKind, Fault, Reject, Retry};
 pub use id::{ClusterId, NamespaceId, NodeId, PartitionId, ReplicaId, StoreId};
 pub use key::KeyRange;
 pub use level::{ClusterLevel, Level};
 pub use lineage::Lineage;
-pub use partition::{ClockKind, Descriptor, Epoch, Incarnation, NodeInfo, NodeState, PartitionMap, Replica, Role};
+pub use partition::{Descriptor, Epoch, Incarnation, NodeInfo, NodeState, PartitionMap, Replica, Role};
 pub use read::{Change, Read, ReadLevel, ReadReply, Row, Token};
-pub use reply::{Effect, OpResult, Reply, WriteReply};
+pub use reply::{Effect, Reply};
 pub use session::{RequestId, SessionId};
-pub use version::Version;
+pub use version::{ClockKind, Version};
+pub use write::{Condition, Op, Write};
+pub use write_reply::{OpResult, WriteReply};

@@ -14,17 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{NodeId, PartitionId, ReplicaId, StoreId};
 use crate::key::{self, KeyRange};
 use crate::level::Level;
-
-/// How a partition assigns versions to its writes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum ClockKind {
-    /// Milliseconds plus a counter. Versions are comparable between partitions.
-    #[default]
-    Hybrid,
-    /// Each version is the previous version plus one. Versions have no gaps, and are comparable only within the partition. Such a
-    /// partition holds a pinned (etcd-compatible) namespace.
-    Counter,
-}
+pub use crate::version::ClockKind;
 
 /// The version of a partition's membership and range. `conf` grows with membership changes, `bounds` with splits and
 /// merges.
@@ -41,6 +31,15 @@ impl fmt::Display for Epoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.conf, self.bounds)
     }
+}
+
+/// The destination of a request: a partition, and its epoch as the sender knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Route {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The epoch of the descriptor that was used.
+    pub epoch: Epoch,
 }
 
 /// The role of a replica in its Raft group. The descriptor states the desired roles. The partition's leader changes the Raft
@@ -98,6 +97,11 @@ impl Descriptor {
         let replicas = (1..).zip(nodes).map(|(id, node)| Replica { id: ReplicaId(id), node: *node, role: Role::Voter }).collect();
         let epoch = Epoch { conf: 1, bounds: 1 };
         Self { id, range, epoch, clock: ClockKind::Hybrid, replicas, next_replica: ReplicaId(nodes.len() as u64 + 1) }
+    }
+
+    /// Returns the route to this partition at the descriptor's epoch.
+    pub fn route(&self) -> Route {
+        Route { partition: self.id, epoch: self.epoch }
     }
 
     /// The replica on `node`, if any.

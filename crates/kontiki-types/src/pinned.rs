@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::txn::{Block, Compare, Delete, Field, Op, OpReply, Order, Page, Put, Range, Relation, Target, Txn, TxnReply};
-use crate::limits::{self, PINNED_IMPORT_BYTES_MAX, PINNED_MEMBER_BYTES_MAX};
+use crate::limits::bounds::{PINNED_IMPORT_BYTES_MAX, PINNED_MEMBER_BYTES_MAX, at_most};
 use crate::{KeyRange, NodeId, Reject, RequestId};
 
 /// An etcd revision, which counts the changes to a namespace. It serves as the partition's clock and as the version of its rows.
@@ -183,8 +183,8 @@ impl Change {
     /// Checks the size of the change. Transactions have their own check.
     pub fn check_size(&self) -> Result<(), Reject> {
         match self {
-            Self::SetMember(_) => limits::at_most("bytes of a member's URLs", self.size_bytes(), PINNED_MEMBER_BYTES_MAX),
-            Self::Import(_) => limits::at_most("bytes of one step of an import", self.size_bytes(), PINNED_IMPORT_BYTES_MAX),
+            Self::SetMember(_) => at_most("bytes of a member's URLs", self.size_bytes(), PINNED_MEMBER_BYTES_MAX),
+            Self::Import(_) => at_most("bytes of one step of an import", self.size_bytes(), PINNED_IMPORT_BYTES_MAX),
             _ => Ok(()),
         }
     }

@@ -2,7 +2,6 @@
 //! is also stored in the session table, so that a retry gets the same reply. An effect describes, as data, something that
 //! the node must do next.
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Reject;
@@ -12,6 +11,7 @@ use crate::reshape::Seal;
 use crate::session::SessionId;
 use crate::txn::StepReply;
 use crate::version::Version;
+pub use crate::write_reply::{OpResult, WriteReply};
 
 /// What applying one `Command` returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,34 +38,6 @@ pub enum Reply {
     Sealed(Seal),
     /// The log index of a `CheckCommand::Begin`.
     CheckBegun(u64),
-}
-
-/// The reply to one applied write.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteReply {
-    /// The version of the write. A retry returns the original version.
-    pub version: Version,
-    /// One for each operation, in order.
-    pub results: Vec<OpResult>,
-}
-
-/// The outcome of one operation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OpResult {
-    /// A put. It reads nothing, so it has nothing to report.
-    Put,
-    /// A delete.
-    Deleted {
-        /// Whether the key had a value.
-        existed: bool,
-    },
-    /// A range delete. An add returns this variant too: read its new value with [`OpResult::number`].
-    DeletedRange {
-        /// How many keys were removed.
-        count: u64,
-        /// The first remaining key, if the delete stopped at the per-operation limit. The next delete starts here.
-        resume: Option<Bytes>,
-    },
 }
 
 /// What the node must do after a command was applied.

@@ -4,9 +4,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Route;
 use crate::key::{self, NAMESPACE_PREFIX_BYTES};
 use crate::lease::LeaseId;
+use crate::partition::Route;
 use crate::{ClockKind, Descriptor, Epoch, KeyRange, NamespaceId, NodeId, PartitionId, Reject};
 
 /// A command that performs or prepares a split or merge. Each carries the epoch (both membership and range) on which the decision

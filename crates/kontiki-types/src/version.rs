@@ -7,7 +7,16 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::partition::ClockKind;
+/// How a partition assigns versions to its writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum ClockKind {
+    /// Milliseconds plus a counter. Versions are comparable between partitions.
+    #[default]
+    Hybrid,
+    /// Each version is the previous version plus one. Versions have no gaps, and are comparable only within the partition. Such a
+    /// partition holds a pinned (etcd-compatible) namespace.
+    Counter,
+}
 
 /// A commit timestamp. 0 means "never written"; [`Version::MAX`] reads the newest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

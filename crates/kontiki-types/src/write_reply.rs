@@ -1,0 +1,34 @@
+//! The reply to one write, and the results of its operations.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::version::Version;
+
+/// The reply to one applied write.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteReply {
+    /// The version of the write. A retry returns the original version.
+    pub version: Version,
+    /// One for each operation, in order.
+    pub results: Vec<OpResult>,
+}
+
+/// The outcome of one operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OpResult {
+    /// A put. It reads nothing, so it has nothing to report.
+    Put,
+    /// A delete.
+    Deleted {
+        /// Whether the key had a value.
+        existed: bool,
+    },
+    /// A range delete. An add returns this variant too: read its new value with [`OpResult::number`].
+    DeletedRange {
+        /// How many keys were removed.
+        count: u64,
+        /// The first remaining key, if the delete stopped at the per-operation limit. The next delete starts here.
+        resume: Option<Bytes>,
+    },
+}
