@@ -26,10 +26,18 @@ fn value(of: &impl EncodeValue) -> Vec<u8> {
 }
 
 /// Returns whether the certificate's signature algorithm matches the issuer's key type.
-pub(crate) fn fits_key_type(certificate: &Parsed, issuer: &Parsed) -> bool {
+fn fits_key_type(certificate: &Parsed, issuer: &Parsed) -> bool {
     let key = issuer.certificate.tbs_certificate.subject_public_key_info.algorithm.oid;
     let both = [key, certificate.certificate.signature_algorithm.oid].map(|id| id.arcs().collect::<Vec<_>>());
     both[0] == both[1] || [RSA, ECDSA].iter().any(|family| both.iter().all(|arcs| arcs.starts_with(family)))
+}
+
+impl Parsed {
+    /// Returns whether the certificate's issuer information matches the certificate itself, so that it appears self-signed and
+    /// ends a certification path. The signature is not checked.
+    pub(crate) fn claims_self_signature(&self) -> bool {
+        self.is_issued_by(self) && self.identifies(self) && fits_key_type(self, self)
+    }
 }
 
 /// Rejects a key with explicit curve parameters, because it could impersonate a well-known key.

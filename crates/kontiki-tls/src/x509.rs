@@ -14,7 +14,6 @@ use x509_cert::name::Name as RawName;
 use x509_cert::time::Time;
 
 use crate::names::{Constraints, DistinguishedName, Name, ip_address};
-use crate::signature;
 
 pub(crate) const fn oid(dotted: &str) -> ObjectIdentifier {
     ObjectIdentifier::new_unwrap(dotted)
@@ -179,12 +178,6 @@ impl Parsed {
         id.key_identifier.as_ref().zip(key_id).is_none_or(|(named, actual)| named == actual)
             && id.authority_cert_serial_number.as_ref().is_none_or(|named| named == serial_number)
             && issuer.is_none_or(|named| named == other.issuer)
-    }
-
-    /// Returns whether the certificate's issuer information matches the certificate itself, so that it appears self-signed and
-    /// ends a certification path. The signature is not checked.
-    pub(crate) fn claims_self_signature(&self) -> bool {
-        self.is_issued_by(self) && self.identifies(self) && signature::fits_key_type(self, self)
     }
 }
 

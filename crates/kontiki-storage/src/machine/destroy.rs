@@ -13,7 +13,6 @@ use kontiki_types::{Descriptor, Fault, PartitionId, ReplicaId, encoding};
 
 use super::Machine;
 use super::header;
-use super::import::replace_one;
 use crate::engine::{Engine, Stage};
 use crate::schema::{self, Key};
 
@@ -101,4 +100,12 @@ pub(super) fn stage_removal(stage: &mut dyn Stage, partition: PartitionId, repli
         replace_one(stage, &key, None)?;
     }
     replace_one(stage, &Key::Tombstone { partition }, Some(&encoding::encode(&replica.0)))
+}
+
+/// Stages setting a single record to `value`, or deleting it if `value` is `None`.
+pub(super) fn replace_one(stage: &mut dyn Stage, key: &Key<&[u8]>, value: Option<&[u8]>) -> Result<(), Fault> {
+    let from = key.encode();
+    let to = [&from[..], &[0]].concat();
+    stage.replace(&from, &to)?;
+    value.map_or(Ok(()), |value| stage.put(&from, value))
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use kontiki_types::reshape::Seal;
 use kontiki_types::{Descriptor, Effect, Fault, KeyRange, NamespaceId, ReplicaId, encoding};
 
-use super::destroy::stage_removal;
+use super::destroy::{replace_one, stage_removal};
 use super::export::{Chunk, ranges};
 use super::header::{self, Header};
 use super::{Machine, Opened};
@@ -224,14 +224,6 @@ impl Machine {
         };
         Ok(state)
     }
-}
-
-/// Stages setting a single record to `value`, or deleting it if `value` is `None`.
-pub(super) fn replace_one(stage: &mut dyn Stage, key: &Key<&[u8]>, value: Option<&[u8]>) -> Result<(), Fault> {
-    let from = key.encode();
-    let to = [&from[..], &[0]].concat();
-    stage.replace(&from, &to)?;
-    value.map_or(Ok(()), |value| stage.put(&from, value))
 }
 
 /// The parts of an old range of records that lie outside of a new one.

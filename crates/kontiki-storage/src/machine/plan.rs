@@ -12,10 +12,13 @@ use kontiki_types::txn::Indexed;
 use kontiki_types::{Fault, KeyRange, Op, OpResult, Reject, Version, key};
 
 use super::apply::{ApplyContext, Stop};
-use super::update::KEPT;
 use crate::ends::{Appended, Deeds};
 use crate::locks::Rows;
 use crate::mvcc::Flags;
+
+/// Marks a row in `Deeds::lives` that keeps the expiry of the key's previous version. It is unambiguous, because callers cannot
+/// set a TTL of zero. Part of the replicated format.
+pub(super) const KEPT: Life<Bytes> = Life::Ms(0);
 
 /// What a range delete does if it covers more than `DELETE_RANGE_KEYS_MAX` keys of the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

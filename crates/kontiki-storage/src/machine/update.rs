@@ -11,14 +11,10 @@ use kontiki_types::lease::{Life, Lifetime};
 use kontiki_types::{Fault, OpResult, Version};
 
 use super::apply::{ApplyContext, Stop};
-use super::plan::Plan;
+use super::plan::{KEPT, Plan};
 use crate::ends::Ends;
 use crate::mvcc::{self, Flags};
 use crate::schema::Key;
-
-/// Marks a row in `Deeds::lives` that keeps the expiry of the key's previous version. It is unambiguous, because callers cannot
-/// set a TTL of zero. Part of the replicated format.
-pub(super) const KEPT: Life<Bytes> = Life::Ms(0);
 
 impl ApplyContext<'_, '_> {
     pub(super) fn plan_add(&self, key: &Bytes, increment: &Increment, plan: &mut Plan) -> Result<OpResult, Stop> {
