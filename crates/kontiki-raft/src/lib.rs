@@ -45,7 +45,7 @@ pub use base::options::{HistoryOptions, LogRetention, RaftOptions};
 pub use base::transport::{Envelope, Refusal, Transport, TransportError};
 pub use log::disk_watch::DiskHang;
 pub use log::exec::{Exec, run_blocking};
-pub use log::queue::LogWriter;
+pub use log::writer::LogWriter;
 pub use node::groups::{Groups, GroupsConfig, LogStats};
 pub use node::offline::{FoundReplica, LogEnd, Looked, Offline, VoterSets};
 pub use replica::claims::Claim;

@@ -26,7 +26,8 @@ use crate::base::codec;
 use crate::base::type_config::{Entry, LogId, TypeConfig, Vote, entry_bytes};
 use crate::log::backlog::Backlog;
 use crate::log::cache_share::CacheShare;
-use crate::log::queue::{Completion, LogQueue};
+use crate::log::queue::LogQueue;
+use crate::log::writer::Completion;
 
 struct Cached {
     entry: Entry,

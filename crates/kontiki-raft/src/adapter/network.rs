@@ -1,8 +1,7 @@
 //! openraft's network layer: turns its requests to other replicas into envelopes for the [`Transport`]. Appends go through
 //! a `pipeline`. Heartbeats, votes and leadership transfers are unary calls, so they never wait behind entries.
 
-use std::sync::{Arc, Weak};
-
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use kontiki_types::{NodeId, ReplicaId};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::RPCOption;
-use openraft::raft::{AppendError, SnapshotResponse};
+use openraft::raft::SnapshotResponse;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 
 use tokio::time::Instant;
@@ -20,12 +19,13 @@ use tokio::time::Instant;
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::link::{Links, SETUP};
 use crate::adapter::log_store::GroupLog;
+use crate::adapter::peer::{Peer, SnapshotSending};
 use crate::adapter::pipeline::Pipeline;
-use crate::adapter::snapshot_sender::{self, SnapshotSending};
+use crate::adapter::snapshot_sender;
 use crate::adapter::state_machine::SnapshotData;
 use crate::base::codec::{self, TransferReply, TransferRequest, kind};
 use crate::base::identity::ReplicaIdentity;
-use crate::base::transport::{Address, Envelope, Transport, TransportError};
+use crate::base::transport::{Transport, TransportError};
 use crate::base::type_config::{AppendReply, AppendRequest, ReplicaNode, TypeConfig, Vote, VoteReply, VoteRequest};
 
 /// Creates one client per target replica.
@@ -38,21 +38,6 @@ pub(crate) struct Factory {
     links: Arc<Links>,
     /// The Raft core owns the factory, so this is dropped when the replica stops.
     running: Arc<()>,
-}
-
-/// The connection to one replica.
-#[derive(Clone)]
-pub(crate) struct Peer {
-    pub(crate) from: ReplicaIdentity,
-    pub(crate) to_node: NodeId,
-    pub(crate) to_replica: ReplicaId,
-    pub(crate) transport: Arc<dyn Transport>,
-    pub(super) acknowledged: Arc<Acknowledged>,
-    pub(crate) snapshots: SnapshotSending,
-    pub(super) log: GroupLog,
-    pub(super) links: Arc<Links>,
-    for_heartbeats: bool,
-    running: Weak<()>,
 }
 
 type AppendReplies<'s> = BoxStream<'s, Result<AppendReply, RPCError<TypeConfig>>>;
@@ -105,19 +90,6 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 }
 
 impl Peer {
-    pub(crate) fn envelope(&self, kind: u32, payload: Bytes, attachments: Vec<Bytes>) -> Envelope {
-        self.from.envelope(self.to_node, self.to_replica, kind, payload, attachments)
-    }
-
-    pub(super) fn address(&self) -> Address {
-        self.from.address(self.to_replica)
-    }
-
-    /// Returns whether the replica that owns this connection has stopped.
-    pub(super) fn has_stopped(&self) -> bool {
-        self.running.strong_count() == 0
-    }
-
     /// Sends an append as a unary call.
     async fn append(&self, request: AppendRequest, within: Duration) -> Result<AppendReply, RPCError<TypeConfig>> {
         self.acknowledged.note_commit_sent(request.leader_commit);
@@ -130,28 +102,6 @@ impl Peer {
     async fn call(&self, kind: u32, payload: Bytes, attachments: Vec<Bytes>, within: Duration) -> Result<Bytes, TransportError> {
         let answer = self.transport.call(self.to_node, self.envelope(kind, payload, attachments), within).await;
         Ok(self.checked(answer)?.payload)
-    }
-
-    /// Accepts a reply only if it comes from the addressed replica and matches what this node knows about the peer. If the peer
-    /// refused the request, records that too.
-    pub(crate) fn checked(&self, answer: Result<Envelope, TransportError>) -> Result<Envelope, TransportError> {
-        let checked = self.from.identity.checked(self.to_node, self.address(), answer);
-        checked.inspect_err(|error| tracing::debug!(to = %self.to_node, partition = %self.from.partition, %error, "no answer"))
-    }
-
-    /// Validates and records a follower's reply to an append that was sent at `sent_at`. A reply that contradicts what the
-    /// follower has acknowledged becomes an error, because openraft would panic on it.
-    pub(super) fn believable(&self, vote: &Vote, sent_at: Instant, reply: AppendReply) -> Result<AppendReply, TransportError> {
-        let to = (self.to_replica, self.to_node);
-        match &reply {
-            Ok(matched) => self.acknowledged.matched(to, vote, *matched),
-            Err(AppendError::Conflict { log_id, .. }) => {
-                self.acknowledged.conflicted(to, vote, log_id).map_err(TransportError::Unreachable)?
-            }
-            Err(AppendError::HigherVote(_)) => return Ok(reply),
-        }
-        self.acknowledged.heard(to, vote, sent_at);
-        Ok(reply)
     }
 
     async fn ask_vote(&self, kind: u32, rpc: &VoteRequest, within: Duration) -> Result<VoteReply, RPCError<TypeConfig>> {

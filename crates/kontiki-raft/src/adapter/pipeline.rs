@@ -16,7 +16,7 @@ use tokio::time::{Duration, Instant, Sleep, sleep};
 
 use crate::adapter::acknowledged::SILENT_AFTER;
 use crate::adapter::link::{AppendResult, Lane, Link};
-use crate::adapter::network::Peer;
+use crate::adapter::peer::Peer;
 use crate::base::transport::TransportError;
 use crate::base::type_config::{AppendRequest, Vote, append_bytes};
 

@@ -13,25 +13,17 @@ use openraft::errors::{ReplicationClosed, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
 
-use crate::adapter::network::Peer;
+use crate::adapter::peer::{Peer, SnapshotSending};
 use crate::base::codec::kind;
 use crate::base::transport::{Envelope, TransportError};
 use crate::base::type_config::{TypeConfig, Vote};
-use crate::log::exec::{Exec, run_blocking};
-use crate::snapshot::registry::{ChunkStart, Outgoing, Pin};
+use crate::log::exec::run_blocking;
+use crate::snapshot::registry::{ChunkStart, Pin};
 use crate::snapshot::wire::{Down, Up, chunk_crc};
-use crate::snapshot::{Shared, WINDOW_CHUNKS, count, while_progressing};
+use crate::snapshot::{WINDOW_CHUNKS, count, while_progressing};
 
 /// The timeout for opening the stream, including the connection.
 const SETUP: Duration = Duration::from_secs(1);
-
-/// What a snapshot sender needs in addition to the connection to the target.
-#[derive(Clone)]
-pub(crate) struct SnapshotSending {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) outgoing: Arc<Outgoing>,
-    pub(crate) exec: Arc<dyn Exec>,
-}
 
 /// Sends a point-in-time view of the storage engine to a replica as a snapshot. Returns that replica's vote once it has installed
 /// the snapshot, or has refused it because it knows of a newer leader.

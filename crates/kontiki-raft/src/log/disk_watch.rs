@@ -30,8 +30,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
 use crate::log::exec::{Exec, executor_gone};
-use crate::log::queue::LogWriter;
 use crate::log::read_queue::{ReadKind, ReadQueue};
+use crate::log::writer::LogWriter;
 
 /// The interval between two checks.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(100);

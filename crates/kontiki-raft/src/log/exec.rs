@@ -6,7 +6,7 @@ use std::io;
 use futures::future::BoxFuture;
 use kontiki_types::{Fault, PartitionId};
 
-use crate::log::queue::LogWriter;
+use crate::log::writer::LogWriter;
 
 /// The abstraction over threads, which a simulation replaces.
 pub trait Exec: Send + Sync + 'static {

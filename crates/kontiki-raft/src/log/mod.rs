@@ -10,3 +10,4 @@ pub(crate) mod flush;
 pub(crate) mod preallocation;
 pub(crate) mod queue;
 pub(crate) mod read_queue;
+pub(crate) mod writer;

@@ -21,73 +21,21 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::executor::block_on;
-use kontiki_storage::engine::{CallAges, CallSlot};
-use kontiki_storage::log::{Log, LogReader, Preallocation, Record};
-use kontiki_types::{Fault, PartitionId, limits};
-use openraft::storage::IOFlushed;
+use kontiki_storage::log::{Log, LogReader, Record};
+use kontiki_types::{Fault, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Duration, Instant};
 
-use crate::base::type_config::TypeConfig;
-use crate::base::worker::recv_after_turn;
 use crate::log::backlog::NodeBacklog;
 use crate::log::cache_share::CacheTotal;
 use crate::log::disk_speed::{DiskSpeed, Fsyncs};
 use crate::log::exec::{Exec, try_blocking};
 use crate::log::preallocation::Preallocator;
+use crate::log::writer::{Completion, LogWriter, Progress, Request};
 
 /// The maximum number of requests that wait for the writer. A full queue applies backpressure: each group blocks on one
 /// append.
 const REQUESTS_QUEUED_MAX: usize = 8 * 1024;
-
-/// An fsync slower than this is logged, because to the other nodes a stalled disk looks like a missing leader.
-const FSYNC_SLOW: Duration = Duration::from_secs(1);
-
-/// The sequence number (ticket) of the last durable request, and the fault that stopped the log, if any.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Progress {
-    pub(crate) durable: u64,
-    pub(crate) fault: Option<Fault>,
-    /// Whether the log has failed permanently.
-    pub(crate) has_ended: bool,
-}
-
-/// What happens when a request is durable.
-pub(crate) enum Completion {
-    /// Call openraft's append callback.
-    Append(IOFlushed<TypeConfig>),
-    /// Notify a waiting caller.
-    Wait(oneshot::Sender<Result<(), Fault>>),
-    /// Do nothing. The request only needs its place in the write order.
-    Ignore,
-    /// Resume the log after a transient fault.
-    Resume(oneshot::Sender<Result<(), Fault>>),
-}
-
-/// A batch that has been written and is waiting for its fsync.
-struct Turn {
-    batch: Vec<Request>,
-    written: Result<(), Fault>,
-    since: Instant,
-    under_way: CallSlot,
-}
-
-struct Request {
-    ticket: u64,
-    records: Vec<Record>,
-    completion: Completion,
-}
-
-impl Request {
-    fn size_bytes(&self) -> usize {
-        self.records
-            .iter()
-            .map(|record| if let Record::Entry { head, body, .. } = record { head.len() + body.len() } else { 64 })
-            .sum()
-    }
-}
 
 /// Where groups queue their log requests. Cheap to clone.
 #[derive(Clone)]
@@ -100,18 +48,6 @@ pub(crate) struct LogQueue {
     exec: Arc<dyn Exec>,
     /// The total size of the entries that the groups of this log cache in memory.
     pub(crate) cached: Arc<CacheTotal>,
-}
-
-/// The consumer of the log queue, which owns the log. Run it on a dedicated thread.
-pub struct LogWriter {
-    log: Log,
-    queue: mpsc::Receiver<Request>,
-    progress: watch::Sender<Progress>,
-    fsyncs: Fsyncs,
-    preallocation: Preallocation,
-    /// Wakes the [`Preallocator`].
-    spare_wanted: mpsc::Sender<()>,
-    turns: Arc<CallAges>,
 }
 
 /// Creates a queue, the writer that drains it, and the task that preallocates spare segments.
@@ -214,130 +150,5 @@ impl LogQueue {
 
     fn stopped(&self) -> Fault {
         self.fault().unwrap_or_else(|| Fault::io("writing the raft log", io::Error::other("the log writer has stopped")))
-    }
-}
-
-impl LogWriter {
-    /// Registers each write-and-fsync cycle in `turns` while it runs, for hang detection.
-    pub(crate) fn watched_by(self, turns: Arc<CallAges>) -> Self {
-        Self { turns, ..self }
-    }
-
-    /// Writes until all groups have dropped the queue. Blocks, so it needs an OS thread.
-    pub fn run(mut self) {
-        while let Some(first) = block_on(recv_after_turn(&mut self.queue)) {
-            let turn = self.write(first);
-            self.finish(turn);
-        }
-    }
-
-    /// Runs the writer as a task, for an executor without threads. `fsync_takes` returns the simulated duration of each fsync. If
-    /// the simulated machine crashes during that time, the batch is written but not synced.
-    pub async fn run_inline(self, mut fsync_takes: impl FnMut() -> Duration + Send) {
-        self.run_inline_with(move || tokio::time::sleep(fsync_takes())).await;
-    }
-
-    /// Like [`LogWriter::run_inline`], but each fsync lasts until a future completes.
-    pub async fn run_inline_with<F: Future<Output = ()>>(mut self, mut fsync: impl FnMut() -> F + Send) {
-        while let Some(first) = recv_after_turn(&mut self.queue).await {
-            let turn = self.write(first);
-            fsync().await;
-            self.finish(turn);
-        }
-    }
-
-    /// The first half of a write-and-fsync cycle: writes the pending requests, as many as fit into one log frame, in one write.
-    fn write(&mut self, first: Request) -> Turn {
-        let under_way = self.turns.begin();
-        let mut bytes = first.size_bytes();
-        let mut batch = vec![first];
-        while bytes < limits::FRAME_BYTES_MAX {
-            let Ok(request) = self.queue.try_recv() else { break };
-            bytes += request.size_bytes();
-            batch.push(request);
-        }
-        let records: Vec<Record> = batch.iter_mut().flat_map(|request| std::mem::take(&mut request.records)).collect();
-        // A full disk leaves the log usable, but the refused records are missing. So keep failing, because reporting a later
-        // request as durable would wrongly imply that those records are durable too.
-        let earlier = self.progress.borrow().fault.clone();
-        let written = match earlier {
-            Some(fault) => Err(fault),
-            None => self.log.write(&records),
-        };
-        Turn { batch, written, since: Instant::now(), under_way }
-    }
-
-    /// The second half of a write-and-fsync cycle: performs the fsync, then fires the completions in order.
-    fn finish(&mut self, turn: Turn) {
-        let Turn { batch, written, since, under_way } = turn;
-        let durable = batch.last().map_or(0, |request| request.ticket);
-        let result = written.and_then(|()| self.sync(since));
-        drop(under_way);
-        match &result {
-            Ok(()) => self.progress.send_modify(|progress| progress.durable = durable),
-            Err(fault) => self.progress.send_modify(|progress| {
-                if progress.fault.is_none() {
-                    tracing::error!(%fault, "the raft log failed: this node stops accepting writes");
-                    progress.fault = Some(fault.clone());
-                }
-                progress.has_ended = !self.log.is_alive();
-            }),
-        }
-        for request in batch {
-            match request.completion {
-                // Resuming here is safe: the other requests of this batch either came earlier or belong to replicas that have
-                // stopped.
-                Completion::Resume(done) => drop(done.send(self.resume())),
-                completion => completion.fire(&result),
-            }
-        }
-        self.ask_for_spare();
-    }
-
-    fn resume(&self) -> Result<(), Fault> {
-        let fault = self.progress.borrow().fault.clone();
-        match fault {
-            Some(fault) if !self.log.is_alive() => Err(fault),
-            None => Ok(()),
-            Some(fault) => {
-                tracing::warn!(%fault, "the raft log resumes after a transient fault");
-                self.progress.send_modify(|progress| progress.fault = None);
-                Ok(())
-            }
-        }
-    }
-
-    /// Syncs the log and records the time elapsed since `since`.
-    fn sync(&mut self, since: Instant) -> Result<(), Fault> {
-        self.log.sync()?;
-        let took = since.elapsed();
-        if took > FSYNC_SLOW {
-            tracing::warn!(
-                took_ms = took.as_millis(),
-                "a slow fsync of the log held up all writes of this node: see what else uses its disk"
-            );
-        }
-        self.fsyncs.note(took);
-        Ok(())
-    }
-
-    fn ask_for_spare(&self) {
-        if self.preallocation.wanted() {
-            // A full channel means that a request is already pending. A closed one means that this log does not
-            // preallocate.
-            let _ = self.spare_wanted.try_send(());
-        }
-    }
-}
-
-impl Completion {
-    fn fire(self, result: &Result<(), Fault>) {
-        match self {
-            Self::Append(flushed) => flushed.io_completed(result.clone().map_err(io::Error::from)),
-            Self::Wait(done) | Self::Resume(done) => {
-                let _ = done.send(result.clone());
-            }
-            Self::Ignore => {}
-        }
     }
 }

@@ -206,7 +206,7 @@ mod tests {
 
     use super::ReadKind::{OneKey, Other};
     use super::*;
-    use crate::log::queue::LogWriter;
+    use crate::log::writer::LogWriter;
     use crate::testing::Threads;
 
     /// An executor that only stores its work. The test runs or drops that work explicitly.

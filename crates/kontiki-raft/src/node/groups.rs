@@ -35,7 +35,7 @@ use crate::log::exec::{Exec, try_blocking};
 use crate::log::flush::FlushBarrier;
 use crate::log::queue::{LogQueue, log_queue};
 use crate::log::read_queue::ReadKind;
-use crate::node::heartbeat::Heartbeats;
+use crate::node::heartbeat_state::Heartbeats;
 use crate::node::laggards::Laggards;
 use crate::replica::group::Group;
 use crate::replica::proposer::WallMs;

@@ -1,11 +1,8 @@
 //! The heartbeat of quiescent groups: its request and reply messages, and how a follower's node replies.
 //! `upkeep/heartbeat.rs` sends the heartbeats and describes the protocol.
 
-use std::collections::HashMap;
-
 use kontiki_types::{NodeId, PartitionId, ReplicaId, encoding};
 use openraft::async_runtime::watch::WatchReceiver;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 
@@ -47,47 +44,6 @@ pub(crate) struct HeartbeatReply {
     pub(crate) number: u64,
     /// The positions in `Heartbeat::idle` of the groups whose replicas on this node are not quiescent.
     pub(crate) awake: Vec<u32>,
-}
-
-/// The sequence numbers and times of the last two replies sent to a node.
-type Answered = [(u64, Option<Instant>); 2];
-
-/// A node's state for the heartbeats that it sends and replies to.
-#[derive(Default)]
-pub(crate) struct Heartbeats {
-    /// The most recent replies to each node that sends heartbeats.
-    answered: Mutex<HashMap<NodeId, Answered>>,
-    /// The nodes that heartbeats are sent to.
-    pub(crate) followers: Mutex<HashMap<NodeId, FollowerNode>>,
-}
-
-/// A node that heartbeats are sent to.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct FollowerNode {
-    /// The sequence number of the node's last reply, or 0 if there was none.
-    pub(crate) last_answer: u64,
-    /// Whether a heartbeat is in flight.
-    pub(crate) is_asked: bool,
-    /// The send time of the first unanswered heartbeat since the node's last reply.
-    pub(crate) silent_since: Option<Instant>,
-}
-
-impl Heartbeats {
-    /// Returns when the reply with this sequence number was sent to a node, if it was one of the last two.
-    fn answered_at(&self, to: NodeId, number: u64) -> Option<Instant> {
-        let answered = self.answered.lock();
-        answered.get(&to)?.iter().find(|(known, _)| *known == number)?.1
-    }
-
-    /// Assigns the next sequence number to a reply. Numbering begins at `first`, which differs for each start of this node, so
-    /// numbers from before a restart are never mistaken for new ones.
-    fn next_answer(&self, to: NodeId, first: u64) -> u64 {
-        let mut answered = self.answered.lock();
-        let last = answered.entry(to).or_default();
-        let number = last[0].0.max(first) + 1;
-        *last = [(number, Some(Instant::now())), last[0]];
-        number
-    }
 }
 
 impl Groups {

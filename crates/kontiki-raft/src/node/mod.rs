@@ -4,6 +4,7 @@
 mod appends;
 pub(crate) mod groups;
 pub(crate) mod heartbeat;
+pub(crate) mod heartbeat_state;
 pub(crate) mod inbound;
 pub(crate) mod laggards;
 pub(crate) mod offline;

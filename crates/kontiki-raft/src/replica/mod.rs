@@ -8,6 +8,7 @@ pub(crate) mod election;
 pub(crate) mod freshness;
 pub(crate) mod group;
 pub(crate) mod hand_over;
+mod leader_lease;
 pub(crate) mod leadership;
 pub(crate) mod lease_clock;
 pub(crate) mod membership;

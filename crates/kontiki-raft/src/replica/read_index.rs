@@ -18,6 +18,7 @@
 
 mod follower;
 mod follower_rounds;
+mod peers;
 pub(crate) mod rounds;
 
 use std::sync::Arc;

@@ -30,6 +30,19 @@ const DISK_SHARE: u64 = 4;
 /// How long the estimated size of a snapshot is cached. Each estimate reads a few MiB.
 const ESTIMATE_LASTS: Duration = Duration::from_secs(10);
 
+impl Groups {
+    /// Lets the log grow beyond its retention limits while that lets a replica catch up without a snapshot. For a replica that
+    /// makes no progress, the log is kept for at most `away_max`.
+    pub fn keep_log_for_catch_up(&self, away_max: Duration) {
+        self.laggards().lock().away_max = Some(away_max);
+    }
+
+    /// Returns the size above which the log currently counts as too large.
+    pub(crate) fn log_bytes_max(&self) -> u64 {
+        self.laggards().lock().raised_bytes.unwrap_or(self.config().retention.node_bytes)
+    }
+}
+
 /// A planned trim of one group's log. The entries before `upto` may be purged.
 pub(super) struct Trim {
     pub(super) group: Group,

@@ -32,7 +32,8 @@ use crate::base::options::RaftOptions;
 use crate::base::transport::{Refusal, TransportError};
 use crate::base::type_config::Vote;
 use crate::node::groups::Groups;
-use crate::node::heartbeat::{FollowerNode, HEARTBEAT, HEARTBEAT_REPLY, Heartbeat, HeartbeatReply, IdleGroup, malformed};
+use crate::node::heartbeat::{HEARTBEAT, HEARTBEAT_REPLY, Heartbeat, HeartbeatReply, IdleGroup, malformed};
+use crate::node::heartbeat_state::FollowerNode;
 use crate::replica::group::Group;
 
 /// Sends heartbeats until the groups shut down.

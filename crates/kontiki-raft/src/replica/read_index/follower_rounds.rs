@@ -14,7 +14,7 @@ use kontiki_types::{ClusterLevel, Level, NodeId, limits};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::rounds::{Peers, SLOW_ROUND_AFTER};
+use super::peers::{Peers, SLOW_ROUND_AFTER};
 use crate::base::codec::batched::{self, LeaderIndex};
 use crate::base::codec::kind;
 use crate::base::transport::Address;

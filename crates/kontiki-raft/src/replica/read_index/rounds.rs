@@ -10,25 +10,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use kontiki_types::{CallError, Level, NodeId, limits};
+use kontiki_types::{CallError, NodeId, limits};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Instant, sleep};
 
 use super::follower_rounds::FollowerRounds;
+use super::peers::{Peers, SLOW_ROUND_AFTER};
 use super::{Check, Outcome, ReadIndex, overloaded};
-use crate::base::codec::batched::{self, Voted};
-use crate::base::codec::{self, kind};
+use crate::base::codec::batched::Voted;
 use crate::base::identity::Identity;
-use crate::base::transport::{Address, Transport, TransportError};
+use crate::base::transport::{Address, Transport};
 
-/// The timeout of a request to a peer. A peer that does not reply in time confirms nothing.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// A round that takes longer than this contacts all peers, and continues concurrently with the following rounds.
-pub(super) const SLOW_ROUND_AFTER: Duration = Duration::from_millis(2);
 /// One in this many rounds contacts all peers at once, to find the fastest.
 const RACE_EVERY: u64 = 32;
 
@@ -163,32 +158,5 @@ impl Round {
                 }
             }
         }
-    }
-}
-
-/// Sends requests to the other nodes.
-pub(super) struct Peers {
-    identity: Identity,
-    transport: Arc<dyn Transport>,
-}
-
-impl Peers {
-    /// Fetches the votes of the given replicas of a node, in order.
-    async fn votes(&self, node: NodeId, addresses: &[Address]) -> Vec<Voted> {
-        if self.identity.level.allows(Level::BATCHED) {
-            let answer = self.call(node, Address::NODE, kind::VOTES, batched::encode_addresses(addresses)).await;
-            return answer
-                .and_then(|payload| batched::decode_votes(&payload, addresses.len()))
-                .unwrap_or_else(|_| vec![None; addresses.len()]);
-        }
-        let answers = join_all(addresses.iter().map(|address| self.call(node, *address, kind::VOTED, Bytes::new()))).await;
-        answers.into_iter().map(|answer| codec::decode_voted(&answer.ok()?).ok()).collect()
-    }
-
-    pub(super) async fn call(&self, to: NodeId, address: Address, kind: u32, payload: Bytes) -> Result<Bytes, TransportError> {
-        let answer =
-            self.transport.call(to, self.identity.envelope(to, address, kind, payload, Vec::new()), REQUEST_TIMEOUT).await;
-        let answer = self.identity.checked(to, address, answer);
-        Ok(answer.inspect_err(|error| tracing::debug!(%to, kind, %error, "no answer for linearizable reads"))?.payload)
     }
 }
