@@ -199,7 +199,11 @@ impl Router {
 
     /// Returns the timeout for the next attempt, or an error if the call's deadline has passed.
     fn attempt_time(&self, call: &Call) -> Result<Duration, CallError> {
-        let left = call.left();
+        self.attempt_time_at(call, Instant::now())
+    }
+
+    fn attempt_time_at(&self, call: &Call, now: Instant) -> Result<Duration, CallError> {
+        let left = call.deadline.saturating_duration_since(now);
         let usual = if call.is_patient { left } else { left.min(self.attempt_timeout.saturating_add(call.allowance)) };
         if left.is_zero() { Err(call.expired()) } else { Ok(usual.min(call.attempt_max)) }
     }
@@ -272,12 +276,12 @@ impl Router {
         if applies {
             call.check_reserve()?;
         }
-        let mut time = self.attempt_time(call)?;
+        let since = Instant::now();
+        let mut time = self.attempt_time_at(call, since)?;
         if call.attempts > 0 {
             time = time.saturating_mul(call.escalation_at(target.node)).min(call.left()).min(call.attempt_max);
         }
         call.attempts += 1;
-        let since = Instant::now();
         let answer = call.traced(target.partition, target.node, send(time));
         match limited(call, target.endpoint.as_ref(), time, answer, applies).await {
             Ok(answer) => {

@@ -124,7 +124,7 @@ impl Endpoint for Remote {
                 Read::Get { keys } if keys.len() == 1 => Question::Get(convert::get_request(route, &level, &keys[0])?),
                 Read::Get { keys } => Question::BatchGet(convert::batch_get_request(route, &level, &keys)?),
                 Read::Clock => Question::Clock(convert::clock_request(route, &level, Version::ZERO)),
-                // A page is large, so it is fetched with a separate gRPC call.
+                // A page is large, so it is fetched with a separate gRPC call. That call is boxed, to keep the futures of gets small.
                 Read::Scan(scan) => {
                     let mut kv = this.node.kv.clone();
                     let message = convert::scan_request(route, &level, &scan)?;
@@ -133,7 +133,7 @@ impl Endpoint for Remote {
                         let mut pages = observe::message(kv.scan(request).await?);
                         pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
                     };
-                    return convert::reply_of_scan(this.call(timeout, false, call).await?);
+                    return convert::reply_of_scan(Box::pin(this.call(timeout, false, call)).await?);
                 }
                 Read::Changes(changes) => {
                     let ReadLevel::Snapshot(at) = level else {
@@ -146,7 +146,7 @@ impl Endpoint for Remote {
                         let mut pages = observe::message(kv.changes(request).await?);
                         pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
                     };
-                    return convert::reply_of_changes(this.call(timeout, false, call).await?);
+                    return convert::reply_of_changes(Box::pin(this.call(timeout, false, call)).await?);
                 }
             };
             if this.allows_follower

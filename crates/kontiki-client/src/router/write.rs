@@ -44,21 +44,21 @@ pub(crate) struct Written {
 impl Router {
     /// Applies one atomic write exactly once. If its outcome is unknown, the error says so. Unless the caller supplied a request
     /// id, the write gets a sequence number in the client's session with the coordinating partition. `seen` is the highest
-    /// version that the client has observed.
-    pub(crate) async fn write(&self, mut txn: Txn, seen: Version, extent: Extent, mut call: Call) -> Result<Written, Failure> {
-        limits::check_txn(&txn).map_err(CallError::from)?;
+    /// version that the client has observed. The large arguments are borrowed, so that the future does not store them twice.
+    pub(crate) async fn write(&self, txn: &mut Txn, seen: Version, extent: Extent, call: &mut Call) -> Result<Written, Failure> {
+        limits::check_txn(txn).map_err(CallError::from)?;
         call.name("write");
         let allowance = limits::replication_allowance(txn.size_bytes());
         match txn.ops().map(Op::level).max().unwrap_or_default() {
-            Level::LEASES => Box::pin(self.await_leases(&mut call)).await?,
-            Level::COUNTERS => Box::pin(self.await_level(Level::COUNTERS, "adds and puts that keep a TTL", &mut call)).await?,
+            Level::LEASES => Box::pin(self.await_leases(call)).await?,
+            Level::COUNTERS => Box::pin(self.await_level(Level::COUNTERS, "adds and puts that keep a TTL", call)).await?,
             _ => {}
         }
         let (request, demanded) = (txn.write.request, txn.after);
         txn.after = demanded.max(seen);
         let (mut ticket, namespace) = (None::<Ticket>, txn.namespace());
         loop {
-            let (target, others) = match self.target(&mut call, Aim::Leader, |map| place(map, &txn, extent)).await {
+            let (target, others) = match self.target(call, Aim::Leader, |map| place(map, txn, extent)).await {
                 Ok(found) => found,
                 Err(Failure::Across(reject)) if call.may_be_applied => return Err(call.final_error(reject.into()).into()),
                 Err(failure) => return Err(failure),
@@ -66,16 +66,19 @@ impl Router {
             if target.view.map.level < Level::TRANSACTIONS
                 && (!others.is_empty() || txn.otherwise.is_some() || txn.write.level() > Level::FIRST)
             {
-                Box::pin(self.await_transactions(&mut call, crossing(&target.view.map, &txn))).await?;
+                Box::pin(self.await_transactions(call, crossing(&target.view.map, txn))).await?;
             }
             call.allowance = if others.is_empty() { allowance } else { allowance * COORDINATED_ALLOWANCES };
             if request.is_none() && ticket.is_none() {
-                let time = self.attempt_time(&call)?;
-                match self.ticket(&mut call, &target, namespace, time).await {
+                ticket = self.sessions.try_begin((target.partition, namespace));
+            }
+            if request.is_none() && ticket.is_none() {
+                let time = self.attempt_time(call)?;
+                match Box::pin(self.ticket(call, &target, namespace, time)).await {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
                         // Only opening the session failed. The write itself was not sent.
-                        Box::pin(self.after(&mut call, &target, error, false)).await?;
+                        Box::pin(self.after(call, &target, error, false)).await?;
                         continue;
                     }
                 }
@@ -86,7 +89,7 @@ impl Router {
                 true => target.endpoint.commit(target.route, txn.clone(), time),
                 false => target.endpoint.commit_among(target.route, txn.clone(), others.clone(), time),
             };
-            let attempted = self.attempt(&mut call, &target, Aim::Leader, true, send).await;
+            let attempted = self.attempt(call, &target, Aim::Leader, true, send).await;
             if txn.after > demanded && matches!(attempted, Err(CallError::Reject(Reject::VersionInFuture { .. }))) {
                 // Retry without requiring a version above `seen`. A clock that is far ahead in one partition, or a bad read
                 // token, must not block the client's writes to all other partitions.
@@ -103,7 +106,7 @@ impl Router {
                 }
                 Err(Next::Again) => {}
                 Err(Next::NewSession(session)) => {
-                    self.renew(&call, (target.partition, namespace), session, request, ticket.take())?
+                    self.renew(call, (target.partition, namespace), session, request, ticket.take())?
                 }
             }
         }

@@ -175,7 +175,11 @@ impl Watcher {
         }
         // A snapshot at version zero is not kept readable, so advance the partition's clock with an empty write.
         let nothing = WriteBatch::moving_clock_at(&self.options.start).into_write(self.client.namespace);
-        match router.write(nothing.into(), Version::ZERO, Extent::Any, self.client.call()).await.map_err(Failure::into_call) {
+        match router
+            .write(&mut nothing.into(), Version::ZERO, Extent::Any, &mut self.client.call())
+            .await
+            .map_err(Failure::into_call)
+        {
             Err(CallError::Ambiguous(unknown)) => return Err(CallError::unavailable(unknown.reason)),
             written => written?,
         };
