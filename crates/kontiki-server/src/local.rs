@@ -150,16 +150,20 @@ impl Local {
     /// Runs a call that takes an admission slot. Without a `share` of the budget for running in the caller's task, the call gets
     /// its own task, so that it finishes and releases its slot even if the caller stops polling. `late` builds the error if that
     /// task is cancelled.
+    ///
+    /// The future that `call` returns must hold the share until it ends. Wrapping that future here would copy kilobytes.
     fn admitted<T: Send + 'static>(
         &self,
         share: Option<InlineShare>,
-        call: impl Future<Output = Result<T, CallError>> + Send + 'static,
         late: fn(String) -> CallError,
+        call: impl FnOnce(Self, Option<InlineShare>) -> Answer<T>,
     ) -> Answer<T> {
-        if share.is_some() {
-            return call.inspect(move |_| drop(share)).boxed();
+        let is_inline = share.is_some();
+        let call = call(self.clone(), share);
+        if is_inline {
+            return call;
         }
-        let (runtime, node, call) = (self.this.feeds().runtime.clone(), self.this.node(), call.boxed());
+        let (runtime, node) = (self.this.feeds().runtime.clone(), self.this.node());
         let stopped = move |_| Err(late(format!("{node} has stopped")));
         async move { AbortOnDropHandle::new(runtime.spawn(kontiki_observe::inherit(call))).await.unwrap_or_else(stopped) }.boxed()
     }
@@ -236,35 +240,23 @@ impl Endpoint for Local {
     }
 
     fn commit_among(&self, route: Route, txn: Txn, others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
-        let (local, share) = (self.clone(), self.inline_write(|| txn.size_bytes()));
-        let call = async move {
-            local
-                .serve(
-                    "write",
-                    Some(route.partition),
-                    timeout,
-                    pin!(local.commit_now(route, txn, others, timeout)),
-                    CallError::ambiguous,
-                )
-                .await
-        };
-        self.admitted(share, call, CallError::ambiguous)
+        self.admitted(self.inline_write(|| txn.size_bytes()), CallError::ambiguous, |local, share| {
+            Box::pin(async move {
+                let _share = share;
+                let work = pin!(local.commit_now(route, txn, others, timeout));
+                local.serve("write", Some(route.partition), timeout, work, CallError::ambiguous).await
+            })
+        })
     }
 
     fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
-        let local = self.clone();
-        let call = async move {
-            local
-                .serve(
-                    "validate",
-                    Some(route.partition),
-                    timeout,
-                    pin!(local.validate_now(route, &reads, timeout)),
-                    CallError::unavailable,
-                )
-                .await
-        };
-        self.admitted(self.inline_read(), call, CallError::unavailable)
+        self.admitted(self.inline_read(), CallError::unavailable, |local, share| {
+            Box::pin(async move {
+                let _share = share;
+                let work = pin!(local.validate_now(route, &reads, timeout));
+                local.serve("validate", Some(route.partition), timeout, work, CallError::unavailable).await
+            })
+        })
     }
 
     fn step(&self, route: Route, step: TxnStep, waits: bool, timeout: Duration) -> Answer<StepReply> {
@@ -299,21 +291,15 @@ impl Endpoint for Local {
     }
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
-        let local = self.clone();
         let is_page = matches!(read, Read::Scan(_) | Read::Changes(_));
-        let operation = if is_page { "scan" } else { "read" };
-        let answer = async move {
-            local
-                .serve(
-                    operation,
-                    Some(route.partition),
-                    timeout,
-                    pin!(local.read_now(route, &level, &read, timeout)),
-                    CallError::unavailable,
-                )
-                .await
-        };
-        self.admitted(if is_page { None } else { self.inline_read() }, answer, CallError::unavailable)
+        let (operation, share) = if is_page { ("scan", None) } else { ("read", self.inline_read()) };
+        self.admitted(share, CallError::unavailable, |local, share| {
+            Box::pin(async move {
+                let _share = share;
+                let work = pin!(local.read_now(route, &level, &read, timeout));
+                local.serve(operation, Some(route.partition), timeout, work, CallError::unavailable).await
+            })
+        })
     }
 
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {
@@ -336,20 +322,14 @@ impl Endpoint for Local {
     }
 
     fn renew(&self, route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>> {
-        let local = self.clone();
         // A renewal is idempotent, so a timeout is not ambiguous.
-        let call = async move {
-            local
-                .serve(
-                    "renew",
-                    Some(route.partition),
-                    timeout,
-                    pin!(local.renew_now(route, &leases, only_look, timeout)),
-                    CallError::unavailable,
-                )
-                .await
-        };
-        self.admitted(self.inline_read(), call, CallError::unavailable)
+        self.admitted(self.inline_read(), CallError::unavailable, |local, share| {
+            Box::pin(async move {
+                let _share = share;
+                let work = pin!(local.renew_now(route, &leases, only_look, timeout));
+                local.serve("renew", Some(route.partition), timeout, work, CallError::unavailable).await
+            })
+        })
     }
 
     fn leases(&self, route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
@@ -357,10 +337,14 @@ impl Endpoint for Local {
     }
 
     fn leases_in(&self, route: Route, namespace: NamespaceId, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
-        let local = self.clone();
-        let work = async move |local: &Self| local.leases_now(route, namespace, listing, timeout).await;
-        let call = async move { local.bounded("leases", timeout, work(&local), CallError::unavailable).await };
-        self.admitted(self.inline_read(), call, CallError::unavailable)
+        self.admitted(self.inline_read(), CallError::unavailable, |local, share| {
+            Box::pin(async move {
+                let _share = share;
+                local
+                    .bounded("leases", timeout, local.leases_now(route, namespace, listing, timeout), CallError::unavailable)
+                    .await
+            })
+        })
     }
 
     fn namespaces(&self, selection: Selection, timeout: Duration) -> Answer<NamespaceList> {
@@ -389,7 +373,6 @@ impl Endpoint for Local {
     }
 
     fn pinned(&self, route: Route, call: PinnedCall, timeout: Duration) -> Answer<PinnedAnswer> {
-        let local = self.clone();
         let (operation, late): (_, fn(String) -> CallError) = match call {
             PinnedCall::Change(_) => ("pinned_change", CallError::ambiguous),
             PinnedCall::Renew(_) => ("renew", CallError::unavailable),
@@ -401,36 +384,31 @@ impl Endpoint for Local {
             PinnedCall::Query(..) if !call.is_small() => None,
             _ => self.inline_read(),
         };
-        let answer = async move {
-            local.serve(operation, Some(route.partition), timeout, pin!(local.pinned_now(route, call, timeout)), late).await
-        };
-        self.admitted(share, answer, late)
+        self.admitted(share, late, |local, share| {
+            Box::pin(async move {
+                let _share = share;
+                let work = pin!(local.pinned_now(route, call, timeout));
+                local.serve(operation, Some(route.partition), timeout, work, late).await
+            })
+        })
     }
 
     fn key_ttl(&self, route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>> {
-        let local = self.clone();
-        let call = async move {
-            local
-                .serve("read", Some(route.partition), timeout, pin!(local.ttl_now(route, key, timeout)), CallError::unavailable)
-                .await
-        };
-        self.admitted(None, call, CallError::unavailable)
+        self.admitted(None, CallError::unavailable, |local, _| {
+            Box::pin(async move {
+                let work = pin!(local.ttl_now(route, key, timeout));
+                local.serve("read", Some(route.partition), timeout, work, CallError::unavailable).await
+            })
+        })
     }
 
     fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
-        let local = self.clone();
-        let call = async move {
-            local
-                .serve(
-                    "scan",
-                    Some(route.partition),
-                    timeout,
-                    pin!(local.lifetimes_now(route, range, at, timeout)),
-                    CallError::unavailable,
-                )
-                .await
-        };
-        self.admitted(None, call, CallError::unavailable)
+        self.admitted(None, CallError::unavailable, |local, _| {
+            Box::pin(async move {
+                let work = pin!(local.lifetimes_now(route, range, at, timeout));
+                local.serve("scan", Some(route.partition), timeout, work, CallError::unavailable).await
+            })
+        })
     }
 
     fn map(&self, _: Duration) -> Answer<PartitionMap> {

@@ -1,8 +1,8 @@
 //! The metrics of one node, for Prometheus. Each node has its own registry, because one process may run several.
 //! Counters and histograms are updated as things happen; gauges are read from the node at each scrape.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kontiki_client::NodeStatus;
@@ -78,6 +78,9 @@ struct Inner {
     registry: Registry,
     operations: Family<OperationLabels, Counter>,
     durations: Family<DurationLabels, Histogram>,
+    /// The series in `operations` and `durations` that nearly every call updates. A lookup takes a lock and hashes the labels.
+    successful_reads: OnceLock<(Counter, Histogram)>,
+    successful_writes: OnceLock<(Counter, Histogram)>,
     grpc: Family<GrpcLabels, Counter>,
     follower_reads: Counter,
     follower_redirects: Counter,
@@ -146,6 +149,8 @@ impl Metrics {
             registry,
             operations,
             durations,
+            successful_reads: OnceLock::new(),
+            successful_writes: OnceLock::new(),
             grpc,
             follower_reads,
             follower_redirects,
@@ -229,8 +234,17 @@ impl Metrics {
             Ok(_) => "ok",
             Err(error) => Error::from(error.clone()).kind().name(),
         };
-        self.inner.operations.get_or_create(&OperationLabels { operation, outcome }).inc();
-        self.inner.durations.get_or_create(&DurationLabels { operation }).observe(took.as_secs_f64());
+        let look_up = || {
+            let count = self.inner.operations.get_or_create(&OperationLabels { operation, outcome }).clone();
+            (count, self.inner.durations.get_or_create(&DurationLabels { operation }).clone())
+        };
+        let (count, duration) = match (operation, result) {
+            ("read", Ok(_)) => self.inner.successful_reads.get_or_init(look_up),
+            ("write", Ok(_)) => self.inner.successful_writes.get_or_init(look_up),
+            _ => &look_up(),
+        };
+        count.inc();
+        duration.observe(took.as_secs_f64());
     }
 
     /// Counts one linearizable read that a follower was asked to serve.
