@@ -16,18 +16,17 @@
 //!
 //! **Invariant:** at every position of the log, the descriptor lists every voter, because a node deletes a replica that is not
 //! listed. A membership takes effect when it is appended, and a descriptor only when it is applied, so neither can be checked
-//! against the other while one is in flight. Changes of both therefore take turns (see [`Turn`]).
+//! against the other while one is in flight. Changes of both therefore take turns (`Group::in_turn`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_types::{CallError, Command, Descriptor, NodeId, PartitionId, Reject, ReplicaId, Reply, Retry};
+use kontiki_types::{CallError, Command, Descriptor, NodeId, PartitionId, Reject, ReplicaId, Reply, Retry, Role};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
-use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
 use crate::base::type_config::{LeaderId, LogId, ReplicaNode, StoredMembership, TypeConfig};
@@ -47,12 +46,11 @@ pub struct MembershipSeen {
     conf: u64,
 }
 
-/// The exclusive right to propose one change of the membership or the descriptor. All earlier changes have been applied.
+/// The group as a change finds it when it is its turn. All earlier changes have been applied, and no other is in flight.
 struct Turn {
     /// The change must be proposed as this leader. In any other term, another leader may have changed the group in between.
     leader: LeaderId,
     membership: Arc<StoredMembership>,
-    lock: OwnedMutexGuard<()>,
 }
 
 /// The members of a group, as one replica knows them.
@@ -186,26 +184,20 @@ impl Group {
     }
 
     /// Replaces the descriptor with a newer one. Returns `Reject::StaleEpoch` if it is not newer than the current one, and
-    /// `Reject::Invalid` if it drops a replica that votes.
+    /// `Reject::Invalid` if it cancels a change whose voters have already changed.
     pub async fn set_descriptor(&self, descriptor: Descriptor) -> Result<(), CallError> {
         self.check_leads()?;
         if *self.descriptor() == descriptor {
             return Ok(());
         }
-        let turn = self.turn().await?;
-        let current = self.descriptor();
-        let is_dropped = |replica: &ReplicaId| current.node_of(*replica).is_some() && descriptor.node_of(*replica).is_none();
-        if descriptor.epoch > current.epoch
-            && let Some(voter) = turn.membership.voter_ids().map(ReplicaId).find(is_dropped)
-        {
-            return Err(Reject::invalid(format!("{voter} of {} votes already; the change is nearly done", current.id)).into());
-        }
-        let (group, leader) = (self.clone(), turn.leader);
-        let proposal = async move { group.propose_as(Some(leader), Command::SetDescriptor { descriptor }).await };
-        match self.run(turn, proposal).await?? {
-            Reply::Descriptor(_) => Ok(()),
-            other => Err(unexpected(other)),
-        }
+        let change = move |group: Group, turn: Turn| async move {
+            check_not_too_late(&group.descriptor(), &descriptor, &turn.membership)?;
+            match group.propose_as(Some(turn.leader), Command::SetDescriptor { descriptor }).await? {
+                Reply::Descriptor(_) => Ok(()),
+                other => Err(unexpected(other)),
+            }
+        };
+        self.in_turn(change).await
     }
 
     /// Returns the nodes of the other remaining voters, one of which will be the next leader.
@@ -220,59 +212,80 @@ impl Group {
         retain: bool,
         seen: MembershipSeen,
     ) -> Result<(), CallError> {
-        let (turn, partition) = (self.turn().await?, self.partition());
-        if self.descriptor().epoch.conf != seen.conf {
-            return Err(CallError::unavailable(format!("the replicas of {partition} have changed meanwhile; look again")));
-        }
-        self.quiescence().ensure_active().await;
-        let guards = [
-            Precondition::LastMembershipLogId { last_membership_log_id: seen.membership },
-            Precondition::CommittedLeaderId { committed_leader_id: turn.leader },
-        ];
-        let raft = self.raft().clone();
-        match self.run(turn, async move { raft.change_membership_if(changes, retain, guards).await }).await? {
-            Ok(_) => Ok(()),
-            Err(RaftError::APIError(error)) => Err(change_error(partition, error)),
-            Err(RaftError::Fatal(fatal)) => Err(self.stopped(&fatal)),
+        let partition = self.partition();
+        let change = move |group: Group, turn: Turn| async move {
+            if group.descriptor().epoch.conf != seen.conf {
+                return Err(CallError::unavailable(format!("the replicas of {partition} have changed meanwhile; look again")));
+            }
+            group.quiescence().ensure_active().await;
+            let guards = [
+                Precondition::LastMembershipLogId { last_membership_log_id: seen.membership },
+                Precondition::CommittedLeaderId { committed_leader_id: turn.leader },
+            ];
+            match group.raft().change_membership_if(changes, retain, guards).await {
+                Ok(_) => Ok(()),
+                Err(RaftError::APIError(error)) => Err(change_error(partition, error)),
+                Err(RaftError::Fatal(fatal)) => Err(group.stopped(&fatal)),
+            }
+        };
+        self.in_turn(change).await
+    }
+
+    /// Runs a change of the membership or the descriptor after the previous one has finished. From then on, it continues in a
+    /// separate task even if the caller stops waiting. Otherwise it could be left half done, or never be proposed on a partition
+    /// that applies more slowly than its callers time out.
+    async fn in_turn<F>(&self, change: impl FnOnce(Group, Turn) -> F + Send + 'static) -> Result<(), CallError>
+    where
+        F: Future<Output = Result<(), CallError>> + Send + 'static,
+    {
+        let lock = timeout(STEP_TIMEOUT, self.changing().clone().lock_owned()).await;
+        let (lock, group) = (lock.map_err(|_| self.late("an earlier change did not finish", STEP_TIMEOUT))?, self.clone());
+        let changing = tokio::spawn(async move {
+            let _lock = lock;
+            let turn = group.apply_log().await?;
+            change(group, turn).await
+        });
+        match timeout(STEP_TIMEOUT, changing).await {
+            Ok(outcome) => outcome.map_err(|_| self.stopped(&"the task that changed its members ended"))?,
+            Err(_) => Err(not_known(self.partition())),
         }
     }
 
-    /// Waits until the previous change has finished, and the entries that are in the log by then have been applied. They
-    /// include the changes that a former leader has left behind.
-    async fn turn(&self) -> Result<Turn, CallError> {
-        let waiting = async {
-            let lock = self.changing().clone().lock_owned().await;
-            let state = self.raft().with_raft_state(|state| {
-                let leader = state.server_state.is_leader().then(|| state.vote_ref().leader_id);
-                (leader, state.log_ids.last().map_or(0, |last| last.index + 1), state.membership_state.effective().clone())
-            });
-            let (leader, last_next, membership) = state.await.map_err(|fatal| self.stopped(&fatal))?;
-            let leader = leader.ok_or(Retry::NotLeader { partition: self.partition(), leader: None })?;
-            let mut applied = self.applied();
-            applied.wait_for(|next| *next >= last_next).await.map_err(|_| self.stopped(&"it was shut down"))?;
-            Ok(Turn { leader, membership, lock })
-        };
-        let mut leadership = self.leadership();
+    /// Waits until the entries that are now in the log have been applied, including changes that a former leader has left behind.
+    async fn apply_log(&self) -> Result<Turn, CallError> {
+        let state = self.raft().with_raft_state(|state| {
+            let leader = state.server_state.is_leader().then(|| state.vote_ref().leader_id);
+            (leader, state.log_ids.last().map_or(0, |last| last.index + 1), state.membership_state.effective().clone())
+        });
+        let (leader, last_next, membership) = state.await.map_err(|fatal| self.stopped(&fatal))?;
+        let leader = leader.ok_or(Retry::NotLeader { partition: self.partition(), leader: None })?;
+        let (mut applied, mut leadership) = (self.applied(), self.leadership());
         tokio::select! {
             biased;
-            turn = timeout(STEP_TIMEOUT, waiting) => turn.map_err(|_| self.late("earlier entries were not applied", STEP_TIMEOUT))?,
+            is_applied = async { applied.wait_for(|next| *next >= last_next).await.is_ok() } => {
+                if is_applied { Ok(Turn { leader, membership }) } else { Err(self.stopped(&"it was shut down")) }
+            }
             () = async { drop(leadership.wait_for(|leader| *leader != Some(self.node())).await) } => {
                 Err(Retry::NotLeader { partition: self.partition(), leader: self.leader() }.into())
             }
         }
     }
+}
 
-    /// Runs a change in a separate task, so that a cancelled caller neither leaves it half done nor ends its turn early.
-    async fn run<T: Send + 'static>(&self, turn: Turn, change: impl Future<Output = T> + Send + 'static) -> Result<T, CallError> {
-        let changing = tokio::spawn(async move {
-            let _lock = turn.lock;
-            change.await
-        });
-        match timeout(STEP_TIMEOUT, changing).await {
-            Ok(outcome) => outcome.map_err(|_| self.stopped(&"the task that changed its members ended")),
-            Err(_) => Err(not_known(self.partition())),
-        }
+/// Refuses to cancel a change after its voters have changed: a joining replica votes, or, if none joins, a leaving one no longer
+/// does. A descriptor that is not newer passes, because the state machine rejects it.
+fn check_not_too_late(current: &Descriptor, next: &Descriptor, membership: &StoredMembership) -> Result<(), Reject> {
+    let is_removal = current.replicas.iter().all(|replica| replica.role != Role::Joining);
+    for replica in current.replicas.iter().filter(|_| next.epoch > current.epoch) {
+        let votes = membership.voter_ids().any(|voter| voter == replica.id.0);
+        let why = match next.replicas.iter().find(|kept| kept.id == replica.id).map(|kept| kept.role) {
+            None if votes => "votes already",
+            Some(Role::Voter) if is_removal && replica.role == Role::Leaving && !votes => "has left already",
+            _ => continue,
+        };
+        return Err(Reject::invalid(format!("{} of {} {why}; the change is nearly done", replica.id, current.id)));
     }
+    Ok(())
 }
 
 fn not_known(partition: PartitionId) -> CallError {

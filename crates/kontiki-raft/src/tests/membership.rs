@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use kontiki_types::{CallError, Descriptor, NodeId, Reject, ReplicaId, Retry};
-use tokio::time::timeout;
+use futures::FutureExt as _;
+use kontiki_types::{CallError, Descriptor, NodeId, Reject, ReplicaId, Retry, Role};
 
 use crate::testing::cluster::{Cluster, descriptor_on, eventually, get, put, seen};
 use crate::{Group, LogRetention, MembershipSeen};
@@ -142,16 +141,28 @@ async fn begin_move(cluster: &mut Cluster) -> (Group, ReplicaId, ReplicaId, Desc
 async fn a_move_whose_cancellation_is_in_flight_does_not_change_the_voters() {
     let mut cluster = Cluster::start_patient().await;
     let (leader, joining, leaving, cancelled) = begin_move(&mut cluster).await;
-    // The cancellation waits in the queue, and its caller gives up.
-    let held = leader.hold_proposals().await;
-    let given_up = timeout(Duration::from_millis(200), leader.set_descriptor(cancelled.clone())).await;
-    assert!(given_up.is_err(), "{given_up:?}");
-    let (add, remove, seen) = ([joining].into(), [leaving].into(), leader.membership().seen);
-    let (promoted, ()) = tokio::join!(biased; leader.change_voters(&add, &remove, seen), async { drop(held) });
-    cluster.write("k", "v").await;
-    // On a slow machine, the caller may have given up before the cancellation was queued.
-    let is_cancelled = *leader.descriptor() == cancelled;
-    assert_eq!((promoted.is_ok(), leader.membership().votes(joining)), (!is_cancelled, !is_cancelled), "{promoted:?}");
+    // The cancellation's caller gives up after the first poll.
+    assert!(leader.set_descriptor(cancelled.clone()).now_or_never().is_none());
+    let promoted = leader.change_voters(&[joining].into(), &[leaving].into(), leader.membership().seen).await;
+    let error = promoted.expect_err("the cancellation was first");
+    assert!(error.to_string().contains("have changed meanwhile"), "{error}");
+    assert_eq!(*leader.descriptor(), cancelled);
+    assert!(!leader.membership().votes(joining));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_is_not_cancelled_after_the_voter_has_left() {
+    let cluster = Cluster::start_patient().await;
+    let leader = cluster.leader().await;
+    let (mut removing, mut cancelled) = (Descriptor::clone(&leader.descriptor()), Descriptor::clone(&leader.descriptor()));
+    (removing.epoch.conf, cancelled.epoch.conf) = (removing.epoch.conf + 1, removing.epoch.conf + 2);
+    let leaving = removing.replicas.iter_mut().find(|replica| replica.id != leader.replica()).expect("a follower");
+    leaving.role = Role::Leaving;
+    let remove = [leaving.id].into();
+    leader.set_descriptor(removing).await.expect("newer");
+    leader.change_voters(&none(), &remove, leader.membership().seen).await.expect("removed");
+    let error = leader.set_descriptor(cancelled).await.expect_err("it is too late");
+    assert!(error.to_string().contains("has left already"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -231,7 +242,7 @@ async fn a_newer_descriptor_is_put_in_force_and_an_older_one_is_not() {
     let mut newer = leader.descriptor().as_ref().clone();
     let old = newer.clone();
     newer.epoch.conf += 1;
-    newer.replicas[1].role = kontiki_types::partition::Role::Leaving;
+    newer.replicas[1].role = Role::Leaving;
     leader.set_descriptor(newer.clone()).await.expect("newer");
     leader.set_descriptor(newer.clone()).await.expect("it is in force already");
     assert_eq!(*leader.descriptor(), newer);

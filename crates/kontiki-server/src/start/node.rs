@@ -279,7 +279,7 @@ impl Node {
     /// Stops the node gracefully. It transfers its leaderships to nodes that can take them immediately, refuses new
     /// requests, briefly lets running ones finish, and releases the data directory.
     ///
-    /// Takes well under two seconds if the disk responds, and under fifteen if it hangs. In that case the directory is
+    /// Usually takes well under two seconds, and under fifteen if the disk hangs. In that case the directory is
     /// released once the disk responds. Idempotent, and runs to completion even if the caller stops waiting.
     pub async fn stop(&self) {
         let Some(running) = self.running.lock().take() else { return };
