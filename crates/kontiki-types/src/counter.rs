@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::bounds::check_ttl;
+use crate::limits::check_ttl;
 use crate::{Error, ErrorKind, OpResult, Reject, key};
 
 /// The maximum length of a counter's decimal text in bytes, which is the length of `i64::MIN`.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::Deserialize;
 use thiserror::Error;
 
-use crate::limits::bounds::{LOG_RECORD_BYTES_MAX, PINNED_ANSWER_BYTES_MAX};
+use crate::limits::{LOG_RECORD_BYTES_MAX, PINNED_ANSWER_BYTES_MAX};
 
 /// The format byte that this program writes. Newer formats are rejected.
 pub const FORMAT: u8 = 1;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::bounds::{LEASE_CALL_MAX, SCAN_PAGE_BYTES_MAX};
+use crate::limits::{LEASE_CALL_MAX, SCAN_PAGE_BYTES_MAX};
 use crate::{KeyRange, Reject, Version, key};
 
 /// The length of the suffix that an append adds to its key prefix. It holds the write's version and the operation's index.

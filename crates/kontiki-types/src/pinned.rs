@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::txn::{Block, Compare, Delete, Field, Op, OpReply, Order, Page, Put, Range, Relation, Target, Txn, TxnReply};
-use crate::limits::bounds::{PINNED_IMPORT_BYTES_MAX, PINNED_MEMBER_BYTES_MAX, at_most};
+use crate::limits::{PINNED_IMPORT_BYTES_MAX, PINNED_MEMBER_BYTES_MAX, at_most};
 use crate::{KeyRange, NodeId, Reject, RequestId};
 
 /// An etcd revision, which counts the changes to a namespace. It serves as the partition's clock and as the version of its rows.

@@ -166,7 +166,7 @@ const INSIDE: [&str; 26] = [
 
 #[test]
 fn every_limit_that_callers_meet_is_stated() {
-    let source = read("crates/kontiki-types/src/limits/bounds.rs");
+    let source = read("crates/kontiki-types/src/limits.rs");
     let names = source.lines().filter_map(|line| line.strip_prefix("pub const ")?.split(':').next());
     let known = constants();
     let forgotten: Vec<_> = names.filter(|name| !known.contains_key(name) && !INSIDE.contains(name)).collect();

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Pair, Refusal, Revision};
-use crate::limits::bounds::{PINNED_OPS_MAX, PINNED_REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX};
+use crate::limits::{PINNED_OPS_MAX, PINNED_REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX};
 use crate::{KeyRange, key};
 
 /// The maximum framing overhead of a comparison, operation or block in the log. It exceeds the overhead in etcd's protocol.
