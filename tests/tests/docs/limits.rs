@@ -170,7 +170,7 @@ fn every_limit_that_callers_meet_is_stated() {
     let names = source.lines().filter_map(|line| line.strip_prefix("pub const ")?.split(':').next());
     let known = constants();
     let forgotten: Vec<_> = names.filter(|name| !known.contains_key(name) && !INSIDE.contains(name)).collect();
-    assert!(forgotten.is_empty(), "{forgotten:?} of bounds.rs: state them in {PAGE} and `constants`, or name them in `INSIDE`");
+    assert!(forgotten.is_empty(), "{forgotten:?} of limits.rs: state them in {PAGE} and `constants`, or name them in `INSIDE`");
 }
 
 #[test]
