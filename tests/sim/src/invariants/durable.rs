@@ -34,6 +34,8 @@ struct Applied {
     index: u64,
     mark: Mark,
     voters: Vec<NodeId>,
+    /// The membership epoch of the descriptor that `voters` belong to.
+    conf: u64,
     on: NodeId,
     /// The voters that were seen to hold the entry durably.
     held: BTreeSet<NodeId>,
@@ -79,6 +81,7 @@ impl Invariant for Durable {
             self.map.learn(std::slice::from_ref(&shape.descriptor));
         }
         self.applied.retain(|partition, _| self.map.partitions.is_empty() || self.map.get(*partition).is_some());
+        self.follow_moves(seen);
         let mut platters = BTreeMap::new();
         for node in &seen.nodes {
             let Some(store) = node.store else { continue };
@@ -89,7 +92,7 @@ impl Invariant for Durable {
                 Err(why) => return Err(why),
             }
         }
-        for (partition, Applied { index, mark, voters, on, held }) in &mut self.applied {
+        for (partition, Applied { index, mark, voters, on, held, .. }) in &mut self.applied {
             let hold = |voter: &&NodeId| platters.get(voter).is_some_and(|platter| platter.holds(*partition, *index, *mark));
             let now: BTreeSet<_> = voters.iter().filter(hold).copied().collect();
             held.extend(&now);
@@ -110,6 +113,22 @@ impl Invariant for Durable {
 }
 
 impl Durable {
+    /// Requires an entry of the new voters if one of its voters has been removed, and may have deleted its log. `note` misses such a
+    /// move if all the partition's replicas stop before the next check.
+    fn follow_moves(&mut self, seen: &Seen) {
+        for (partition, applied) in &mut self.applied {
+            let maps = seen.nodes.iter().filter_map(|node| node.map.as_ref()).chain([&self.map]);
+            let settled = maps.filter_map(|map| map.get(*partition)).filter(|descriptor| !descriptor.is_changing());
+            if let Some(newest) = settled.max_by_key(|descriptor| descriptor.epoch.conf)
+                && newest.epoch.conf > applied.conf
+                && applied.voters.iter().any(|voter| newest.replica_on(*voter).is_none())
+            {
+                applied.voters = newest.replicas.iter().map(|replica| replica.node).collect();
+                applied.conf = newest.epoch.conf;
+            }
+        }
+    }
+
     /// Records the newest applied entry of a partition.
     fn note(&mut self, seen: &Seen, partition: PartitionId) {
         let replicas = seen.replicas().filter(|(_, group)| group.partition == partition);
@@ -134,8 +153,10 @@ impl Durable {
         }
         let Some(&(_, mark)) = entries::read(log, partition, index, index + 1).first() else { return };
         if self.applied.get(&partition).is_none_or(|known| (known.index, known.mark) != (index, mark)) {
-            let voters = group.voters.clone();
-            self.applied.insert(partition, Applied { index, mark, voters, on: node.node, held: BTreeSet::new() });
+            let shapes = seen.shapes().filter(|(of, _)| of.node == node.node).flat_map(|(_, shapes)| shapes);
+            let own = shapes.map(|shape| &shape.descriptor).find(|descriptor| descriptor.id == partition);
+            let (voters, conf) = (group.voters.clone(), own.map_or(0, |descriptor| descriptor.epoch.conf));
+            self.applied.insert(partition, Applied { index, mark, voters, conf, on: node.node, held: BTreeSet::new() });
         }
     }
 }

@@ -173,6 +173,24 @@ fn what_was_committed_before_the_members_changed_counts_by_the_members_of_then()
 }
 
 #[test]
+fn after_a_move_between_two_checks_the_new_voters_must_hold_the_entry() {
+    let entries = [(1, "a"), (1, "b")];
+    let after_move = |on_new_voter: &[Entry]| {
+        let mut durable = Durable::default();
+        durable.check(&seen([node(1, &entries), node(2, &entries)])).expect("two of three have it");
+        let mut nodes = [node(1, &[]), node(2, &entries), node(4, on_new_voter)];
+        nodes.iter_mut().for_each(|node| node.groups.clear());
+        let mut moved = partition(2, "", "", 1);
+        (moved.replicas[0].node, moved.epoch.conf) = (NodeId(4), 3);
+        nodes[0].map = Some(PartitionMap::new(vec![moved], vec![]));
+        durable.check(&seen(nodes))
+    };
+    after_move(&entries).expect("n1 has deleted its log, but n4 has the entry");
+    let found = after_move(&entries[..1]).expect_err("only n2 has it");
+    assert!(found.contains("durable on 1 of its 3 voters"), "{found}");
+}
+
+#[test]
 fn a_command_is_in_a_log_before_its_level_was_reached() {
     let command = |op| {
         let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![op] };
