@@ -29,7 +29,7 @@ pub fn judge(operations: &[Operation], finals: &Finals) -> Vec<String> {
     let violated = report.violations.into_iter().map(|violation| violation.why);
     let undecided = report.undecided.into_iter().map(|undecided| format!("{} is undecided: {}", undecided.key, undecided.why));
     let refused = operations.iter().filter(|call| call.outcome == Outcome::Refused && !call.key.ends_with(SHARED_COUNTER));
-    let refused = refused.map(|call| format!("`{call}`: nobody else writes this key, so a retry was applied twice"));
+    let refused = refused.map(|call| format!("`{call}`: only this caller writes the key, so a retry was applied twice"));
     violated.chain(undecided).chain(refused).collect()
 }
 
