@@ -1,0 +1,115 @@
+# docs/deploy.md explains how to install, scale and upgrade.
+
+# The number of pods, each of which runs one node. Decommission nodes before you lower it.
+# `kontiki replicas set` changes the number of copies of the data.
+replicaCount: 3
+
+# The number of pods that create the cluster, from 1 to 3. It never changes. With 0, it is replicaCount at the first install,
+# but at most 3. Tools that use `helm template` cannot look that up later, so set it before you scale a cluster with fewer.
+founders: 0
+
+image:
+  # No image is published. Build deploy/Dockerfile, and push it to your registry.
+  repository: kontiki
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+tls:
+  # secret:       the Secret has the key `secret`, with the output of `kontiki secret`
+  # certificates: the Secret has the keys `tls.crt`, `tls.key` and `ca.crt`
+  # none:         there is no encryption, and every caller may do everything
+  mode: secret
+  # A Secret that you create. The default is the name of the StatefulSet.
+  secretName: ""
+  # With certificates: the name patterns that identify a node. The default matches the DNS names of the pods.
+  nodeNames: []
+
+# Serves /metrics and the console, which shows no keys, without authentication.
+httpOpen: true
+
+# Kubernetes does not allow these to change after the install. To enlarge a volume, edit its claim.
+persistence:
+  size: 20Gi
+  # Empty for the default class.
+  storageClass: ""
+
+# Kubernetes requests as much memory as the limit, unless you give a request.
+resources:
+  requests:
+    cpu: 500m
+  limits:
+    memory: 2Gi
+# The memory budget of a node, such as 1536Mi. The default is half of the memory limit, which leaves half for the page cache.
+memoryBudget: ""
+
+# What the scheduler does if it cannot spread the pods evenly: DoNotSchedule or ScheduleAnyway.
+spread:
+  hosts: DoNotSchedule
+  zones: ScheduleAnyway
+# The field of the pod that gives the node its --zone. The replicas of a partition are placed in different zones where possible.
+# If your pods carry the label of their zone, use metadata.labels['topology.kubernetes.io/zone']. Empty for no zone.
+zoneField: spec.nodeName
+nodeSelector: {}
+tolerations: []
+affinity: {}
+priorityClassName: ""
+
+# The service for clients.
+service:
+  type: ClusterIP
+  port: 7601
+  annotations: {}
+
+# Lets evictions take one pod at a time.
+podDisruptionBudget:
+  enabled: true
+
+# How long a restarted pod must be ready before it counts as available.
+minReadySeconds: 5
+# A node stops within 15 s even if its disk hangs.
+terminationGracePeriodSeconds: 30
+
+# /livez succeeds while a node starts, however long that takes, so there is no startup probe.
+livenessProbe:
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 3
+# /readyz succeeds once a node has its replicas and they have caught up. A rolling update waits for that.
+readinessProbe:
+  periodSeconds: 2
+  timeoutSeconds: 2
+  failureThreshold: 3
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  # Makes the volume writable and the Secret readable.
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+
+# More flags of `kontiki server`, such as --retention=6h.
+extraArgs: []
+# These have the form that they have in a pod.
+extraEnv: []
+envFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+podAnnotations: {}
+podLabels: {}
+# An existing service account. Kontiki does not call the Kubernetes API.
+serviceAccountName: ""
+
+# These three are part of the nodes' addresses, so do not change them after the install.
+nameOverride: ""
+fullnameOverride: ""
+clusterDomain: cluster.local
