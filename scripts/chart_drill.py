@@ -1,0 +1,365 @@
+#!/usr/bin/env python3
+"""Runs the pods of the rendered Helm chart, and the nodes of the Compose file, as processes behind their DNS names.
+
+Commands, variables, users, volumes and probes come from the manifests. This script plays the StatefulSet controller, and
+follows the procedures of docs/deploy.md. A client writes all the time: no write may fail, and after each stage every
+acknowledged write must be there.
+
+KONTIKI_BIN names the program (default: the one of the dev profile). `helm`, `kubectl`, `docker-compose` and `openssl` must be in
+PATH. Needs Linux and root, and touches nothing outside its own namespaces and folder.
+"""
+
+import itertools
+import json
+import os
+import re
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from alerts_drill import PROGRAM, ROOT, DrillError, until
+from chart import NAMESPACE, Json, compose_services, failure, isolated, render, run, stateful_set
+from chart_containers import Container, Host, Probe, Sandbox, Spec, volume_folder
+
+# The keys of the writer begin with a digit, so they reach all partitions.
+VALUES: Json = {"memoryBudget": "256Mi", "extraArgs": ["--boundaries=2,4,6,8"]}
+WRITES_AFTER_STAGE = 20
+
+
+class Cluster:
+    """The containers of one cluster, and a client that writes to those that are ready."""
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        self.containers: dict[int, Container] = {}
+        self.replicas = 3
+        self.acknowledged: dict[str, str] = {}
+        self.failed: list[str] = []
+        self.slowest = 0.0
+        self.done = threading.Event()
+        self.writer: threading.Thread | None = None
+
+    def kontiki(self, *args: str) -> str:
+        return self.containers[0].execute("kontiki", *args)
+
+    def address(self, ordinal: int) -> str:
+        return f"{self.containers[ordinal].name}:7601"
+
+    def members(self) -> dict[str, Json]:
+        """Returns the active nodes by their addresses."""
+        nodes = json.loads(self.kontiki("node", "list", "--output=json"))["nodes"]
+        return {node["address"]: node for node in nodes if node["state"] == "active"}
+
+    def start_writer(self) -> None:
+        """Starts the client. It has the credentials of a node, but not its data."""
+        spec = self.containers[0].spec
+        mounts = {target: source for target, source in spec.mounts.items() if target.startswith("/etc/")}
+        client = Sandbox(self.host, "client", replace(spec, mounts=mounts))
+        self.writer = threading.Thread(target=self.write, args=[client], daemon=True)
+        self.writer.start()
+
+    def write(self, client: Sandbox) -> None:
+        for number in itertools.count():
+            if self.done.is_set():
+                return
+            # A service sends each connection to any pod that is ready.
+            ready = [f"{one.address}:7601" for one in self.containers.copy().values() if not one.unready]
+            first = number % max(len(ready), 1)
+            endpoints = f"--endpoints={','.join(ready[first:] + ready[:first])}"
+            key, value, since = f"{number % 10}/{number}", f"value {number}", time.monotonic()
+            if found := failure(partial(client.execute, "kontiki", endpoints, "put", key, value)):
+                self.failed.append(found)
+            else:
+                self.acknowledged[key] = value
+            self.slowest = max(self.slowest, time.monotonic() - since)
+
+    def wait(self, what: str, problem: Callable[[], object]) -> None:
+        """Waits like `until`, but gives up once a write or a liveness probe has failed."""
+
+        def checked() -> object:
+            if self.failed:
+                raise DrillError(f"a write has failed: {self.failed[0]}")
+            if unlive := {one.name: one.unlive for one in self.containers.values() if one.unlive}:
+                raise DrillError(f"the liveness probe has failed: {unlive}")
+            try:
+                return problem()
+            except DrillError as error:
+                return error
+
+        until(what, checked)
+
+    def wait_ready(self, *ordinals: int) -> None:
+        containers = {self.containers[ordinal].name.split(".")[0]: self.containers[ordinal] for ordinal in ordinals}
+        self.wait(f"ready: {', '.join(containers)}", lambda: {name: it.unready for name, it in containers.items() if it.unready})
+
+    def unsettled(self) -> object:
+        """Returns nothing if the containers are exactly the members, each has replicas, and each partition has all of its own."""
+        self.kontiki("status")
+        members = self.members()
+        if set(members) != set(map(self.address, self.containers)) or not all(node["replicas"] for node in members.values()):
+            return f"the members are {members}"
+        ids = {node["node"] for node in members.values()}
+        partitions = json.loads(self.kontiki("partitions", "--output=json"))["partitions"]
+        return {
+            partition["partition"]: partition["replicas"]
+            for partition in partitions
+            if [one["role"] == "voter" and one["node"] in ids for one in partition["replicas"]] != [True] * self.replicas
+        }
+
+    @contextmanager
+    def stage(self, name: str) -> Iterator[None]:
+        """After its body, waits until the cluster has settled and takes writes, and verifies all writes so far."""
+        since, self.slowest = time.monotonic(), 0.0
+        yield
+        self.wait_ready(*self.containers)
+        if not self.writer:
+            self.start_writer()
+        wanted = len(self.acknowledged) + WRITES_AFTER_STAGE
+        self.wait(
+            f"nodes: {len(self.containers)}, replicas: {self.replicas}, and writes go on",
+            lambda: self.unsettled() or (len(self.acknowledged) < wanted and "too few writes are acknowledged"),
+        )
+        verified = self.verify()
+        took = time.monotonic() - since
+        print(f"== {name}: {took:.0f} s, {verified} writes verified, the slowest took {self.slowest:.2f} s", flush=True)
+
+    def verify(self) -> int:
+        expected = self.acknowledged.copy()
+        rows = {row["key"]: row["value"] for row in map(json.loads, self.kontiki("scan", "--output=json").splitlines())}
+        if lost := [key for key, value in expected.items() if rows.get(key) != value]:
+            raise DrillError(f"{len(lost)} of {len(expected)} acknowledged writes are lost, such as {lost[:5]}")
+        return len(expected)
+
+    def stop(self, ordinal: int) -> None:
+        container = self.containers.pop(ordinal)
+        if code := container.delete():
+            raise DrillError(f"{container.name} has exited with {code} on SIGTERM")
+
+    def finish(self) -> None:
+        self.done.set()
+        if self.writer:
+            self.writer.join()
+        self.verify()
+        self.wait("all replicas are equal", lambda: failure(lambda: self.kontiki("check")))
+        for ordinal in list(self.containers):
+            self.stop(ordinal)
+
+
+def expand(text: str, env: dict[str, str]) -> str:
+    """Expands $(NAME) as Kubernetes does."""
+    return re.sub(r"\$\$|\$\((\w+)\)", lambda found: env.get(found[1], found[0]) if found[1] else "$", text)
+
+
+def pod_probe(container: Json, kind: str) -> Probe:
+    probe = container[kind]
+    port = next(port["containerPort"] for port in container["ports"] if port["name"] == probe["httpGet"]["port"])
+    return Probe(
+        action=(port, probe["httpGet"]["path"]),
+        delay=probe.get("initialDelaySeconds", 0),
+        period=probe["periodSeconds"],
+        timeout=probe["timeoutSeconds"],
+        successes=probe.get("successThreshold", 1),
+        failures=probe["failureThreshold"],
+    )
+
+
+class Release(Cluster):
+    """A release of the chart. `secret` holds the keys of the Secret that its user has created."""
+
+    def __init__(self, host: Host, name: str, secret: dict[str, str]) -> None:
+        super().__init__(host)
+        self.name, self.secret = name, secret
+        self.values = VALUES
+        self.spec: Json = {}
+
+    def upgrade(self, values: Json) -> None:
+        """Changes values, creates and deletes pods, and then restarts those with an old template, as the controller does."""
+        self.values = {**self.values, "fullnameOverride": self.name, **values}
+        objects = render(self.name, self.values)
+        old, self.spec = self.spec, stateful_set(objects)["spec"]
+        services = {one["metadata"]["name"]: one["spec"] for one in objects if one["kind"] == "Service"}
+        peers = services[self.spec["serviceName"]]
+        has_names = peers.get("clusterIP") == "None" and peers.get("publishNotReadyAddresses")
+        if self.spec.get("podManagementPolicy") != "Parallel" or not has_names:
+            raise DrillError("the pods would not start together, or would have no names before they are ready")
+
+        ordinals = range(self.spec["replicas"])
+        outdated = set(self.containers) if old.get("template") != self.spec["template"] else set()
+        for ordinal in set(self.containers) - set(ordinals):
+            # A decommissioned node may have exited by itself, so its exit code means nothing.
+            self.containers.pop(ordinal).delete()
+        for ordinal in set(ordinals) - set(self.containers):
+            self.create(ordinal)
+        if outdated:
+            # Only the readiness probe holds this back. Some versions of Kubernetes ignore minReadySeconds for parallel pods.
+            for ordinal in reversed(ordinals):
+                if ordinal in outdated:
+                    self.stop(ordinal)
+                    self.create(ordinal)
+                self.wait_ready(ordinal)
+
+    def create(self, ordinal: int) -> None:
+        name, pod = f"{self.name}-{ordinal}", self.spec["template"]["spec"]
+        (container,) = pod["containers"]
+        fields = {"metadata.name": name, "spec.nodeName": f"host-{ordinal}"}
+        env: dict[str, str] = {}
+        for one in container["env"]:
+            env[one["name"]] = expand(one["value"], env) if "value" in one else fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
+        security = pod["securityContext"]
+        volumes = self.volumes(name, security["fsGroup"])
+        spec = Spec(
+            command=[expand(word, env) for word in container["command"] + container["args"]],
+            env=env,
+            user=security["runAsUser"],
+            groups=[security["runAsGroup"], security["fsGroup"]],
+            mounts={mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]},
+            grace_seconds=pod["terminationGracePeriodSeconds"],
+            readiness=pod_probe(container, "readinessProbe"),
+            liveness=pod_probe(container, "livenessProbe"),
+        )
+        self.containers[ordinal] = Container(self.host, f"{name}.{self.spec['serviceName']}.{NAMESPACE}.svc.cluster.local", spec)
+
+    def volumes(self, pod: str, group: int) -> dict[str, Path]:
+        """Returns the volumes of a pod by name. They belong to root and to fsGroup, as the kubelet leaves them."""
+        volumes: dict[str, Path] = {}
+        for claim in self.spec["volumeClaimTemplates"]:
+            name = claim["metadata"]["name"]
+            volumes[name] = volume_folder(f"{name}-{pod}", 0, group, 0o2775)
+            (volumes[name] / "lost+found").mkdir(mode=0o700, exist_ok=True)
+        for volume in self.spec["template"]["spec"]["volumes"]:
+            name, secret = volume["name"], volume.get("secret")
+            volumes[name] = volume_folder(f"{name}-{pod}", 0, group, 0o2755 if secret else 0o2777)
+            for item in secret["items"] if secret else []:
+                file = volumes[name] / item["path"]
+                # The writer may be reading the file.
+                if not file.exists():
+                    file.write_text(self.secret[item["key"]])
+                    file.chmod(secret["defaultMode"])
+        return volumes
+
+    def lose_volume(self, ordinal: int) -> None:
+        address = self.address(ordinal)
+        old = self.members()[address]["node"]
+        container = self.containers.pop(ordinal)
+        container.delete(crash=True)
+        shutil.rmtree(container.spec.mounts["/var/lib/kontiki"])
+        self.create(ordinal)
+        self.wait_ready(ordinal)
+        self.wait("it has joined as a new node", lambda: self.members().get(address, {}).get("node", old) <= old)
+
+    def set_replicas(self, count: int) -> None:
+        self.kontiki("replicas", "set", str(count), "--wait")
+        self.replicas = count
+
+
+def check_release(host: Host, secret: str) -> None:
+    release = Release(host, "kontiki", {"secret": secret})
+    with release.stage("start"):
+        release.upgrade({})
+    with release.stage("rolling restart"):
+        release.upgrade({"podAnnotations": {"restarted": "once"}})
+    with release.stage("lost volume of the first founder"):
+        release.lose_volume(0)
+    with release.stage("3 to 5 nodes"):
+        release.upgrade({"replicaCount": 5})
+    with release.stage("3 to 5 replicas"):
+        release.set_replicas(5)
+    with release.stage("5 to 3 replicas"):
+        release.set_replicas(3)
+    with release.stage("5 to 3 nodes"):
+        for ordinal in (4, 3):
+            release.kontiki("node", "decommission", release.address(ordinal), "--wait")
+        release.upgrade({"replicaCount": 3})
+    with release.stage("3 to 5 nodes on retained volumes"):
+        release.upgrade({"replicaCount": 5})
+        release.kontiki("node", "readmit", release.address(3))
+        release.wait_ready(3)
+        if not release.containers[4].unready or release.address(4) in release.members():
+            raise DrillError("a decommissioned node has returned without being readmitted")
+        release.kontiki("node", "readmit", release.address(4))
+    release.finish()
+
+
+def certificates(name: str) -> dict[str, str]:
+    """Returns the keys of a Secret as cert-manager fills it."""
+    Path("extensions").write_text(f"subjectAltName=DNS:{name}\nextendedKeyUsage=serverAuth,clientAuth\n")
+    request = ["openssl", "req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    run(*request, "-x509", "-days", "90", "-subj", "/CN=authority", "-keyout", "ca.key", "-out", "ca.crt")
+    run(*request, "-subj", "/CN=nodes", "-keyout", "tls.key", "-out", "tls.csr")
+    issuer = ["-CA", "ca.crt", "-CAkey", "ca.key", "-set_serial", "1"]
+    run("openssl", "x509", "-req", "-in", "tls.csr", *issuer, "-days", "60", "-extfile", "extensions", "-out", "tls.crt")
+    return {key: Path(key).read_text() for key in ("tls.crt", "tls.key", "ca.crt")}
+
+
+def check_sole_founder(host: Host) -> None:
+    release = Release(host, "small", certificates(f"*.small-peers.{NAMESPACE}.svc.cluster.local"))
+    with release.stage("start of one node with certificates"):
+        release.replicas = 1
+        release.upgrade({"replicaCount": 1, "founders": 1, "tls": {"mode": "certificates"}})
+    with release.stage("1 to 3 nodes"):
+        release.replicas = 3
+        release.upgrade({"replicaCount": 3})
+    with release.stage("lost volume of the sole founder"):
+        release.lose_volume(0)
+    release.finish()
+
+
+def seconds(duration: str) -> int:
+    return sum(int(count) * {"h": 3600, "m": 60, "s": 1}[unit] for count, unit in re.findall(r"(\d+)([a-z]+)", duration))
+
+
+def service_spec(service: Json) -> Spec:
+    image = dict(re.findall(r"(?m)^(ENTRYPOINT|USER) (.*)", (ROOT / "deploy/Dockerfile").read_text()))
+    user, group = map(int, image["USER"].split(":"))
+    health = service["healthcheck"]
+    interval = seconds(health["interval"])
+    return Spec(
+        command=json.loads(image["ENTRYPOINT"]) + service["command"],
+        env=service["environment"],
+        user=user,
+        groups=[group],
+        # A new volume takes the owner and the mode of the image's directory.
+        mounts={volume["target"]: volume_folder(volume["source"], user, group, 0o750) for volume in service["volumes"]},
+        grace_seconds=seconds(service["stop_grace_period"]),
+        readiness=Probe(health["test"][1:], interval, interval, seconds(health["timeout"]), 1, health["retries"]),
+    )
+
+
+def check_compose(host: Host, secret: str) -> None:
+    os.environ["KONTIKI_SECRET"] = secret
+    nodes = {name: service for name, service in compose_services().items() if name != "prometheus"}
+    cluster = Cluster(host)
+    with cluster.stage("start of the Compose file's nodes"):
+        for ordinal, (name, service) in enumerate(nodes.items()):
+            cluster.containers[ordinal] = Container(host, name, service_spec(service))
+    targets = dict(re.findall(r'"(\w+):(\d+)"', (ROOT / "deploy/prometheus/compose.yml").read_text()))
+    for node in cluster.containers.values():
+        if node.name not in targets or "kontiki_ready" not in node.get(int(targets[node.name]), "/metrics", 10):
+            raise DrillError(f"Prometheus could not scrape {node.name}")
+    cluster.finish()
+
+
+def drill() -> None:
+    host, secret = Host(), run(PROGRAM, "secret").strip()
+    check_release(host, secret)
+    check_sole_founder(host)
+    check_compose(host, secret)
+
+
+def main() -> None:
+    if os.geteuid():
+        sys.exit("this needs root, to give each container its own network and user")
+    if not PROGRAM.is_file():
+        sys.exit(f"there is no {PROGRAM}; run 'make build', or set KONTIKI_BIN")
+    os.environ["KONTIKI_BIN"] = str(PROGRAM)
+    isolated(drill, ["helm", "kubectl", "docker-compose", "openssl", "nsenter", "chroot", "mount", "ldd"])
+
+
+if __name__ == "__main__":
+    main()
