@@ -16,6 +16,7 @@ mod choose;
 mod lease;
 mod level;
 mod map_cache;
+mod membership;
 mod namespace;
 mod nearest;
 mod observe;

@@ -15,9 +15,12 @@
 //!   cut/<key>      a split key that a user has requested, as an internal key; the value is empty
 //!   reason/<key>   why the cluster has split at this internal key, as the name of a `BoundaryReason` (level 13)
 //!   merge-unknown  `true` once an operator has allowed merges across boundaries that have neither key (level 13)
+//!   replicas/<id be>    the replication factor of a namespace that has its own (level 15)
+//!   readmitted/<id be>  a former member at whose address a node may return; the value is empty (level 15)
 //! ```
 
 pub mod access;
+pub mod membership;
 pub mod partitioning;
 
 use bytes::{BufMut, Bytes, BytesMut};

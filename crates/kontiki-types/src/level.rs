@@ -77,8 +77,10 @@ impl Level {
     pub const FEW_PARTITIONS: Self = Self(13);
     /// Replica checks: `Command::Check`, the record of their progress, their gRPC calls, and the engine's file `RESET`.
     pub const REPLICA_CHECKS: Self = Self(14);
+    /// Changes of the replication factor and readmission: their gRPC calls and system keys, and the file `READMITTED`.
+    pub const MEMBERSHIP: Self = Self(15);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self::REPLICA_CHECKS;
+    pub const NEWEST: Self = Self::MEMBERSHIP;
 }
 
 /// A node that announces no level supports only the first level.

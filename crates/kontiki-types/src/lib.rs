@@ -9,6 +9,7 @@
 //!   version ── session ── command ── reply ── effect  what a Raft log carries, and what applying it returns
 //!   txn                                               writes over several partitions, and their steps
 //!   reshape ── partitioning                           splits and merges, and their settings and measurements
+//!   replication                                       how many replicas each partition should have
 //!   lease                                             leases, and keys with a TTL
 //!   counter                                           atomic adds
 //!   watch                                             events and resume tokens
@@ -42,6 +43,7 @@ pub mod partition;
 pub mod partitioning;
 pub mod pinned;
 pub mod read;
+pub mod replication;
 pub mod reply;
 pub mod report;
 pub mod reshape;

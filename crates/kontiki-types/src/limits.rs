@@ -223,6 +223,8 @@ pub const NODES_MAX: usize = 64;
 /// The maximum number of node ids over a cluster's lifetime. Ids are never reused, so removed nodes stay in the map, which
 /// is sent as a whole.
 pub const NODES_EVER_MAX: usize = 4096;
+/// The highest replication factor. More replicas slow down writes without adding safety.
+pub const REPLICAS_MAX: u32 = 7;
 /// The default retention of old versions, in ms.
 pub const RETENTION_MS: u64 = 60 * 60 * 1000;
 /// The minimum retention of old versions, in ms. With less, scans over several partitions would fail midway.

@@ -11,6 +11,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::address;
 use crate::id::{NodeId, PartitionId, ReplicaId, StoreId};
 use crate::key::{self, KeyRange};
 use crate::level::Level;
@@ -245,6 +246,14 @@ impl PartitionMap {
         self.nodes.get(at)
     }
 
+    /// The member at an address, however that is spelt. If there is none, the newest former member that had the address.
+    #[doc(hidden)]
+    pub fn node_at(&self, addr: &str) -> Option<&NodeInfo> {
+        let addr = address::canonical(addr);
+        let there = self.nodes.iter().filter(|node| address::canonical(&node.addr) == addr);
+        there.max_by_key(|node| (node.state.is_member(), node.id))
+    }
+
     /// The id of the next node to join.
     pub fn next_node(&self) -> NodeId {
         NodeId(self.nodes.last().map_or(0, |node| node.id.0) + 1)
@@ -362,6 +371,17 @@ mod tests {
         assert!(!map.learn(&[right]), "a partition that was merged away does not drive out its heir");
         assert!(map.tiles());
         assert!(!PartitionMap::new(vec![map.partitions[0].clone(), left], vec![]).tiles());
+    }
+
+    #[test]
+    fn an_address_names_its_member_or_else_the_newest_former_member() {
+        let states = [NodeState::Gone, NodeState::Leaving, NodeState::Lost];
+        let node = |(id, state): (NodeId, NodeState)| NodeInfo { id, state, addr: "db:1".to_owned(), ..NodeInfo::default() };
+        let mut map = PartitionMap::new(vec![], NODES.into_iter().zip(states).map(node).collect());
+        assert_eq!(map.node_at("DB.:1").map(|node| node.id), Some(NodeId(2)));
+        map.nodes[1].state = NodeState::Gone;
+        assert_eq!(map.node_at("db:1").map(|node| node.id), Some(NodeId(3)));
+        assert_eq!(map.node_at("db:2"), None);
     }
 
     #[test]

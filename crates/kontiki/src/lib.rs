@@ -48,8 +48,8 @@
 //! | look at the cluster and its keys in a browser | the module `console`, with the feature of that name |
 //!
 //! [`Node::open`] listens on no port.
-//! For a cluster of three, give each node its `node_id`, its `listen` address and the same `members` (see [`NodeBuilder`]).
-//! To join an existing cluster, give a node `listen` and `join`. A program that only connects to a cluster needs just the
+//! For a cluster of three, give each node its `listen` address and the same [`NodeBuilder::member_addresses`].
+//! A node that is not in that list joins the cluster. A program that only connects to a cluster needs just the
 //! crate `kontiki-client`. This crate re-exports the others and has no code of its own.
 //!
 //! The feature `etcd` lets a node serve etcd clients: see [`NodeBuilder::etcd`].
@@ -77,6 +77,7 @@ pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
 pub use kontiki_types::partitioning::{
     BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
 };
+pub use kontiki_types::replication::Replication;
 pub use kontiki_types::report::{CallReport, Millis, Stage, StageTime};
 pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};

@@ -42,6 +42,7 @@ fn constants() -> BTreeMap<&'static str, u64> {
         ("PROPOSALS_QUEUED_MAX", limits::PROPOSALS_QUEUED_MAX as u64),
         ("PROPOSAL_BYTES_QUEUED_MAX", limits::PROPOSAL_BYTES_QUEUED_MAX as u64),
         ("READS_QUEUED_MAX", limits::READS_QUEUED_MAX as u64),
+        ("REPLICAS_MAX", u64::from(limits::REPLICAS_MAX)),
         ("REQUEST_BYTES_MAX", limits::REQUEST_BYTES_MAX as u64),
         ("REQUEST_ITEMS_MAX", limits::REQUEST_ITEMS_MAX as u64),
         ("RETENTION_MS", limits::RETENTION_MS),

@@ -27,12 +27,14 @@ fn expected(service: &str, method: &str) -> &'static str {
         | ("Kv" | "Partitioning", "Step")
         | ("Namespaces", "Usage") => "UUPPPP.",
         ("Kv", "Transactions") => "UUPP...",
-        ("Kv" | "Watch" | "Leases" | "Pinned", _) | ("Cluster", "Partitions") | ("Namespaces", "List") => "UU.....",
+        ("Kv" | "Watch" | "Leases" | "Pinned", _) | ("Cluster", "Partitions" | "Readmissions") | ("Namespaces", "List") => {
+            "UU....."
+        }
         // An empty change is rejected as invalid before it is authorized.
         ("Access", "Users" | "Change" | "AwaitRules" | "CheckWrite") => "UU.....",
         ("Diagnostics", "SlowCalls") => "UUP....",
         // An empty `Settings` request changes nothing, so an observer may send it.
-        ("Cluster", "Status" | "Nodes") | ("Partitioning", "Settings" | "Report") => "UUP....",
+        ("Cluster", "Status" | "Nodes" | "Replication") | ("Partitioning", "Settings" | "Report") => "UUP....",
         _ => "UUPP...",
     }
 }

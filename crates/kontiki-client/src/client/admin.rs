@@ -1,13 +1,16 @@
-//! Operator calls: node status, leadership transfer, and membership changes.
+//! Operator calls: node status, leadership transfer, membership changes and replication factors.
 
 use std::sync::Arc;
 
 use futures::future::join_all;
+use kontiki_types::namespace::check_name;
+use kontiki_types::replication::{Replication, check_factor};
 use kontiki_types::report::CallReport;
 use kontiki_types::{CallError, Error, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, ReplicaId};
 
 use super::Client;
 use crate::endpoint::cluster_change::{ClusterChange, Join, Joined};
+use crate::endpoint::request::{NodeRequest, NodeResponse};
 use crate::endpoint::status::NodeStatus;
 
 /// Status and leadership.
@@ -100,5 +103,55 @@ impl Client {
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), Error> {
         let change = ClusterChange::Remove { node, force };
         self.router().change_cluster(change, self.call()).await.map(drop).map_err(|error| self.failed(error))
+    }
+
+    /// Lets the node at `addr`, which was decommissioned or removed, return as a new node. It sets its old data aside and joins,
+    /// now or when it is next started. The readmission ends when a node joins at the address, or with [`Client::remove_node`].
+    ///
+    /// Certificate keys that the removal has revoked stay revoked. Requires the permission `admin`.
+    pub async fn readmit(&self, addr: &str) -> Result<(), Error> {
+        self.ask_membership(NodeRequest::Readmit(addr.to_owned())).await.map(drop)
+    }
+
+    /// Returns the readmitted addresses at which no node has joined yet.
+    pub async fn readmitted_addresses(&self) -> Result<Vec<String>, Error> {
+        match self.ask_membership(NodeRequest::Readmissions).await? {
+            NodeResponse::Readmissions(addrs) => Ok(addrs),
+            other => Err(self.failed(other.unexpected())),
+        }
+    }
+
+    /// Sends a request about readmissions or replication factors to the leader of the system partition.
+    #[doc(hidden)]
+    pub async fn ask_membership(&self, request: NodeRequest) -> Result<NodeResponse, Error> {
+        self.router().ask_membership(request, self.call()).await.map_err(|error| self.failed(error))
+    }
+}
+
+/// Replication factors.
+impl Client {
+    /// Returns the replication factors of the cluster and of its namespaces. Requires the permission `observe`.
+    pub async fn replication(&self) -> Result<Replication, Error> {
+        match self.ask_membership(NodeRequest::Replication).await? {
+            NodeResponse::Replication(replication) => Ok(replication),
+            other => Err(self.failed(other.unexpected())),
+        }
+    }
+
+    /// Sets the cluster's replication factor to 1, 3, 5 or 7. It applies to all namespaces that do not have their own.
+    ///
+    /// Returns once the factor is stored. The cluster then adds or removes replicas while it serves, as far as it has nodes for
+    /// them. Requires the permission `admin`.
+    #[doc(alias = "replication_factor")]
+    pub async fn set_replicas(&self, replicas: u32) -> Result<(), Error> {
+        check_factor(replicas).map_err(|reject| self.failed(reject.into()))?;
+        self.ask_membership(NodeRequest::SetReplicas { namespace: None, replicas: Some(replicas) }).await.map(drop)
+    }
+
+    /// Like [`Client::set_replicas`], for one namespace, which is split off from neighbours with another factor. `None` returns
+    /// the namespace to the cluster's factor.
+    pub async fn set_namespace_replicas(&self, name: &str, replicas: Option<u32>) -> Result<(), Error> {
+        check_name(name).and(replicas.map_or(Ok(()), check_factor)).map_err(|reject| self.failed(reject.into()))?;
+        self.ask_membership(NodeRequest::SetReplicas { namespace: Some(name.to_owned()), replicas }).await.map(drop)
     }
 }

@@ -3,17 +3,33 @@
 //! gRPC call.
 
 use kontiki_types::check::{CheckCall, CheckReply};
+use kontiki_types::replication::Replication;
 use kontiki_types::report::CallReport;
 use kontiki_types::{CallError, Fault, NodeId};
 
 /// A request to one node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum NodeRequest {
     /// A request of a replica check.
     Check(CheckCall),
     /// Asks for the node's most recent slow calls.
     SlowCalls,
+    /// Asks whether the node is ready. It needs no permission.
+    Health,
+    /// Readmits the former member at this address (leader of the system partition only, like all that follow).
+    Readmit(String),
+    /// Asks for the readmitted addresses.
+    Readmissions,
+    /// Asks for the replication factors.
+    Replication,
+    /// Changes a replication factor.
+    SetReplicas {
+        /// The name of the namespace, or `None` for the cluster.
+        namespace: Option<String>,
+        /// The new factor, or `None` to return the namespace to the cluster's.
+        replicas: Option<u32>,
+    },
 }
 
 /// The response to the [`NodeRequest`] of the same name.
@@ -24,6 +40,14 @@ pub enum NodeResponse {
     Check(CheckReply),
     /// The id of the node that responds, and its most recent slow calls.
     SlowCalls(NodeId, Vec<CallReport>),
+    /// Whether the node is ready.
+    Health(bool),
+    /// The readmitted addresses at which no node has joined yet.
+    Readmissions(Vec<String>),
+    /// The replication factors.
+    Replication(Replication),
+    /// The response to a request that only changes something.
+    Done,
 }
 
 impl NodeRequest {
@@ -32,6 +56,9 @@ impl NodeRequest {
         CallError::unavailable(match self {
             Self::Check(_) => "this node does not support replica checks",
             Self::SlowCalls => "this node records no slow calls",
+            Self::Health => "this node does not report its health",
+            Self::Readmit(_) | Self::Readmissions => "this node does not support readmission",
+            Self::Replication | Self::SetReplicas { .. } => "this node cannot change the number of replicas",
         })
     }
 }

@@ -44,7 +44,7 @@ pub struct NodeStatus {
     /// The earlier times that a node was started on this data directory, oldest first. They are reported until the cluster has
     /// registered the current start. Empty if the node's binary does not report them.
     pub earlier_starts: Vec<Incarnation>,
-    /// The replication factor that was set when the cluster was created, or 0 if the node does not know it.
+    /// The cluster's replication factor, or 0 if the node does not know it.
     pub replicas: u32,
     /// The state of its encryption and access rules.
     pub access: AccessStatus,

@@ -372,6 +372,13 @@ impl Endpoint for Remote {
         match request {
             NodeRequest::Check(call) => self.send_check(call, timeout).map_ok(NodeResponse::Check).boxed(),
             NodeRequest::SlowCalls => self.send_slow_calls(timeout),
+            NodeRequest::Health => self.clone().send_health(timeout).boxed(),
+            NodeRequest::Readmit(addr) => self.clone().send_readmit(addr, timeout).boxed(),
+            NodeRequest::Readmissions => self.clone().send_readmissions(timeout).boxed(),
+            NodeRequest::Replication => self.clone().send_replication(timeout).boxed(),
+            NodeRequest::SetReplicas { namespace, replicas } => {
+                self.clone().send_set_replicas(namespace, replicas, timeout).boxed()
+            }
         }
     }
 

@@ -224,6 +224,22 @@ impl ClusterApi for Service {
     async fn remove_node(&self, _: Request<v1::RemoveNodeRequest>) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
+
+    async fn readmit(&self, _: Request<v1::ReadmitRequest>) -> Result<Response<v1::ReadmitResponse>, Status> {
+        Err(Status::unimplemented("no part of these tests"))
+    }
+
+    async fn readmissions(&self, _: Request<v1::ReadmissionsRequest>) -> Result<Response<v1::ReadmissionsResponse>, Status> {
+        Err(Status::unimplemented("no part of these tests"))
+    }
+
+    async fn replication(&self, _: Request<v1::ReplicationRequest>) -> Result<Response<v1::ReplicationResponse>, Status> {
+        Err(Status::unimplemented("no part of these tests"))
+    }
+
+    async fn set_replicas(&self, _: Request<v1::SetReplicasRequest>) -> Result<Response<v1::SetReplicasResponse>, Status> {
+        Err(Status::unimplemented("no part of these tests"))
+    }
 }
 
 /// The outcome of a connection attempt.

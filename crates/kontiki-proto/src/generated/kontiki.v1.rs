@@ -3654,8 +3654,7 @@ pub struct NodeStatus {
     /// start. Empty if the node is too old to report them.
     #[prost(message, repeated, tag = "15")]
     pub earlier_starts: ::prost::alloc::vec::Vec<Start>,
-    /// The replication factor that was set when the cluster was created. 0 if this node has no replica of the system partition, or
-    /// is too old to report it.
+    /// The cluster's replication factor. 0 if this node has no replica of the system partition, or is too old to report it.
     #[prost(uint32, tag = "16")]
     pub replicas: u32,
     /// The state of the node's encryption and access rules. Absent if its binary supports neither.
@@ -3930,6 +3929,69 @@ pub struct RemoveNodeRequest {
 /// The response to `RemoveNode`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeResponse {}
+/// Readmits a former member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadmitRequest {
+    /// The address of the node that was decommissioned or removed, as `host:port`.
+    #[prost(string, tag = "1")]
+    pub addr: ::prost::alloc::string::String,
+    /// For smart clients only. If set, the call is not forwarded to the leader.
+    #[prost(bool, tag = "2")]
+    pub local_only: bool,
+}
+/// The response to `Readmit`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadmitResponse {}
+/// Requests the readmitted addresses.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadmissionsRequest {
+    /// For smart clients only. If set, the call is not forwarded to the leader.
+    #[prost(bool, tag = "1")]
+    pub local_only: bool,
+}
+/// The response to `Readmissions`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadmissionsResponse {
+    /// The addresses, as `host:port`.
+    #[prost(string, repeated, tag = "1")]
+    pub addrs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Requests the replication factors.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicationRequest {
+    /// For smart clients only. If set, the call is not forwarded to the leader.
+    #[prost(bool, tag = "1")]
+    pub local_only: bool,
+}
+/// The response to `Replication`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplicationResponse {
+    /// The cluster's replication factor.
+    #[prost(uint32, tag = "1")]
+    pub replicas: u32,
+    /// The replication factor of each namespace that has its own, by the namespace's id.
+    #[prost(btree_map = "uint32, uint32", tag = "2")]
+    pub namespaces: ::prost::alloc::collections::BTreeMap<u32, u32>,
+}
+/// Changes a replication factor.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetReplicasRequest {
+    /// The new replication factor: 1, 3, 5 or 7. Not set with `inherit`.
+    #[prost(uint32, tag = "1")]
+    pub replicas: u32,
+    /// The name of the namespace whose factor changes. If empty, the cluster's factor changes.
+    #[prost(string, tag = "2")]
+    pub namespace: ::prost::alloc::string::String,
+    /// Returns the namespace to the cluster's factor.
+    #[prost(bool, tag = "3")]
+    pub inherit: bool,
+    /// For smart clients only. If set, the call is not forwarded to the leader.
+    #[prost(bool, tag = "4")]
+    pub local_only: bool,
+}
+/// The response to `SetReplicas`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetReplicasResponse {}
 /// The membership state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4318,6 +4380,108 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kontiki.v1.Cluster", "RemoveNode"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lets a node that was decommissioned or removed return once, as a new node. The node at the address sets its data aside and
+        /// joins. Fails with INVALID_ARGUMENT if no former member had the address. The call is idempotent, and needs cluster level 15.
+        pub async fn readmit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadmitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadmitResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Cluster/Readmit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Cluster", "Readmit"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the readmitted addresses at which no node has joined yet. Needs cluster level 15.
+        pub async fn readmissions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadmissionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadmissionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Cluster/Readmissions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Cluster", "Readmissions"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the replication factors of the cluster and of its namespaces. Needs cluster level 15.
+        pub async fn replication(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplicationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplicationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Cluster/Replication",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Cluster", "Replication"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the replication factor of the cluster or of one namespace. Returns once the change is committed. The cluster then adds
+        /// or removes replicas, which `Partitions` shows. The call is idempotent, and needs cluster level 15.
+        pub async fn set_replicas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Cluster/SetReplicas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Cluster", "SetReplicas"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4398,6 +4562,37 @@ pub mod cluster_server {
             request: tonic::Request<super::RemoveNodeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RemoveNodeResponse>,
+            tonic::Status,
+        >;
+        /// Lets a node that was decommissioned or removed return once, as a new node. The node at the address sets its data aside and
+        /// joins. Fails with INVALID_ARGUMENT if no former member had the address. The call is idempotent, and needs cluster level 15.
+        async fn readmit(
+            &self,
+            request: tonic::Request<super::ReadmitRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadmitResponse>, tonic::Status>;
+        /// Lists the readmitted addresses at which no node has joined yet. Needs cluster level 15.
+        async fn readmissions(
+            &self,
+            request: tonic::Request<super::ReadmissionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadmissionsResponse>,
+            tonic::Status,
+        >;
+        /// Returns the replication factors of the cluster and of its namespaces. Needs cluster level 15.
+        async fn replication(
+            &self,
+            request: tonic::Request<super::ReplicationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplicationResponse>,
+            tonic::Status,
+        >;
+        /// Changes the replication factor of the cluster or of one namespace. Returns once the change is committed. The cluster then adds
+        /// or removes replicas, which `Partitions` shows. The call is idempotent, and needs cluster level 15.
+        async fn set_replicas(
+            &self,
+            request: tonic::Request<super::SetReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicasResponse>,
             tonic::Status,
         >;
     }
@@ -4817,6 +5012,184 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveNodeSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Cluster/Readmit" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadmitSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::ReadmitRequest>
+                    for ReadmitSvc<T> {
+                        type Response = super::ReadmitResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadmitRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::readmit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadmitSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Cluster/Readmissions" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadmissionsSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::ReadmissionsRequest>
+                    for ReadmissionsSvc<T> {
+                        type Response = super::ReadmissionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadmissionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::readmissions(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadmissionsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Cluster/Replication" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReplicationSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::ReplicationRequest>
+                    for ReplicationSvc<T> {
+                        type Response = super::ReplicationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReplicationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::replication(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReplicationSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Cluster/SetReplicas" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetReplicasSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::SetReplicasRequest>
+                    for SetReplicasSvc<T> {
+                        type Response = super::SetReplicasResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetReplicasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::set_replicas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetReplicasSvc(inner);
                         let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

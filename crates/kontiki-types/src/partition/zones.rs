@@ -39,6 +39,21 @@ impl PartitionMap {
         }
         risks
     }
+
+    /// Returns the label of the zone, or else the host, that holds all replicas of a replicated cluster. This is the case that
+    /// [`PartitionMap::zone_risks`] omits. Nodes on loopback that have different zones stand for several hosts.
+    #[doc(hidden)]
+    pub fn sole_domain(&self) -> Option<String> {
+        let members = || self.nodes.iter().filter(|node| node.state.is_member());
+        let is_replicated = self.partitions.iter().any(|one| one.replicas.iter().filter(|replica| replica.votes()).count() > 1);
+        let first = members().next().filter(|_| is_replicated)?;
+        let is_one_zone = members().all(|node| node.zone == first.zone);
+        if is_one_zone && !first.zone.is_empty() {
+            return Some(format!("zone {}", first.zone));
+        }
+        let is_one_host = members().all(|node| host(node) == host(first)) && (is_one_zone || host(first) != "localhost");
+        is_one_host.then(|| format!("host {}", host(first)))
+    }
 }
 
 /// Returns the host in a node's address.
@@ -95,6 +110,17 @@ mod tests {
         ] {
             assert!(risks(&map(&nodes, &[&[1, 2, 3]])).is_empty(), "{nodes:?}");
         }
+    }
+
+    #[test]
+    fn the_zone_or_host_of_all_replicas_is_named() {
+        let sole = |nodes: [(&str, &str); 3], holders: &[u64]| map(&nodes, &[holders]).sole_domain();
+        assert_eq!(sole([("h1", "a"), ("h2", "a"), ("h3", "a")], &[1, 2, 3]).as_deref(), Some("zone a"));
+        assert_eq!(sole([("h1", "a"), ("h1", "b"), ("h1", "c")], &[1, 2, 3]).as_deref(), Some("host h1"));
+        assert_eq!(sole([("127.0.0.1", ""); 3], &[1, 2, 3]).as_deref(), Some("host localhost"));
+        assert_eq!(sole([("127.0.0.1", "a"), ("127.0.0.1", "b"), ("127.0.0.1", "c")], &[1, 2, 3]), None);
+        assert_eq!(sole([("h1", ""), ("h2", ""), ("h3", "")], &[1, 2, 3]), None);
+        assert_eq!(sole([("h1", ""); 3], &[1]), None, "a single replica is not meant to survive");
     }
 
     #[test]

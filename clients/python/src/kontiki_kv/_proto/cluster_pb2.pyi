@@ -301,3 +301,64 @@ class RemoveNodeRequest(_message.Message):
 class RemoveNodeResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class ReadmitRequest(_message.Message):
+    __slots__ = ("addr", "local_only")
+    ADDR_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_ONLY_FIELD_NUMBER: _ClassVar[int]
+    addr: str
+    local_only: bool
+    def __init__(self, addr: _Optional[str] = ..., local_only: bool = ...) -> None: ...
+
+class ReadmitResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ReadmissionsRequest(_message.Message):
+    __slots__ = ("local_only",)
+    LOCAL_ONLY_FIELD_NUMBER: _ClassVar[int]
+    local_only: bool
+    def __init__(self, local_only: bool = ...) -> None: ...
+
+class ReadmissionsResponse(_message.Message):
+    __slots__ = ("addrs",)
+    ADDRS_FIELD_NUMBER: _ClassVar[int]
+    addrs: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, addrs: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ReplicationRequest(_message.Message):
+    __slots__ = ("local_only",)
+    LOCAL_ONLY_FIELD_NUMBER: _ClassVar[int]
+    local_only: bool
+    def __init__(self, local_only: bool = ...) -> None: ...
+
+class ReplicationResponse(_message.Message):
+    __slots__ = ("replicas", "namespaces")
+    class NamespacesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACES_FIELD_NUMBER: _ClassVar[int]
+    replicas: int
+    namespaces: _containers.ScalarMap[int, int]
+    def __init__(self, replicas: _Optional[int] = ..., namespaces: _Optional[_Mapping[int, int]] = ...) -> None: ...
+
+class SetReplicasRequest(_message.Message):
+    __slots__ = ("replicas", "namespace", "inherit", "local_only")
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    INHERIT_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_ONLY_FIELD_NUMBER: _ClassVar[int]
+    replicas: int
+    namespace: str
+    inherit: bool
+    local_only: bool
+    def __init__(self, replicas: _Optional[int] = ..., namespace: _Optional[str] = ..., inherit: bool = ..., local_only: bool = ...) -> None: ...
+
+class SetReplicasResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
