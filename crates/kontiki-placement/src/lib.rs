@@ -5,7 +5,7 @@
 //!   View (map, leaders; nodes that are alive, dead, slow, caught up)  ──  plan  ──>  one Step, or nothing to do
 //!                                                                          │
 //!        replicas: cancel ─ repair ─ grow ─ shrink ─ zones ─ balance          leaders: off bad nodes ─ by load ─ by count
-//!        ranges: split by size ─ by load ─ by apply ─ merge
+//!        ranges: split by replication factor ─ by size ─ by load ─ by apply ─ merge
 //!
 //!   requests ── load::Gauge ──> Figures, on each leader ── Classifier ──> View::classes, on the driver
 //!   ChangeReplicas ── change ──> a descriptor with the desired replicas (Joining, Leaving)
@@ -124,6 +124,8 @@ pub enum SplitReason {
     Size,
     /// Another machine or CPU core can take over part of its load.
     Load,
+    /// It holds namespaces with different replication factors.
+    Namespace,
 }
 
 impl SplitReason {
@@ -132,6 +134,7 @@ impl SplitReason {
         match self {
             Self::Size => "size",
             Self::Load => "load",
+            Self::Namespace => "namespace",
         }
     }
 }
@@ -142,7 +145,7 @@ impl SplitReason {
 ///
 /// 1. Replica changes that can never finish, because a joining replica's node is dead or being removed. They are cancelled.
 /// 2. Replicas on nodes that are lost, dead or leaving.
-/// 3. Missing or surplus replicas.
+/// 3. Changes of the replication factor inside partitions, then missing or surplus replicas.
 /// 4. Leaving or lost nodes that hold nothing and are not yet marked as gone.
 /// 5. Partitions led by nodes that are leaving or slow.
 /// 6. For each reason to split, the sum of squares over the partitions that it applies to: size above the limit, leases near
@@ -162,6 +165,7 @@ pub fn plan(view: &View) -> Option<Step> {
         .or_else(|| replicas::resize(view))
         .or_else(|| replicas::gone(view))
         .or_else(|| leaders::escape(view))
+        .or_else(|| splits::by_factor(view))
         .or_else(|| splits::by_size(view))
         .or_else(|| splits::by_load(view))
         .or_else(|| splits::by_apply(view))

@@ -28,6 +28,7 @@
 use std::collections::BTreeMap;
 
 use kontiki_types::partitioning::{BoundaryReason, Capacity, PartitionSettings, SplitLimit};
+use kontiki_types::replication::odd;
 use kontiki_types::{Descriptor, Level, NodeId, NodeState};
 
 use crate::View;
@@ -192,7 +193,7 @@ fn adaptive_bytes(
     let disks = || capacities.values().filter_map(|node| node.disk_bytes.zip(node.disk_free_bytes)).filter(|(all, _)| *all > 0);
     let ceiling = disks().map(|(all, _)| all / DISK_PARTS).fold(CEILING_BYTES, u64::min).max(SIZE_BYTES);
     let by_size = (ceiling, BoundaryReason::Size);
-    let (nodes, replicas) = (view.map.nodes.iter().filter(|node| node.state == NodeState::Active).count(), view.most());
+    let (nodes, replicas) = (view.map.nodes.iter().filter(|node| node.state == NodeState::Active).count(), odd(view.factor));
     if replicas == 0 || nodes <= replicas {
         // Every node holds every key, so smaller partitions would balance nothing.
         return (by_size, ceiling / 2);

@@ -1,7 +1,7 @@
 //! Decides on merges. Adjacent partitions are merged if their combined size and load are far below every limit at which `splits`
-//! would separate them again. The load must have stayed that low for ten minutes. A boundary from a manual split is kept. A
-//! boundary that may come from an unrecorded manual split is removed only under the fixed limits, which allow far fewer merges
-//! than the adaptive limits.
+//! would separate them again. The load must have stayed that low for ten minutes. A boundary from a manual split is kept,
+//! and so is one between two replication factors. A boundary that may come from an unrecorded manual split is removed only under
+//! the fixed limits, which allow far fewer merges than the adaptive limits.
 //!
 //! ```text
 //!   left on n1 n2 n3, right on n1 n4 n5 ── one replica of the right at a time ──> both on n1 n2 n3 ── Merge
@@ -23,9 +23,10 @@ pub(crate) fn pairs(view: &View) -> Vec<(&Descriptor, &Descriptor)> {
         return pairs;
     }
     let total_us = view.classes.values().map(peak_us).fold(0, u64::saturating_add);
+    let needed = view.factor_bounds();
     for (left, right) in view.map.partitions.iter().zip(view.map.partitions.iter().skip(1)) {
         let is_taken = pairs.last().is_some_and(|(_, taken)| taken.id == left.id);
-        if !is_taken && belong_together(view, left, right, total_us) {
+        if !is_taken && !needed.contains(&right.range.start) && belong_together(view, left, right, total_us) {
             pairs.push((left, right));
         }
     }

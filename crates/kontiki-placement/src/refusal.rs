@@ -91,10 +91,11 @@ impl fmt::Display for Refusal {
             Self::OnlyNode { node } => write!(f, "{node} cannot go: no other node could take what it holds; add a node first"),
             Self::NowhereToGo { node, partition, replicas, left } => write!(
                 f,
-                "{node} cannot go: {partition} has {replicas} {}, and the {left} {} that would be left cannot hold {}; add a node first",
+                "{node} cannot go: {partition} has {replicas} {}, and the {left} {} that would be left cannot hold {}; add a node first{}",
                 if *replicas == 1 { "replica" } else { "replicas" },
                 if *left == 1 { "node" } else { "nodes" },
                 if *replicas == 1 { "it" } else { "them" },
+                if *replicas == 1 { "" } else { ", or keep fewer replicas with `kontiki replicas set`" },
             ),
             Self::Alive { node } => write!(
                 f,
@@ -151,7 +152,7 @@ pub fn can_decommission(view: &View, node: NodeId) -> Result<(), Refusal> {
         let good = staying().filter(|replica| view.may_keep(replica.node)).count();
         let free = takers.iter().filter(|taker| staying().all(|replica| replica.node != **taker)).count();
         let moving = usize::from(holds) + staying().filter(|replica| view.state(replica.node) != NodeState::Active).count();
-        let surplus = view.most() > 0 && good + free >= view.most();
+        let surplus = (1..=good + free).contains(&view.most(descriptor));
         if free < moving && !surplus {
             let replicas = descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving).count();
             return Err(Refusal::NowhereToGo { node, partition: descriptor.id, replicas, left: takers.len() });

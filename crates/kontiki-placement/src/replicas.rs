@@ -1,4 +1,4 @@
-//! Decides where replicas should be. Each partition should have the configured number of replicas, in different zones and not on
+//! Decides where replicas should be. Each partition should have as many as its replication factor, in different zones and not on
 //! dead or leaving nodes. All nodes should hold the same total weight of replicas, where weight grows with size.
 //!
 //! ```text
@@ -8,11 +8,12 @@
 //! A replica on a bad node is removed only after its replacement exists, unless the partition has more than enough
 //! replicas. A dead voter that may return is better than none.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, Replica, Role};
 
-use crate::{CHANGES_MAX, Step, View, merges};
+use crate::{CHANGES_MAX, Step, View, merges, splits};
 
 /// Cancels a replica change that would never finish. Either a joining replica's node can no longer hold it, or the replicas that
 /// would remain have no responsive majority. This does not wait for the unresponsive nodes to be declared dead, because the
@@ -45,7 +46,7 @@ fn repair_where(view: &View, is_bad: &dyn Fn(NodeId) -> bool) -> Option<Step> {
     settled_partitions(view).into_iter().find_map(|descriptor| {
         let good = descriptor.replicas.iter().filter(|replica| view.may_keep(replica.node)).count();
         let mut all_bad = descriptor.replicas.iter().filter(|replica| is_bad(replica.node));
-        if view.most() > 0 && good >= view.most() {
+        if (1..=good).contains(&view.most(descriptor)) {
             let bad = all_bad.find(|replica| can_do_without(view, descriptor, replica))?;
             return Some(step(descriptor, &[], &[*bad]));
         }
@@ -63,23 +64,32 @@ fn can_do_without(view: &View, descriptor: &Descriptor, replica: &Replica) -> bo
     answer * 2 > others().count()
 }
 
-/// Adds a partition's missing replicas, or removes a surplus replica.
+/// Adds a missing replica to a partition, or removes a surplus replica. A partition that is about to be split between two
+/// replication factors keeps its replicas until then, so that no data is copied needlessly.
 pub(crate) fn resize(view: &View) -> Option<Step> {
-    let wanted = view.wanted();
-    settled_partitions(view).into_iter().find_map(|descriptor| {
-        let has = descriptor.replicas.len();
-        if has < wanted {
-            let mut add = Vec::new();
-            while has + add.len() < wanted {
-                add.push(best_node(view, descriptor, None, &add)?);
-            }
-            return Some(step(descriptor, &add, &[]));
+    let bounds = view.factor_bounds();
+    let is_uniform = |descriptor: &&Descriptor| splits::factor_bound(view, &bounds, descriptor).is_none();
+    settled_partitions(view).into_iter().filter(is_uniform).find_map(|descriptor| {
+        let (has, most) = (descriptor.replicas.len(), view.most(descriptor));
+        if has < view.wanted(descriptor) {
+            return grow(view, descriptor);
         }
         // Shrink only if there are more replicas than the replication factor. If the replicas merely outnumber the nodes that are
         // currently available, they are kept, because the other nodes may return.
-        let too_many = view.most() > 0 && has > view.most() && is_calm(view);
+        let too_many = most > 0 && has > most && is_calm(view);
         too_many.then(|| surplus(view, descriptor)).flatten().map(|replica| step(descriptor, &[], &[replica]))
     })
+}
+
+/// Adds one replica, provided that there are nodes for the next odd number of replicas. A sole replica gets both others at once,
+/// because two voters stop when either of them fails.
+fn grow(view: &View, descriptor: &Descriptor) -> Option<Step> {
+    let (has, first) = (descriptor.replicas.len(), best_node(view, descriptor, None, &[])?);
+    if has.is_multiple_of(2) {
+        return Some(step(descriptor, &[first], &[]));
+    }
+    let both = [first, best_node(view, descriptor, None, &[first])?];
+    Some(step(descriptor, if has == 1 { &both[..] } else { &both[..1] }, &[]))
 }
 
 /// Returns a partition that needs a replica on `node`, either for repair or to reach the desired count. Replicas that are
@@ -90,14 +100,16 @@ pub fn short_of_replicas(view: &View, node: NodeId) -> Option<PartitionId> {
         let staying = || descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving);
         let good = staying().filter(|replica| view.may_keep(replica.node)).count();
         let takers = view.map.nodes.iter().filter(|info| may_take(descriptor, info.id)).count();
-        let needs_repair = good < staying().count() && (view.most() == 0 || good < view.most());
-        needs_repair || (good < view.wanted() && good + takers >= view.wanted())
+        let (most, wanted) = (view.most(descriptor), view.wanted(descriptor));
+        let needs_repair = good < staying().count() && (most == 0 || good < most);
+        needs_repair || (good < wanted && good + takers >= wanted)
     };
     view.by_id().into_iter().find(|descriptor| may_take(descriptor, node) && is_short(descriptor)).map(|descriptor| descriptor.id)
 }
 
-/// Returns the replica that is cheapest to remove. In order of priority, it prefers a replica that shares its zone with another,
-/// is not the leader, is on the node with the highest total replica weight, and is listed last.
+/// Returns the replica that is cheapest to remove. In order of priority, it prefers a replica that does not work, is on a node
+/// that is leaving, shares its zone with another, is not the leader, is on the node with the highest total replica weight, and is
+/// listed last.
 fn surplus(view: &View, descriptor: &Descriptor) -> Option<Replica> {
     let holds = view.weights();
     let leads = |replica: &Replica| view.leaders.get(&descriptor.id) == Some(&replica.node);
@@ -105,7 +117,8 @@ fn surplus(view: &View, descriptor: &Descriptor) -> Option<Replica> {
     let listed = descriptor.replicas.iter().enumerate().filter(|(_, replica)| can_do_without(view, descriptor, replica));
     let worst = listed.min_by_key(|(at, replica)| {
         let load = holds.get(&replica.node).copied().unwrap_or(0);
-        (without(replica), leads(replica), std::cmp::Reverse(load), std::cmp::Reverse(*at))
+        let works = view.works(descriptor.id, replica.node) && !is_missing(view, replica.node);
+        (works, view.may_keep(replica.node), without(replica), leads(replica), Reverse(load), Reverse(*at))
     });
     worst.map(|(_, replica)| *replica)
 }
@@ -143,7 +156,7 @@ pub(crate) fn balance(view: &View) -> Option<Step> {
     }
     let holds = view.weights();
     let mut best: Option<(Gain, Step)> = None;
-    let complete = |descriptor: &&Descriptor| view.most() > 0 && descriptor.replicas.len() >= view.most();
+    let complete = |descriptor: &&Descriptor| (1..=descriptor.replicas.len()).contains(&view.most(descriptor));
     let merging: BTreeSet<_> = merges::pairs(view).into_iter().flat_map(|(left, right)| [left.id, right.id]).collect();
     let is_free = |descriptor: &&Descriptor| !merging.contains(&descriptor.id) && !view.unsettled.contains(&descriptor.id);
     for descriptor in settled_partitions(view).into_iter().filter(complete).filter(is_free) {

@@ -1,24 +1,46 @@
 //! Decides on splits. A partition is split if it is too large, if it is hot, or if applying its writes takes too much of one
 //! core. It is also split if its leader's node has far more load than the other nodes and no leader transfer can even that out.
-//! `limits` has the thresholds.
+//! `limits` has the thresholds. Regardless of them, namespaces with different replication factors are split apart.
 //!
 //! A split by load moves part of a leader's work elsewhere, so it needs a node on another machine to lead the child. On a single
 //! machine, two Raft groups just cost more than one. The exception is applying writes, which a split can spread over two cores.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use bytes::Bytes;
 use kontiki_types::key::NAMESPACE_PREFIX_BYTES;
-use kontiki_types::limits::SPLIT_KEY_BYTES_MAX;
+use kontiki_types::limits::{PARTITIONS_MAX, SPLIT_KEY_BYTES_MAX};
 use kontiki_types::partitioning::{BoundaryReason, SplitLimit};
 use kontiki_types::{Descriptor, NodeId, PartitionId};
 
 use crate::limits::{APPLY_US, AUTOMATIC_PARTITIONS_MAX, CORE_US};
-use crate::{SplitReason, Step, View};
+use crate::{RESHAPES_MAX, SplitReason, Step, View};
 
 /// A node's partitions are split further if its load as leader exceeds this percentage of the mean per node. The margin is larger
 /// than the error of the smoothed loads, because a needless split is not undone while the load lasts.
 const UNEVEN_PERCENT: u128 = 135;
+
+/// Splits a partition between two namespaces that have different replication factors. An operator has asked for those factors,
+/// so this neither depends on the settings nor waits for a node that is down.
+pub(crate) fn by_factor(view: &View) -> Option<Step> {
+    let bounds = view.factor_bounds();
+    if bounds.is_empty() || view.unsettled.len() >= RESHAPES_MAX {
+        return None;
+    }
+    view.by_id().into_iter().filter(|descriptor| view.is_ready_to_reshape(descriptor)).find_map(|descriptor| {
+        let at = factor_bound(view, &bounds, descriptor)?;
+        Some(step(descriptor, at, false, first_leader(view, descriptor), SplitReason::Namespace))
+    })
+}
+
+/// Returns the first of `bounds` at which a partition has to be split, unless the cluster cannot split any more.
+pub(crate) fn factor_bound<'a>(view: &View, bounds: &'a BTreeSet<Bytes>, descriptor: &Descriptor) -> Option<&'a Bytes> {
+    let may_split = view.may_reshape && view.map.partitions.len() < PARTITIONS_MAX as usize;
+    let mut later = bounds.range::<Bytes, _>((Bound::Excluded(&descriptor.range.start), Bound::Unbounded));
+    later.next().filter(|at| may_split && descriptor.range.contains(at))
+}
 
 /// Splits the partition with the lowest id among those above the size limit. Choosing the largest would give a different
 /// partition in each round while data is being imported.
@@ -65,11 +87,12 @@ pub(crate) fn by_apply(view: &View) -> Option<Step> {
 impl SplitReason {
     /// Returns the precise reason for a split of `partition` that was planned from `view`.
     pub fn explain(self, view: &View, partition: PartitionId) -> BoundaryReason {
-        let Some(class) = view.classes.get(&partition) else { return BoundaryReason::Unknown };
-        match self {
-            Self::Size => class.size_reason,
-            Self::Load if view.has_adaptive_load() && class.apply_us >= APPLY_US => BoundaryReason::Apply,
-            Self::Load => BoundaryReason::Load,
+        match (self, view.classes.get(&partition)) {
+            (Self::Namespace, _) => BoundaryReason::Namespace,
+            (_, None) => BoundaryReason::Unknown,
+            (Self::Size, Some(class)) => class.size_reason,
+            (Self::Load, Some(class)) if view.has_adaptive_load() && class.apply_us >= APPLY_US => BoundaryReason::Apply,
+            (Self::Load, Some(_)) => BoundaryReason::Load,
         }
     }
 }

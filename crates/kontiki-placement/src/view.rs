@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kontiki_types::partitioning::PartitionSettings;
+use kontiki_types::replication::{self, odd};
 use kontiki_types::reshape::check_may_reshape;
-use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, PartitionMap, Role};
+use kontiki_types::{Descriptor, NamespaceId, NodeId, NodeState, PartitionId, PartitionMap, Role};
 
 use crate::{Classes, RESHAPES_MAX, limits};
 
@@ -32,9 +33,11 @@ pub struct View {
     pub caught_up: BTreeMap<PartitionId, BTreeSet<NodeId>>,
     /// Voting replicas that are not working although their nodes respond. They count towards no quorum.
     pub stopped: BTreeSet<(PartitionId, NodeId)>,
-    /// The replication factor, which applies if there are enough nodes. An even number is rounded down to an odd number. 0
-    /// leaves replica counts unchanged.
+    /// The cluster's replication factor, which applies if there are enough nodes. An even number is rounded down to an odd
+    /// number. 0 leaves replica counts unchanged.
     pub factor: usize,
+    /// The namespaces that have their own replication factor.
+    pub namespace_factors: BTreeMap<NamespaceId, u32>,
     /// The settings for automatic splits and merges.
     pub settings: PartitionSettings,
     /// The internal keys at which users have split manually. The planner never merges across them.
@@ -200,16 +203,21 @@ impl View {
         self.map.node(node).map(|info| info.zone.as_str()).filter(|zone| !zone.is_empty())
     }
 
-    /// Returns the maximum number of replicas per partition, regardless of the number of nodes. 0 means that replica counts
-    /// are left unchanged.
-    pub(crate) fn most(&self) -> usize {
-        odd(self.factor)
+    /// Returns the maximum number of replicas of a partition, regardless of the number of nodes. 0 means that its replica count
+    /// is left unchanged.
+    pub(crate) fn most(&self, descriptor: &Descriptor) -> usize {
+        odd(replication::factor_of(self.factor as u32, &self.namespace_factors, descriptor) as usize)
+    }
+
+    /// Returns the internal keys at which the replication factor changes. No partition may span such a key.
+    pub(crate) fn factor_bounds(&self) -> BTreeSet<Bytes> {
+        replication::bounds(odd(self.factor) as u32, &self.namespace_factors)
     }
 
     /// Returns how many replicas a partition should have, given the available nodes.
-    pub(crate) fn wanted(&self) -> usize {
+    pub(crate) fn wanted(&self, descriptor: &Descriptor) -> usize {
         let usable = self.map.nodes.iter().filter(|node| self.may_keep(node.id)).count();
-        odd(self.factor.min(usable))
+        odd(self.most(descriptor).min(usable))
     }
 
     /// Returns the partitions sorted by id, so that tie-breaking does not depend on their key ranges.
@@ -218,9 +226,4 @@ impl View {
         descriptors.sort_by_key(|descriptor| descriptor.id);
         descriptors
     }
-}
-
-/// Rounds down to an odd number, because four voters tolerate no more failures than three.
-fn odd(count: usize) -> usize {
-    count.saturating_sub(1) | (count & 1)
 }

@@ -2,6 +2,7 @@
 //! partition must have the desired number of replicas, on eligible nodes and in different zones where possible, and leaders
 //! must be spread as evenly as the replicas allow.
 
+mod factors;
 mod reshapes;
 
 use std::collections::BTreeMap;
