@@ -13,6 +13,7 @@ mod check;
 mod follower;
 mod idle;
 mod lease;
+mod membership;
 mod namespace;
 mod pinned;
 mod report;
@@ -480,6 +481,12 @@ impl Endpoint for Local {
                 let allowed = self.authorize("Diagnostics/SlowCalls", Need::Observe);
                 let calls = allowed.map(|()| NodeResponse::SlowCalls(self.this.node(), self.this.slow_calls().recent()));
                 std::future::ready(calls).boxed()
+            }
+            NodeRequest::Health => std::future::ready(Ok(NodeResponse::Health(self.this.is_ready()))).boxed(),
+            NodeRequest::Readmit(_) | NodeRequest::Readmissions | NodeRequest::Replication | NodeRequest::SetReplicas { .. } => {
+                let local = self.clone();
+                async move { local.bounded("membership", timeout, local.membership_now(request), CallError::unavailable).await }
+                    .boxed()
             }
             _ => std::future::ready(Err(request.unsupported())).boxed(),
         }

@@ -208,4 +208,11 @@ impl DataDir for Dir {
         self.host.engine().set_cold(self.host.hangs(Some(Hang::Read)));
         Ok(self.host.engine())
     }
+
+    /// The simulated disks have no subdirectories, so the data is dropped.
+    fn set_aside(&self, _folder: &str, files: &[String]) -> io::Result<()> {
+        self.host.drop_data();
+        let (root, there) = (&self.host.root, self.host.root.list()?);
+        files.iter().filter(|file| there.contains(file)).try_for_each(|file| root.remove(file).and_then(|()| root.sync_dir()))
+    }
 }

@@ -274,6 +274,13 @@ impl Host {
         *self.who.lock() = by.who;
     }
 
+    /// Empties the log and the engine, which a starting process has not opened yet.
+    pub(crate) fn drop_data(&self) {
+        self.log.replace_by(&SimulatedDisk::new(0));
+        *self.engine.lock() = MemoryEngine::new();
+        self.who.lock().store = None;
+    }
+
     /// Ends the process's access to the disks. Called before its tasks are dropped, so that their destructors leave no
     /// trace on the disk.
     pub(crate) fn die(&self, death: Death) {

@@ -37,6 +37,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::net::TcpListener;
 
+use crate::base::layout::FORMER_PREFIX;
+
 /// The node's clock, randomness, network, disk and executor, passed in when the node is built.
 #[derive(Clone)]
 pub struct Env {
@@ -155,6 +157,13 @@ pub trait DataDir: Send + Sync + 'static {
 
     /// Opens the storage engine that holds the replicas' state machines.
     fn engine(&self, options: &RocksOptions) -> Result<Arc<dyn Engine>, Fault>;
+
+    /// Moves the log, the engine's files and then `files` into the subdirectory `folder`, each durably before the next. It skips
+    /// what is missing, and deletes what earlier calls have moved to other folders. The log and the engine must be closed.
+    #[doc(hidden)]
+    fn set_aside(&self, _folder: &str, _files: &[String]) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 struct TcpListen;
@@ -209,6 +218,7 @@ impl Exec for ThreadExec {
 /// The file whose lock keeps a second process out. Only the lock matters: the file remains after it is released.
 const LOCK_FILE: &str = "LOCK";
 const LOG_DIR: &str = "log";
+const ENGINE_DIR: &str = "data";
 
 struct LocalDirs;
 
@@ -290,7 +300,7 @@ impl DataDir for LocalDir {
 
     #[cfg(feature = "rocksdb")]
     fn engine(&self, options: &RocksOptions) -> Result<Arc<dyn Engine>, Fault> {
-        let path = self.path.join("data");
+        let path = self.path.join(ENGINE_DIR);
         create_dir(&path).map_err(|error| Fault::io(format!("creating {}", path.display()), error))?;
         Ok(kontiki_storage::engine::RocksEngine::open(&path, options.clone())?)
     }
@@ -299,6 +309,24 @@ impl DataDir for LocalDir {
     fn engine(&self, _: &RocksOptions) -> Result<Arc<dyn Engine>, Fault> {
         let error = io::Error::other("this program was built without RocksDB; add the crate `kontiki` to its dependencies");
         Err(Fault::io(format!("opening the engine in {}", self.path.display()), error))
+    }
+
+    fn set_aside(&self, folder: &str, files: &[String]) -> io::Result<()> {
+        // The directory itself may be a mount point, so only its entries are moved.
+        let (names, aside) = (names_in(&self.path)?, self.path.join(folder));
+        for earlier in names.iter().filter(|name| name.starts_with(FORMER_PREFIX) && *name != folder) {
+            fs::remove_dir_all(self.path.join(earlier))?;
+        }
+        create_dir(&aside)?;
+        let (from, to) = (FileDisk::open(&self.path)?, FileDisk::open(&aside)?);
+        for name in [LOG_DIR, ENGINE_DIR].into_iter().chain(files.iter().map(String::as_str)) {
+            if names.iter().any(|there| there == name) {
+                fs::rename(self.path.join(name), aside.join(name))?;
+                to.sync_dir()?;
+                from.sync_dir()?;
+            }
+        }
+        Ok(())
     }
 }
 

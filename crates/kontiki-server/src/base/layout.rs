@@ -20,6 +20,14 @@ pub(crate) const RESTORED_FILE: &str = "RESTORED";
 /// Marks a founding member that has seen another member running a restored cluster. With this file, the node does not create a
 /// new cluster while any member is unreachable.
 pub(crate) const SAW_CLUSTER_FILE: &str = "SAW_CLUSTER";
+/// Lists the earlier starts (ancestors) that led to the node's incarnation.
+pub(crate) const LINEAGE_FILE: &str = "LINEAGE";
+/// Records that the directory has had a log.
+pub(crate) const OPENED_FILE: &str = "OPENED";
+/// Exists from the moment that a former member learns of its readmission until it has a new identity.
+pub(crate) const READMITTED_FILE: &str = "READMITTED";
+/// Begins the name of the subdirectory to which a readmitted node has moved its former data.
+pub(crate) const FORMER_PREFIX: &str = "former-node-";
 /// Exists while a directory is being restored or recovered, until it has an identity. Such a directory is incomplete, and
 /// no node may start on it.
 const UNFINISHED: &str = "restoring";
@@ -39,7 +47,7 @@ pub(crate) fn storage(message: String) -> Error {
 /// Checks, by the names of its entries, that a directory is new or belongs to Kontiki. Call it before writing anything
 /// there.
 pub(crate) fn check_ours(path: &Path, entries: &[String]) -> Result<(), Error> {
-    if entries.iter().any(|name| name == IDENTITY_FILE || name == JOINING_FILE) {
+    if entries.iter().any(|name| [IDENTITY_FILE, JOINING_FILE, READMITTED_FILE].contains(&name.as_str())) {
         return Ok(());
     }
     if entries.iter().any(|name| name == UNFINISHED) {
@@ -49,7 +57,8 @@ pub(crate) fn check_ours(path: &Path, entries: &[String]) -> Result<(), Error> {
         )));
     }
     let ours = [JOINING_FILE, STARTS_FILE, IDENTITY_FILE];
-    let left_over = |name: &str| ours.contains(&name) || ours.iter().any(|file| new_name(file) == name);
+    let left_over =
+        |name: &str| ours.contains(&name) || name.starts_with(FORMER_PREFIX) || ours.iter().any(|file| new_name(file) == name);
     match entries.iter().find(|name| !left_over(name) && !NOT_OURS_BUT_HARMLESS.contains(&name.as_str())) {
         None => Ok(()),
         Some(name) => Err(storage(format!(

@@ -9,7 +9,7 @@ use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
 use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
 use kontiki_types::address::{of_https, without_url};
-use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX};
+use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
 use kontiki_types::partition::even_boundaries;
 use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId};
 
@@ -26,8 +26,6 @@ const CLUSTER_NAME_BYTES_MAX: usize = 128;
 const ZONE_BYTES_MAX: usize = 128;
 /// The upper bound for concurrency limits: more than any node can serve, but small enough not to overflow a counter.
 const AT_ONCE_MAX: usize = 1 << 20;
-/// More replicas than this slow down writes without adding safety.
-const REPLICAS_MAX: u32 = 7;
 /// The smallest allowed value of `dead_after`.
 const DEAD_AFTER_MIN: Duration = Duration::from_secs(1);
 
@@ -38,7 +36,8 @@ pub struct NodeOptions {
     /// The directory that holds all of this node's data. Required. It is created if it is missing, and only one process can
     /// use it at a time.
     pub data_dir: PathBuf,
-    /// The id of this node in its cluster, starting at 1. A node that lost its disk rejoins under a new id. Default 1.
+    /// The id of this node in its cluster, starting at 1. A node that lost its disk rejoins under a new id. Default 1. A node
+    /// that is started through `NodeBuilder` needs none: it finds itself in `members` by its address.
     pub node_id: NodeId,
     /// The cluster's name, the same on all members. A data directory with a different name is refused. Default: empty,
     /// which adopts the name from the data directory or from the cluster being joined. A new cluster is then called
@@ -65,7 +64,7 @@ pub struct NodeOptions {
     /// where possible. Default: none.
     pub zone: String,
     /// The number of replicas per partition, once there are enough nodes. An even number is rounded down to an odd one.
-    /// Fixed when the cluster is created. Default 3.
+    /// Used only when the cluster is created; `Client::set_replicas` changes it later. Default 3.
     pub replicas: u32,
     /// A node that has not responded for this long is considered dead until it returns, and its replicas are rebuilt on
     /// other nodes. Default 10 min.

@@ -23,7 +23,7 @@ use serde::Serialize;
 use crate::cluster::namespaces::succession;
 use crate::cluster::survey::Statuses;
 use crate::cluster::system_write::{leading, write, write_if};
-use crate::cluster::{audit, changes};
+use crate::cluster::{audit, changes, replication};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
@@ -117,6 +117,9 @@ async fn change_namespace_if(
         ops.extend(succession::note(this, &system, (policy.namespaces(), &mut table), id, !is_pinned).await?);
     }
     ops.extend(set_namespace(&table, id));
+    let replaced = policy.namespaces().named(change.name()).filter(|_| is_replacement).map(|old| old.id);
+    let factors = this.held(&system).await?.replication;
+    ops.extend(replication::follow(&factors, id, table.get(id).is_none(), replaced));
     let mut next = Next { rules: policy.rules().clone(), table, conditions: Vec::new(), ops, hash, text: change.to_string() };
     if let Some(before) = policy.namespaces().named(change.name()) {
         let map = this.held(&system).await?.map;

@@ -58,6 +58,8 @@ pub(crate) struct Plan {
     pub inherits_cuts: bool,
     /// The target number of replicas per partition.
     pub replicas: u32,
+    /// Whether the members were given without ids. The node then also joins a cluster that was created from another list.
+    pub is_list_plain: bool,
 }
 
 impl Plan {
@@ -81,7 +83,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
         let known = tokio::select! {
             known = founding::is_to_begin(&this, &dir, &plan.members, &voters) => known,
             () = this.stopping().cancelled() => return,
-            () = restored::appears(&this, &plan.members) => return restored::give_way(&this, dir.clone()).await,
+            why = cluster_to_join(&this, &plan) => return restored::give_way(&this, dir.clone(), why).await,
         };
         let Some(known) = known else { return };
         nodes.iter_mut().for_each(|node| {
@@ -101,6 +103,25 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
         *own = NodeInfo { addr: std::mem::take(&mut own.addr), ..this.info() };
     }
     found_cluster(&this, &plan, &nodes).await;
+}
+
+/// Waits until another member turns out to be in a cluster that this node should join instead, and returns the reason.
+async fn cluster_to_join(this: &ThisNode, plan: &Plan) -> &'static str {
+    if !plan.is_list_plain {
+        restored::appears(this, &plan.members).await;
+        return restored::START_AGAIN;
+    }
+    let (own, others) = (restored::addr_of(&plan.members, this.node()), restored::others(&plan.members, this.node()));
+    loop {
+        let (name, cluster) = (&this.identity().cluster_name, this.identity().cluster);
+        if founding::is_in_other_cluster(this.dial(), name, cluster, &others).await {
+            return "another member is in a cluster already: start this node again, and it joins that one";
+        }
+        if restored::find(this.dial(), name, own, &others).await.is_some() {
+            return restored::START_AGAIN;
+        }
+        sleep(OPEN_RETRY_AFTER).await;
+    }
 }
 
 /// Writes the first map as soon as this node leads the system partition, unless a map exists. Returns once this node has a

@@ -12,11 +12,11 @@ use kontiki_raft::Group;
 use kontiki_storage::system;
 use kontiki_storage::system::access::{head_is, put_head};
 use kontiki_types::limits::{NODES_EVER_MAX, NODES_MAX};
-use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, key};
+use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, address, key};
 
 use crate::cluster::survey::{led, newest_descriptors, stopped, stranger, who_has};
 use crate::cluster::system_write::{leading, node_is, put_node, write};
-use crate::cluster::{audit, level, restored};
+use crate::cluster::{audit, level, readmission, replication, restored};
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a liveness probe. It is shorter than a caller's timeout for one attempt.
@@ -90,6 +90,7 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
     let new = NodeInfo { id, store: Some(join.store), addr: join.addr, zone: join.zone, ..NodeInfo::default() };
     let mut conditions = vec![Condition::Absent { key: system::node_key(id) }, level::still(&known)];
     let mut ops = vec![put_node(&new)];
+    ops.extend(readmission::ended(&this.held(system).await?, &new.addr));
     if !replaced.is_empty() {
         conditions.extend(as_seen(&known));
     }
@@ -107,7 +108,8 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
 /// Returns the node entry that a restored node has reserved in the map for the member at `addr`. Such an entry has neither a
 /// store id nor a replica.
 fn reserved_at<'a>(known: &'a PartitionMap, addr: &str) -> Option<&'a NodeInfo> {
-    let entry = known.nodes.iter().find(|info| info.addr == addr && info.store.is_none() && info.state == NodeState::Active)?;
+    let is_there = |info: &NodeInfo| address::same(&info.addr, addr);
+    let entry = known.nodes.iter().find(|info| info.store.is_none() && info.state == NodeState::Active && is_there(info))?;
     known.partitions.iter().all(|partition| partition.replica_on(entry.id).is_none()).then_some(entry)
 }
 
@@ -154,7 +156,8 @@ async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &N
 /// if one of them is alive, or if a partition needs its data for a quorum, because its disk may merely be unmounted.
 async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<Vec<NodeInfo>, CallError> {
     let members = known.nodes.iter().filter(|info| info.state.is_member());
-    let replaced: Vec<_> = members.filter(|info| info.addr == join.addr || Some(info.id) == join.former).cloned().collect();
+    let replaced: Vec<_> =
+        members.filter(|info| address::same(&info.addr, &join.addr) || Some(info.id) == join.former).cloned().collect();
     if replaced.is_empty() {
         return Ok(replaced);
     }
@@ -269,8 +272,9 @@ fn refused(refusal: Refusal) -> CallError {
 
 async fn decommission(this: &ThisNode, system: &Group, user: &str, node: NodeId) -> Result<(), CallError> {
     let known = map(this, system).await?;
-    // Poll again, so that a node that has just joined counts as a target for replicas.
-    let Now { view, .. } = now(this, view(this, known.clone())?).await;
+    // Poll again, so that a node that has just joined counts as a target for replicas. The factors may have just changed too.
+    let factors = this.held(system).await?.replication;
+    let Now { view, .. } = now(this, replication::with_factors(view(this, known.clone())?, &factors)).await;
     if let Err(refusal) = can_decommission(&view, node) {
         let members = known.nodes.iter().filter(|info| info.state.is_member());
         let all = View { alive: members.map(|info| info.id).collect(), ..view };
@@ -315,6 +319,9 @@ async fn set_state(
             head.version += 1;
             ops.push(put_head(&head));
         }
+    }
+    if asked.is_some() {
+        ops.extend(readmission::ended(&this.held(system).await?, &seen.addr));
     }
     if ops.is_empty() {
         return Ok(());

@@ -26,8 +26,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use kontiki_client::{ClientOptions, Endpoint, NodeStatus};
+use kontiki_client::{ClientOptions, Dial, Endpoint, NodeStatus};
 use kontiki_types::{ClusterId, Level, NodeId, NodeInfo, PartitionId, PartitionMap};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -102,6 +103,20 @@ pub(crate) async fn is_to_begin(
             }
         }
     }
+}
+
+/// Returns whether one of the nodes at `addrs` is in an existing cluster that is called `name`, but was not created from the list
+/// that the id `own` derives from.
+pub(crate) async fn is_in_other_cluster(dial: &Arc<dyn Dial>, name: &str, own: ClusterId, addrs: &[String]) -> bool {
+    let asked = addrs.iter().map(|addr| async move {
+        let member = remote(dial, addr, None, &ClientOptions::default()).ok()?;
+        let status = member.status(REQUEST_TIMEOUT).await.ok()?;
+        if status.cluster_name != name || may_be_same(status.cluster, own) {
+            return None;
+        }
+        member.map(REQUEST_TIMEOUT).await.ok()
+    });
+    join_all(asked).await.into_iter().flatten().any(|map| !map.partitions.is_empty())
 }
 
 /// What this node has learned from the other members.

@@ -25,7 +25,7 @@ use crate::cluster::reshape::{Reshaper, map_update, reports};
 use crate::cluster::slowness::Slowness;
 use crate::cluster::survey::{Statuses, led, newest_descriptors, of_the_right_nodes, stopped, who_has};
 use crate::cluster::system_write::{node_is, put_node, write_if};
-use crate::cluster::{access_change, changes};
+use crate::cluster::{access_change, changes, replication};
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
@@ -209,7 +209,7 @@ impl Driver {
 
     fn view(&mut self, held: &Held, statuses: &Statuses) -> View {
         let map = PartitionMap::clone(&held.map);
-        let mut view = View { map, factor: held.replicas as usize, ..View::default() };
+        let mut view = replication::with_factors(View { map, ..View::default() }, &held.replication);
         let ready =
             statuses.iter().filter_map(|(info, status)| Some((info.id, status.as_ref().ok().filter(|s| s.fault.is_none())?)));
         view.alive = ready.clone().map(|(node, _)| node).collect();

@@ -8,14 +8,16 @@
 //! **Invariant:** the decision is never reversed. If lag or the death of another node made nodes unready, a load balancer would
 //! drop the healthy nodes when they are needed most.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_placement::{View, short_of_replicas};
-use kontiki_types::{Descriptor, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
+use kontiki_types::replication::Replication;
+use kontiki_types::{Descriptor, Level, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::replication::with_factors;
 use crate::cluster::survey::of_the_right_nodes;
 use crate::state::this_node::ThisNode;
 
@@ -87,20 +89,36 @@ impl Readiness {
         let client = self.this.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
         let statuses = of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
         let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).filter(|status| status.fault.is_none());
-        let (node, factor) = (self.this.node(), answers().map(|status| status.replicas as usize).max().unwrap_or(0));
-        let view = View { map: map.clone(), factor, alive: answers().map(|status| status.node.id).collect(), ..View::default() };
+        let (node, reported) = (self.this.node(), answers().map(|status| status.replicas).max().unwrap_or(0));
+        let view = View { map: map.clone(), alive: answers().map(|status| status.node.id).collect(), ..View::default() };
         if !view.alive.contains(&node) || view.alive.len() < 2 {
             return Err("no other node answers, so it is not known which replicas are meant for this one".to_owned());
         }
+        let factors = factors(&self.this, map).await.unwrap_or_else(|| Replication::new(reported, BTreeMap::new()));
+        let (view, factor) = (with_factors(view, &factors), factors.namespaces.values().copied().fold(factors.cluster, u32::min));
         if let Some(partition) = short_of_replicas(&view, node) {
             self.filled_at = Some(Instant::now());
             return Err(format!("{partition} lacks a replica, which this node may be given"));
         }
-        let has_spare_nodes = map.nodes.iter().filter(|info| info.state == NodeState::Active).count() > factor;
+        let has_spare_nodes = map.nodes.iter().filter(|info| info.state == NodeState::Active).count() > factor as usize;
         if has_spare_nodes && self.filled_at.is_some_and(|at| at.elapsed() < ASSIGNED_WITHIN) {
             return Err("the cluster may still move replicas to this node".to_owned());
         }
         Ok(())
+    }
+}
+
+/// Returns the replication factors, from this node's replica of the system partition or else from its leader.
+async fn factors(this: &ThisNode, map: &PartitionMap) -> Option<Replication> {
+    if map.level < Level::MEMBERSHIP {
+        return None;
+    }
+    match this.replica(PartitionId::SYSTEM) {
+        Some(system) => this.held(&system).await.ok().map(|held| Replication::clone(&held.replication)),
+        None => {
+            let client = this.client(REQUEST_TIMEOUT).ok()?;
+            client.replication().await.ok()
+        }
     }
 }
 

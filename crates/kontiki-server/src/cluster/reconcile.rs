@@ -165,13 +165,15 @@ fn not_as_known(this: &ThisNode, known: &NodeInfo) -> Option<String> {
             this.incarnation().starts
         ));
     }
+    let addr = &known.addr;
     match known.state {
         NodeState::Lost => Some(format!(
-            "{node} was removed from the cluster, and its replicas are rebuilt on other nodes: it no longer takes part; start with an empty \
-             directory, to join as a new node"
+            "{node} was removed from the cluster, and its replicas are rebuilt on other nodes: it no longer takes part; to \
+             let it join as a new node, run `kontiki node readmit {addr}`, or give it an empty directory and `join`"
         )),
         NodeState::Gone => Some(format!(
-            "{node} was decommissioned and holds nothing any more: stop it; to use this machine again, start with an empty directory"
+            "{node} was decommissioned and holds nothing any more: stop it; to let it join as a new node, run `kontiki node \
+             readmit {addr}`, or give it an empty directory and `join`"
         )),
         NodeState::Active | NodeState::Leaving => None,
     }

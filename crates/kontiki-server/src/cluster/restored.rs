@@ -96,14 +96,14 @@ pub(crate) async fn appears(this: &ThisNode, members: &[(NodeId, String)]) {
 }
 
 /// Stops a member that has not opened a replica yet, and resets its data directory so that it counts as new.
-pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>) {
+pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>, why: &str) {
     let identity = this.identity().clone();
     let forget = move || note_seen(dir.as_ref()).and_then(|()| identity.forget(dir.as_ref()));
-    this.note_lost(match this.blocking(forget).await {
-        Ok(Ok(())) => START_AGAIN.to_owned(),
-        Ok(Err(error)) => error.to_string(),
-        Err(fault) => fault.to_string(),
-    });
+    match this.blocking(forget).await {
+        Ok(Ok(())) => this.note_start_again(why.to_owned()),
+        Ok(Err(error)) => this.note_lost(error.to_string()),
+        Err(fault) => this.note_lost(fault.to_string()),
+    }
 }
 
 /// Reserves the ids of the other members, if this is a restored node that is still alone. `own` is its id in `members`.

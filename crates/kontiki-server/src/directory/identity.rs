@@ -122,7 +122,8 @@ impl Identity {
         Self { cluster, node, store, cluster_name, members, joined: true, former }
     }
 
-    fn check(&self, path: &Path, options: &NodeOptions) -> Result<(), Error> {
+    /// Checks that the options refer to the same node and cluster as this identity.
+    pub(crate) fn check(&self, path: &Path, options: &NodeOptions) -> Result<(), Error> {
         let path = path.display();
         // A node that joined was assigned its id, and the options may still give its former one. The directory remembers
         // the id, so the options may also omit it.

@@ -19,15 +19,11 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::base::env::DataDir;
-use crate::base::layout::STARTS_FILE;
+use crate::base::layout::{LINEAGE_FILE, OPENED_FILE, STARTS_FILE};
 use crate::base::small_file;
 
-/// The file that lists the earlier starts (ancestors) that led to this incarnation.
-const LINEAGE_FILE: &str = "LINEAGE";
 /// The advice in the error for a start counter that cannot be read.
 const REPLACE: &str = "replace this node by a new one: empty the directory and start it again (the other nodes have the data)";
-/// The file that records that the directory has had a log.
-const OPENED_FILE: &str = "OPENED";
 
 /// Creates the incarnation for this start and stores it durably, together with its ancestors if the cluster `level` allows.
 /// Blocking.

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use kontiki_client::{Client, ClusterChange, Join, Joined};
+use kontiki_client::{Client, ClusterChange, Join, Joined, NodeRequest, NodeResponse};
 use kontiki_proto::v1;
 use kontiki_proto::v1::cluster_server::Cluster;
 use kontiki_proto::{CLUSTER_METADATA, convert};
 use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId};
 use tonic::{Request, Response, Status};
 
-use super::{administering, client_failed, failed, origin, time_for};
+use super::{administering, client_failed, counted, failed, origin, time_for};
 use crate::local::Local;
 use crate::state::metrics::Metrics;
 
@@ -72,6 +72,20 @@ impl ClusterService {
             ClusterChange::Remove { node, force } => client.remove_node(node, force).await.map(|()| None),
         };
         done.map_err(client_failed)
+    }
+
+    /// Serves a request about readmissions or replication factors on this node, or forwards it to the node that decides it.
+    async fn ask(
+        &self,
+        (local, time): (Local, Duration),
+        request: NodeRequest,
+        local_only: bool,
+    ) -> Result<NodeResponse, Status> {
+        use kontiki_client::Endpoint as _;
+        if local_only {
+            return local.handle(request, time).await.map_err(failed);
+        }
+        administering(&self.client, &local, time).ask_membership(request).await.map_err(client_failed)
     }
 
     async fn take_in(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
@@ -173,4 +187,51 @@ impl Cluster for ClusterService {
         self.metrics.grpc("Cluster/RemoveNode", &result);
         result
     }
+
+    async fn readmit(&self, request: Request<v1::ReadmitRequest>) -> Result<Response<v1::ReadmitResponse>, Status> {
+        let caller = self.caller(&request);
+        let v1::ReadmitRequest { addr, local_only } = request.into_inner();
+        let done = self.ask(caller, NodeRequest::Readmit(addr), local_only).await;
+        counted(&self.local, "Cluster/Readmit", done.map(|_| v1::ReadmitResponse {}))
+    }
+
+    async fn readmissions(
+        &self,
+        request: Request<v1::ReadmissionsRequest>,
+    ) -> Result<Response<v1::ReadmissionsResponse>, Status> {
+        let answer = self.ask(self.caller(&request), NodeRequest::Readmissions, request.get_ref().local_only).await;
+        let response = answer.and_then(|answer| match answer {
+            NodeResponse::Readmissions(addrs) => Ok(v1::ReadmissionsResponse { addrs }),
+            _ => Err(mixed_up()),
+        });
+        counted(&self.local, "Cluster/Readmissions", response)
+    }
+
+    async fn replication(&self, request: Request<v1::ReplicationRequest>) -> Result<Response<v1::ReplicationResponse>, Status> {
+        let answer = self.ask(self.caller(&request), NodeRequest::Replication, request.get_ref().local_only).await;
+        let response = answer.and_then(|answer| match answer {
+            NodeResponse::Replication(factors) => Ok(v1::ReplicationResponse {
+                replicas: factors.cluster,
+                namespaces: factors.namespaces.into_iter().map(|(id, replicas)| (id.0, replicas)).collect(),
+            }),
+            _ => Err(mixed_up()),
+        });
+        counted(&self.local, "Cluster/Replication", response)
+    }
+
+    async fn set_replicas(&self, request: Request<v1::SetReplicasRequest>) -> Result<Response<v1::SetReplicasResponse>, Status> {
+        let caller = self.caller(&request);
+        let v1::SetReplicasRequest { replicas, namespace, inherit, local_only } = request.into_inner();
+        let done = if inherit && replicas != 0 {
+            Err(failed(Reject::invalid("the request has both replicas and inherit; give one of them")))
+        } else {
+            let (namespace, replicas) = ((!namespace.is_empty()).then_some(namespace), (!inherit).then_some(replicas));
+            self.ask(caller, NodeRequest::SetReplicas { namespace, replicas }, local_only).await
+        };
+        counted(&self.local, "Cluster/SetReplicas", done.map(|_| v1::SetReplicasResponse {}))
+    }
+}
+
+fn mixed_up() -> Status {
+    Status::internal("the response does not match the request")
 }

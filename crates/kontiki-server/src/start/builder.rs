@@ -9,6 +9,7 @@ use kontiki_tls::{Certificates, Secret};
 use kontiki_types::{Bytes, Error, NodeId};
 
 use crate::base::options::NodeOptions;
+use crate::start::member_list::Naming;
 use crate::start::node::{BuilderOptions, Node};
 
 impl Node {
@@ -26,7 +27,8 @@ impl Node {
     /// serves this process, and listens on a free loopback port.
     pub fn builder(data_dir: impl Into<PathBuf>) -> NodeBuilder {
         let options = NodeOptions { data_dir: data_dir.into(), ..NodeOptions::default() };
-        NodeBuilder { options, more: BuilderOptions::default() }
+        let naming = Naming { finds_itself: true, is_list_plain: false };
+        NodeBuilder { options, more: BuilderOptions { naming, ..BuilderOptions::default() } }
     }
 }
 
@@ -40,9 +42,10 @@ pub struct NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// This node's id in its cluster, starting at 1.
+    /// This node's id in its cluster, starting at 1. Without it, the node finds itself in [`NodeBuilder::members`].
     pub fn node_id(mut self, id: impl Into<NodeId>) -> Self {
         self.options.node_id = id.into();
+        self.more.naming.finds_itself = false;
         self
     }
 
@@ -77,10 +80,22 @@ impl NodeBuilder {
         self
     }
 
-    /// The founding members of the cluster, including this node. All of them must be given the same list.
+    /// The founding members of the cluster. All nodes must be given the same list.
+    ///
+    /// Without [`NodeBuilder::node_id`], the node finds itself in the list by the address that it advertises or listens on. If it
+    /// is not listed, it joins the cluster, and [`NodeBuilder::start`] waits until it can. The same settings thus create the
+    /// cluster, restart a node, add one, and replace a lost disk.
     pub fn members<I: Into<NodeId>, A: Into<String>>(mut self, members: impl IntoIterator<Item = (I, A)>) -> Self {
         self.options.members = members.into_iter().map(|(id, addr)| (id.into(), addr.into())).collect();
+        self.more.naming.is_list_plain = false;
         self
+    }
+
+    /// Like [`NodeBuilder::members`], but without ids, and in any order. Not with [`NodeBuilder::node_id`].
+    pub fn member_addresses(self, addrs: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let mut builder = self.members((1..).map(NodeId).zip(addrs));
+        builder.more.naming.is_list_plain = true;
+        builder
     }
 
     /// Nodes of an existing cluster (`host:port`), which a node with a new directory joins.
@@ -95,7 +110,8 @@ impl NodeBuilder {
         self
     }
 
-    /// The number of replicas per partition, once there are enough nodes. Fixed when the cluster is created.
+    /// The number of replicas per partition, once there are enough nodes. Used only when the cluster is created;
+    /// [`Client::set_replicas`](kontiki_client::Client::set_replicas) changes it later.
     pub fn replicas(mut self, count: u32) -> Self {
         self.options.replicas = count;
         self

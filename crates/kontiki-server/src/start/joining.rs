@@ -6,29 +6,34 @@
 //!   --members         ask the other members first: is there a cluster in which this id belongs to another store?
 //!                       yes: this disk was wiped ── join as a new node; the old id is removed
 //!                       no:  join a restored cluster if one of them has it, otherwise create the cluster with them
+//!                     if this node is not listed (`member_list`), send them a join request
 //!   neither           create a single-node cluster
+//!   after readmission send a join request to the members that it knew, whatever the options say
 //! ```
 //!
 //! A wiped node must not return under its old id, because it has forgotten votes and entries that it acknowledged.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::{join_all, ready};
 use futures::stream::FuturesUnordered;
-use kontiki_client::{ClientOptions, ClusterChange, Endpoint, Join, Joined};
-use kontiki_types::{CallError, Denial, Error, ErrorKind, NodeId, NodeState, StoreId};
+use kontiki_client::{ClientOptions, ClusterChange, Dial, Endpoint, Join, Joined, Remote};
+use kontiki_types::{CallError, Denial, Error, ErrorKind, Level, NodeId, NodeState, StoreId};
 use tokio::time::{Instant, sleep};
 
 use crate::base::env::{DataDir, Env};
 use crate::base::options::{DEFAULT_CLUSTER_NAME, NodeOptions};
 use crate::base::remote::remote;
-use crate::cluster::restored;
 use crate::cluster::rivals::{self, Rival};
+use crate::cluster::{founding, readmission, restored};
 use crate::directory::cluster_ids::{cluster_id, may_be_same};
 use crate::directory::identity::Identity;
+use crate::directory::readmitted::Readmitted;
 use crate::services::http::Probes;
+use crate::start::member_list::{MemberList, advertised};
 
 /// How long a node keeps trying to join. The cluster may be starting too, or holding an election.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,42 +41,149 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between rounds over all addresses.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
+/// The pause between rounds of a node that has waited for long, or waits for an operator.
+const RETRY_SLOWLY_AFTER: Duration = Duration::from_secs(1);
+/// The interval at which an unlisted node checks again whether a listed address leads to it.
+const PROBE_EVERY: Duration = Duration::from_secs(3);
 /// How long to wait for other members to report whether they know this node. They may be busy or briefly paused. A member
 /// that is down or about to start refuses the connection immediately, and one whose machine is off costs this delay once.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shorter timeout that applies when a node with an existing data directory only verifies its cluster.
 const MOMENT: Duration = Duration::from_secs(1);
 
-/// Gives a new directory its identity. `addr` is the address at which this node will be reached. Progress is reported to
-/// `probes`.
-pub(crate) async fn settle(
-    env: &Env,
-    options: &NodeOptions,
-    dir: &Arc<dyn DataDir>,
-    addr: &str,
-    store: StoreId,
-    probes: &Probes,
-) -> Result<Identity, Error> {
-    let identity = match place(env, options, dir, addr, store, probes).await? {
-        Some((joined, former)) => {
-            tracing::info!(node = %joined.node, cluster = %joined.cluster, %addr, "this node has joined the cluster");
-            Identity::member(joined, store, former)
+/// A node with a new directory.
+pub(super) struct Newcomer<'a> {
+    pub(super) env: &'a Env,
+    /// Connects without TLS.
+    pub(super) bare_dial: &'a Arc<dyn Dial>,
+    pub(super) dir: &'a Arc<dyn DataDir>,
+    pub(super) store: StoreId,
+    /// Receives the progress.
+    pub(super) probes: &'a Probes,
+    /// The list of members, if the node was given no id.
+    pub(super) list: Option<MemberList>,
+    pub(super) readmitted: Option<Readmitted>,
+}
+
+impl Newcomer<'_> {
+    /// Gives the directory its identity. If an unlisted node turns out to be listed after all, `options` are rewritten.
+    pub(super) async fn settle(mut self, options: &mut NodeOptions, listening: &str) -> Result<Identity, Error> {
+        let placed = match self.join_unlisted(options, listening).await? {
+            Some(joined) => Some((joined, None)),
+            None => self.place(options, self.request(options, listening)).await?,
+        };
+        let identity = match placed {
+            Some((joined, former)) => {
+                let addr = advertised(options, None, listening);
+                tracing::info!(node = %joined.node, cluster = %joined.cluster, %addr, "this node has joined the cluster");
+                Identity::member(joined, self.store, former)
+            }
+            None => Identity::founder(options, self.store, self.env.seed),
+        };
+        let (dir, kept, was_readmitted) = (self.dir.clone(), identity.clone(), self.readmitted.is_some());
+        let keep = move || {
+            kept.keep(dir.as_ref())?;
+            if was_readmitted { Readmitted::finish(dir.as_ref()) } else { Ok(()) }
+        };
+        self.env.blocking(keep).await??;
+        Ok(identity)
+    }
+
+    fn request(&self, options: &NodeOptions, listening: &str) -> Join {
+        let (addr, zone, cluster_name) =
+            (advertised(options, None, listening), options.zone.clone(), options.cluster_name.clone());
+        Join { addr, store: self.store, zone, cluster_name, former: None, level: options.level_max }
+    }
+
+    /// Joins through the list of members, if this node is not in it. Returns `None` if it is, which may turn out only once a name
+    /// resolves.
+    async fn join_unlisted(&mut self, options: &mut NodeOptions, listening: &str) -> Result<Option<Joined>, Error> {
+        let Some(mut list) = self.list.clone().filter(|list| list.own.is_none() && self.readmitted.is_none()) else {
+            return Ok(None);
+        };
+        let (addrs, join) = (options.join.clone(), self.request(options, listening));
+        let why = format!(
+            "its address {} is not in members ({}), so it creates no cluster and waits to join one there; if it is meant to be a \
+             founding member, correct advertise or members",
+            join.addr,
+            addrs.join(", ")
+        );
+        tracing::info!("this node is new, and {why}");
+        let mut requests = Requests::new(self.env, &addrs, join, Patience::UntilReadmitted);
+        let (mut probe_at, mut warn_at) = (Instant::now() + PROBE_EVERY, Instant::now() + PROBE_EVERY);
+        loop {
+            self.probes.note(if requests.is_held_back { requests.last.clone() } else { format!("{why}; {}", requests.last) });
+            if let Some(joined) = requests.round().await? {
+                return Ok(Some(joined));
+            }
+            if Instant::now() >= probe_at && !requests.is_held_back {
+                list.own = list.probe(self.bare_dial, self.store).await;
+                if list.own.is_some() {
+                    list.apply(list.own, options);
+                    self.list = Some(list);
+                    return Ok(None);
+                }
+                probe_at = Instant::now() + PROBE_EVERY;
+                if Instant::now() >= warn_at {
+                    tracing::warn!("this node has not joined yet: {why}");
+                    warn_at = Instant::now() + JOIN_TIMEOUT;
+                }
+            }
+            sleep(requests.pause()).await;
         }
-        None => Identity::founder(options, store, env.seed),
-    };
-    let (of, keep) = (dir.clone(), identity.clone());
-    env.blocking(move || keep.keep(of.as_ref())).await??;
-    Ok(identity)
+    }
+
+    /// Joins an existing cluster, if there is one. Returns the cluster's response and this node's former id, if any.
+    async fn place(&self, options: &NodeOptions, join: Join) -> Result<Option<(Joined, Option<NodeId>)>, Error> {
+        let Self { env, dir, probes, .. } = *self;
+        let others = restored::others(&options.members, options.node_id);
+        let former = Some(options.node_id).filter(|_| !options.members.is_empty());
+        if let Some(Readmitted { cluster_name, members, .. }) = &self.readmitted {
+            let all: BTreeSet<&String> = members.iter().chain(&others).chain(&options.join).collect();
+            let addrs: Vec<String> = all.into_iter().filter(|addr| **addr != join.addr).cloned().collect();
+            let join = Join { cluster_name: cluster_name.clone(), ..join };
+            return Ok(Some((ask(env, &addrs, join, Patience::Unlimited, probes).await?, former)));
+        }
+        if !options.join.is_empty() {
+            return Ok(Some((ask(env, &options.join, join, Patience::Limited, probes).await?, None)));
+        }
+        let is_plain = self.list.as_ref().is_some_and(|list| list.is_plain);
+        let awaits_readmission = self.list.as_ref().is_some_and(|list| !list.is_first_by_default());
+        let patience = if awaits_readmission { Patience::UntilReadmitted } else { Patience::Limited };
+        let join = Join { cluster_name: options.new_cluster_name().to_owned(), ..join };
+        probes.note("it asks the other members whether there is a cluster already");
+        if knows_another_disk(env, options, &others).await {
+            tracing::warn!(
+                node = %options.node_id,
+                "the data directory is empty, but the cluster knows this node with another disk: it joins as a new node, and the old one is removed"
+            );
+            // With a plain list, only the address says which member this node replaces.
+            let join = Join { former: former.filter(|_| !is_plain), ..join };
+            return Ok(Some((ask(env, &others, join, patience, probes).await?, former)));
+        }
+        let own_cluster = cluster_id(&join.cluster_name, &options.members);
+        if is_plain && founding::is_in_other_cluster(&env.dial, &join.cluster_name, own_cluster, &others).await {
+            let dir = dir.clone();
+            env.blocking(move || restored::note_seen(dir.as_ref())).await??;
+            return Ok(Some((ask(env, &others, join, patience, probes).await?, None)));
+        }
+        join_restored(env, options, dir, &others, join, (patience, probes)).await
+    }
 }
 
 /// Checks, for a directory that already has an identity, that the addresses in `join` and `members` belong to its cluster.
 /// Otherwise the node would silently continue in its old cluster, or alone. A member that does not respond quickly is
-/// assumed to belong to this cluster.
-pub(crate) async fn check_cluster(env: &Env, options: &NodeOptions, identity: Identity) -> Result<Identity, Error> {
+/// assumed to belong to this cluster. `finds_itself` says that the addresses come from a list in which the node looks for itself.
+pub(super) async fn check_cluster(
+    env: &Env,
+    options: &NodeOptions,
+    identity: Identity,
+    finds_itself: bool,
+) -> Result<Identity, Error> {
     let others = options.members.iter().filter(|member| member.0 != options.node_id && !identity.members.contains(member));
     // An empty member that has yet to join a restored cluster may be waiting to create a new one. It gives up once this node
-    // serves, so ignore it.
-    let ignores_empty = restored::began_alone(identity.cluster) && !options.members.is_empty();
+    // serves, so ignore it. So does an empty node whose plain list is not the one that the cluster was created with.
+    let ignores_empty = if options.members.is_empty() { finds_itself } else { restored::began_alone(identity.cluster) };
     let asked = others.map(|(_, addr)| addr).chain(&options.join).map(|addr| async move {
         let member = remote(&env.dial, addr, None, &ClientOptions::default()).ok()?;
         let status = member.status(MOMENT).await.ok().filter(|status| !(ignores_empty && status.partitions.is_empty()))?;
@@ -95,35 +207,6 @@ pub(crate) async fn check_cluster(env: &Env, options: &NodeOptions, identity: Id
     Err(Error::new(ErrorKind::Storage, message))
 }
 
-/// Joins an existing cluster, if there is one. Returns the cluster's response and this node's former id, if any.
-async fn place(
-    env: &Env,
-    options: &NodeOptions,
-    dir: &Arc<dyn DataDir>,
-    addr: &str,
-    store: StoreId,
-    probes: &Probes,
-) -> Result<Option<(Joined, Option<NodeId>)>, Error> {
-    let (zone, cluster_name) = (options.zone.clone(), options.cluster_name.clone());
-    let join = Join { addr: addr.to_owned(), store, zone, cluster_name, former: None, level: options.level_max };
-    if !options.join.is_empty() {
-        return Ok(Some((ask(env, &options.join, join, probes).await?, None)));
-    }
-    let join = Join { cluster_name: options.new_cluster_name().to_owned(), ..join };
-    let others = options.members.iter().filter(|(id, _)| *id != options.node_id);
-    let others: Vec<String> = others.map(|(_, addr)| addr.clone()).collect();
-    probes.note("it asks the other members whether there is a cluster already");
-    if !knows_another_disk(env, options, &others).await {
-        return join_restored(env, options, dir, &others, join, probes).await;
-    }
-    let former = Some(options.node_id);
-    tracing::warn!(
-        node = %options.node_id,
-        "the data directory is empty, but the cluster knows this node with another disk: it joins as a new node, and the old one is removed"
-    );
-    Ok(Some((ask(env, &others, Join { former, ..join }, probes).await?, former)))
-}
-
 /// Joins the restored cluster that one of the `others` is in, if there is one.
 async fn join_restored(
     env: &Env,
@@ -131,7 +214,7 @@ async fn join_restored(
     dir: &Arc<dyn DataDir>,
     others: &[String],
     join: Join,
-    probes: &Probes,
+    (patience, probes): (Patience, &Probes),
 ) -> Result<Option<(Joined, Option<NodeId>)>, Error> {
     let own = restored::addr_of(&options.members, options.node_id);
     let Some((mut at, mut map)) = restored::find(&env.dial, &join.cluster_name, own, others).await else { return Ok(None) };
@@ -154,7 +237,7 @@ async fn join_restored(
     }
     // The address identifies the member that this node replaces. The id in this node's options may belong to a different node in
     // the restored cluster.
-    let joined = ask(env, &[at], join, probes).await?;
+    let joined = ask(env, &[at], join, patience, probes).await?;
     let former = Some(options.node_id).filter(|former| *former != joined.node);
     Ok(Some((joined, former)))
 }
@@ -181,29 +264,81 @@ async fn knows_another_disk(env: &Env, options: &NodeOptions, others: &[String])
 
 /// Requests to join until some node responds. If `join` has no cluster name, the name of the first node that responds is
 /// used.
-async fn ask(env: &Env, addrs: &[String], mut join: Join, probes: &Probes) -> Result<Joined, Error> {
-    let until = Instant::now() + JOIN_TIMEOUT;
-    let mut last = String::new();
+async fn ask(env: &Env, addrs: &[String], join: Join, patience: Patience, probes: &Probes) -> Result<Joined, Error> {
+    let mut requests = Requests::new(env, addrs, join, patience);
     loop {
-        probes.note(format!("it waits to join the cluster at {}; {last}", addrs.join(", ")));
-        let mut untrusted = 0;
-        for addr in addrs {
-            let node = remote(&env.dial, addr, None, &ClientOptions::default()).map_err(Error::from)?;
-            let asked = async {
-                if join.cluster_name.is_empty() {
-                    let told = node.status(ATTEMPT_TIMEOUT).await?.cluster_name;
-                    // A node that runs the first version of Kontiki does not report the cluster's name.
-                    join.cluster_name = if told.is_empty() { DEFAULT_CLUSTER_NAME.to_owned() } else { told };
+        probes.note(format!("it waits to join the cluster at {}; {}", addrs.join(", "), requests.last));
+        if let Some(joined) = requests.round().await? {
+            return Ok(joined);
+        }
+        if patience == Patience::Limited && requests.since.elapsed() > JOIN_TIMEOUT {
+            let (asked, within, last) = (addrs.join(", "), JOIN_TIMEOUT.as_secs(), requests.last);
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                format!("this node could not join within {within} s; it asked {asked}: {last}; is the cluster running there?"),
+            ));
+        }
+        sleep(requests.pause()).await;
+    }
+}
+
+/// How long a node tries to join, and what it waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Patience {
+    /// It gives up after [`JOIN_TIMEOUT`].
+    Limited,
+    Unlimited,
+    /// Like `Unlimited`. At the address of a former member, it also waits for an operator to readmit that address.
+    UntilReadmitted,
+}
+
+/// The requests of one node to join.
+struct Requests<'a> {
+    env: &'a Env,
+    addrs: &'a [String],
+    join: Join,
+    patience: Patience,
+    since: Instant,
+    /// The last failure at each address, so that a failure that repeats is logged once.
+    logged: BTreeMap<String, String>,
+    /// The last failure at any address.
+    last: String,
+    /// Whether the last round found that this node needs a readmission.
+    is_held_back: bool,
+}
+
+impl<'a> Requests<'a> {
+    fn new(env: &'a Env, addrs: &'a [String], join: Join, patience: Patience) -> Self {
+        let (since, logged, last) = (Instant::now(), BTreeMap::new(), String::new());
+        Self { env, addrs, join, patience, since, logged, last, is_held_back: false }
+    }
+
+    fn pause(&self) -> Duration {
+        if self.is_held_back || self.since.elapsed() > JOIN_TIMEOUT { RETRY_SLOWLY_AFTER } else { RETRY_AFTER }
+    }
+
+    /// Asks at each address in turn, until one admits this node. Returns an error only if this node is refused for good.
+    async fn round(&mut self) -> Result<Option<Joined>, Error> {
+        let (was_held_back, mut untrusted) = (std::mem::take(&mut self.is_held_back), 0);
+        for addr in self.addrs {
+            let node = remote(&self.env.dial, addr, None, &ClientOptions::default()).map_err(Error::from)?;
+            match self.attempt(&node).await {
+                Ok(Some(joined)) => return Ok(Some(joined)),
+                Ok(None) if self.is_held_back => {
+                    let own = &self.join.addr;
+                    self.last = format!(
+                        "the node at {own} was decommissioned or removed, so this one joins only after `kontiki node readmit {own}`"
+                    );
+                    if !was_held_back {
+                        tracing::warn!("{}", self.last);
+                    }
+                    break;
                 }
-                node.change_cluster_anywhere(ClusterChange::Join(join.clone()), ATTEMPT_TIMEOUT).await
-            };
-            match asked.await {
-                Ok(Some(joined)) => return Ok(joined),
-                Ok(None) => last = format!("{addr} answered without a node id"),
+                Ok(None) => self.last = format!("{addr} answered without a node id"),
                 Err(CallError::Denied(denied)) if denied.reason == Denial::UntrustedNode => {
-                    (untrusted, last) = (untrusted + 1, denied.message);
-                    if untrusted == addrs.len() {
-                        return Err(Error::new(ErrorKind::Config, format!("this node cannot join: {last}")));
+                    (untrusted, self.last) = (untrusted + 1, denied.message);
+                    if untrusted == self.addrs.len() {
+                        return Err(Error::new(ErrorKind::Config, format!("this node cannot join: {}", self.last)));
                     }
                 }
                 Err(reject @ (CallError::Reject(_) | CallError::Denied(_))) => {
@@ -211,21 +346,35 @@ async fn ask(env: &Env, addrs: &[String], mut join: Join, probes: &Probes) -> Re
                     return Err(Error::with_source(ErrorKind::Config, message, reject));
                 }
                 Err(error) => {
-                    let why = error.to_string();
-                    if why != last {
-                        tracing::info!(%addr, %why, "this node has not joined yet; retrying");
+                    self.last = error.to_string();
+                    if self.logged.insert(addr.clone(), self.last.clone()).as_ref() != Some(&self.last) {
+                        tracing::info!(%addr, why = %self.last, "this node has not joined yet; retrying");
                     }
-                    last = why;
                 }
             }
         }
-        if Instant::now() > until {
-            let (asked, within) = (addrs.join(", "), JOIN_TIMEOUT.as_secs());
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                format!("this node could not join within {within} s; it asked {asked}: {last}; is the cluster running there?"),
-            ));
+        Ok(None)
+    }
+
+    async fn attempt(&mut self, node: &Remote) -> Result<Option<Joined>, CallError> {
+        if self.patience == Patience::UntilReadmitted {
+            let map = node.map(ATTEMPT_TIMEOUT).await?;
+            if map.partitions.is_empty() {
+                return Err(CallError::unavailable("the cluster has not been created yet"));
+            }
+            let is_retired = map.node_at(&self.join.addr).is_some_and(|there| there.state != NodeState::Active);
+            if is_retired && map.level >= Level::MEMBERSHIP {
+                self.is_held_back = !readmission::is_readmitted(&self.env.dial, None, &map, &self.join.addr).await?;
+                if self.is_held_back {
+                    return Ok(None);
+                }
+            }
         }
-        sleep(RETRY_AFTER).await;
+        if self.join.cluster_name.is_empty() {
+            let told = node.status(ATTEMPT_TIMEOUT).await?.cluster_name;
+            // A node that runs the first version of Kontiki does not report the cluster's name.
+            self.join.cluster_name = if told.is_empty() { DEFAULT_CLUSTER_NAME.to_owned() } else { told };
+        }
+        node.change_cluster_anywhere(ClusterChange::Join(self.join.clone()), ATTEMPT_TIMEOUT).await
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod ending;
 #[cfg(feature = "etcd")]
 mod etcd;
 pub(crate) mod joining;
+mod member_list;
 pub(crate) mod node;
 pub(crate) mod running;
 mod sockets;

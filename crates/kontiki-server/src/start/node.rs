@@ -29,13 +29,16 @@ use crate::base::memory::MemorySettings;
 use crate::base::options::NodeOptions;
 use crate::cluster::{
     access_change, address_discovery, announce, audit, bootstrap, checks, disk_recovery, failure_detector, level, map_sync,
-    measure, membership, namespaces, ping, placement, readiness, reconcile, replica, restored, rivals, rules,
+    measure, membership, namespaces, ping, placement, readiness, readmission, reconcile, replica, restored, rivals, rules,
 };
 use crate::directory::identity::{self, Identity};
+use crate::directory::readmitted::Readmitted;
 use crate::directory::{self, incarnation};
 use crate::local::Local;
 use crate::services::http::Probes;
 use crate::services::{grpc, http};
+use crate::start::joining::Newcomer;
+use crate::start::member_list::{MemberList, Naming, advertised, answer_probes};
 use crate::start::running::{Ground, Running};
 use crate::start::sockets::{Sockets, acceptor};
 use crate::start::{ending, joining, watchdog};
@@ -66,6 +69,7 @@ pub(super) struct BuilderOptions {
     pub(super) inherits_cuts: bool,
     pub(super) slow_call: Option<Duration>,
     pub(super) check_period: Option<Duration>,
+    pub(super) naming: Naming,
 }
 
 /// A running node. Dropping it stops it immediately, without transferring its leaderships. [`Node::stop`] stops it
@@ -124,7 +128,8 @@ impl Node {
         let tls_only = options.take_tls_only()?;
         let mut options = options.without_urls();
         let shares = more.memory.apply(&mut options)?;
-        options.check()?;
+        let mut list = MemberList::of(&mut options, more.naming)?;
+        let (finds_itself, is_list_plain) = (list.is_some(), list.as_ref().is_some_and(|list| list.is_plain));
         let check_period = checks::valid_period(more.check_period.unwrap_or_else(|| env.data_dirs.check_period()))?;
         let mut sockets = Sockets::take(&env, &options, tls_only).await?;
         let (stopping, cut) = (CancellationToken::new(), CancellationToken::new());
@@ -142,21 +147,30 @@ impl Node {
             );
             (tokio::spawn(serving), addr)
         });
-        let Opened { dir, known, store, rules, last_members } = open_dir(&env, &options).await?;
-        let addr = advertised(&options, known.as_ref(), &sockets.addr);
-        let guard = options.security.guard(&env, store, vec![addr.clone()], "h2")?;
+        let Opened { dir, mut known, store, rules, last_members, readmitted } = open_dir(&env, &options, finds_itself).await?;
+        if let Some(list) = &mut list {
+            probes.note("it looks for its own address among the members");
+            list.resolve(&mut options, (known.as_mut(), store), &env.dial, sockets.grpc.as_mut()).await?;
+        }
+        let guard = options.security.guard(&env, store, vec![advertised(&options, known.as_ref(), &sockets.addr)], "h2")?;
         let access = Arc::new(Access::new(guard, rules, options.security.rules_max_age));
         // The failure detector dials without TLS, because it only tests whether a port refuses connections. All other connections
         // are secured.
         let (bare_dial, env) = (env.dial.clone(), Env { dial: secured(&env.dial, &access, tls_only.grpc), ..env });
         let identity = match known {
             // During this check, requests from other nodes to this one wait.
-            Some(identity) => joining::check_cluster(&env, &options, identity).await?,
-            None => tokio::select! {
-                settled = joining::settle(&env, &options, &dir, &addr, store, &probes) => settled?,
-                never = turn_away(sockets.grpc.as_mut()) => match never {},
-            },
+            Some(identity) => joining::check_cluster(&env, &options, identity, finds_itself).await?,
+            None => {
+                let (is_unlisted, port) = (list.as_ref().is_some_and(|list| list.own.is_none()), sockets.grpc.as_mut());
+                let meanwhile = async move { if is_unlisted { answer_probes(port, store).await } else { turn_away(port).await } };
+                let newcomer = Newcomer { env: &env, bare_dial: &bare_dial, dir: &dir, store, probes: &probes, list, readmitted };
+                tokio::select! {
+                    settled = newcomer.settle(&mut options, &sockets.addr) => settled?,
+                    never = meanwhile => match never {},
+                }
+            }
         };
+        let addr = advertised(&options, Some(&identity), &sockets.addr);
         probes.note("it opens its data, and reads its log");
         let (counting, seed) = (dir.clone(), env.seed);
         let known = options.level_max;
@@ -237,7 +251,8 @@ impl Node {
         running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
         running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)));
-        running.tasks.push(tokio::spawn(watchdog::run(this.clone(), dir.clone())));
+        running.tasks.push(tokio::spawn(watchdog::run(this.clone(), dir.clone(), finds_itself)));
+        running.tasks.push(tokio::spawn(readmission::run(this.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(map_sync::run(this.clone())));
         running.tasks.push(tokio::spawn(map_sync::inform(this.clone(), [client.clone(), for_steps])));
         running.tasks.push(tokio::spawn(ping::run(this.clone(), peers.clone())));
@@ -246,7 +261,7 @@ impl Node {
         // Tasks are running now, so any failure from here on must stop them.
         let etcd_addr = sockets.etcd.as_ref().map(|(_, addr)| addr.clone());
         let (cuts, inherits_cuts) = (options.cuts(), more.inherits_cuts);
-        let plan = bootstrap::Plan { members, cuts, inherits_cuts, replicas: options.replicas };
+        let plan = bootstrap::Plan { members, cuts, inherits_cuts, replicas: options.replicas, is_list_plain };
         let starting = Starting { env: &env, this: &this, client: &client, metrics, peers, options: &options, plan, dir };
         match starting.run(sockets, changes, &mut running).await {
             Ok(addr) => {
@@ -349,12 +364,13 @@ impl Node {
     /// Waits until the data directory is deleted, moved or replaced while the node runs, and returns the reason. The node
     /// then no longer takes part, and must be restarted. With an empty directory, it joins as a new node.
     ///
-    /// It also returns, with the kind `Unavailable`, if this node has no data and discovers that another member has a restored
-    /// cluster. The next start joins that cluster. If a new cluster was created alongside a restored one, it returns on the nodes
-    /// of one of the two clusters, and the message explains how to proceed.
+    /// It also returns, with the kind `Unavailable`, if the next start will join the cluster as a new node: stop the node and
+    /// start it again with the same options. That happens when a former member has been [readmitted](Client::readmit), and when a
+    /// node without data discovers a cluster that it should join, such as a restored one. If a new cluster was created alongside
+    /// a restored one, it returns on the nodes of one of the two clusters, and the message explains how to proceed.
     pub async fn lost(&self) -> Error {
         let why = self.this.lost().await;
-        Error::new(if why == restored::START_AGAIN { ErrorKind::Unavailable } else { ErrorKind::Storage }, why)
+        Error::new(if self.this.may_start_again() { ErrorKind::Unavailable } else { ErrorKind::Storage }, why)
     }
 
     /// The replicas, for tools that observe a node from inside its process; `None` once it has stopped. Holding them
@@ -387,15 +403,6 @@ impl Drop for Node {
     }
 }
 
-/// Returns the address at which others reach this node: `advertise` if set, otherwise its address in `members`, otherwise
-/// the one it listens on.
-fn advertised(options: &NodeOptions, identity: Option<&Identity>, listening: &str) -> String {
-    let remembered = identity.into_iter().flat_map(|identity| identity.members.iter().filter(|(id, _)| *id == identity.node));
-    let stated = options.members.iter().filter(|(id, _)| *id == options.node_id);
-    let member = stated.chain(remembered).map(|(_, addr)| addr.clone()).next();
-    options.advertise.clone().or(member).unwrap_or_else(|| listening.to_owned())
-}
-
 /// Builds the TLS acceptor of the HTTP port. The port serves before the data directory is open, so its certificate contains no
 /// store id.
 fn http_acceptor(env: &Env, options: &NodeOptions, sockets: &Sockets) -> Result<Option<Acceptor>, Error> {
@@ -413,16 +420,20 @@ struct Opened {
     known: Option<Identity>,
     store: StoreId,
     rules: Policy,
+    readmitted: Option<Readmitted>,
 }
 
-async fn open_dir(env: &Env, options: &NodeOptions) -> Result<Opened, Error> {
+/// If the node `finds_itself` in the list of members, its id is checked later.
+async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Result<Opened, Error> {
     let (dirs, options, seed) = (env.data_dirs.clone(), options.clone(), env.seed);
     env.blocking(move || {
         let dir = dirs.open(&options.data_dir)?;
-        let known = Identity::open(dir.as_ref(), &options)?;
+        let readmitted = Readmitted::resume(dir.as_ref())?;
+        let any_node = finds_itself.then(|| NodeOptions { node_id: NodeId(1), members: Vec::new(), ..options.clone() });
+        let known = Identity::open(dir.as_ref(), any_node.as_ref().unwrap_or(&options))?;
         let store = known.as_ref().map_or_else(|| identity::new_store(dir.as_ref(), seed), |known| Ok(known.store))?;
         let rules = directory::rules::open(dir.as_ref(), known.is_none(), &options)?;
-        Ok(Opened { last_members: directory::members::read(dir.as_ref()), dir, known, store, rules })
+        Ok(Opened { last_members: directory::members::read(dir.as_ref()), dir, known, store, rules, readmitted })
     })
     .await?
 }

@@ -33,8 +33,9 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 /// mistaken for the original.
 const COUNT_EVERY: Duration = Duration::from_secs(30);
 
-/// Runs until the node stops, or has lost its directory.
-pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
+/// Runs until the node stops, or has lost its directory. With `finds_itself`, the node was given no id, so it is no failure if
+/// it turns out to need a new one.
+pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: bool) {
     let (mut written, mut written_at) = (this.incarnation(), Instant::now());
     let (mut is_refused, mut is_registered) = (false, false);
     loop {
@@ -45,7 +46,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
             () = this.refused(), if !is_refused => {
                 is_refused = true;
                 if let Some(why) = begin_again(&this, &dir).await {
-                    return this.note_lost(why);
+                    return if finds_itself { this.note_start_again(why) } else { this.note_lost(why) };
                 }
             }
             () = this.stopping().cancelled() => return,

@@ -8,14 +8,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kontiki_types::replication::Replication;
 use kontiki_types::{NodeId, NodeState, PartitionId, PartitionMap};
 
 /// What this node knows about the cluster.
 pub(crate) struct Observed<'a> {
     pub node: NodeId,
     pub map: &'a PartitionMap,
-    /// The replication factor, or 0 if this node does not know it.
-    pub factor: usize,
+    /// The replication factors. They are 0 if this node does not know them.
+    pub replication: &'a Replication,
     /// The other members that answered their last ping.
     pub reachable: BTreeSet<NodeId>,
     /// The working replicas of this node, each with its leader. This node counts as the leader only while a majority
@@ -36,10 +37,8 @@ impl Observed<'_> {
         let at_zone_risk: BTreeSet<_> = self.map.zone_risks().into_values().flatten().collect();
         let mut counts = Redundancy { at_zone_risk: at_zone_risk.len(), ..Redundancy::default() };
         let active = self.map.nodes.iter().filter(|node| node.state == NodeState::Active).count();
-        // Like the placement driver, round down to an odd number: a cluster of two nodes keeps one replica per partition.
-        let possible = self.factor.min(active);
-        let wanted = possible.saturating_sub(1) | (possible & 1);
         for descriptor in &self.map.partitions {
+            let wanted = self.replication.possible(descriptor, active);
             let own = self.leaders.get(&descriptor.id);
             let is_available = |node: NodeId| if node == self.node { own.is_some() } else { self.reachable.contains(&node) };
             let voters = || descriptor.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node);
@@ -57,7 +56,7 @@ impl Observed<'_> {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_types::{Descriptor, KeyRange, NodeInfo};
+    use kontiki_types::{Descriptor, KeyRange, NamespaceId, NodeInfo};
 
     use super::*;
 
@@ -70,7 +69,7 @@ mod tests {
         let observed = Observed {
             node: NodeId(1),
             map: &PartitionMap::new(vec![descriptor], nodes),
-            factor: 3,
+            replication: &Replication::new(3, BTreeMap::new()),
             reachable: reachable.iter().copied().map(NodeId).collect(),
             leaders: own.map(|leader| (PartitionId(2), leader.map(NodeId))).into_iter().collect(),
         };
@@ -84,6 +83,19 @@ mod tests {
         assert_eq!(judged(2, &[1], &[2], Some(Some(1))), (false, false));
         assert_eq!(judged(3, &[1], &[2, 3], Some(Some(1))), (true, false));
         assert_eq!(judged(5, &[1, 2, 3], &[2, 3], Some(Some(2))), (false, false), "the unreachable nodes hold nothing");
+    }
+
+    #[test]
+    fn a_partition_is_judged_by_the_factor_of_its_namespace() {
+        let nodes = [1, 2, 3, 4, 5].map(NodeId);
+        let descriptor = Descriptor::new(PartitionId(2), KeyRange::namespace(NamespaceId(2)), &nodes[..3]);
+        let map = PartitionMap::new(vec![descriptor], nodes.map(|id| NodeInfo { id, ..NodeInfo::default() }).to_vec());
+        let lacking = |cluster, own| {
+            let replication = &Replication::new(cluster, [(NamespaceId(2), own)].into());
+            let (reachable, leaders) = (nodes.into(), [(PartitionId(2), Some(nodes[0]))].into());
+            Observed { node: nodes[0], map: &map, replication, reachable, leaders }.redundancy().under_replicated
+        };
+        assert_eq!([lacking(3, 5), lacking(5, 3)], [1, 0]);
     }
 
     #[test]

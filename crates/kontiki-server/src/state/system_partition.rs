@@ -1,14 +1,16 @@
 //! The content of the system partition, as read from this node's replica.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kontiki_storage::machine::MachineReader;
 use kontiki_storage::system;
+use kontiki_storage::system::membership::{read_namespace_replicas, read_readmitted};
 use kontiki_storage::system::partitioning::{Partitioning, read_merges_unknown, read_reasons};
 use kontiki_types::partitioning::BoundaryReason;
 use kontiki_types::read::ReadData;
-use kontiki_types::{Bytes, ClusterId, Fault, PartitionMap, Read, encoding};
+use kontiki_types::replication::{Replication, odd};
+use kontiki_types::{Bytes, ClusterId, Fault, NodeId, PartitionMap, Read, encoding};
 use serde::{Deserialize, Serialize};
 
 /// What the key `cluster` of the system partition holds.
@@ -18,7 +20,7 @@ pub struct ClusterRecord {
     pub id: ClusterId,
     /// The cluster's name.
     pub name: String,
-    /// How many replicas each partition should have, as soon as there are nodes for them.
+    /// The cluster's replication factor: how many replicas a partition should have, as soon as there are nodes for them.
     pub replicas: u32,
 }
 
@@ -27,8 +29,12 @@ pub struct ClusterRecord {
 pub(crate) struct Held {
     /// The map.
     pub map: Arc<PartitionMap>,
-    /// The target number of replicas per partition, or 0 if there is no cluster yet.
+    /// The cluster's replication factor as it was given, or 0 if there is no cluster yet.
     pub replicas: u32,
+    /// The replication factors that are in effect, which are odd.
+    pub replication: Arc<Replication>,
+    /// The former members that an operator has readmitted.
+    pub readmitted: Arc<BTreeSet<NodeId>>,
     /// The settings and state for splits and merges.
     pub partitioning: Arc<Partitioning>,
     /// For each split key, the reason why the cluster split there.
@@ -44,7 +50,9 @@ impl Held {
         let partitioning = Arc::new(Partitioning::read(system)?);
         let (reasons, merges_unknown) = (Arc::new(read_reasons(system)?), read_merges_unknown(system)?);
         let replicas = cluster_record(system).map_or(0, |record| record.replicas);
-        Ok(Self { map, partitioning, reasons, merges_unknown, replicas })
+        let replication = Arc::new(Replication::new(odd(replicas as usize) as u32, read_namespace_replicas(system)?));
+        let readmitted = Arc::new(read_readmitted(system)?);
+        Ok(Self { map, partitioning, reasons, merges_unknown, replicas, replication, readmitted })
     }
 }
 

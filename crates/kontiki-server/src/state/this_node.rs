@@ -6,7 +6,7 @@ mod namespaces;
 mod status;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -70,6 +70,8 @@ struct Inner {
     counted: AtomicU64,
     /// Set when the data directory has been deleted, moved or replaced.
     lost: CancellationToken,
+    /// Whether the next start overcomes the loss.
+    may_start_again: AtomicBool,
     /// Why the other members do not use the address of this node.
     unannounced: Mutex<Option<String>>,
     /// What the node is still waiting for after its start, or `None` once its replicas have caught up.
@@ -155,6 +157,7 @@ impl ThisNode {
             excluded: Mutex::default(),
             refused: CancellationToken::new(),
             lost: CancellationToken::new(),
+            may_start_again: AtomicBool::new(false),
             unannounced: Mutex::default(),
             catching_up: Mutex::new(Some("its replicas have not been checked yet".to_owned())),
             held: Mutex::default(),
@@ -521,6 +524,17 @@ impl ThisNode {
     pub(crate) fn note_lost(&self, why: String) {
         self.note_excluded(why);
         self.inner.lost.cancel();
+    }
+
+    /// Like [`ThisNode::note_lost`], for a data directory whose next start joins the cluster as a new node.
+    pub(crate) fn note_start_again(&self, why: String) {
+        self.inner.may_start_again.store(true, Ordering::Release);
+        self.note_lost(why);
+    }
+
+    /// Returns whether [`ThisNode::note_start_again`] was called.
+    pub(crate) fn may_start_again(&self) -> bool {
+        self.inner.may_start_again.load(Ordering::Acquire)
     }
 
     /// Waits until the data directory is lost, and returns what happened to it.

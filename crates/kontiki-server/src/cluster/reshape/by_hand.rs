@@ -7,7 +7,7 @@ use kontiki_placement::first_leader;
 use kontiki_storage::system::partitioning::{delete_cut, put_cut, put_merges_unknown};
 use kontiki_types::partitioning::{BoundaryReason, PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, key, limits};
+use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, Reject, key, limits};
 use tokio::time::{Instant, sleep};
 
 use super::{Reshaper, map_update, reports};
@@ -138,6 +138,11 @@ impl Reshaper<'_> {
     }
 
     async fn merge_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
+        if self.this.held(self.system).await?.replication.bounds().contains(&at) {
+            let why =
+                "the namespaces on both sides have different numbers of replicas; give them the same with `kontiki replicas set`";
+            return Err(Reject::invalid(why).into());
+        }
         let (Around { own, before }, _) = self.settled(&at, Bound::Remove).await?;
         let mut reshaped = Reshaped::new(false, vec![own.clone()]);
         if let Some(left) = before {

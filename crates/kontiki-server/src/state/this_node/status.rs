@@ -11,6 +11,7 @@ use kontiki_types::{Descriptor, PartitionId, Version};
 use super::ThisNode;
 use crate::state::metrics::{Form, HealthMetrics};
 use crate::state::redundancy::Observed;
+use crate::state::system_partition::Held;
 
 impl ThisNode {
     /// Returns why the node as a whole has failed, if it has. Faults of individual replicas are in [`ThisNode::now`].
@@ -108,8 +109,15 @@ impl ThisNode {
             cluster_level: self.level().now(),
             earlier_starts: self.earlier_starts(),
             access: self.access_status(),
-            replicas: self.inner.held.lock().as_ref().map_or(0, |(_, held)| held.replicas),
+            replicas: self.last_held().map_or(0, |held| held.replicas),
         }
+    }
+
+    /// Returns the content of the system partition when it was last read here. Returns `None` if this node no longer has a
+    /// replica of it, because the replication factors may have changed since.
+    fn last_held(&self) -> Option<Held> {
+        self.replica(PartitionId::SYSTEM)?;
+        self.inner.held.lock().as_ref().map(|(_, held)| held.clone())
     }
 
     /// Renders the node's metrics. It waits neither for the disk nor for another node.
@@ -119,10 +127,11 @@ impl ThisNode {
             group.leader().filter(|leader| *leader != self.node() || group.has_led_within(self.inner.parts.led_within))
         };
         let working = self.replicas().into_iter().filter(|group| group.fault().is_none());
+        let replication = self.last_held().map(|held| held.replication).unwrap_or_default();
         let observed = Observed {
             node: self.node(),
             map: &self.map_copy().current(),
-            factor: status.replicas as usize,
+            replication: &replication,
             reachable: peers_up.iter().filter(|(_, is_up)| **is_up).map(|(peer, _)| *peer).collect(),
             leaders: working.map(|group| (group.partition(), leader(&group))).collect(),
         };

@@ -1,0 +1,174 @@
+//! Lets a node that was decommissioned or removed return as a new node, once an operator has readmitted its address.
+//!
+//! ```text
+//!   operator        readmit ── the system partition records it, until a node joins at that address
+//!   former member   learns from its map that it is one ── asks each second ── READMITTED ── starts again ── joins
+//! ```
+//!
+//! **Invariant:** a node sets its data aside only on two separate findings: its map lists it as a former member, and the leader
+//! of the system partition, confirmed by a quorum, lists its address as readmitted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use kontiki_client::{ClientOptions, Dial, Endpoint as _, NodeRequest, NodeResponse};
+use kontiki_storage::system;
+use kontiki_storage::system::membership::set_readmitted;
+use kontiki_types::access::Need;
+use kontiki_types::{
+    Bytes, CallError, ClusterId, Condition, Level, NodeInfo, NodeState, Op, PartitionId, PartitionMap, Reject, address, key,
+};
+use tokio::time::sleep;
+
+use crate::base::env::DataDir;
+use crate::base::remote::remote;
+use crate::cluster::system_write::node_is;
+use crate::cluster::{access_change, audit};
+use crate::directory::readmitted::Readmitted;
+use crate::state::origin::Origin;
+use crate::state::system_partition::Held;
+use crate::state::this_node::ThisNode;
+
+/// The interval at which a former member asks whether it has been readmitted.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+/// The timeout of that request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Records the readmission of the former member at `addr`. This node must lead the system partition.
+pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Result<(), CallError> {
+    this.level().check(Level::MEMBERSHIP)?;
+    let system = access_change::newest(this).await?;
+    this.authorize(origin, "Cluster/Readmit", Need::Admin)?;
+    let held = this.held(&system).await?;
+    let Some(former) = to_readmit(&held.map, addr)?.filter(|former| !held.readmitted.contains(&former.id)) else { return Ok(()) };
+    // The second condition fails if a node has joined meanwhile, perhaps at this address.
+    let conditions = vec![node_is(former), Condition::Absent { key: system::node_key(held.map.next_node()) }];
+    let change = format!("readmit node {} at {}", former.id, key::display(former.addr.as_bytes()));
+    audit::write(this, &system, (&this.caller_name(origin), &change), conditions, vec![set_readmitted(former.id, true)]).await
+}
+
+/// Returns the former member at an address, or `None` if a new node has already taken its place.
+fn to_readmit<'a>(map: &'a PartitionMap, addr: &str) -> Result<Option<&'a NodeInfo>, Reject> {
+    let Some(node) = map.node_at(addr) else {
+        return Err(Reject::invalid(format!(
+            "no node has had the address `{}`; `kontiki node list` shows the addresses, and a node at a new one needs no readmission",
+            key::display(addr.as_bytes())
+        )));
+    };
+    let (id, addr) = (node.id, &node.addr);
+    let has_returned = || map.nodes.iter().any(|other| !other.state.is_member() && address::same(&other.addr, addr));
+    match node.state {
+        NodeState::Lost | NodeState::Gone => Ok(Some(node)),
+        NodeState::Active if has_returned() => Ok(None),
+        NodeState::Active => Err(Reject::invalid(format!(
+            "{id} at {addr} is a member; only a node that was decommissioned or removed can be readmitted"
+        ))),
+        NodeState::Leaving => Err(Reject::invalid(format!(
+            "{id} at {addr} is still being decommissioned; wait for that with `kontiki node decommission {id} --wait`"
+        ))),
+    }
+}
+
+/// Returns the readmitted addresses that no member has.
+pub(crate) fn open(held: &Held) -> Vec<String> {
+    let is_free = |former: &&NodeInfo| held.map.node_at(&former.addr).is_some_and(|there| !there.state.is_member());
+    held.readmitted.iter().filter_map(|id| held.map.node(*id)).filter(is_free).map(|former| former.addr.clone()).collect()
+}
+
+/// Returns the operations that end the readmission of an address, if there is one.
+pub(crate) fn ended(held: &Held, addr: &str) -> Vec<Op<Bytes>> {
+    let there = held.readmitted.iter().filter_map(|id| held.map.node(*id)).filter(|former| address::same(&former.addr, addr));
+    there.map(|former| set_readmitted(former.id, false)).collect()
+}
+
+/// Asks the leader of the system partition, which is one of its holders in `map`, whether an address has been readmitted.
+pub(crate) async fn is_readmitted(
+    dial: &Arc<dyn Dial>,
+    cluster: Option<ClusterId>,
+    map: &PartitionMap,
+    addr: &str,
+) -> Result<bool, CallError> {
+    let mut asked = FuturesUnordered::new();
+    for replica in map.get(PartitionId::SYSTEM).map_or(&[][..], |system| system.replicas.as_slice()) {
+        if let Some(holder) = map.node(replica.node).filter(|holder| holder.state.is_member()) {
+            asked.push(
+                remote(dial, &holder.addr, cluster, &ClientOptions::default())?
+                    .handle(NodeRequest::Readmissions, REQUEST_TIMEOUT),
+            );
+        }
+    }
+    while let Some(answer) = asked.next().await {
+        if let Ok(NodeResponse::Readmissions(addrs)) = answer {
+            return Ok(addrs.iter().any(|readmitted| address::same(readmitted, addr)));
+        }
+    }
+    Err(CallError::unavailable("the leader of the system partition does not say which addresses are readmitted"))
+}
+
+/// Waits until this node is a former member and has been readmitted, and then asks for a restart. Ends when the node stops.
+pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
+    let waiting = async {
+        this.refused().await;
+        while !this.is_lost() {
+            if let Err(why) = look(&this, &dir).await {
+                tracing::debug!(why, "it is not known whether this node has been readmitted");
+            }
+            sleep(ASK_EVERY).await;
+        }
+    };
+    this.stopping().run_until_cancelled(waiting).await;
+}
+
+async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Result<(), String> {
+    let (map, node, identity, addr) = (this.map_copy().current(), this.node(), this.identity(), this.info().addr);
+    let is_former = map.node(node).is_some_and(|own| !own.state.is_member());
+    // A program that does not know the cluster's level could not join.
+    if !is_former || !(Level::MEMBERSHIP..=this.level().known()).contains(&map.level) {
+        return Ok(());
+    }
+    let is_readmitted = is_readmitted(this.dial(), Some(identity.cluster), &map, &addr).await;
+    if !is_readmitted.map_err(|error| error.to_string())? || this.is_lost() {
+        return Ok(());
+    }
+    let (store, cluster_name, members) = (identity.store, identity.cluster_name.clone(), this.map_copy().others(node));
+    let (readmitted, dir) = (Readmitted { node, store, cluster_name, members }, dir.clone());
+    match this.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
+        Ok(()) => this.note_start_again(format!(
+            "{node} was readmitted: start this node again, and it sets its data aside and joins as a new one"
+        )),
+        Err(error) => this.note_excluded(format!("{node} was readmitted, but cannot return yet: {error}")),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn only_the_address_of_a_former_member_is_readmitted() {
+        let readmitted = |states: &[NodeState]| {
+            let node = |(id, state): (u64, &NodeState)| NodeInfo {
+                id: NodeId(id),
+                addr: "db:1".to_owned(),
+                state: *state,
+                ..NodeInfo::default()
+            };
+            let map = PartitionMap::new(vec![], (1..).zip(states).map(node).collect());
+            to_readmit(&map, "DB:1").map(|former| former.map(|former| former.id.0)).map_err(|reject| reject.to_string())
+        };
+        assert_eq!(readmitted(&[NodeState::Gone, NodeState::Lost]), Ok(Some(2)));
+        assert_eq!(readmitted(&[NodeState::Gone, NodeState::Active]), Ok(None), "a repeated request");
+        for (states, why) in [
+            (&[][..], "no node has had the address `DB:1`"),
+            (&[NodeState::Active][..], "n1 at db:1 is a member"),
+            (&[NodeState::Gone, NodeState::Leaving][..], "n2 at db:1 is still being decommissioned"),
+        ] {
+            assert!(readmitted(states).is_err_and(|refusal| refusal.contains(why)), "{:?}", readmitted(states));
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The file READMITTED, by which a former member becomes a new node. The running node only writes the file. The next start does
+//! the rest, before anything is open.
+//!
+//! ```text
+//!   READMITTED ── the log, the data and the small files move to former-node-*, IDENTITY last ── JOINING ── IDENTITY
+//!       └ stays until the new IDENTITY is stored, so that every start resumes, and none creates a cluster
+//! ```
+//!
+//! **Invariant:** the former member's data is only moved. It is deleted when the next node in this directory is readmitted.
+
+use kontiki_types::{Error, NodeId, StoreId};
+use serde::{Deserialize, Serialize};
+
+use crate::base::env::DataDir;
+use crate::base::layout::{
+    ACCESS_FILE, FORMER_PREFIX, IDENTITY_FILE, JOINING_FILE, LINEAGE_FILE, MEMBERS_FILE, OPENED_FILE, READMITTED_FILE,
+    RESTORED_FILE, SAW_CLUSTER_FILE, STARTS_FILE, new_name,
+};
+use crate::base::small_file::{self, io_error};
+use crate::directory::identity::Identity;
+
+/// The small files that belong to one node, in the order in which they are moved.
+const FILES: [&str; 9] = [
+    JOINING_FILE,
+    STARTS_FILE,
+    LINEAGE_FILE,
+    OPENED_FILE,
+    ACCESS_FILE,
+    MEMBERS_FILE,
+    RESTORED_FILE,
+    SAW_CLUSTER_FILE,
+    IDENTITY_FILE,
+];
+
+/// A former member that has learned of its readmission.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Readmitted {
+    pub node: NodeId,
+    pub store: StoreId,
+    pub cluster_name: String,
+    /// The addresses of the members. The node's options may name none.
+    pub members: Vec<String>,
+}
+
+impl Readmitted {
+    /// Stores the readmission durably. Blocking.
+    pub(crate) fn keep(&self, dir: &dyn DataDir) -> Result<(), Error> {
+        let kept = dir.root().and_then(|root| small_file::write(root.as_ref(), READMITTED_FILE, self));
+        kept.map_err(|error| io_error(dir.path(), &format!("has a file {READMITTED_FILE} that cannot be written"), error))
+    }
+
+    /// Returns the readmission that the directory has yet to use, after setting the former member's data aside. Blocking.
+    pub(crate) fn resume(dir: &dyn DataDir) -> Result<Option<Self>, Error> {
+        let entries = dir.entries().map_err(|error| io_error(dir.path(), "cannot be listed", error))?;
+        let has = |file: &str| entries.iter().any(|name| name == file);
+        if !has(READMITTED_FILE) {
+            return Ok(None);
+        }
+        let found: Self = small_file::read(dir, READMITTED_FILE, "empty the directory, and start the node with `join`")?;
+        if has(IDENTITY_FILE) && Identity::load(dir)?.store != found.store {
+            return Self::finish(dir).map(|()| None);
+        }
+        if has(IDENTITY_FILE) || !has(JOINING_FILE) {
+            let folder = format!("{FORMER_PREFIX}{}-{}", found.node.0, found.store);
+            let files: Vec<_> = FILES.into_iter().flat_map(|file| [new_name(file), file.to_owned()]).collect();
+            let fail = |error| io_error(dir.path(), &format!("has the data of {}, which cannot be set aside", found.node), error);
+            dir.set_aside(&folder, &files).map_err(fail)?;
+            let kept = dir.path().join(folder);
+            tracing::warn!(
+                "{} was readmitted, and joins as a new node; its former data is in {}, which you may delete",
+                found.node,
+                kept.display()
+            );
+        }
+        Ok(Some(found))
+    }
+
+    /// Removes the file, once the directory has its new identity. Blocking.
+    pub(crate) fn finish(dir: &dyn DataDir) -> Result<(), Error> {
+        let removed = dir.root().and_then(|root| root.remove(READMITTED_FILE).and_then(|()| root.sync_dir()));
+        removed.map_err(|error| io_error(dir.path(), &format!("has a file {READMITTED_FILE} that cannot be removed"), error))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "the tests arrange and inspect a real directory")]
+mod tests {
+    use std::fs;
+    use std::path::{Path, PathBuf};
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::base::env::Env;
+    use crate::base::options::NodeOptions;
+    use crate::directory::identity::new_store;
+
+    /// Gives the directory an identity, data and a readmission. Returns the folder that the data is meant to move to.
+    fn readmit(dir: &dyn DataDir, seed: u64) -> PathBuf {
+        let identity = Identity::founder(&NodeOptions::default(), new_store(dir, seed).expect("a store"), seed);
+        identity.keep(dir).expect("kept");
+        for part in ["log", "data"] {
+            fs::create_dir(dir.path().join(part)).expect("it is new");
+            fs::write(dir.path().join(part).join("file"), part).expect("written");
+        }
+        fs::write(dir.path().join(STARTS_FILE), "").expect("written");
+        let Identity { node, store, cluster_name, .. } = identity;
+        Readmitted { node, store, cluster_name, members: vec!["a:1".to_owned()] }.keep(dir).expect("kept");
+        dir.path().join(format!("former-node-1-{store}"))
+    }
+
+    fn open(path: &Path) -> Arc<dyn DataDir> {
+        Env::production().data_dirs.open(path).expect("it is Kontiki's")
+    }
+
+    #[test]
+    fn a_start_resumes_wherever_the_move_was_interrupted() {
+        let order = ["log", "data", STARTS_FILE, IDENTITY_FILE];
+        for moved in 0..=order.len() {
+            let folder = tempfile::tempdir().expect("a folder");
+            let aside = readmit(open(folder.path()).as_ref(), 1);
+            fs::write(folder.path().join("notes"), "the operator's").expect("written");
+            fs::create_dir(&aside).expect("it is new");
+            order[..moved].iter().for_each(|name| fs::rename(folder.path().join(name), aside.join(name)).expect("moved"));
+
+            let dir = open(folder.path());
+            assert!(Readmitted::resume(dir.as_ref()).expect("resumes").is_some());
+            assert_eq!(Identity::open(dir.as_ref(), &NodeOptions::default()).expect("it is Kontiki's"), None);
+            assert!(order.iter().all(|name| aside.join(name).exists() && !folder.path().join(name).exists()), "after {moved}");
+            assert_eq!(fs::read_to_string(aside.join("data/file")).expect("it is kept"), "data");
+            assert!(folder.path().join("notes").exists());
+        }
+    }
+
+    #[test]
+    fn a_readmission_is_used_once_and_only_the_last_data_is_kept() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let dir = open(folder.path());
+        let resumes = || Readmitted::resume(dir.as_ref()).expect("resumes").is_some();
+        let first = readmit(dir.as_ref(), 1);
+        assert!(resumes());
+        let store = new_store(dir.as_ref(), 2).expect("a store");
+        assert!(resumes() && new_store(dir.as_ref(), 3).expect("a store") == store, "a repeated join asks as the same store");
+        Identity::founder(&NodeOptions::default(), store, 2).keep(dir.as_ref()).expect("kept");
+        assert!(!resumes() && folder.path().join(IDENTITY_FILE).exists() && !folder.path().join(READMITTED_FILE).exists());
+        assert!(first.exists());
+
+        let second = readmit(dir.as_ref(), 4);
+        assert!(resumes() && second.join("log/file").exists() && !first.exists());
+    }
+}

@@ -1,0 +1,272 @@
+//! Finds a node that was given no id in the list of members, by its address. The options are then rewritten to those of a listed
+//! member or of a node that joins, so the rest of the node need not know how it was started.
+//!
+//! ```text
+//!   its address is listed, or a listed address leads to its port ──> `node_id` and `members`
+//!   it is not listed, or its directory does not come from this list ──> `join`
+//! ```
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_client::Dial;
+use kontiki_types::{Error, ErrorKind, NodeId, StoreId, address};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{sleep, timeout};
+
+use crate::base::env::Listener;
+use crate::base::options::NodeOptions;
+use crate::directory::identity::Identity;
+
+/// The id of a node whose options give none.
+const FIRST: NodeId = NodeId(1);
+/// How long a node waits for its own answer at a listed address.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the port waits to see whether a connection is such a probe. Other callers send a request at once.
+const SILENCE_MAX: Duration = Duration::from_millis(200);
+
+/// How a node is told which member it is.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Naming {
+    /// Whether it was given no id.
+    pub(super) finds_itself: bool,
+    /// Whether the members were given without ids.
+    pub(super) is_list_plain: bool,
+}
+
+/// The list of members of a node that looks for itself in it.
+#[derive(Clone, Debug)]
+pub(super) struct MemberList {
+    /// Sorted by id.
+    members: Vec<(NodeId, String)>,
+    /// The entry that has this node's address, if one is known.
+    pub(super) own: Option<NodeId>,
+    /// Whether the ids follow from the order of the addresses. They then mean nothing in a cluster that had another list.
+    pub(super) is_plain: bool,
+}
+
+impl MemberList {
+    /// Checks the options, and returns their list if the node has to find itself in it. If so, `options.node_id` is provisional
+    /// until [`MemberList::resolve`].
+    pub(super) fn of(options: &mut NodeOptions, naming: Naming) -> Result<Option<Self>, Error> {
+        let config = |message: String| Error::new(ErrorKind::Config, message);
+        let (has_id, is_plain) = (!naming.finds_itself || options.node_id != FIRST, naming.is_list_plain);
+        if options.members.is_empty() || (has_id && !is_plain) {
+            return options.check().map(|()| None);
+        }
+        if has_id {
+            return Err(config("node_id is given, but members lists only addresses; leave node_id out".to_owned()));
+        }
+        if !has_own_address(options) {
+            let (listen, advice) = (&options.listen, "set advertise to its address in that list");
+            if is_plain {
+                return Err(config(format!(
+                    "listen is {listen}, which does not tell which of the members this node is; {advice}"
+                )));
+            }
+            if options.members.len() > 1 {
+                tracing::warn!("this node is {FIRST}, because listen is {listen} and no node_id is given; otherwise {advice}");
+            }
+            return options.check().map(|()| None);
+        }
+        if is_plain {
+            let sorted: BTreeSet<_> = options.members.iter().map(|(_, addr)| addr.clone()).collect();
+            // A repeated address is left for the check to refuse.
+            if sorted.len() == options.members.len() {
+                options.members = (1..).map(NodeId).zip(sorted).collect();
+            }
+        }
+        options.members.sort();
+        let members = options.members.clone();
+        options.node_id = members[0].0;
+        options.check()?;
+        let mut spellings = BTreeSet::new();
+        if let Some((_, twice)) = members.iter().find(|(_, addr)| !spellings.insert(address::canonical(addr))) {
+            return Err(config(format!("members lists the address {twice} twice, spelt differently; each node has its own")));
+        }
+        let entry = |own: &String| members.iter().find(|(_, addr)| address::same(addr, own)).map(|(id, _)| *id);
+        let own = options.advertise.iter().chain([&options.listen]).find_map(entry);
+        options.node_id = own.unwrap_or_default();
+        Ok(Some(Self { members, own, is_plain }))
+    }
+
+    /// Decides whether the node runs as a listed member, and rewrites the options. `known` is the directory's identity, unless
+    /// the directory is new.
+    pub(super) async fn resolve(
+        &mut self,
+        options: &mut NodeOptions,
+        (known, store): (Option<&mut Identity>, StoreId),
+        dial: &Arc<dyn Dial>,
+        listener: &mut dyn Listener,
+    ) -> Result<(), Error> {
+        if self.own.is_none() && known.as_ref().is_none_or(|known| known.is_restored()) {
+            let found = tokio::select! {
+                found = self.probe(dial, store) => found,
+                never = answer_probes(listener, store) => match never {},
+            };
+            self.own = found;
+        }
+        let Some(known) = known else {
+            self.apply(self.own, options);
+            return Ok(());
+        };
+        self.apply(self.id_of(known), options);
+        if known.is_restored() {
+            known.former = Some(options.node_id);
+        }
+        known.check(&options.data_dir, options)
+    }
+
+    /// Returns the entry under which an existing directory runs, or `None` if it only uses the list to find other nodes.
+    fn id_of(&self, known: &Identity) -> Option<NodeId> {
+        let is_listed = |id: &NodeId| self.members.iter().any(|(listed, _)| listed == id);
+        if known.is_restored() {
+            return self.own.or(Some(FIRST).filter(|first| !self.is_plain && is_listed(first)));
+        }
+        let is_its_list = !self.is_plain || (!known.joined && known.members == self.members);
+        let stated = if known.joined { known.former } else { Some(known.node) };
+        // If the address is that of another entry, directories were mixed up, which the check of the identity reports.
+        stated.filter(|id| is_its_list && is_listed(id)).map(|id| self.own.unwrap_or(id))
+    }
+
+    /// Rewrites the options to those of the member `id` or, without one, to those of a node that joins the listed ones.
+    pub(super) fn apply(&self, id: Option<NodeId>, options: &mut NodeOptions) {
+        options.node_id = id.unwrap_or(FIRST);
+        if id.is_some() {
+            (options.members, options.join) = (self.members.clone(), Vec::new());
+            return;
+        }
+        let (own, others): (Vec<_>, Vec<_>) = self.members.iter().cloned().partition(|(id, _)| Some(*id) == self.own);
+        options.advertise = options.advertise.take().or(own.into_iter().map(|(_, addr)| addr).next());
+        (options.members, options.join) = (Vec::new(), others.into_iter().map(|(_, addr)| addr).collect());
+    }
+
+    /// Returns whether the node is member 1 of a numbered list. That is the default id, so its command means the same as one that
+    /// gives the id, and its empty directory joins without a readmission.
+    pub(super) fn is_first_by_default(&self) -> bool {
+        !self.is_plain && self.own == Some(FIRST)
+    }
+
+    /// Returns the entry whose address leads to this node's port, on which [`answer_probes`] must be running. This recognizes a
+    /// name for an IP address, a short name, and a forwarded port. The probe sends nothing, so other nodes take no notice of it.
+    pub(super) async fn probe(&self, dial: &Arc<dyn Dial>, store: StoreId) -> Option<NodeId> {
+        let mut probes = Vec::new();
+        for (id, addr) in &self.members {
+            let (id, connecting) = (*id, dial.dial(addr.clone()));
+            let answer = async move {
+                let (mut connection, mut told) = (connecting.await?, StoreId::default());
+                connection.shutdown().await?;
+                connection.read_exact(&mut told.0).await?;
+                Ok::<_, io::Error>((told == store).then_some(id))
+            };
+            probes.push(timeout(PROBE_TIMEOUT, answer));
+        }
+        join_all(probes).await.into_iter().find_map(|answer| answer.ok()?.ok()?)
+    }
+}
+
+/// Sends the directory's store id to each caller that sends nothing, and closes all connections.
+pub(super) async fn answer_probes(listener: &mut dyn Listener, store: StoreId) -> Infallible {
+    loop {
+        let Ok(mut accepted) = listener.accept().await else {
+            sleep(SILENCE_MAX).await;
+            continue;
+        };
+        let answer = async move {
+            let mut first = [0];
+            if accepted.io.read(&mut first).await? == 0 {
+                accepted.io.write_all(&store.0).await?;
+            }
+            Ok::<_, io::Error>(())
+        };
+        // A failure concerns only the caller.
+        let _ = timeout(SILENCE_MAX, answer).await;
+    }
+}
+
+/// Returns whether the options give an address that the listed members could reach this node at.
+fn has_own_address(options: &NodeOptions) -> bool {
+    let numeric = |addr: &str| address::canonical(addr).parse::<SocketAddr>().ok();
+    let lists_loopback = options.members.iter().any(|(_, addr)| numeric(addr).is_some_and(|addr| addr.ip().is_loopback()));
+    let is_usable = |at: SocketAddr| at.port() != 0 && !at.ip().is_unspecified() && (lists_loopback || !at.ip().is_loopback());
+    options.network && (options.advertise.is_some() || numeric(&options.listen).is_none_or(is_usable))
+}
+
+/// Returns the address at which others reach this node: `advertise` if set, otherwise its address in `members`, otherwise
+/// the one it listens on.
+pub(super) fn advertised(options: &NodeOptions, identity: Option<&Identity>, listening: &str) -> String {
+    let remembered = identity.into_iter().flat_map(|identity| identity.members.iter().filter(|(id, _)| *id == identity.node));
+    let stated = options.members.iter().filter(|(id, _)| *id == options.node_id);
+    let member = stated.chain(remembered).map(|(_, addr)| addr.clone()).next();
+    options.advertise.clone().or(member).unwrap_or_else(|| listening.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NUMBERED: Naming = Naming { finds_itself: true, is_list_plain: false };
+    const PLAIN: Naming = Naming { finds_itself: true, is_list_plain: true };
+
+    fn options(listen: &str, advertise: Option<&str>, members: &[&str]) -> NodeOptions {
+        NodeOptions {
+            data_dir: "data".into(),
+            listen: listen.to_owned(),
+            advertise: advertise.map(str::to_owned),
+            members: (1..).map(NodeId).zip(members.iter().map(|addr| (*addr).to_owned())).collect(),
+            ..NodeOptions::default()
+        }
+    }
+
+    fn list(advertise: &str, members: &[&str], naming: Naming) -> MemberList {
+        MemberList::of(&mut options("0.0.0.0:1", Some(advertise), members), naming).expect("valid").expect("it finds itself")
+    }
+
+    #[test]
+    fn a_node_finds_its_address_however_it_is_spelt_and_however_a_plain_list_is_ordered() {
+        assert_eq!(list("B.:1", &["c:1", "a:1", "b:1"], NUMBERED).own, Some(NodeId(3)));
+        assert_eq!(list("d:1", &["c:1", "a:1", "b:1"], NUMBERED).own, None);
+        let [one, other] = [["c:1", "a:1", "b:1"], ["b:1", "c:1", "a:1"]].map(|members| list("b:1", &members, PLAIN));
+        assert_eq!((one.own, other.own), (Some(NodeId(2)), Some(NodeId(2))));
+        assert_eq!(one.members, other.members);
+        let by_listen = MemberList::of(&mut options("127.0.0.1:2", None, &["localhost:1", "localhost:2"]), NUMBERED);
+        assert_eq!(by_listen.expect("valid").and_then(|list| list.own), Some(NodeId(2)));
+    }
+
+    #[test]
+    fn a_node_without_an_address_is_the_first_member_of_a_numbered_list_and_refuses_a_plain_one() {
+        for listen in ["0.0.0.0:1", "127.0.0.1:1"] {
+            let mut given = options(listen, None, &["a:1", "b:1"]);
+            assert!(MemberList::of(&mut given, NUMBERED).expect("valid").is_none() && given.node_id == FIRST);
+            let refused = MemberList::of(&mut given, PLAIN).expect_err("refused").to_string();
+            assert!(refused.contains("set advertise"), "{refused}");
+        }
+    }
+
+    #[test]
+    fn an_ambiguous_list_is_refused() {
+        let refused = |members: &[&str], naming| {
+            MemberList::of(&mut options("0.0.0.0:1", Some("a:1"), members), naming).expect_err("refused").to_string()
+        };
+        assert!(refused(&["a:1", "b:1", "a:1"], PLAIN).contains("twice"));
+        assert!(refused(&["a:1", "A.:1"], NUMBERED).contains("twice, spelt differently"));
+        assert!(refused(&["a:1"], Naming { finds_itself: false, ..PLAIN }).contains("leave node_id out"));
+    }
+
+    #[test]
+    fn a_directory_runs_as_a_listed_member_only_if_it_comes_from_that_list() {
+        let abc = ["a:1", "b:1", "c:1"];
+        let founder = Identity::founder(&NodeOptions { node_id: NodeId(2), ..options("b:1", None, &abc) }, StoreId::default(), 0);
+        let joined = |former| Identity { node: NodeId(4), joined: true, former, ..founder.clone() };
+        assert_eq!(list("b:1", &abc, PLAIN).id_of(&founder), Some(NodeId(2)));
+        assert_eq!(list("b:1", &["a:1", "aa:1", "b:1", "c:1"], PLAIN).id_of(&founder), None, "the list has grown");
+        assert_eq!(list("moved:1", &abc, NUMBERED).id_of(&founder), Some(NodeId(2)));
+        assert_eq!(list("b:1", &abc, NUMBERED).id_of(&joined(Some(NodeId(2)))), Some(NodeId(2)), "it has lost a disk");
+        assert_eq!(list("b:1", &abc, NUMBERED).id_of(&joined(None)), None);
+    }
+}
