@@ -15,6 +15,7 @@ mod import;
 mod keys;
 mod lease;
 mod lines;
+mod local_status;
 pub mod lock;
 mod machine;
 mod man_pages;
@@ -22,6 +23,7 @@ mod namespace;
 mod node;
 mod partition;
 mod recover;
+mod replicas;
 mod reports;
 mod restore;
 mod server;
@@ -51,6 +53,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
     let HighArgs { endpoints, credentials, namespace, output, encoding, timeout, explain, task, .. } = args;
     let explain = Explain(explain.then_some(output));
     let output = Output { format: output, encoding };
+    let asks_for_tls = credentials.needs_tls;
     let credentials = || CredentialSources::of_client(&credentials)?.load();
     let connect = async || connect(&endpoints, timeout, credentials()?).await;
     let namespace = namespace.as_deref();
@@ -99,6 +102,10 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::RestoreInto(asked) => restore::into(&connect().await?, namespace, output, asked).await,
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
+        Task::LocalStatus { has_endpoints } => {
+            let asked = local_status::Asked { endpoints: &endpoints, has_endpoints, asks_for_tls, timeout };
+            local_status::run(asked, credentials, output).await
+        }
         Task::Slow => slow::list(&connect().await?, output).await,
         Task::Check(partition) => check::run(&connect().await?, output, partition).await,
         Task::Console(listen) => console::run(with_keys().await?, output, listen).await,
@@ -106,9 +113,11 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Transactions => txn::list(&connect().await?, output).await,
         Task::Nodes => node::list(&connect().await?, output).await,
         Task::CanStop { nodes, wait } => node::can_stop(&connect().await?, output, &nodes, wait).await,
-        Task::Decommission { node, wait } => node::decommission(&connect().await?, output, node, wait).await,
-        Task::RemoveNode { node, force } => node::remove(&connect().await?, output, node, force).await,
-        Task::TransferLeader { partition, node } => cluster::transfer_leader(&connect().await?, output, partition, node).await,
+        Task::Decommission { node, wait } => node::decommission(&connect().await?, output, &node, wait).await,
+        Task::RemoveNode { node, force } => node::remove(&connect().await?, output, &node, force).await,
+        Task::Readmit(node) => node::readmit(&connect().await?, output, &node).await,
+        Task::Replicas(change) => replicas::run(&connect().await?, namespace, output, change).await,
+        Task::TransferLeader { partition, node } => cluster::transfer_leader(&connect().await?, output, partition, &node).await,
     }
 }
 

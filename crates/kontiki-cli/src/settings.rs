@@ -10,6 +10,7 @@ mod credentials;
 mod diagnostics;
 mod file;
 mod given;
+mod local;
 
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -25,6 +26,7 @@ pub use diagnostics::Diagnostics;
 pub use file::SettingList;
 use file::{SettingValue, SettingsFile};
 use given::{Given, Source, Sources, one_of};
+pub use local::LocalServer;
 
 use crate::args::{LogFormat, ServerArgs};
 use crate::encoding::Encoding;
@@ -54,6 +56,8 @@ pub struct ServerSettings {
     pub data: PathBuf,
     /// This node's id.
     pub node_id: NodeId,
+    /// Whether the id was given. Otherwise the node looks for its address in `members`.
+    pub has_node_id: bool,
     /// The address to serve gRPC on.
     pub listen: String,
     /// The gRPC address that other nodes and clients connect to.
@@ -66,6 +70,8 @@ pub struct ServerSettings {
     pub etcd: EtcdOptions,
     /// The initial members. Empty for a single-node cluster.
     pub members: Vec<(NodeId, String)>,
+    /// Whether the members were given without ids.
+    pub is_list_plain: bool,
     /// The addresses of an existing cluster to join, if any.
     pub join: Vec<String>,
     /// The node's zone.
@@ -159,7 +165,8 @@ impl ServerSettings {
 
     /// Returns the address at which others reach this node, as far as the settings tell.
     pub fn address(&self) -> &str {
-        let as_member = self.members.iter().find(|(id, _)| *id == self.node_id).map(|(_, address)| address);
+        let goes_by_id = self.has_node_id || addresses::on_loopback(self.listen.trim_start_matches("https://")).is_some();
+        let as_member = self.members.iter().find(|(id, _)| goes_by_id && *id == self.node_id).map(|(_, address)| address);
         self.advertise.as_ref().or(as_member).unwrap_or(&self.listen).trim_start_matches("https://")
     }
 
@@ -209,6 +216,7 @@ impl ServerSettings {
         let rules_max_age = read(rules_max_age, |typed| rules_age(typed, &raft))?;
         Ok(Self {
             data,
+            has_node_id: node_id.is_some(),
             node_id: read(node_id, node)?.unwrap_or(NodeId(1)),
             advertise: read(advertise, |typed| addresses::called(typed, port))?,
             listen: with_scheme(listen, is_tls_only),
@@ -216,6 +224,7 @@ impl ServerSettings {
             console_hosts: read(from.several("console_hosts", args.console_hosts, file.console_hosts), addresses::list)?
                 .map_or_else(Vec::new, |Addresses(hosts)| hosts),
             etcd,
+            is_list_plain: members.as_ref().is_some_and(|members| addresses::is_plain_list(&members.line())),
             members: read(members, addresses::members)?.map_or_else(Vec::new, |Members(members)| members),
             join: read(join, addresses::list)?.map_or_else(Vec::new, |Addresses(join)| join),
             replicas: read(from.one("replicas", args.replicas, file.replicas), amounts::count)?,

@@ -48,6 +48,24 @@ pub fn node(typed: &str) -> Result<NodeId, String> {
     id(typed, "n").map(NodeId).ok_or_else(|| "a node is a number from 1, such as 2 or n2; `kontiki nodes` lists them".to_owned())
 }
 
+/// How the user has named a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeName {
+    /// By its id.
+    Id(NodeId),
+    /// By its address, `HOST:PORT`.
+    Address(String),
+}
+
+/// A node: `n2`, `2`, or an address. A host without a dot needs its port, because it could be a mistyped id.
+pub fn node_name(typed: &str) -> Result<NodeName, String> {
+    if typed.contains([':', '.']) {
+        return addresses::called(typed, Some(addresses::PORT)).map(NodeName::Address);
+    }
+    let advice = "a node is a number from 1, such as 2 or n2, or an address, such as db2:7601; `kontiki nodes` lists them";
+    id(typed, "n").map(|id| NodeName::Id(NodeId(id))).ok_or_else(|| advice.to_owned())
+}
+
 fn id(typed: &str, prefix: &str) -> Option<u64> {
     let typed = bare(typed).to_lowercase();
     typed.strip_prefix(prefix).unwrap_or(&typed).parse().ok().filter(|id| *id > 0)
@@ -144,7 +162,31 @@ pub fn show_ms(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
+
+    #[test]
+    fn a_node_is_named_by_its_id_or_its_address() {
+        assert_eq!(node_name("n2"), Ok(NodeName::Id(NodeId(2))));
+        for (typed, address) in [("n2:7601", "n2:7601"), ("10.0.0.2", "10.0.0.2:7601"), ("http://[::1]:2/", "[::1]:2")] {
+            assert_eq!(node_name(typed), Ok(NodeName::Address(address.to_owned())));
+        }
+        for bad in ["", "0", "n0", "db2", ":7601", "a:0"] {
+            assert!(node_name(bad).is_err(), "{bad}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(44), failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn no_id_is_taken_for_an_address_nor_an_address_for_an_id(typed in "[nN]?[0-9]{0,3}[.:]?[0-9]{0,5}|\\PC{0,12}") {
+            let as_id = node_name(&typed).ok().filter(|name| matches!(name, NodeName::Id(_)));
+            prop_assert_eq!(as_id, node(&typed).ok().map(NodeName::Id));
+        }
+    }
 
     #[test]
     fn ids_with_and_without_their_letter() {

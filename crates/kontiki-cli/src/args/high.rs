@@ -6,20 +6,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki::namespace::DEFAULT_NAME;
-use kontiki::{Increment, NamespaceChange, NodeId, PartitionId, ReadLevel, Version, WatchOptions, key};
+use kontiki::{Increment, NamespaceChange, PartitionId, ReadLevel, Version, WatchOptions, key};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::copies::{BackupTo, Recover, Restore, RestoreInto};
 use super::low::{
-    BackupArgs, BackupCommand, Command, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand, OutputFormat,
-    PutArgs, RecoverArgs, RestoreArgs, TxnCommand, VerifyArgs,
+    BackupArgs, BackupCommand, Command, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, OutputFormat, PutArgs,
+    RecoverArgs, RestoreArgs, TxnCommand, VerifyArgs,
 };
+use super::node::NodeCommand;
 use super::partition::PartitionTask;
+use super::replicas::ReplicasChange;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::settings::{Cut, ServerSettings, SettingList};
+use crate::values::NodeName;
 use crate::values::addresses::Addresses;
 
 /// The default log filter of a server. At `info`, openraft would log every action of every Raft group.
@@ -143,6 +146,11 @@ pub enum Task {
     Recover(Recover),
     /// Show the status of the nodes.
     Status,
+    /// Check whether one node is ready.
+    LocalStatus {
+        /// Whether the command line names the node. Otherwise a server's settings may.
+        has_endpoints: bool,
+    },
     /// List the slow calls of the nodes.
     Slow,
     /// Compare the replicas of one partition, or of all if `None`.
@@ -158,30 +166,34 @@ pub enum Task {
     /// Check whether nodes can be stopped.
     CanStop {
         /// The nodes that would stop together.
-        nodes: Vec<NodeId>,
+        nodes: Vec<NodeName>,
         /// Whether to wait until the nodes can be stopped safely.
         wait: bool,
     },
     /// Move all replicas off a node.
     Decommission {
         /// The node.
-        node: NodeId,
+        node: NodeName,
         /// Whether to wait until the node holds no replicas.
         wait: bool,
     },
     /// Remove a node from the cluster permanently.
     RemoveNode {
         /// The node.
-        node: NodeId,
+        node: NodeName,
         /// Whether to remove the node even if it responds.
         force: bool,
     },
+    /// Let a former member return.
+    Readmit(NodeName),
+    /// Change the number of replicas, or show it if `None`.
+    Replicas(Option<ReplicasChange>),
     /// Transfer the leadership of a partition to another node.
     TransferLeader {
         /// The partition.
         partition: PartitionId,
         /// The new leader.
-        node: NodeId,
+        node: NodeName,
     },
     /// Print a shell completion script.
     Completions(clap_complete::Shell),
@@ -375,7 +387,8 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         Command::Recover(RecoverArgs { from, to, force, accept_loss, replicas, cluster_name, level_max }) => {
             Task::Recover(Recover { from, to, force, accept_loss, replicas, cluster_name, level_max })
         }
-        Command::Status => Task::Status,
+        Command::Status(args) if args.local => Task::LocalStatus { has_endpoints: args.has_endpoints },
+        Command::Status(_) => Task::Status,
         Command::Slow => Task::Slow,
         Command::Check(args) => Task::Check(args.partition),
         Command::Console(args) => Task::Console(args.listen),
@@ -386,6 +399,8 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         Command::Node(NodeCommand::CanStop(args)) => Task::CanStop { nodes: args.nodes, wait: args.wait },
         Command::Node(NodeCommand::Decommission(args)) => Task::Decommission { node: args.node, wait: args.wait },
         Command::Node(NodeCommand::Remove(low)) => Task::RemoveNode { node: low.node, force: low.force },
+        Command::Node(NodeCommand::Readmit(args)) => Task::Readmit(args.node),
+        Command::Replicas { command } => Task::Replicas(command.map(|command| command.checked(namespace)).transpose()?),
         Command::TransferLeader(args) => Task::TransferLeader { partition: args.partition, node: args.node },
         Command::Namespace(command) => Task::Namespace(command.change()),
         Command::Etcd(command) => Task::Etcd(command),

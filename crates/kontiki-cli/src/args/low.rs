@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use kontiki::{Level, NodeId, PartitionId, ReadLevel, limits};
+use kontiki::{Level, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::check::CheckArgs;
@@ -13,13 +13,15 @@ use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::counter::AddArgs;
 use super::etcd::EtcdCommand;
 use super::namespace::{self, NamespaceCommand};
+use super::node::NodeCommand;
 use super::partition::PartitionCommand;
+use super::replicas::ReplicasCommand;
 use super::server::ServerArgs;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::paths;
 use crate::values::addresses::{self, Addresses};
-use crate::values::{self, OneOf, amounts};
+use crate::values::{self, NodeName, OneOf, amounts};
 
 /// The help heading for options that every command except `server` takes. They are still declared global, so that they can
 /// precede the command name.
@@ -189,7 +191,7 @@ pub enum Command {
     /// Build the data directory of a new cluster from the surviving nodes of one that has lost its quorum
     Recover(RecoverArgs),
     /// Show the health of each node
-    Status,
+    Status(StatusArgs),
     /// List the recent slow calls of all nodes, and where they spent their time
     Slow,
     /// Compare the replicas of each partition now, and replace those that differ
@@ -206,9 +208,14 @@ pub enum Command {
     Txn(TxnCommand),
     /// Show the nodes of the cluster (same as node list)
     Nodes,
-    /// List nodes, decommission one, or remove one that is lost
+    /// List nodes, decommission one, remove one that is lost, or readmit one
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Show or change the number of replicas, of the cluster or of a namespace
+    Replicas {
+        #[command(subcommand)]
+        command: Option<ReplicasCommand>,
+    },
     /// Transfer the leadership of a partition to another node
     TransferLeader(TransferLeaderArgs),
     /// Create, list, rename and delete namespaces, and set their quotas
@@ -243,17 +250,16 @@ pub enum Command {
     },
 }
 
-/// What to do with nodes.
-#[derive(Debug, Subcommand)]
-pub enum NodeCommand {
-    /// Show the nodes of the cluster: their addresses, what they hold, their target state
-    List,
-    /// Check that every partition keeps a caught-up majority while these nodes are stopped
-    CanStop(CanStopArgs),
-    /// Move all replicas off a node, so that it can be switched off; the cluster serves meanwhile
-    Decommission(DecommissionArgs),
-    /// Remove a node that does not answer and will not return: its replicas are rebuilt on other nodes
-    Remove(RemoveArgs),
+/// Arguments of `status`.
+#[derive(Debug, Args)]
+pub struct StatusArgs {
+    /// Check only one node, and exit with 0 if it is ready. Without --endpoints, it is the server of KONTIKI_LISTEN or
+    /// KONTIKI_CONFIG. Needs no permission
+    #[arg(long)]
+    pub local: bool,
+    /// Whether `--endpoints` is on the command line.
+    #[arg(skip)]
+    pub has_endpoints: bool,
 }
 
 /// What `txn` does.
@@ -261,48 +267,6 @@ pub enum NodeCommand {
 pub enum TxnCommand {
     /// List the locks that transactions hold, and the commits that have not reached all their partitions yet, oldest first
     List,
-}
-
-/// Arguments of `node can-stop`.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-The exit code is 0 if the nodes can be stopped, 1 if they cannot, 2 for an unknown or replaced node, and 3 if the cluster does \
-not answer. The check reserves nothing: let only one operator or script stop nodes at a time.")]
-pub struct CanStopArgs {
-    /// The node, such as 4 or n4; several if they are to stop together
-    #[arg(value_parser = values::node, required = true, value_name = "NODE")]
-    pub nodes: Vec<NodeId>,
-    /// Wait until the nodes can be stopped
-    #[arg(long)]
-    pub wait: bool,
-}
-
-/// Arguments of `node remove`.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-The node is excluded from the cluster at once, even if it returns. To switch off a node that works, use `kontiki node \
-decommission`. Refused if a partition would lose its last majority: --force does not override that.")]
-pub struct RemoveArgs {
-    /// The node, such as 4 or n4
-    #[arg(value_parser = values::node)]
-    pub node: NodeId,
-    /// Remove the node even if it still answers
-    #[arg(long)]
-    pub force: bool,
-}
-
-/// Arguments of `node decommission`.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-The node serves its replicas until they have moved. Once `kontiki node list` shows it as gone, it holds nothing: stop its process. Its \
-number is never reused. Refused if the other nodes could not hold its replicas: add a node first (kontiki server --join).")]
-pub struct DecommissionArgs {
-    /// The node, such as 4 or n4
-    #[arg(value_parser = values::node)]
-    pub node: NodeId,
-    /// Wait until the node holds nothing, however long that takes
-    #[arg(long)]
-    pub wait: bool,
 }
 
 /// At which level to read.
@@ -560,7 +524,7 @@ pub struct TransferLeaderArgs {
     /// The partition, such as 3 or p3
     #[arg(value_parser = values::partition)]
     pub partition: PartitionId,
-    /// The node that should lead it, such as 2 or n2
-    #[arg(value_parser = values::node)]
-    pub node: NodeId,
+    /// The node that should lead it, such as 2, n2 or 10.0.0.2:7601
+    #[arg(value_parser = values::node_name)]
+    pub node: NodeName,
 }

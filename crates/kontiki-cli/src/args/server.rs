@@ -17,7 +17,7 @@ pub struct ServerArgs {
     /// Data directory of this node; created if it does not exist
     #[arg(long, env = "KONTIKI_DATA", hide_env_values = true, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     pub data: Option<OsString>,
-    /// Id of this node in its cluster, from 1; never reused [default: 1]
+    /// Id of this node in --members, from 1 [default: the entry with this node's address]
     #[arg(long, env = "KONTIKI_NODE_ID", hide_env_values = true, value_name = "N")]
     pub node_id: Option<String>,
     /// Address to serve gRPC on, for clients and other nodes; with https:// it accepts only TLS [default: 127.0.0.1:7601]
@@ -51,8 +51,9 @@ pub struct ServerArgs {
     /// Automatically compact etcd history older than this [default: only clients compact it, as in etcd]
     #[arg(long, env = "KONTIKI_ETCD_COMPACT_AFTER", hide_env_values = true, value_name = "TIME")]
     pub etcd_compact_after: Option<String>,
-    /// All initial members of a new cluster, this node included: 1=HOST:PORT,2=HOST:PORT,... The same on every node [default: this node alone]
-    #[arg(long, env = "KONTIKI_MEMBERS", hide_env_values = true, value_name = "ID=ADDR")]
+    /// The nodes that create the cluster: HOST:PORT,... or 1=HOST:PORT,2=HOST:PORT,... The same on every node; one that is not
+    /// listed joins them [default: this node alone]
+    #[arg(long, env = "KONTIKI_MEMBERS", hide_env_values = true, value_name = "ADDRS")]
     pub members: Vec<String>,
     /// Initial number of partitions of a new cluster, split evenly by the first two bytes of the key; they split further as data
     /// and load grow [default: 1]
@@ -67,7 +68,8 @@ pub struct ServerArgs {
     /// Failure domain of the node, such as a rack: replicas of a partition are placed in different zones where possible
     #[arg(long, env = "KONTIKI_ZONE", hide_env_values = true, value_name = "NAME")]
     pub zone: Option<String>,
-    /// Replicas per partition of a new cluster, once it has enough nodes; the same on every node [default: 3]
+    /// Replicas per partition of a new cluster, once it has enough nodes; the same on every node. `kontiki replicas set`
+    /// changes it later [default: 3]
     #[arg(long, env = "KONTIKI_REPLICAS", hide_env_values = true, value_name = "N")]
     pub replicas: Option<String>,
     /// How long a node may be unreachable before its replicas are rebuilt on other nodes; the same on every node [default: 10m]

@@ -86,6 +86,10 @@ fn what_excludes_each_other_is_refused() {
         "node decommission",
         "node remove zero",
         "node remove --force",
+        "node readmit",
+        "node readmit a:b",
+        "replicas set",
+        "replicas set -1",
     ] {
         let error = parse(line).expect_err(line);
         assert_eq!(error.exit_code(), 2, "{line}");

@@ -43,6 +43,9 @@ impl LowArgs {
         low.credentials.ignores_token = (was_typed("secret_file") || was_typed("tls_cert")) && !was_typed("token_file");
         low.credentials.needs_tls =
             matches.get_raw("endpoints").into_iter().flatten().any(|typed| addresses::asks_for_tls(&typed.to_string_lossy()));
+        if let Task::Status(args) = &mut low.command {
+            args.has_endpoints = was_typed("endpoints");
+        }
         if let (Task::Server(args), Some(server)) = (&mut low.command, server) {
             let own = command.find_subcommand("server").into_iter().flat_map(Command::get_arguments);
             let names = own.map(|arg| arg.get_id().as_str());

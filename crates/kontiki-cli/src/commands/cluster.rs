@@ -14,7 +14,7 @@ use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
-use crate::values::{show_bytes, show_ms};
+use crate::values::{NodeName, show_bytes, show_ms};
 
 /// The status of each node, or the error from requesting it.
 pub type Statuses = Vec<(NodeInfo, Result<NodeStatus, Error>)>;
@@ -104,6 +104,12 @@ fn warn_of_findings(client: &Client, statuses: &Statuses, reports: &[ReplicaRepo
 /// Warns about each zone or host whose failure would leave a partition without a quorum. The cluster is still serving, so this
 /// affects neither standard output nor the exit code.
 fn warn_of_zone_risks(client: &Client) {
+    if let Some(domain) = client.map().sole_domain() {
+        say(&format!(
+            "kontiki: {domain} holds all replicas, so its failure would cause an outage; spread the nodes over at least three \
+             hosts and zones"
+        ));
+    }
     for (domain, partitions) in client.map().zone_risks() {
         let named = match partitions.as_slice() {
             [] => continue,
@@ -404,7 +410,8 @@ fn merge_advice(settings: PartitionSettings, unknown: usize) -> String {
 }
 
 /// Transfers the leadership of a partition to `node`.
-pub async fn transfer_leader(client: &Client, output: Output, partition: PartitionId, node: NodeId) -> Result<(), Stop> {
+pub async fn transfer_leader(client: &Client, output: Output, partition: PartitionId, node: &NodeName) -> Result<(), Stop> {
+    let node = super::node::id_of(&client.map(), node)?;
     client.transfer_leader(partition, node).await?;
     output.confirm(|| format!("{node} leads {partition}"), || json!({ "partition": partition.0, "leader": node.0 }))
 }

@@ -73,8 +73,8 @@ fn differing(given: &Given, map: &PartitionMap, replicas: u32) -> Vec<String> {
     let mut differing = Vec::new();
     if let Some(given) = given.replicas.filter(|given| *given != replicas) {
         differing.push(format!(
-            "replicas is {given}, which has no effect: this cluster was created with {replicas}, and keeps that; `kontiki \
-             restore --replicas {given}` makes a new cluster with {given} from a backup"
+            "replicas is {given}, which has no effect: this cluster was created with {replicas}, or has been set to that since; \
+             `kontiki replicas set N` changes it"
         ));
     }
     // Additional split keys are not a mistake, because the cluster may have split since its creation.

@@ -1,10 +1,10 @@
-//! `node`: lists, decommissions and removes nodes, and checks whether they can be stopped.
+//! `node`: lists, decommissions, removes and readmits nodes, and checks whether they can be stopped.
 
 mod can_stop;
 
 use std::time::Duration;
 
-use kontiki::{Error, ErrorKind, NodeId, NodeInfo, NodeState, PartitionMap};
+use kontiki::{Error, ErrorKind, Level, NodeId, NodeInfo, NodeState, PartitionMap};
 use kontiki_client::Client;
 use serde_json::json;
 use tokio::time::sleep;
@@ -13,9 +13,23 @@ pub use self::can_stop::can_stop;
 use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
+use crate::values::NodeName;
 
 /// The polling interval while waiting.
 const POLL_EVERY: Duration = Duration::from_millis(200);
+/// The timeout of a call that only adds a note to a result.
+const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the id of a named node. An address names its member, or else the newest former member that had it.
+pub(super) fn id_of(map: &PartitionMap, node: &NodeName) -> Result<NodeId, Failure> {
+    match node {
+        NodeName::Id(id) => Ok(*id),
+        NodeName::Address(address) => map.node_at(address).map(|info| info.id).ok_or_else(|| {
+            let members: Vec<_> = map.nodes.iter().filter(|info| info.state.is_member()).map(|info| info.addr.as_str()).collect();
+            Failure::usage(format!("no node has the address {address}; the members are at {}", members.join(", ")))
+        }),
+    }
+}
 
 fn holds(map: &PartitionMap, node: NodeId) -> usize {
     map.partitions.iter().filter(|descriptor| descriptor.replica_on(node).is_some()).count()
@@ -37,7 +51,7 @@ fn refuse_replaced(map: &PartitionMap, node: NodeId) -> Result<(), Failure> {
     replacement(map, node).map_or(Ok(()), |found| Err(Failure::usage(format!("{found}; give that id if you mean this server"))))
 }
 
-/// Lists the nodes in the partition map. Queries only the connected node.
+/// Lists the nodes in the partition map, for which it needs only the connected node, and notes the unused readmissions.
 pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
     let store = |node: &NodeInfo| node.store.map(|store| store.to_string());
@@ -67,12 +81,19 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
             });
             json!({ "nodes": nodes.collect::<Vec<_>>() })
         },
-    )
+    )?;
+    if map.level >= Level::MEMBERSHIP && map.nodes.iter().any(|node| !node.state.is_member()) {
+        for address in client.with_timeout(NOTE_TIMEOUT).readmitted_addresses().await.unwrap_or_default() {
+            say(&format!("kontiki: {address} is readmitted, and no node has joined there yet"));
+        }
+    }
+    Ok(())
 }
 
 /// Starts moving all replicas off a node. With `wait`, returns only when the node holds none.
-pub async fn decommission(client: &Client, output: Output, node: NodeId, wait: bool) -> Result<(), Stop> {
+pub async fn decommission(client: &Client, output: Output, node: &NodeName, wait: bool) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
+    let node = id_of(&map, node)?;
     refuse_replaced(&map, node)?;
     let is_gone = |map: &PartitionMap| map.node(node).is_some_and(|info| info.state == NodeState::Gone);
     if !is_gone(&map) {
@@ -104,7 +125,8 @@ pub async fn decommission(client: &Client, output: Output, node: NodeId, wait: b
 
 /// Removes a node from the cluster permanently. A node that was replaced by a new member at its address is accepted with a
 /// warning, because removal revokes the old node's credentials.
-pub async fn remove(client: &Client, output: Output, node: NodeId, force: bool) -> Result<(), Stop> {
+pub async fn remove(client: &Client, output: Output, node: &NodeName, force: bool) -> Result<(), Stop> {
+    let node = id_of(&client.map(), node)?;
     client.remove_node(node, force).await?;
     if let Some(found) = replacement(&client.map(), node) {
         say(&format!("kontiki: warning: {found}, which remains a member"));
@@ -112,5 +134,29 @@ pub async fn remove(client: &Client, output: Output, node: NodeId, force: bool) 
     output.confirm(
         || format!("{node} is removed; its replicas are rebuilt on other nodes, once there are enough"),
         || json!({ "node": node.0, "state": "lost" }),
+    )
+}
+
+/// Lets a former member return as a new node.
+pub async fn readmit(client: &Client, output: Output, node: &NodeName) -> Result<(), Stop> {
+    let map = client.refresh_map().await?;
+    let named = id_of(&map, node)?;
+    let unknown = || Failure::usage(format!("there is no node {named}; `kontiki node list` shows the nodes"));
+    let address = &map.node(named).ok_or_else(unknown)?.addr;
+    client.readmit(address).await?;
+    if let Some(member) = map.node_at(address).filter(|there| there.state == NodeState::Active) {
+        return output.confirm(
+            || format!("the server at {address} has returned already, as {}", member.id),
+            || json!({ "address": address, "node": member.id.0, "state": "active" }),
+        );
+    }
+    if client.revoked_node_keys().await.is_ok_and(|revoked| revoked.values().any(|owner| *owner == named)) {
+        say(&format!(
+            "kontiki: warning: the certificate key of {named} stays revoked; give the server a certificate with a new key"
+        ));
+    }
+    output.confirm(
+        || format!("{address} is readmitted: the server there sets its old data aside and joins as a new node, once it runs"),
+        || json!({ "address": address, "node": named.0, "state": "readmitted" }),
     )
 }

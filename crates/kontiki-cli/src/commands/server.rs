@@ -152,6 +152,12 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     if let Some(period) = settings.diagnostics.check_period {
         builder = builder.check_period(period);
     }
+    if settings.has_node_id {
+        builder = builder.node_id(settings.node_id);
+    }
+    if settings.is_list_plain {
+        builder = builder.member_addresses(settings.members.iter().map(|(_, address)| address));
+    }
     let options = NodeOptions { security, ..options(settings) };
     if options.raft != RaftOptions::default() {
         let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = options.raft;
@@ -182,7 +188,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         if lost.kind() != kontiki::ErrorKind::Unavailable {
             return Err(Failure::from(lost).into());
         }
-        tracing::info!("another member has a restored cluster; starting again to join it");
+        tracing::info!("starting again, to join the cluster as a new node");
     };
     systemd.send("STOPPING=1\nSTATUS=stopping");
     tracing::info!("{name}: stopping the node; a second one ends the process at once");

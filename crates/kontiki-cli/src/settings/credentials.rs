@@ -62,7 +62,8 @@ impl Credentials {
     }
 }
 
-fn variable(name: &str) -> Option<String> {
+/// Returns the value of an environment variable, unless it is empty.
+pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var_os(name).map(|text| text.to_string_lossy().into_owned()).filter(|text| !bare(text).is_empty())
 }
 

@@ -226,9 +226,12 @@ fn every_setting_is_taken_in_every_form_from_every_source() {
 
 #[test]
 fn a_node_is_known_by_the_address_at_which_others_reach_it() {
-    for (text, address) in
-        [("", "a:1"), ("members = \"1=b:2,2=c:3\"", "b:2"), ("members = \"1=b:2\"\nadvertise = \"d:4\"", "d:4")]
-    {
+    for (text, address) in [
+        ("", "a:1"),
+        ("members = \"1=b:2,2=c:3\"\nnode_id = 1", "b:2"),
+        ("members = \"1=b:2,2=a:1\"", "a:1"),
+        ("members = \"1=b:2\"\nadvertise = \"d:4\"", "d:4"),
+    ] {
         assert_eq!(merge(flag("listen", "https://a:1"), text).expect(text).address(), address);
     }
 }

@@ -39,6 +39,15 @@ pub fn listened(typed: &str, port: Option<u16>) -> Result<String, String> {
     Ok(if address.starts_with(':') { format!("0.0.0.0{address}") } else { address })
 }
 
+/// If a listen address stands for all interfaces, returns the address of the same port on loopback.
+pub fn on_loopback(listen: &str) -> Option<String> {
+    match listen.rsplit_once(':')? {
+        ("0.0.0.0", port) => Some(format!("127.0.0.1:{port}")),
+        ("[::]", port) => Some(format!("[::1]:{port}")),
+        _ => None,
+    }
+}
+
 /// The port of an address.
 pub fn port_of(address: &str) -> Option<u16> {
     address.rsplit_once(':')?.1.parse().ok()
@@ -112,13 +121,22 @@ pub fn list(typed: &str) -> Result<Addresses, String> {
     items(typed).map(|item| called(item, Some(PORT))).collect::<Result<_, _>>().map(Addresses)
 }
 
-/// Parses the initial members: `1=HOST:PORT,2=HOST:PORT`.
+/// Returns whether a list of members gives no ids.
+pub fn is_plain_list(typed: &str) -> bool {
+    !typed.contains('=')
+}
+
+/// Parses the initial members: `1=HOST:PORT,2=HOST:PORT`, or `HOST:PORT,HOST:PORT`. The ids of a plain list are provisional.
 pub fn members(typed: &str) -> Result<Members, String> {
+    if is_plain_list(typed) {
+        let Addresses(all) = list(typed).map_err(|why| format!("{why} (a member is HOST:PORT or ID=HOST:PORT)"))?;
+        return Ok(Members((1..).map(NodeId).zip(all).collect()));
+    }
     // There may be spaces around the `=` too.
     let joined = bare(typed).split('=').map(str::trim).collect::<Vec<_>>().join("=");
     let member = |item: &str| {
         let form = || format!("`{item}` is not of the form ID=HOST:PORT, such as 1=127.0.0.1:{PORT}");
-        let (id, address) = item.split_once('=').ok_or_else(form)?;
+        let (id, address) = item.split_once('=').ok_or_else(|| format!("{}; give ids to all members, or to none", form()))?;
         let id = node(id).map_err(|_| format!("{}; `{id}` is not a node id", form()))?;
         Ok((id, called(address, Some(PORT))?))
     };
@@ -202,11 +220,14 @@ mod tests {
     #[test]
     fn members_have_numbers() {
         let expected = Members(vec![(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:2".to_owned())]);
-        for typed in ["1=a:1,2=b:2", "2=b:2, 1=a:1,", "1 = a:1, 2 = b:2", "n1=http://a:1,n2=http://b:2", "\"1=a:1 2=b:2\""] {
+        for typed in
+            ["1=a:1,2=b:2", "2=b:2, 1=a:1,", "1 = a:1, 2 = b:2", "n1=http://a:1,n2=http://b:2", "\"1=a:1 2=b:2\"", "a:1, b:2"]
+        {
             assert_eq!(members(typed), Ok(expected.clone()), "{typed}");
         }
         for (typed, word) in [
-            ("a:1", "ID=HOST:PORT"),
+            ("a:1,2=b:2", "ID=HOST:PORT"),
+            ("a:1,:2", "no host"),
             ("infra0=a:1", "`infra0` is not a node id"),
             ("0=a:1", "`0` is not a node id"),
             ("1=:1", "no host"),
@@ -221,6 +242,7 @@ mod tests {
             let address = format!("{host}:{port}");
             prop_assert_eq!(called(&address, Some(PORT)), Ok(address.clone()));
             prop_assert_eq!(port_of(&address), Some(port));
+            prop_assert_eq!(members(&address), members(&format!("1={address}")));
             prop_assert_eq!(list(&format!("{address}, {address}")), Ok(Addresses(vec![address.clone(), address])));
         }
 

@@ -11,11 +11,12 @@ use kontiki_client::{Client, NodeStatus, PartitionStatus};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{POLL_EVERY, refuse_replaced};
+use super::{POLL_EVERY, id_of, refuse_replaced};
 use crate::commands::access::unless_denied;
 use crate::failure::{Exit, Failure};
 use crate::log::say;
 use crate::output::{Output, Stop};
+use crate::values::NodeName;
 
 /// How long followers have to catch up before the check fails.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,8 +25,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 type Replicas<'a> = BTreeMap<PartitionId, BTreeMap<NodeId, &'a PartitionStatus>>;
 
 /// Exits with 0 if the nodes can be stopped together, and with 1 if not. With `wait`, repeats the check until they can.
-pub async fn can_stop(client: &Client, output: Output, nodes: &[NodeId], wait: bool) -> Result<(), Stop> {
+pub async fn can_stop(client: &Client, output: Output, named: &[NodeName], wait: bool) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
+    let nodes = &named.iter().map(|node| id_of(&map, node)).collect::<Result<Vec<_>, _>>()?;
     if let Some(unknown) = nodes.iter().find(|node| map.node(**node).is_none()) {
         return Err(Failure::usage(format!("there is no node {unknown}; `kontiki node list` shows the nodes")).into());
     }

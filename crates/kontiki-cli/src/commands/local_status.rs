@@ -1,0 +1,85 @@
+//! `status --local`: asks one node whether it is ready. It uses the gRPC health service, which needs no permission and no other
+//! node.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use kontiki::CallError;
+use kontiki_client::{ClientOptions, Dial, Endpoint as _, Io, NodeRequest, NodeResponse, Remote, TcpDial};
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, Stop};
+use crate::settings::{Credentials, LocalServer};
+
+/// The options of the command.
+pub struct Asked<'a> {
+    /// The addresses from `--endpoints`, its variable or its default.
+    pub endpoints: &'a [String],
+    /// Whether they are from the command line.
+    pub has_endpoints: bool,
+    /// Whether they begin with `https://`.
+    pub asks_for_tls: bool,
+    /// The time for the whole command.
+    pub timeout: Duration,
+}
+
+/// Connects to one address, whatever name the certificate is checked against.
+struct DialTo(String);
+
+impl Dial for DialTo {
+    fn dial(&self, _name: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        TcpDial.dial(self.0.clone())
+    }
+}
+
+/// Exits with 0 if the node is ready, and otherwise with 3. The credentials are loaded only if the node does not answer in
+/// plaintext.
+pub async fn run(
+    asked: Asked<'_>,
+    credentials: impl FnOnce() -> Result<Credentials, Failure>,
+    output: Output,
+) -> Result<(), Stop> {
+    let server = if asked.has_endpoints { LocalServer::default() } else { LocalServer::find()? };
+    let address = match (server.address, asked.endpoints) {
+        (Some(address), _) => address,
+        (None, [only]) => only.clone(),
+        (None, all) => {
+            let why = format!("--local checks one node, and there are {} endpoints; give one with --endpoints", all.len());
+            return Err(Failure::usage(why).into());
+        }
+    };
+    let (name, until) = (server.advertise.unwrap_or_else(|| address.clone()), Instant::now() + asked.timeout);
+    let mut answer = Err(CallError::unavailable("it accepts only TLS, and there are no credentials"));
+    if !server.is_tls_only && !asked.asks_for_tls {
+        answer = is_ready(&address, &address, &ClientOptions::default(), until).await;
+    }
+    if answer.is_err() && Instant::now() < until {
+        let credentials = credentials()?;
+        if !credentials.is_empty() {
+            let Credentials { secret, token, certificates, node_names } = credentials;
+            let options = ClientOptions { secret, token, certificates, node_names, ..ClientOptions::default() };
+            answer = is_ready(&address, &name, &options, until).await;
+        }
+    }
+    let message = match answer {
+        Ok(true) => {
+            return output
+                .print(|| format!("the node at {address} is ready"), || json!({ "address": address, "state": "ready" }));
+        }
+        Ok(false) => format!("the node at {address} is not ready; its /readyz says why"),
+        Err(error) => format!("the node at {address} does not answer: it is not running, or waits to join a cluster ({error})"),
+    };
+    Err(Failure { exit: Exit::Unavailable, kind: "unavailable", message }.into())
+}
+
+async fn is_ready(address: &str, name: &str, options: &ClientOptions, until: Instant) -> Result<bool, CallError> {
+    let left = until.saturating_duration_since(Instant::now());
+    // A node that is slow to answer may still be ready.
+    let options = ClientOptions { connect_timeout: left, keep_alive_timeout: left, ..options.clone() };
+    let answer = Remote::new(name, Arc::new(DialTo(address.to_owned())), &options)?.handle(NodeRequest::Health, left).await?;
+    Ok(matches!(answer, NodeResponse::Health(true)))
+}
