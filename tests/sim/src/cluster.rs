@@ -16,6 +16,7 @@ use kontiki_checker::ends::Upsets;
 use kontiki_server::{Node, NodeOptions, SecurityOptions};
 use kontiki_testing::links::Trouble;
 use kontiki_testing::machines::{Machines, PORT};
+use kontiki_types::replication::Replication;
 use kontiki_types::{Bytes, NodeId, PartitionMap};
 
 use crate::faults::{Fault, Kind, Lost, Set, What, has};
@@ -132,6 +133,16 @@ impl Cluster {
     /// Returns the splits and merges that the operator has asked for.
     pub(crate) fn asked(&self) -> Asked {
         self.shared.asked.lock().clone()
+    }
+
+    /// Returns the replication factors, once the operator has read them at the end of a run that changes them.
+    pub(crate) fn replication(&self) -> Option<Replication> {
+        self.shared.replication.lock().clone()
+    }
+
+    /// Returns the number of calls that have asked to readmit an address.
+    pub(crate) fn readmits(&self, addr: &str) -> usize {
+        self.shared.readmits.lock().get(addr).copied().unwrap_or(0)
     }
 
     /// Records a fault's effect on lease timing, for the expiry checker.

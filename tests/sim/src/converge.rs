@@ -7,9 +7,11 @@ use std::sync::Arc;
 use kontiki_storage::engine::Engine as _;
 use kontiki_storage::machine::Machine;
 use kontiki_storage::schema;
-use kontiki_types::{Bytes, Descriptor, KeyRange, NamespaceId, PartitionId, PartitionMap, encoding, key};
+use kontiki_types::replication::Replication;
+use kontiki_types::{Bytes, Descriptor, KeyRange, NamespaceId, NodeState, PartitionId, PartitionMap, encoding, key};
 
 use crate::cluster::Cluster;
+use crate::faults::Kind;
 use crate::host::Host;
 use crate::watch::{NodeSeen, Seen};
 
@@ -30,7 +32,27 @@ pub(crate) fn converged(cluster: &Cluster, seen: &Seen) -> bool {
     let machines = 0..cluster.hosts().len();
     let works = |node: usize| cluster.hosts()[node].running().is_some() && cluster.broken(node).is_none();
     let in_need = machines.filter(|node| cluster.is_alive(*node) && !works(*node)).count();
-    in_need == 0 && has_one_shape(seen) && seen.partitions().into_iter().all(|partition| at_rest(seen, partition))
+    let nodes = seen.nodes.iter().filter(|node| node.start > 0).count();
+    let has_its_voters = |partition: PartitionId, voters: usize| {
+        if cluster.plan().kinds.contains(&Kind::Replicas) {
+            return cluster.replication().is_some_and(|factors| follows(seen, &factors, partition, voters));
+        }
+        is_whole(voters, nodes)
+    };
+    in_need == 0
+        && has_one_shape(seen)
+        && seen.partitions().into_iter().all(|partition| at_rest(seen, partition, &has_its_voters))
+}
+
+/// Returns whether a partition lies within one replication factor, and has as many voters as that factor and the active nodes
+/// allow. It may keep more if nodes have left since.
+fn follows(seen: &Seen, factors: &Replication, partition: PartitionId, voters: usize) -> bool {
+    let leads_system = |node: &&NodeSeen| node.groups.iter().any(|group| group.partition == PartitionId::SYSTEM && group.leads);
+    let Some(map) = seen.nodes.iter().find(leads_system).and_then(|node| node.map.as_ref()) else { return false };
+    let Some(descriptor) = map.get(partition) else { return false };
+    let active = map.nodes.iter().filter(|node| node.state == NodeState::Active).count();
+    let is_uniform = factors.bounds().iter().all(|at| *at == descriptor.range.start || !descriptor.range.contains(at));
+    is_uniform && (factors.possible(descriptor, active)..=factors.of_partition(descriptor) as usize).contains(&voters)
 }
 
 /// Returns whether no split or merge is in progress: the partitions cover every key exactly once, all replicas are running, none
@@ -48,20 +70,19 @@ fn has_one_shape(seen: &Seen) -> bool {
     real.tiles() && holders.into_iter().all(|node| node.map.as_ref().is_some_and(|map| map.partitions == real.partitions))
 }
 
-fn at_rest(seen: &Seen, partition: PartitionId) -> bool {
+fn at_rest(seen: &Seen, partition: PartitionId, has_its_voters: &dyn Fn(PartitionId, usize) -> bool) -> bool {
     let of_it = || seen.replicas().filter(move |(_, group)| group.partition == partition);
     let Some((_, leader)) = of_it().filter(|(_, group)| group.leads).max_by_key(|(_, group)| group.term) else { return false };
     let mut holders: Vec<_> = of_it().map(|(node, _)| node.node).collect();
     let mut voters = leader.voters.clone();
     holders.sort();
     voters.sort();
-    let nodes = seen.nodes.iter().filter(|node| node.start > 0).count();
     let content = |node: &NodeSeen| Machine::export(node.engine.view(), partition).ok().flatten()?.content_hash().ok();
     let mut contents = of_it().map(|(node, group)| (group.applied_next, content(node)));
     let first = contents.next();
     holders == voters
         && of_it().all(|(node, _)| is_resolved(node, partition))
-        && is_whole(voters.len(), nodes)
+        && has_its_voters(partition, voters.len())
         && contents.all(|content| Some(content) == first)
 }
 
@@ -108,7 +129,8 @@ pub(crate) fn situation(cluster: &Cluster, seen: &Seen) -> String {
             shapes += &format!("\n  {node} holds {id} {range} {epoch}{remark}");
         }
     }
-    broken + &seen.situation() + &shapes
+    let factors = cluster.replication().map(|factors| format!("\n  {factors:?}")).unwrap_or_default();
+    broken + &seen.situation() + &shapes + &factors
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 //!   redundancy   whether one more disk may be lost
 //!   rot          chooses the bit to flip in a log
 //!   this         starts and ends faults
-//!   operator     restarts stopped nodes, and wipes nodes that may not rejoin with their data
+//!   operator     restarts stopped nodes, and wipes or readmits nodes that may not rejoin with their data
 //! ```
 
 pub mod ambush;
@@ -105,7 +105,7 @@ pub enum What {
     Stall { nodes: Set, partition: Option<PartitionId> },
     /// The node's replica of `partition` stops applying entries, and is moved to another node.
     Evict { node: usize, partition: PartitionId },
-    /// The operator asks for a split or a merge, or changes the settings for automatic ones.
+    /// The operator asks for a split or a merge, changes the settings for automatic ones, or changes a replication factor.
     Reshape(Order),
     /// Like `Reshape`, but a step of the split or merge triggers another fault.
     Ambush(Ambush),
@@ -168,6 +168,11 @@ impl Faults {
         }
     }
 
+    /// Returns how many nodes have reported their readmission.
+    pub fn readmissions(&self) -> usize {
+        self.operator.readmissions()
+    }
+
     /// Switches on the machines that run from the start.
     pub fn switch_on(&self, cluster: &mut Cluster) {
         (0..self.on.len()).filter(|node| self.on[*node]).for_each(|node| cluster.revive(node));
@@ -199,7 +204,7 @@ impl Faults {
         }
         // The operator waits a second before it repairs a node, so checking in every 1 ms step would only waste CPU time.
         if cluster.steps().is_multiple_of(operator::LOOK_EVERY_STEPS) {
-            self.operator.look(cluster);
+            self.operator.look(cluster, self.healed);
         }
     }
 

@@ -199,7 +199,7 @@ impl Plan {
         let mut dice = Dice::of(seed, "kinds");
         let few = dice.chance(1, 3);
         let mut own: BTreeSet<_> = Kind::all().filter(|_| if few { dice.chance(1, 5) } else { dice.chance(1, 2) }).collect();
-        own.retain(|kind| !kind.reshapes() && !kind.aims_at_leases());
+        own.retain(|kind| !kind.reshapes() && !kind.aims_at_leases() && *kind != Kind::Replicas);
         let mut dice = Dice::of(seed, "splits and merges");
         if dice.chance(5, 6) {
             let chances = [(Kind::Split, 3), (Kind::Merge, 3), (Kind::Ambush, 4), (Kind::Automatic, 1)];
@@ -221,6 +221,8 @@ impl Plan {
         }
         plan.draw_extras(cuts, &mut own);
         own.extend(plan.draw_millicores().map(|_| Kind::Automatic));
+        // Few seeds change the replication factor, because copying whole partitions makes a run slow.
+        own.extend((seed % 5 == 3).then_some(Kind::Replicas));
         if Dice::of(seed, "hangs alone").chance(1, 16) {
             // The time within which writes must resume is known only if there are no other faults.
             own = Kind::all().filter(|kind| kind.hangs()).collect();
@@ -383,6 +385,11 @@ impl Plan {
     /// Returns whether hanging disks are the only faults, in a cluster that tolerates the failure of one node.
     pub fn has_only_hangs(&self) -> bool {
         self.nodes >= 3 && !self.kinds.is_empty() && self.kinds.iter().all(|kind| kind.hangs())
+    }
+
+    /// Whether the operator readmits former members, instead of emptying their disks.
+    pub fn readmits(&self) -> bool {
+        !self.seed.is_multiple_of(2)
     }
 
     /// Whether partitions split or merge.

@@ -47,6 +47,8 @@ pub struct Report {
     pub follower_reads: u64,
     /// Lower bounds on how many spans (parts of a partition) and complete rounds (whole partitions) replica checks have compared.
     pub checked: (usize, usize),
+    /// The number of former members that have returned through a readmission.
+    pub readmissions: usize,
     /// How often the resource limits were reached, in a run with `Extra::SmallBudgets`.
     pub reached: Option<Reached>,
     /// A summary of what the checkers examined.
@@ -64,6 +66,9 @@ impl fmt::Display for Report {
         writeln!(f, "{} calls: {ok} answered, {failed} certainly without effect, {unknown} unknown", self.history.len())?;
         writeln!(f, "{} linearizable reads on followers", self.follower_reads)?;
         writeln!(f, "{} spans of replica checks\n{} rounds of replica checks", self.checked.0, self.checked.1)?;
+        if self.readmissions > 0 {
+            writeln!(f, "{} readmitted nodes", self.readmissions)?;
+        }
         if let (splits @ 1.., merges) | (splits, merges @ 1..) = self.reshapes {
             writeln!(f, "{splits} splits, {merges} merges")?;
             writeln!(f, "{} splits by the planner\n{} merges by the planner", self.planned.0, self.planned.1)?;
@@ -205,6 +210,7 @@ impl Run {
             planned: self.watch.bounds.counts_by_planner(),
             follower_reads: self.by_followers.total(),
             checked: self.watch.checks.counts(),
+            readmissions: self.faults.readmissions(),
             reached: self.pressure.as_ref().map(Pressure::reached),
             judged: judgement.judged,
         }

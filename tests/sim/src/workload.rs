@@ -42,7 +42,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket, Transaction};
-use kontiki_client::{Client, ClientOptions, UserToken};
+use kontiki_client::{Client, ClientOptions, Replication, UserToken};
 use kontiki_testing::machines::{Ended, PORT};
 use kontiki_types::{NodeId, PartitionId, PartitionMap};
 pub use kontiki_workload::STALE_MS_MAX;
@@ -94,6 +94,12 @@ pub enum Order {
     Leave(NodeId),
     /// Remove the dead node from the cluster.
     Remove(NodeId),
+    /// Readmit the former member at this address.
+    Readmit(String),
+    /// Set the cluster's replication factor.
+    Replicas(u32),
+    /// Set the replication factor of the namespace `default`, or return it to the cluster's.
+    NamespaceReplicas(Option<u32>),
     /// Move the node's replica of the partition to a node that has none, as soon as the partition's range changes.
     Evict(NodeId, PartitionId),
     /// Split at this key.
@@ -113,6 +119,10 @@ impl fmt::Display for Order {
             Self::Transfer(node) => write!(f, "let {node} lead"),
             Self::Leave(node) => write!(f, "decommission {node}"),
             Self::Remove(node) => write!(f, "remove {node}"),
+            Self::Readmit(addr) => write!(f, "readmit {addr}"),
+            Self::Replicas(factor) => write!(f, "keep {factor} replicas"),
+            Self::NamespaceReplicas(Some(factor)) => write!(f, "keep {factor} replicas of the namespace default"),
+            Self::NamespaceReplicas(None) => write!(f, "let the namespace default inherit its replicas"),
             Self::Evict(node, partition) => write!(f, "move {partition} off {node}"),
             Self::Split(key) => write!(f, "split at {key}"),
             Self::Merge(number) => write!(f, "merge at bound {number}"),
@@ -146,6 +156,10 @@ pub struct Shared {
     /// The number of keys that remain to be read in the final phase, or `None` before that phase starts.
     unread: Mutex<Option<usize>>,
     pub(crate) asked: Mutex<Asked>,
+    /// The replication factors, if the run changes them. The operator keeps reading them in the final phase.
+    pub(crate) replication: Mutex<Option<Replication>>,
+    /// The number of calls that have asked to readmit each address.
+    pub(crate) readmits: Mutex<BTreeMap<String, usize>>,
     violations: Mutex<Vec<String>>,
 }
 
@@ -169,6 +183,8 @@ impl Shared {
             served: Mutex::default(),
             unread: Mutex::default(),
             asked: Mutex::default(),
+            replication: Mutex::default(),
+            readmits: Mutex::default(),
             violations: Mutex::default(),
         })
     }

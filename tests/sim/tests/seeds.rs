@@ -68,6 +68,13 @@ fn on_small_machines_the_planner_splits_and_merges_with_its_defaults() {
 }
 
 #[test]
+fn decommissioned_nodes_return_once_they_are_readmitted() {
+    assert!(Plan::draw(1, &Cuts::default()).readmits());
+    let said = sweep(1, 3, &["--only", "leave", "--extras", "none", "--partitions", "1", "--clients", "2", "--ms", "20000"]);
+    assert!(total(&said, " readmitted nodes") > 0, "{said}");
+}
+
+#[test]
 fn fresh_seeds_find_nothing() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
     let from = now.as_micros() as u64 % 1_000_000_000 + 1_000_000;

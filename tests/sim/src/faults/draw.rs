@@ -139,6 +139,7 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
         Kind::Split => return (0, What::Reshape(split(plan, dice))),
         Kind::Merge => return (0, What::Reshape(merge(dice))),
         Kind::Ambush => return (stall_ms(dice), What::Ambush(ambush(plan, dice))),
+        Kind::Replicas => What::Reshape(replicas(plan, dice)),
         Kind::Automatic => What::Reshape(Order::Automate { split_load_ms: *dice.pick(&[2, 10, 40]) }),
     };
     (for_ms, what)
@@ -147,6 +148,17 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
 fn split(plan: &Plan, dice: &mut Dice) -> Order {
     let letter = *dice.pick(&plan.letters());
     Order::Split(dice.pick(&plan.cuts_of(letter)).clone())
+}
+
+fn replicas(plan: &Plan, dice: &mut Dice) -> Order {
+    // A disk that is lost while a partition shrinks to one replica may be the one that was to remain.
+    let factors: &[u32] = if plan.kinds.iter().any(|kind| kind.loses_disks()) { &[3, 5] } else { &[1, 3, 5] };
+    let factor = *dice.pick(factors);
+    match dice.below(6) {
+        0 => Order::NamespaceReplicas(None),
+        1 | 2 => Order::NamespaceReplicas(Some(factor)),
+        _ => Order::Replicas(factor),
+    }
 }
 
 fn merge(dice: &mut Dice) -> Order {

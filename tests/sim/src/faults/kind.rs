@@ -46,6 +46,7 @@ pub enum Kind {
     SyncHang,
     WriteHang,
     ReadHang,
+    Replicas,
 }
 
 impl Kind {
@@ -91,6 +92,7 @@ impl Kind {
         (Self::SyncHang, "sync-hang", "no fsync of a node returns, while its process goes on"),
         (Self::WriteHang, "write-hang", "no write of a node's engine returns, while its log goes on"),
         (Self::ReadHang, "read-hang", "no read of a node's engine returns"),
+        (Self::Replicas, "replicas", "the replication factor of the cluster or of a namespace changes"),
     ];
 
     /// All kinds.
@@ -101,6 +103,11 @@ impl Kind {
     /// Returns whether this kind of fault adds or removes nodes.
     pub(crate) fn changes_members(self) -> bool {
         self.needs_spares() || matches!(self, Self::Wipe | Self::OldCopy | Self::Rot)
+    }
+
+    /// Returns whether this kind of fault takes a node's data away for good.
+    pub(crate) fn loses_disks(self) -> bool {
+        matches!(self, Self::Wipe | Self::OldCopy | Self::Rot | Self::Remove)
     }
 
     /// Whether it makes disk calls hang.
@@ -120,7 +127,7 @@ impl Kind {
 
     /// Returns whether this kind of fault has an effect only if there are spare machines.
     pub(crate) fn needs_spares(self) -> bool {
-        matches!(self, Self::Join | Self::Leave | Self::Dead | Self::Remove)
+        matches!(self, Self::Join | Self::Leave | Self::Dead | Self::Remove | Self::Replicas)
     }
 
     /// Returns the name used on the command line and in the event log.

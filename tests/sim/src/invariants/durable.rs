@@ -144,7 +144,14 @@ impl Durable {
             self.applied.remove(&partition);
         }
         // Skip joint consensus: it has two sets of voters, and the replica's status does not say which voter belongs to which.
-        if group.voters.len() > node.replicas_max {
+        // A raised replication factor is told from it by a settled descriptor that lists just these voters.
+        let shapes = seen.shapes().filter(|(of, _)| of.node == node.node).flat_map(|(_, shapes)| shapes);
+        let own = shapes.map(|shape| &shape.descriptor).find(|descriptor| descriptor.id == partition);
+        let is_settled = own.is_some_and(|own| {
+            let lists_all = group.voters.iter().all(|voter| own.replica_on(*voter).is_some());
+            !own.is_changing() && own.replicas.len() == group.voters.len() && lists_all
+        });
+        if group.voters.len() > node.replicas_max && !is_settled {
             self.applied.remove(&partition);
             return;
         }
@@ -153,8 +160,6 @@ impl Durable {
         }
         let Some(&(_, mark)) = entries::read(log, partition, index, index + 1).first() else { return };
         if self.applied.get(&partition).is_none_or(|known| (known.index, known.mark) != (index, mark)) {
-            let shapes = seen.shapes().filter(|(of, _)| of.node == node.node).flat_map(|(_, shapes)| shapes);
-            let own = shapes.map(|shape| &shape.descriptor).find(|descriptor| descriptor.id == partition);
             let (voters, conf) = (group.voters.clone(), own.map_or(0, |descriptor| descriptor.epoch.conf));
             self.applied.insert(partition, Applied { index, mark, voters, conf, on: node.node, held: BTreeSet::new() });
         }

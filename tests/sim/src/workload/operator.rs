@@ -8,12 +8,14 @@ use std::time::Duration;
 use kontiki_client::Client;
 use kontiki_testing::machines::Ended;
 use kontiki_types::NodeId;
+use kontiki_types::namespace::DEFAULT_NAME;
 use kontiki_workload::{Caller as _, object};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::{Caller, Order, Phase, Shared, access, ends, recipes, reshape};
 use crate::clock;
+use crate::faults::Kind;
 use crate::plan::Extra;
 
 /// The timeout of one attempt.
@@ -55,11 +57,24 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
     shared.phase(Phase::Stopping).await;
     reshaping.iter().for_each(JoinHandle::abort);
     shared.phase(Phase::Reading).await;
+    if shared.plan.kinds.contains(&Kind::Replicas) {
+        tokio::spawn(follow_replication(Arc::clone(&shared), client.clone()));
+    }
     if shared.plan.extras.contains(&Extra::Recipes) {
         recipes::read_results(&shared, &client).await;
     }
     read_every_key(&shared, client).await;
     std::future::pending().await
+}
+
+/// Keeps reading the replication factors, because a change whose call has timed out may still be applied.
+async fn follow_replication(shared: Arc<Shared>, client: Client) {
+    loop {
+        if let Ok(factors) = client.replication().await {
+            *shared.replication.lock() = Some(factors);
+        }
+        sleep(INSIST_AFTER).await;
+    }
 }
 
 async fn transfer_all(client: &Client, to: NodeId) {
@@ -80,6 +95,14 @@ async fn insist(shared: Arc<Shared>, client: Client, order: Order) {
             (Order::Transfer(_), _) | (Order::Merge(_), None) => return,
             (Order::Leave(node), _) => client.decommission(*node).await.map(|()| "granted".to_owned()),
             (Order::Remove(node), _) => client.remove_node(*node, false).await.map(|()| "granted".to_owned()),
+            (Order::Readmit(addr), _) => {
+                *shared.readmits.lock().entry(addr.clone()).or_default() += 1;
+                client.readmit(addr).await.map(|()| "granted".to_owned())
+            }
+            (Order::Replicas(factor), _) => client.set_replicas(*factor).await.map(|()| "granted".to_owned()),
+            (Order::NamespaceReplicas(factor), _) => {
+                client.set_namespace_replicas(DEFAULT_NAME, *factor).await.map(|()| "granted".to_owned())
+            }
             (Order::Evict(node, partition), _) => reshape::evict(&client, *node, *partition).await,
             (Order::Split(at), _) => reshape::split(&shared, &client, at).await,
             (Order::Merge(_), Some(at)) => reshape::merge(&shared, &client, at).await,

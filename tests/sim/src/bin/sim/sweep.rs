@@ -12,12 +12,13 @@ use crate::single::replay;
 const RUN_WITHIN: Duration = Duration::from_secs(600);
 
 /// Identifies the report lines whose counts a sweep adds up, to show that the seeds exercise these code paths.
-const COUNTED: [&str; 5] = [
+const COUNTED: [&str; 6] = [
     " linearizable reads on followers",
     " spans of replica checks",
     " rounds of replica checks",
     " splits by the planner",
     " merges by the planner",
+    " readmitted nodes",
 ];
 
 /// The result of a finished run.
