@@ -16,6 +16,7 @@ mod nodes;
 mod passing;
 mod recipes;
 mod released;
+mod replication;
 mod security;
 mod testing;
 

@@ -16,6 +16,7 @@ mod refused;
 mod relay;
 mod replace;
 mod rolling;
+mod same_command;
 mod settled;
 mod slow_links;
 mod stop;

@@ -140,6 +140,9 @@ async fn finish(client: &Client, level: Level, left: &mut Left) {
     if left.is_checked {
         left::check(client, left.addrs.len()).await;
     }
+    if level >= Level::MEMBERSHIP {
+        left.readmitted = Some(left::membership(client).await);
+    }
     if client.map().level >= Level::TRANSACTIONS {
         // Leave a transaction lock, a commit decision and the outcome of an else branch in the store. None of them changes a row.
         kontiki_tests::abandoned::prepare(client, "a/last", "c/last", "never").await.expect("prepared");

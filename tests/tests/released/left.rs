@@ -8,14 +8,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kontiki_client::{Client, ScanOptions, WriteBatch};
+use kontiki_client::{Client, Join, ScanOptions, WriteBatch};
+use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::access::{Fingerprint, Right};
 use kontiki_types::counter::{AddRefusal, Increment};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::partitioning::{BoundaryReason, SettingsChange, SplitLimit};
-use kontiki_types::{Bytes, ErrorKind, NamespaceId, NodeId, PartitionId, RequestId, SessionId, Version, key};
+use kontiki_types::{Bytes, ErrorKind, NamespaceId, NodeId, PartitionId, RequestId, SessionId, StoreId, Version, key};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -70,6 +71,9 @@ pub(crate) struct Left {
     /// Whether [`check`] ran in the first half of the test data, and again after [`reshape`].
     #[serde(default)]
     pub(crate) is_checked: bool,
+    /// The address that [`membership`] has readmitted, if it ran after [`reshape`].
+    #[serde(default)]
+    pub(crate) readmitted: Option<String>,
 }
 
 /// A request that has received a response, and is repeated later.
@@ -166,6 +170,7 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         counted: Vec::new(),
         has_reasons: false,
         is_checked: false,
+        readmitted: None,
     }
 }
 
@@ -340,6 +345,27 @@ async fn is_checked(client: &Client) {
     timeout(DEADLINE, reported).await.expect("every replica has been checked");
 }
 
+/// Raises the replication factors of the cluster and of the remaining namespace above the number of nodes, so that no replica
+/// moves. Then adds a node that never runs, removes it, and readmits it. Returns its address. Needs cluster level 15.
+pub(crate) async fn membership(client: &Client) -> String {
+    client.set_replicas(5).await.expect("set");
+    client.set_namespace_replicas("kept", Some(5)).await.expect("set");
+    let (addr, level) = (free_addr(), client.refresh_map().await.expect("a map").level);
+    let (store, zone, cluster_name) = (StoreId([9; 16]), String::new(), "kontiki".to_owned());
+    let joined = client.join(Join { addr: addr.clone(), store, zone, cluster_name, former: None, level }).await.expect("joined");
+    client.remove_node(joined.node, false).await.expect("removed");
+    client.readmit(&addr).await.expect("readmitted");
+    addr
+}
+
+/// Checks the effects of [`membership`].
+async fn has_membership(client: &Client, readmitted: &str) {
+    let kept = client.namespace("kept").await.expect("it exists").namespace_id();
+    let factors = client.replication().await.expect("read");
+    assert_eq!((factors.cluster, factors.namespaces), (5, BTreeMap::from([(kept, 5)])));
+    assert_eq!(client.readmitted_addresses().await.expect("read"), [readmitted]);
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -370,6 +396,9 @@ impl Left {
         }
         if self.is_checked {
             is_checked(client).await;
+        }
+        if let Some(readmitted) = &self.readmitted {
+            has_membership(client, readmitted).await;
         }
         if self.has_ends {
             has_ends(client, false).await;

@@ -110,6 +110,12 @@ async fn has_its_user(node: &Node, left: &Left) {
             "split at `a/d`",
         ]);
     }
+    let at_address =
+        left.readmitted.as_ref().map(|addr| [format!("add node n2 at {addr}"), format!("readmit node n2 at {addr}")]);
+    if let Some([added, readmitted]) = &at_address {
+        expected.extend(["set the replicas of the cluster to 5", "set the replicas of namespace kept to 5"]);
+        expected.extend([added.as_str(), "remove node n2", readmitted.as_str()]);
+    }
     assert_eq!(rows, expected);
 }
 

@@ -8,6 +8,7 @@
 //!   namespaces   what a team may do and see in other namespaces
 //!   explanations who learns why a call was slow
 //!   checks       who may compare the replicas
+//!   readmission  a removed node returns to a closed cluster
 //!   etcd         the etcd front end
 //!   files        the program, with certificates from openssl; a change of secret; a connection flood
 //!   settings     a setting that requests protection gets it, or is refused or reported
@@ -23,6 +24,7 @@ mod matrix;
 mod methods;
 mod namespaces;
 mod partitions;
+mod readmission;
 mod rules;
 mod settings;
 mod transactions;

@@ -9,6 +9,7 @@ mod counters;
 mod explanations;
 mod imports;
 mod locks;
+mod members;
 mod names;
 mod namespaces;
 mod outputs;

@@ -16,6 +16,7 @@ mod forgets;
 mod gate;
 mod hosts;
 mod measures;
+mod members;
 mod memory;
 mod metrics;
 mod monitoring;
