@@ -68,8 +68,8 @@ fn a_lower_factor_keeps_the_replicas_that_work() {
     });
     builder.run(|cluster| async move {
         let client = connect(&cluster).await?;
-        cluster.crash(1).await?;
-        cluster.crash(3).await?;
+        cluster.crash(NodeId(1)).await?;
+        cluster.crash(NodeId(3)).await?;
         client.set_replicas(3).await?;
         let is_on_the_living = |map: &PartitionMap| {
             map.partitions.iter().all(|one| [2, 4, 5].into_iter().all(|node| one.replica_on(NodeId(node)).is_some()))

@@ -48,11 +48,24 @@ impl Shell {
 }
 
 #[tokio::test]
-async fn a_node_is_removed() {
+async fn a_node_is_removed_and_readmitted() {
     let Some(mut shell) = Shell::grown().await else { return };
     shell.drill(OPERATIONS, REMOVE).await;
     shell.until("kontiki node list", &[&["n3", "gone"], &["n4", "7604", "active"]]).await;
     shell.until("! pgrep -f 'kontiki server --data ./n3 '", &[]).await;
+    shell.nothing_is_lost().await;
+    shell.drill_says("Readmit a node", &[&["n3", "gone"], &["n5", "7603", "active"]]).await;
+    shell.nothing_is_lost().await;
+}
+
+#[tokio::test]
+async fn the_number_of_replicas_is_changed() {
+    let Some(mut shell) = Shell::grown().await else { return };
+    let commands = Document::read(OPERATIONS).commands("Change the number of replicas", shell.folder());
+    let said = shell.line(&commands.join("\n")).await;
+    for promised in ["the cluster has 1 replica", "orders has 3 replicas", "the cluster has 3 replicas", "3 (inherited)"] {
+        assert!(said.contains(promised), "`{promised}` is missing:\n{said}");
+    }
     shell.nothing_is_lost().await;
 }
 

@@ -213,6 +213,7 @@ pub enum Command {
     Node(NodeCommand),
     /// Show or change the number of replicas, of the cluster or of a namespace
     Replicas {
+        /// The change, or none to show the numbers.
         #[command(subcommand)]
         command: Option<ReplicasCommand>,
     },
