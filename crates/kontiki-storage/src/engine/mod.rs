@@ -140,6 +140,12 @@ pub trait Engine: Send + Sync + 'static {
     /// the data, until it is installed or dropped.
     fn stage(&self) -> Result<Box<dyn Stage>, Fault>;
 
+    /// Like [`Engine::stage`], for filling empty ranges while the node is stopped. The rows are stored in their final form, at
+    /// the full speed of the disk. Rows that a range already holds may or may not be removed.
+    fn stage_for_load(&self) -> Result<Box<dyn Stage>, Fault> {
+        self.stage()
+    }
+
     /// Returns the garbage collection (GC) horizons, which determine the versions that a compaction may drop.
     fn horizons(&self) -> &Horizons;
 

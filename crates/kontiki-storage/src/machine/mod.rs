@@ -13,6 +13,7 @@
 //! - `apply` decodes and runs entries (with `write`, `txn`, `plan`, `expiry`, `conditions`, `reshape`, `pinned`). It sees its
 //!   own earlier writes through `overlay`. Running one slice of entries is called *an apply*.
 //! - `export` and `import` transfer a whole replica to another node, and `destroy` removes one.
+//! - `load` writes rows into the replicas of a stopped node, without log entries.
 //! - `check` applies the entries of a replica check, and `digest` reads what the replicas then compare.
 //! - `read` reads at a version. New records are in the engine briefly before they are published, but no reader sees them,
 //!   because readers read at the published clock. So reads need neither an engine snapshot nor apply's lock.
@@ -34,6 +35,7 @@ mod expiry;
 mod export;
 mod header;
 mod import;
+mod load;
 mod overlay;
 mod pinned;
 mod plan;
@@ -68,6 +70,7 @@ pub use export::{Chunk, Export, Rows};
 use header::AppliedRecord;
 pub use header::Header;
 pub use import::Import;
+pub use load::Load;
 use read::Published;
 pub use read::{Hidden, MachineReader};
 pub use survey::Survey;

@@ -430,6 +430,11 @@ impl Engine for RocksEngine {
         self.with(|store| Ok(Box::new(RocksStage::new(Arc::clone(store), number)?) as Box<dyn Stage>))
     }
 
+    fn stage_for_load(&self) -> Result<Box<dyn Stage>, Fault> {
+        let number = self.stages.fetch_add(1, Ordering::Relaxed);
+        self.with(|store| Ok(Box::new(RocksStage::new(Arc::clone(store), number)?.for_load()) as Box<dyn Stage>))
+    }
+
     fn horizons(&self) -> &Horizons {
         &self.horizons
     }

@@ -13,6 +13,9 @@
 //! Small ranges share a file. Write stalls depend on the number of level 0 files, however small they are. With one file per
 //! range, a node that receives forty partitions within seconds would stall its clients for hundreds of milliseconds. A large
 //! range is streamed into large files, so it needs little memory. `level0` keeps the number of files from stalling writes.
+//!
+//! A bulk load fills empty ranges, so its files need no range tombstones. Files that overlap neither each other nor the database
+//! are placed in the last level, where no compaction is due for them.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -40,6 +43,9 @@ const DIRECTORY: &str = "staging";
 /// The options for writing staged tables. No engine option affects the layout of a table.
 static TABLE_OPTIONS: LazyLock<Result<Options, rocksdb::Error>> =
     LazyLock::new(|| options::database(&RocksOptions::default()).map(|database| options::staged_tables(&database)));
+/// The options for writing the tables of a bulk load.
+static LOADED_TABLE_OPTIONS: LazyLock<Result<Options, rocksdb::Error>> =
+    LazyLock::new(|| options::database(&RocksOptions::default()).map(|database| options::loaded_tables(&database)));
 
 /// A staging area: the table files that will be ingested together.
 pub(super) struct RocksStage {
@@ -55,6 +61,8 @@ pub(super) struct RocksStage {
     small: Vec<Part>,
     gathered_bytes_max: usize,
     file_bytes_max: usize,
+    /// Whether the files belong to a bulk load.
+    is_load: bool,
 }
 
 /// A table file that is being written.
@@ -62,6 +70,7 @@ struct Table {
     path: PathBuf,
     writer: SstFileWriter<'static>,
     row_bytes: usize,
+    is_load: bool,
 }
 
 /// `[from, to)` and its rows, in order.
@@ -105,12 +114,19 @@ impl RocksStage {
             small: Vec::new(),
             gathered_bytes_max: GATHERED_BYTES_MAX,
             file_bytes_max: FILE_BYTES_MAX,
+            is_load: false,
         })
+    }
+
+    /// Makes this the staging area of a bulk load.
+    pub(super) fn for_load(mut self) -> Self {
+        self.is_load = true;
+        self
     }
 
     /// Begins the next file.
     fn begin_table(&mut self) -> Result<Table, Fault> {
-        let table = Table::create(self.directory.join(format!("{}.sst", self.files.len() + 1)))?;
+        let table = Table::create(self.directory.join(format!("{}.sst", self.files.len() + 1)), self.is_load)?;
         self.files.push(table.path.clone());
         Ok(table)
     }
@@ -145,18 +161,21 @@ impl RocksStage {
 }
 
 impl Table {
-    fn create(path: PathBuf) -> Result<Self, Fault> {
-        let options = TABLE_OPTIONS.as_ref().map_err(|error| write_fault(&path, error.clone()))?;
+    fn create(path: PathBuf, is_load: bool) -> Result<Self, Fault> {
+        let options = if is_load { &*LOADED_TABLE_OPTIONS } else { &*TABLE_OPTIONS };
+        let options = options.as_ref().map_err(|error| write_fault(&path, error.clone()))?;
         let writer = SstFileWriter::create(options);
         writer.open(&path).map_err(|error| write_fault(&path, error))?;
-        Ok(Self { path, writer, row_bytes: 0 })
+        Ok(Self { path, writer, row_bytes: 0, is_load })
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let before = self.row_bytes;
         self.row_bytes += key.len() + value.len();
         self.writer.put(key, value).map_err(|error| write_fault(&self.path, error))?;
-        if self.row_bytes / UNSYNCED_BYTES_MAX > before / UNSYNCED_BYTES_MAX { self.sync() } else { Ok(()) }
+        // No Raft log waits for the disk during a bulk load.
+        let is_due = !self.is_load && self.row_bytes / UNSYNCED_BYTES_MAX > before / UNSYNCED_BYTES_MAX;
+        if is_due { self.sync() } else { Ok(()) }
     }
 
     #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this folder is the seam to the disk")]
@@ -177,6 +196,8 @@ impl Table {
     /// Adds a range tombstone for each of `parts`, so that the file replaces all older data in those ranges. Then finishes and
     /// syncs the file.
     fn finish(mut self, parts: &[Part]) -> Result<(), Fault> {
+        // A bulk load has nothing to replace, but RocksDB refuses an empty file.
+        let parts: &[Part] = if self.is_load && self.row_bytes > 0 { &[] } else { parts };
         let deleted = parts.iter().try_for_each(|part| self.writer.delete_range(&part.from, &part.to));
         deleted.and_then(|()| self.writer.finish()).map_err(|error| write_fault(&self.path, error))
     }

@@ -3,12 +3,12 @@
 #![allow(clippy::disallowed_methods, reason = "the tests copy a database's files as a crash would leave them")]
 
 use kontiki_types::{
-    Bytes, Command, Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, ReplicaId, Write, encoding, key,
+    Bytes, Command, Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, ReplicaId, Version, Write, encoding, key,
 };
 
 use super::*;
 use crate::engine::{Engine, RocksEngine};
-use crate::machine::{Entry, Import, Machine};
+use crate::machine::{Entry, Import, Load, Machine};
 
 const ROWS: u32 = 600;
 const VALUE_BYTES: usize = 100;
@@ -245,4 +245,44 @@ fn many_installed_tables_do_not_hold_writers_back() {
     let said = std::fs::read_to_string(dir.path().join("LOG")).expect("RocksDB's own log");
     assert!(said.matches("ingested in L0").count() > 50, "the tables have not landed in level 0");
     assert!(!said.contains("Stopping writes") && !said.contains("Stalling writes"));
+}
+
+#[test]
+fn the_tables_of_a_load_cover_their_rows_and_nothing_else() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");
+    let mut stage = Box::new(RocksStage::new(engine.store(), 0).expect("a stage").for_load());
+    (stage.gathered_bytes_max, stage.file_bytes_max) = (3 * VALUE_BYTES, 110 * VALUE_BYTES);
+    stage.replace(b"m", b"n").expect("a range");
+    put(&mut stage, &rows(true));
+    stage.install().expect("installs");
+    assert!(content(&engine) == rows(true));
+    let tables = engine.store().db.live_files().expect("lists");
+    assert!(tables.len() > 3 && tables.iter().all(|table| table.level == 6), "{tables:?}");
+    let first = tables.into_iter().filter_map(|table| table.start_key).min();
+    assert_eq!(first, Some(b"m00001".to_vec()), "a range tombstone would start at `m`");
+}
+
+/// Small namespaces could share a table, which would then overlap the table of a large namespace between them.
+#[test]
+fn a_load_lands_in_the_last_level_whatever_the_order_of_its_namespaces() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");
+    for descriptor in kontiki_types::partition::initial_partitions(&[Bytes::from("m")], &[NodeId(1)]) {
+        Machine::create(engine.clone(), descriptor, ReplicaId(1)).expect("creates");
+    }
+    let mut load = Load::begin(engine.clone(), Version(7)).expect("begins");
+    for (namespace, rows) in [(7, 3), (1, 3), (4, 3000), (2, 3), (3, 3)] {
+        for row in 0..rows {
+            let ttl_ms = (row == 1).then_some(60_000);
+            load.put(NamespaceId(namespace), format!("{row:05}").as_bytes(), &[7; 1000], ttl_ms).expect("a row");
+        }
+    }
+    load.finish().expect("finishes");
+    let (data, _) = crate::schema::data(&KeyRange::namespace(NamespaceId::DEFAULT));
+    let mut tables = engine.store().db.live_files().expect("lists");
+    tables.retain(|table| table.end_key.as_ref().is_some_and(|end| *end >= data));
+    assert!(tables.iter().all(|table| table.level == 6), "{tables:?}");
+    assert_eq!(tables.len(), 8, "the rows and the deadlines of four runs of adjacent namespaces");
+    assert_eq!(engine.stats().compaction_debt_bytes, 0);
 }
