@@ -10,6 +10,7 @@
 mod chains;
 mod cut;
 mod ends;
+mod loader;
 mod members;
 mod recover;
 mod reshapes;

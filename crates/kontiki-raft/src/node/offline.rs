@@ -1,5 +1,5 @@
 //! Offline access to the replicas of a stopped node: their data, and how far their logs extend. It is used by the tool that
-//! rebuilds a cluster which has lost its quorums.
+//! rebuilds a cluster which has lost its quorums, and to prepare a single node for a bulk load.
 //!
 //! ```text
 //!   engine ── Machine: the applied state ───┐
@@ -15,17 +15,17 @@
 //!
 //! **Invariant:** nothing here votes, sends messages or takes part in a group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::Engine;
-use kontiki_storage::log::{Log, LogOptions, LogReader, Recovered, RecoveredGroup};
-use kontiki_storage::machine::{self, Machine, MachineReader};
+use kontiki_storage::log::{Log, LogOptions, LogReader, Record, Recovered, RecoveredGroup};
+use kontiki_storage::machine::{self, Load, Machine, MachineReader};
 use kontiki_types::reshape::{Reshape, Seal};
 use kontiki_types::txn::{Decision, Step, TxnId, TxnStep};
-use kontiki_types::{Command, Descriptor, Fault, NodeId, PartitionId, ReplicaId, StoreId, Version, encoding};
+use kontiki_types::{CallError, Command, Descriptor, Fault, NodeId, PartitionId, Reject, ReplicaId, StoreId, Version, encoding};
 use openraft::EntryPayload;
 
 use crate::adapter::applier::Prepared;
@@ -86,8 +86,7 @@ pub struct Offline {
     engine: Arc<dyn Engine>,
     reader: LogReader,
     recovered: Recovered,
-    /// Keeps the log's files open.
-    _log: Log,
+    log: Log,
 }
 
 impl Offline {
@@ -95,7 +94,7 @@ impl Offline {
     /// the originals must stay unchanged.
     pub fn open(disk: Arc<dyn Disk>, store: StoreId, options: LogOptions, engine: Arc<dyn Engine>) -> Result<Self, Fault> {
         let (log, recovered) = open_log(disk, store, options, false, &Machine::list(engine.as_ref())?)?;
-        Ok(Self { engine, reader: log.reader(), recovered, _log: log })
+        Ok(Self { engine, reader: log.reader(), recovered, log })
     }
 
     /// Returns all replicas by partition, with a fault for each one that cannot be read.
@@ -231,6 +230,54 @@ impl Offline {
         Ok(machine.reader())
     }
 
+    /// Replays every log to its end, as `node` would at its next start if it is the only member of every group. Rejects a group
+    /// with another member, because the end of its log may not be committed, and a group that has never had a leader.
+    pub fn replay_alone(&self, node: NodeId) -> Result<(), CallError> {
+        let mut seen = BTreeSet::new();
+        loop {
+            // Each round replays the partitions that the splits of the previous round have created.
+            let mut round = self.partitions()?;
+            round.retain(|partition| seen.insert(*partition));
+            if round.is_empty() {
+                return Ok(());
+            }
+            for partition in round {
+                // A merge may have removed it since it was listed.
+                let Some(machine) = Machine::open(self.engine.clone(), partition)? else { continue };
+                check_alone(partition, node, self.voters(&machine)?.into_iter().flat_map(BTreeMap::into_values))?;
+                let descriptor = self.replay(partition)?.descriptor();
+                check_alone(partition, node, descriptor.replicas.iter().map(|replica| replica.node))?;
+                if self.applied(partition)?.is_none_or(|applied| applied.leader_id.term == 0) {
+                    let why = format!("{partition} has never had a leader; start the node, and stop it once it is ready");
+                    return Err(Reject::invalid(why).into());
+                }
+            }
+        }
+    }
+
+    /// Begins a bulk load, whose rows get versions above `above`. [`Offline::replay_alone`] must have succeeded.
+    ///
+    /// The rows will be in no log entry, so all applied entries are first purged durably. A replica that is added later then
+    /// finds no log to replay, and is sent a snapshot.
+    pub fn into_load(mut self, above: Version) -> Result<Load, CallError> {
+        let load = Load::begin(self.engine.clone(), above)?;
+        let mut purges = Vec::new();
+        for group in self.partitions()? {
+            let purge = |last: LogId| Record::Purge { group, upto: last.index, state: codec::encode_log_id(&last) };
+            purges.extend(self.applied(group)?.map(purge));
+        }
+        self.engine.flush()?;
+        self.log.write(&purges)?;
+        self.log.sync()?;
+        Ok(load)
+    }
+
+    /// Returns the last entry that a partition's replica has applied.
+    fn applied(&self, partition: PartitionId) -> Result<Option<LogId>, Fault> {
+        let machine = self.machine(partition)?;
+        machine.position().map(|bytes| codec::decode_log_id(bytes, "the applied position")).transpose()
+    }
+
     /// Passes the log's entries within `wanted` to `take`, in chunks.
     fn entries(
         &self,
@@ -257,6 +304,14 @@ impl Offline {
 /// Returns the index of the first entry that a replica has not applied.
 fn not_applied(machine: &Machine) -> u64 {
     machine.position().map_or(0, |_| machine.applied_index() + 1)
+}
+
+/// Checks that `node` is the only one among the `members` of a partition.
+fn check_alone(partition: PartitionId, node: NodeId, mut members: impl Iterator<Item = NodeId>) -> Result<(), Reject> {
+    match members.find(|member| *member != node) {
+        Some(other) => Err(Reject::invalid(format!("{partition} also has a replica on {other}; load before other nodes join"))),
+        None => Ok(()),
+    }
 }
 
 fn voter_sets(membership: &Membership) -> VoterSets {

@@ -1,7 +1,10 @@
-//! Reads the data directory of a stopped node. `recover` uses it to rebuild a cluster that has lost its quorums.
+//! Reads the data directory of a stopped node. `recover` uses it to rebuild a cluster that has lost its quorums. A [`Loader`]
+//! writes rows into such a directory.
 //!
 //! **Invariant:** opening a directory repairs it, as starting a node would. Callers that must not change the directory pass a
 //! copy.
+
+mod load;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -26,6 +29,7 @@ use kontiki_types::{
     key,
 };
 
+pub use self::load::Loader;
 use crate::base::env::{DataDir, Env};
 use crate::directory::identity::Identity;
 
