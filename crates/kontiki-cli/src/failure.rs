@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::fmt;
 
 use kontiki::{Error, ErrorKind};
+use kontiki_backup::Cause;
 use nix::sys::signal::Signal;
 
 use crate::signals;
@@ -67,11 +68,6 @@ impl Failure {
     /// A file or directory has invalid or unexpected contents.
     pub fn bad_file(message: impl Into<String>) -> Self {
         Self { exit: Exit::Storage, kind: "file", message: message.into() }
-    }
-
-    /// Whether it is a [`Failure::bad_file`].
-    pub fn is_bad_file(&self) -> bool {
-        self.kind == "file"
     }
 
     /// The settings are wrong.
@@ -138,6 +134,13 @@ pub fn exit_of(kind: ErrorKind) -> Exit {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
+        match Cause::of(&error) {
+            Some(Cause::Io) => return Self { exit: Exit::Storage, kind: "io", message: error.to_string() },
+            Some(Cause::Contents) => return Self::bad_file(error.message()),
+            Some(Cause::Usage) => return Self::usage(error.message()),
+            Some(Cause::Cancelled) => return Self::interrupted(error.message()),
+            _ => {}
+        }
         let exit = match error.kind() {
             // The settings are valid but cannot be applied on this machine, because the address is in use.
             ErrorKind::Config if error.source().is_some_and(|source| source.is::<std::io::Error>()) => Exit::Storage,

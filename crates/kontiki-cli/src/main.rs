@@ -16,16 +16,13 @@
 )]
 
 mod args;
-mod backup;
 mod checkpoint;
 mod commands;
 mod encoding;
-mod expiry;
 mod failure;
 mod log;
 mod output;
 mod paths;
-mod rebuild;
 mod settings;
 mod signals;
 mod text;

@@ -30,7 +30,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-console", "kontiki-recipes", "kontiki-testing", "kontiki-types"]),
     ("kontiki-recipes", &["kontiki-client", "kontiki-types"]),
     ("kontiki-console", &["kontiki-client", "kontiki-types"]),
-    ("kontiki-cli", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-launcher", "kontiki-recipes", "kontiki-tls"]),
+    ("kontiki-backup", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes", "kontiki-types"]),
+    (
+        "kontiki-cli",
+        &["kontiki", "kontiki-backup", "kontiki-client", "kontiki-etcd", "kontiki-launcher", "kontiki-recipes", "kontiki-tls"],
+    ),
     ("kontiki-etcd", &["kontiki-client", "kontiki-proto", "kontiki-types"]),
     (
         "kontiki-chaos",
@@ -70,6 +74,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "kontiki-tests",
         &[
             "kontiki",
+            "kontiki-backup",
             "kontiki-tls",
             "kontiki-checker",
             "kontiki-cli",
@@ -133,8 +138,11 @@ const NEVER: &[(&[&str], &[&str], &str)] = &[
 const ETCD: [(&str, &str, &str); 2] =
     [("kontiki", "etcd", "kontiki-server/etcd"), ("kontiki-server", "etcd", "dep:kontiki-etcd")];
 
-/// The features that enable RocksDB. They are on by default, and only the test kit builds without them.
-const ROCKSDB: [(&str, &str, &str); 4] = [
+/// The features that enable RocksDB. They are on by default, and only the test kit and remote users of backups build without
+/// them.
+const ROCKSDB: [(&str, &str, &str); 6] = [
+    ("kontiki-backup", "default", "rocksdb"),
+    ("kontiki-backup", "rocksdb", "dep:kontiki"),
     ("kontiki-server", "default", "rocksdb"),
     ("kontiki-server", "rocksdb", "kontiki-storage/rocksdb"),
     ("kontiki-storage", "default", "rocksdb"),

@@ -14,6 +14,10 @@ use crate::sources::{Source, code, only_in_tests};
 
 /// For each crate, its folders from the highest layer to the lowest.
 const FOLDERS: &[(&str, &[&str])] = &[
+    (
+        "kontiki-backup",
+        &["restore", "rebuild", "load", "backup", "target", "summary", "format", "store", "pace", "report", "blocking", "error"],
+    ),
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
     ("kontiki-console", &["console", "pages", "problems", "health", "listing", "layout", "query", "text"]),
     ("kontiki-etcd", &["import", "front", "http", "services", "store", "convert", "error", "host", "pb", "generated"]),

@@ -9,6 +9,7 @@ use serde::Deserialize;
 const UNREACHABLE: &[(&str, &[&str], &str)] = &[
     ("kontiki-client", &["rocksdb", "librocksdb-sys", "openraft"], "a remote user must not compile RocksDB"),
     ("kontiki-recipes", &["rocksdb", "librocksdb-sys", "openraft"], "a remote user must not compile RocksDB"),
+    ("kontiki-backup", &["rocksdb", "librocksdb-sys", "openraft", "reqwest"], "only its features may add an engine or S3"),
     ("kontiki-console", &["rocksdb", "librocksdb-sys", "openraft"], "a remote user must not compile RocksDB"),
     ("kontiki-etcd", &["rocksdb", "librocksdb-sys", "openraft"], "the front end is a client of its node"),
     ("kontiki-types", &["tokio", "tonic", "openraft", "rand"], "the core does no I/O"),

@@ -30,6 +30,10 @@ const SEAMS: &[&str] = &[
     "bench/",
     "tests/",
     "crates/kontiki/examples/",
+    "crates/kontiki-backup/src/blocking.rs",
+    "crates/kontiki-backup/src/rebuild/place.rs", // clears and moves the files of a restored data directory
+    "crates/kontiki-backup/src/store/local.rs",
+    "crates/kontiki-backup/src/target/resumable.rs", // locks and clears the directory of a backup
     "crates/kontiki-cli/",
     "crates/kontiki-client/src/dial.rs",
     "crates/kontiki-client/src/options.rs", // draws the seed of a client that was given none

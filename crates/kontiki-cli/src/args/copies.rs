@@ -18,6 +18,11 @@ pub fn level_max(typed: &str) -> Result<Level, String> {
     Ok(level)
 }
 
+/// Selects a backup, and the new locations of earlier backups in its chain.
+pub fn source(from: PathBuf, bases: Vec<PathBuf>) -> kontiki_backup::Restore {
+    bases.into_iter().fold(kontiki_backup::Restore::new(from), kontiki_backup::Restore::base)
+}
+
 /// The arguments of `backup`.
 #[derive(Debug)]
 pub struct BackupTo {
@@ -34,10 +39,8 @@ pub struct BackupTo {
 /// The arguments for restoring a backup as a new cluster.
 #[derive(Debug)]
 pub struct Restore {
-    /// The backup.
-    pub from: PathBuf,
-    /// The directories of the earlier backups in its chain.
-    pub bases: Vec<PathBuf>,
+    /// The backup, with the locations of the earlier backups in its chain.
+    pub from: kontiki_backup::Restore,
     /// The new data directory.
     pub data: PathBuf,
     /// How to partition the new cluster. `None` keeps the partitioning of the old one.
@@ -53,10 +56,8 @@ pub struct Restore {
 /// The arguments for restoring a backup as a namespace of a running cluster.
 #[derive(Debug)]
 pub struct RestoreInto {
-    /// The backup.
-    pub from: PathBuf,
-    /// The directories of the earlier backups in its chain.
-    pub bases: Vec<PathBuf>,
+    /// The backup, with the locations of the earlier backups in its chain.
+    pub from: kontiki_backup::Restore,
     /// The name of the new namespace.
     pub name: String,
     /// Whether to replace an existing namespace of that name.

@@ -10,7 +10,7 @@ use kontiki::{Increment, NamespaceChange, NodeId, PartitionId, ReadLevel, Versio
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
-use super::copies::{BackupTo, Recover, Restore, RestoreInto};
+use super::copies::{BackupTo, Recover, Restore, RestoreInto, source};
 use super::low::{
     BackupArgs, BackupCommand, Command, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand, OutputFormat,
     PutArgs, RecoverArgs, RestoreArgs, TxnCommand, VerifyArgs,
@@ -129,12 +129,7 @@ pub enum Task {
     /// Make a backup.
     Backup(BackupTo),
     /// Check a backup.
-    VerifyBackup {
-        /// The backup's directory.
-        dir: PathBuf,
-        /// The directories of the earlier backups in its chain.
-        bases: Vec<PathBuf>,
-    },
+    VerifyBackup(kontiki_backup::Restore),
     /// Create a new cluster from a backup.
     Restore(Restore),
     /// Create a new namespace from a backup.
@@ -399,9 +394,9 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
 }
 
 fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
-    let (from, bases) = (args.from, args.base);
+    let from = source(args.from, args.base);
     let data = match (args.data, args.into, namespace) {
-        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, bases, name, replace: args.replace })),
+        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, name, replace: args.replace })),
         (Some(data), None, None) => data,
         _ => {
             return Err(Failure::usage(
@@ -414,12 +409,12 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
         keys => Some(Cut::at(&SettingList::Joined(keys), encoding)?),
     };
     let (replicas, cluster_name, level_max) = (args.replicas, args.cluster_name, args.level_max);
-    Ok(Task::Restore(Restore { cut, from, bases, data, replicas, cluster_name, level_max }))
+    Ok(Task::Restore(Restore { cut, from, data, replicas, cluster_name, level_max }))
 }
 
 fn backup(args: BackupArgs) -> Result<Task, Failure> {
     match (args.to, args.other) {
-        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup { dir, bases: base }),
+        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup(source(dir, base))),
         (Some(to), None) => {
             Ok(Task::Backup(BackupTo { to, base: args.base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))
         }

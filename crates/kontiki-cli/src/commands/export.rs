@@ -6,13 +6,13 @@ use std::io::IsTerminal as _;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki::{ErrorKind, Lifetime, Row};
+use kontiki_backup::shared::lifetimes;
 use kontiki_client::{Client, ScanOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 
 use super::import::bar;
 use crate::args::{Export, Target};
 use crate::encoding::Encoding;
-use crate::expiry::lifetimes;
 use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{Output, Stop};

@@ -18,6 +18,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki::{Error, ErrorKind, WriteBatch};
+use kontiki_backup::shared::SavedRow;
 use kontiki_client::Client;
 use serde_json::json;
 use tokio::task::JoinHandle;
@@ -26,7 +27,6 @@ use tokio::time::Instant;
 use super::lines::{InputRow, Lines};
 use crate::args::Import;
 use crate::checkpoint::Checkpoint;
-use crate::expiry::SavedRow;
 use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{Output, Stop};
@@ -241,7 +241,7 @@ where
     while reading || held.is_some() || !pending_puts.is_empty() {
         if let Some(line) = held.take_if(|line| pending_puts.len() < window && bytes.admits(line) && !keys.contains(&line.key)) {
             keys.insert(line.key.clone());
-            let putting = put(SavedRow { key: line.key.clone(), value: line.value.clone(), ttl_ms: line.ttl_ms });
+            let putting = put(SavedRow::new(line.key.clone(), line.value.clone(), line.ttl_ms));
             bytes.in_flight += ByteWindow::size_of(&line);
             let since = Instant::now();
             pending_puts.push_back(tokio::spawn(async move { (line, putting.await, since.elapsed()) }));

@@ -4,12 +4,12 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use kontiki_backup::shared::SavedRow;
 use serde_json::{Map, Value};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 
 use crate::checkpoint::{Checkpoint, Fingerprint};
 use crate::encoding::take_field;
-use crate::expiry::SavedRow;
 use crate::failure::Failure;
 use crate::text::utf16::{AsUtf8, Order};
 use crate::text::without_mark;
@@ -141,7 +141,7 @@ impl Lines {
                 continue;
             }
             self.place.rows += 1;
-            let SavedRow { key, value, ttl_ms } = parse(text.trim_ascii()).map_err(|reason| self.wrong(number, &reason))?;
+            let SavedRow { key, value, ttl_ms, .. } = parse(text.trim_ascii()).map_err(|reason| self.wrong(number, &reason))?;
             return Ok(Some(InputRow { key, value, ttl_ms, after: self.place }));
         }
     }
@@ -180,7 +180,7 @@ fn parse(line: &[u8]) -> Result<SavedRow, String> {
     });
     match object.keys().next() {
         Some(unknown) => Err(format!("`{unknown}` is not a known field")),
-        None => Ok(SavedRow { key, value, ttl_ms: ttl_ms.transpose()? }),
+        None => Ok(SavedRow::new(key, value, ttl_ms.transpose()?)),
     }
 }
 

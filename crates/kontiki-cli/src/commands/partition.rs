@@ -156,10 +156,3 @@ fn settings_json(settings: PartitionSettings) -> Value {
     };
     json!({ "split_size_bytes": limit(settings.split_size), "split_load_ms": limit(settings.split_load), "merge": settings.merge })
 }
-
-/// Returns the command line that applies these settings to another cluster.
-pub fn set_with(settings: PartitionSettings) -> String {
-    let size = show_limit(settings.split_size, |bytes| bytes.to_string());
-    let load = show_limit(settings.split_load, |ms| format!("{ms}ms"));
-    format!("kontiki partition settings --split-size {size} --split-load {load} --merge {}", show_switch(settings.merge))
-}

@@ -13,13 +13,15 @@ mod copy;
 mod survey;
 
 use bytes::Bytes;
+use kontiki::access::Mode;
 use kontiki::offline::LogEnd;
 use kontiki::{NodeId, limits};
+use kontiki_backup::shared::{Plan, TargetDir};
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
 
 use self::choice::Piece;
 use self::survey::Survey;
+use super::backup::{note, shown_in};
 use super::cluster::{other_namespace, show_keys, user_bound};
 use super::import::bar;
 use super::restore::start_with;
@@ -27,16 +29,12 @@ use crate::args::Recover;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::output::{self, Output, Stop};
-use crate::rebuild::{Plan, Rebuild, SOURCES, TargetDir, send};
-use crate::settings::Cut;
 use crate::values::show_rows;
-
-const ROWS_WAITING_MAX: usize = 1024;
 
 /// Runs `recover`.
 pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Result<(), Stop> {
     let place = TargetDir::claim(&asked.to, &asked.from)?;
-    let sources = place.scratch(SOURCES);
+    let sources = place.sources();
     let from = asked.from.clone();
     let survey = tokio::task::spawn_blocking(move || Survey::new(&from, &sources)).await;
     let survey = survey.map_err(|error| Failure::internal(format!("inspecting the directories: {error}")))?;
@@ -52,40 +50,23 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let lines = lines(&survey.pieces, output.encoding);
     let cluster_name = asked.cluster_name.unwrap_or_else(|| survey.cluster_name.clone());
     let policy = survey.policy(has_credentials);
-    let namespaces = policy.namespaces().all().filter(|namespace| !namespace.is_reserved()).cloned().collect();
-    let (rules, mut pinned, table) = (policy.rules().clone(), survey.pinned(), policy.namespaces());
-    pinned.retain(|id, _| !table.is_gone(*id) && table.get(*id).is_none_or(|namespace| !namespace.is_reserved()));
-    let start = start_with(&asked.to, rules.head.mode);
-    let (cut, partitioning) = (Cut::At(boundaries(&survey.pieces)), survey.partitioning.clone());
-    let plan = Plan {
-        cluster_name,
-        cut,
-        inherits_cut: true,
-        replicas: asked.replicas,
-        level_max: asked.level_max,
-        above: survey.clock(),
-        rules,
-        namespaces,
-        pinned,
-        partitioning,
-    };
-    let old = survey.cluster;
-    let to = asked.to.display().to_string();
-    let incomplete = |failure: Failure| failure.with_advice(format!("{to} is not complete, and the same command starts over"));
-    let rebuild = Rebuild::begin(place, plan).await.map_err(incomplete)?;
-    let (sender, receiver) = mpsc::channel(ROWS_WAITING_MAX);
-    let reading = tokio::task::spawn_blocking(move || {
+    let (table, mut plan) = (policy.namespaces(), Plan::new(cluster_name, survey.clock()));
+    plan.namespaces = table.all().filter(|namespace| !namespace.is_reserved()).cloned().collect();
+    (plan.rules, plan.pinned) = (policy.rules().clone(), survey.pinned());
+    plan.pinned.retain(|id, _| !table.is_gone(*id) && table.get(*id).is_none_or(|namespace| !namespace.is_reserved()));
+    (plan.boundaries, plan.inherits_cut, plan.partitioning) = (boundaries(&survey.pieces), true, survey.partitioning.clone());
+    (plan.replicas, plan.level_max) = (asked.replicas, asked.level_max);
+    let start = start_with(&asked.to, plan.rules.head.mode == Mode::Closed);
+    let (old, to, bar) = (survey.cluster, asked.to.display().to_string(), bar(None));
+    plan.report_to(note, shown_in(&bar));
+    // The closure owns the survey, so the copied data directories are closed before they are removed.
+    let building = plan.build(place, format!("{to} is not complete, and the same command starts over"), move |feed| {
         // The keys of a deleted namespace may not have been purged yet.
-        send(survey.rows().filter(|row| !row.as_ref().is_ok_and(|(id, _)| policy.namespaces().is_gone(*id))), &sender);
-        // Close the copied data directories before they are removed.
-        drop(survey);
+        feed.send(survey.rows().filter(|row| !row.as_ref().is_ok_and(|(id, _)| policy.namespaces().is_gone(*id))))
     });
-    let bar = bar(None);
-    let filled = rebuild.fill(receiver, |rows| bar.set_message(show_rows(rows))).await;
+    let built = building.await;
     bar.finish_and_clear();
-    let rows = filled.map_err(incomplete)?;
-    reading.await.map_err(|error| Failure::internal(format!("reading the replicas: {error}")))?;
-    let cluster = rebuild.finish().await?;
+    let (cluster, rows) = built?;
     output.confirm(
         || {
             format!(

@@ -53,10 +53,15 @@ pub async fn apply(client: &Client, output: Output, change: AccessChange, done: 
 
 /// Warns about the nodes that have not confirmed a change of the access rules, and returns their ids.
 pub fn unconfirmed(changed: &AccessChanged) -> Vec<u64> {
-    for node in &changed.unconfirmed {
+    unconfirmed_nodes(&changed.unconfirmed)
+}
+
+/// Like [`unconfirmed`], given the nodes.
+pub fn unconfirmed_nodes(nodes: &[kontiki::NodeId]) -> Vec<u64> {
+    for node in nodes {
         say(&format!("kontiki: {node} has not confirmed the change; it enforces the previous access rules until it reconnects"));
     }
-    changed.unconfirmed.iter().map(|node| node.0).collect()
+    nodes.iter().map(|node| node.0).collect()
 }
 
 async fn grants(client: &Client, namespace: Option<&str>, args: &GrantArgs, encoding: Encoding) -> Result<Vec<Grant>, Failure> {

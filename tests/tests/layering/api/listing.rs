@@ -14,8 +14,8 @@ use super::tree::{Target, Tree, has_attribute, is_public};
 
 /// The crates that applications use directly. `kontiki_types` is one, because remote callers import from it the types in the
 /// client's signatures.
-const PUBLIC_CRATES: [&str; 6] =
-    ["kontiki", "kontiki_client", "kontiki_console", "kontiki_recipes", "kontiki_testing", "kontiki_types"];
+const PUBLIC_CRATES: [&str; 7] =
+    ["kontiki", "kontiki_backup", "kontiki_client", "kontiki_console", "kontiki_recipes", "kontiki_testing", "kontiki_types"];
 
 /// The enums used in the Raft log and in network messages. They may gain variants as long as only `kontiki_types` exports them.
 const LOG_AND_WIRE: &[&str] = &[

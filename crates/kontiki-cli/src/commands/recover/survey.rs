@@ -16,14 +16,14 @@ use std::path::{Path, PathBuf};
 
 use kontiki::access::{Mode, Policy, Rules};
 use kontiki::offline::{Decision, Partitioning, Replayed, Survivor, TxnId};
-use kontiki::{ClusterId, Descriptor, Error, NodeId, PartitionId, Version, env, key};
+use kontiki::pinned::Revision;
+use kontiki::{ClusterId, Descriptor, Error, NamespaceId, NodeId, PartitionId, Version, env, key};
+use kontiki_backup::shared::SavedRow;
 
 use super::choice::{self, Held, Piece};
 use super::copy::{copy, of_source};
-use crate::expiry::{Pinned, SavedRow};
 use crate::failure::Failure;
 use crate::log::say;
-use crate::rebuild::Found;
 
 /// Everything that was found in the surviving directories.
 pub struct Survey {
@@ -171,14 +171,14 @@ impl Survey {
     }
 
     /// Returns the pinned (etcd-compatible) namespaces, each with the highest revision that any of its replicas has reached.
-    pub fn pinned(&self) -> Pinned {
+    pub fn pinned(&self) -> BTreeMap<NamespaceId, Revision> {
         let mut all: Vec<_> = self.held.iter().filter(|held| held.now.is_pinned()).collect();
         all.sort_by_key(|held| held.clock);
         all.into_iter().map(|held| (key::namespace_of(&held.now.range.start), held.clock.0.cast_signed())).collect()
     }
 
     /// Iterates over all user rows in key order, except keys attached to a lease.
-    pub fn rows(&self) -> impl Iterator<Item = Found> {
+    pub fn rows(&self) -> impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>> {
         let taken =
             self.pieces.iter().filter(|piece| !piece.is_system()).filter_map(|piece| Some((piece.source.as_ref()?, &piece.keys)));
         taken.flat_map(|(source, keys)| {
@@ -194,7 +194,7 @@ impl Survey {
                 ),
                 Err(error) => Box::new(std::iter::once(Err(error))),
             };
-            rows.filter_map(|row| row.map(|(id, kept)| Some((id, kept?))).map_err(Failure::from).transpose())
+            rows.filter_map(|row| row.map(|(id, kept)| Some((id, kept?))).transpose())
         })
     }
 }

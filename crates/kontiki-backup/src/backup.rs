@@ -1,0 +1,148 @@
+//! Writes a snapshot of all partitions at one version while they keep serving.
+//!
+//! ```text
+//!   cluster ── pages at version T ──> channel ──> parts (written by a thread that may block) ──> manifest
+//!                                                   └── progress after each part: the same command resumes
+//! ```
+//!
+//! **Invariant:** a backup that reports success can be restored. Before its manifest is written, it is read back together
+//! with the earlier backups in its chain. A failed backup can either be resumed or is removed, so it never blocks the next
+//! one.
+
+pub(crate) mod contents;
+mod job;
+pub(crate) mod pages;
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use kontiki_client::Client;
+use kontiki_types::Error;
+
+use self::job::{Job, broken_chain};
+use crate::blocking::blocking;
+use crate::error::{bad_file, internal, usage};
+use crate::format::PART_BYTES;
+use crate::format::chain::{Chain, Stored};
+use crate::pace::Pace;
+use crate::report::{Copied, Reporter};
+use crate::store::Location;
+use crate::summary::Summary;
+use crate::target::Target;
+
+/// One backup of a running cluster: a consistent snapshot of all its namespaces, with their quotas and its users.
+///
+/// Dropping the future of [`Backup::run`] stops the backup. If a backup to a local directory stops or fails, the same call
+/// resumes it. A backup to S3 removes its files instead, and the same call starts over.
+#[must_use = "a backup does nothing until it is run"]
+pub struct Backup {
+    client: Client,
+    to: Location,
+    base: Option<Location>,
+    only: Option<String>,
+    checks_chain: bool,
+    part_bytes: u64,
+    reporter: Reporter,
+    cancel: BoxFuture<'static, ()>,
+    pub(crate) may_resume: bool,
+    pub(crate) pace: Pace,
+}
+
+impl fmt::Debug for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Backup").field("to", &self.to).field("base", &self.base).finish_non_exhaustive()
+    }
+}
+
+impl Backup {
+    /// Prepares a full backup into a location that is new or empty. The client's own namespace does not matter.
+    pub fn new(client: &Client, to: impl Into<Location>) -> Self {
+        Self {
+            client: client.clone(),
+            to: to.into(),
+            base: None,
+            only: None,
+            checks_chain: true,
+            part_bytes: PART_BYTES,
+            reporter: Reporter::default(),
+            cancel: Box::pin(std::future::pending()),
+            may_resume: true,
+            pace: Pace::default(),
+        }
+    }
+
+    /// Writes only what has changed since the backup `base`, which may be incremental itself. The base must be younger than the
+    /// cluster's retention, or the backup fails with `ErrorKind::Version`.
+    pub fn base(self, base: impl Into<Location>) -> Self {
+        Self { base: Some(base.into()), ..self }
+    }
+
+    /// Backs up only this namespace, which needs only the right to read it.
+    pub fn namespace(self, name: impl Into<String>) -> Self {
+        Self { only: Some(name.into()), ..self }
+    }
+
+    /// Does not read and verify the base and the earlier backups of its chain.
+    pub fn skip_chain_check(self) -> Self {
+        Self { checks_chain: false, ..self }
+    }
+
+    /// Sets the size at which a new part file begins. The default is 64 MiB. An interruption loses at most one part.
+    pub fn part_bytes(self, part_bytes: u64) -> Self {
+        Self { part_bytes, ..self }
+    }
+
+    /// Passes notes, such as what the backup leaves out, to `note` instead of logging them.
+    pub fn on_note(mut self, note: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.reporter.on_note = Arc::new(note);
+        self
+    }
+
+    /// Calls `progress` with the total that this run has read from the cluster, after each page of rows.
+    pub fn on_progress(mut self, progress: impl Fn(Copied) + Send + Sync + 'static) -> Self {
+        self.reporter.on_progress = Arc::new(progress);
+        self
+    }
+
+    /// Stops the backup when `cancel` completes. Unlike dropping the future, this waits until the location is released.
+    pub fn cancel_on(self, cancel: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { cancel: Box::pin(cancel), ..self }
+    }
+
+    /// Makes the backup, or completes one that was interrupted, and reads it back.
+    pub async fn run(self) -> Result<Summary, Error> {
+        let Self { client, to, base, only, checks_chain, part_bytes, reporter, cancel, may_resume, pace } = self;
+        to.check()?;
+        let base = match base {
+            // Resolved once, because a symbolic link may be changed while the backup runs.
+            Some(dir) => Some(blocking(move || Stored::open(&dir.check().and_then(|()| dir.resolved())?)).await?),
+            None => None,
+        };
+        // What the backup holds depends on the cluster level, and the map of an embedded client is empty before its first call.
+        client.refresh_map().await?;
+        let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
+        if let Some(base) = &base {
+            let (dir, other) = (base.dir.clone(), base.manifest.cluster);
+            if other != cluster {
+                return Err(bad_file(format!(
+                    "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"
+                )));
+            }
+            if checks_chain && !dir.shares_store(&to) {
+                return Err(usage(format!(
+                    "the base {dir} is in another store than {to}, where a restore would not find it; keep a chain in one bucket or \
+                     on local disks, or give --skip-chain-check"
+                )));
+            }
+            if checks_chain {
+                blocking(move || Chain::to_continue(&dir)).await.map_err(broken_chain)?;
+            }
+        }
+        let target = Target::claim(to, may_resume, reporter.clone()).await?;
+        let job = Job { client, cluster, only, base, checks_chain, target, part_bytes, reporter, pace };
+        let made = job.run(cancel).await;
+        job.target.release().await;
+        made
+    }
+}

@@ -1,0 +1,181 @@
+//! Determines what a new backup contains: its namespaces, its version, the users, and the cluster's name and split keys.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use futures::future::try_join_all;
+use kontiki_client::Client;
+use kontiki_types::access::{Fingerprint, Mode, Users};
+use kontiki_types::namespace::{DEFAULT_NAME, Namespace, Quotas, Selection};
+use kontiki_types::partitioning::SplitLimit;
+use kontiki_types::pinned::{Call, Freshness, Query};
+use kontiki_types::{ClusterId, Descriptor, Error, ErrorKind, Level, NamespaceId, NodeId, Version, key};
+
+use crate::error::ErrorExt as _;
+use crate::format::manifest::{Base, Manifest};
+use crate::format::row::Pinned;
+use crate::report::{Reporter, show_bytes};
+
+/// The number of namespaces whose snapshot versions are requested concurrently.
+const ASKED_AT_ONCE: usize = 16;
+
+/// Builds the manifest for a backup of one namespace or of all. It lists no part files yet.
+pub(super) async fn manifest(
+    client: &Client,
+    only: Option<&str>,
+    cluster: ClusterId,
+    base: Option<Base>,
+    reporter: &Reporter,
+) -> Result<Manifest, Error> {
+    // Request the cluster status first, as a permission check: a caller that may not see the status would not get the full list
+    // of namespaces.
+    let (name, users) = match only {
+        Some(_) => (String::new(), mode_of(client).await?),
+        None => (name_of(client).await?, users_of(client, reporter).await?),
+    };
+    let namespaces = namespaces(client, only, reporter).await?;
+    for Namespace { name, quotas, .. } in namespaces.iter().filter(|namespace| namespace.quotas.reads != Quotas::UNLIMITED) {
+        let most = show_bytes(quotas.reads.saturating_mul(4096));
+        reporter.note(format!("the read quota of {name} limits the backup to {most} a second; raise it during the backup"));
+    }
+    // The new version must not be below the base backup's, which may come from a write to a namespace that has since been
+    // deleted.
+    let after = base.as_ref().map_or(Version::ZERO, |base| base.version);
+    let least = Version::from_ms(users.as_ref().map_or(0, |users| users.now_ms)).max(after);
+    let (map, mut pinned, mut others) = (client.refresh_map().await?, Pinned::new(), Vec::new());
+    for namespace in &namespaces {
+        let own = client.namespace_of(namespace);
+        if map.lookup(&key::internal(namespace.id, b"")).is_some_and(Descriptor::is_pinned) {
+            let newest = own.pinned(Call::Query(Query::Members, Freshness::Linearizable)).await;
+            pinned.insert(namespace.id, newest.map_err(Error::from)?.revision);
+        } else {
+            others.push(own);
+        }
+    }
+    let mut version = after;
+    for group in others.chunks(ASKED_AT_ONCE) {
+        let asked: Vec<_> = group.iter().map(|own| version_from(own.clone(), least, reporter.clone())).collect();
+        version = try_join_all(asked).await?.into_iter().fold(version, Version::max);
+    }
+    let revoked = if only.is_none() { revoked_keys(client, reporter).await? } else { BTreeMap::new() };
+    if only.is_none() {
+        mention_settings(client, reporter).await;
+    }
+    let map = client.map();
+    let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
+    let has_default = only.is_none_or(|name| name == DEFAULT_NAME);
+    let cuts = starts.filter(|(id, user)| has_default && *id == NamespaceId::DEFAULT && !user.is_empty());
+    let manifest = Manifest::new(cluster, version, base, cuts.map(|(_, user)| Bytes::copy_from_slice(user)).collect());
+    let manifest = manifest.of_cluster_called(name).of_namespaces(&namespaces, only.is_some()).with_pinned(&pinned);
+    Ok(manifest.with_users(users).with_revoked(&revoked))
+}
+
+/// Returns a snapshot version for the namespace, after trying to advance its clock to `least`.
+///
+/// The clock of an idle partition stays at the time of its last write. Retention is measured from a version's timestamp, so such
+/// an old version could be garbage-collected soon after the next write, while this backup or the next incremental one still needs
+/// it.
+async fn version_from(client: Client, least: Version, reporter: Reporter) -> Result<Version, Error> {
+    // Only warn on failure, because a cluster that accepts no writes, such as one with full disks, may still be readable.
+    if let Err(error) = client.advance_clock("", least).await
+        && error.kind() != ErrorKind::NoNamespace
+    {
+        reporter.note(format!("the backup gets the version of the last write, which may expire early: {error}"));
+    }
+    match client.snapshot_version().await {
+        // The namespace was just deleted. It will be dropped from the backup when reading its rows fails too.
+        Err(error) if error.kind() == ErrorKind::NoNamespace => Ok(Version::ZERO),
+        version => version,
+    }
+}
+
+/// Returns the revoked public keys of removed nodes, if the caller may see them.
+async fn revoked_keys(client: &Client, reporter: &Reporter) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
+    let map = client.map();
+    if map.level >= Level::ACCESS {
+        let why = match (map.level >= Level::HARDENING).then(|| client.revoked_node_keys()) {
+            None => format!("cluster level {}", Level::HARDENING),
+            Some(asking) => match asking.await {
+                Err(error) if error.kind() == ErrorKind::Denied => "admin on the whole store".to_owned(),
+                revoked => return revoked,
+            },
+        };
+        if map.nodes.iter().any(|node| !node.state.is_member()) {
+            reporter.note(format!("the backup does not hold the revoked keys of removed nodes: that needs {why}"));
+        }
+    }
+    Ok(BTreeMap::new())
+}
+
+async fn namespaces(client: &Client, only: Option<&str>, reporter: &Reporter) -> Result<Vec<Namespace>, Error> {
+    if client.refresh_map().await?.level < Level::NAMESPACES && only.is_none_or(|name| name == DEFAULT_NAME) {
+        return Ok(vec![Namespace::new(NamespaceId::DEFAULT, DEFAULT_NAME)]);
+    }
+    let all = client.list_namespaces(only.map_or(Selection::All, |name| Selection::Named(name.to_owned()))).await?.namespaces;
+    let (in_use, deleted): (Vec<_>, Vec<_>) = all.into_iter().partition(|namespace| namespace.gone_at_ms.is_none());
+    deleted.iter().for_each(|namespace| reporter.note(format!("the deleted namespace {} is left out", namespace.name)));
+    Ok(in_use)
+}
+
+/// Returns the cluster's name as reported by any node, or an empty string if all nodes are too old to report it.
+async fn name_of(client: &Client) -> Result<String, Error> {
+    let statuses = client.status().await?;
+    if statuses.iter().all(|(_, status)| status.is_err())
+        && let Some(denied) =
+            statuses.iter().filter_map(|(_, status)| status.as_ref().err()).find(|error| error.kind() == ErrorKind::Denied)
+    {
+        return Err(denied.clone().with_advice("a backup of one namespace does not need that: give --namespace"));
+    }
+    let mut names = statuses.into_iter().filter_map(|(_, status)| Some(status.ok()?.cluster_name));
+    Ok(names.find(|name| !name.is_empty()).unwrap_or_default())
+}
+
+/// Returns whether the cluster requires authentication, and its wall-clock time, but no users. Returns `None` if the cluster
+/// level (feature version) is too low to support users.
+async fn mode_of(client: &Client) -> Result<Option<Users>, Error> {
+    if client.map().level < Level::ACCESS {
+        return Ok(None);
+    }
+    let Users { mode, now_ms, .. } = client.users().await?;
+    Ok(Some(Users { mode, now_ms, ..Users::default() }))
+}
+
+/// Like `mode_of`, but includes the users if the caller is allowed to see all of them.
+async fn users_of(client: &Client, reporter: &Reporter) -> Result<Option<Users>, Error> {
+    let Some(only_mode) = mode_of(client).await? else { return Ok(None) };
+    if only_mode.mode == Mode::Closed {
+        reporter.note("the backup is not encrypted");
+    }
+    // Test the permission by reading the audit log. That needs the same permission as listing all users, but returns an error
+    // without it.
+    match client.audit(u64::MAX, false).try_next().await {
+        Ok(_) => Ok(Some(client.users().await?)),
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            reporter.note("the backup holds no users: that needs admin on the whole store");
+            Ok(Some(only_mode))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Warns about non-default split limits, which a restored cluster would lack. The merge setting alone causes no warning, because
+/// `kontiki partitions` gives advice on it in the restored cluster. A failure here does not affect the backup.
+async fn mention_settings(client: &Client, reporter: &Reporter) {
+    if client.map().level >= Level::SPLITS
+        && let Ok(settings) = client.partition_settings().await
+        && [settings.split_size, settings.split_load] != [SplitLimit::Auto; 2]
+    {
+        let limit = |limit: SplitLimit, unit: &str| match limit {
+            SplitLimit::Auto => "auto".to_owned(),
+            SplitLimit::Off => "off".to_owned(),
+            SplitLimit::At(figure) => format!("{figure}{unit}"),
+        };
+        let (size, load) = (limit(settings.split_size, ""), limit(settings.split_load, "ms"));
+        let merge = if settings.merge { "on" } else { "off" };
+        reporter.note(format!(
+            "the backup holds no partition settings; after a restore, run: kontiki partition settings --split-size {size} \
+             --split-load {load} --merge {merge}"
+        ));
+    }
+}

@@ -1,0 +1,260 @@
+//! One run of a backup: it resumes or begins, copies the rows, reads them back, and writes the manifest.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use kontiki_client::Client;
+use kontiki_types::{ClusterId, Error, ErrorKind};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::contents;
+use super::pages::{Page, Pages, pages};
+use crate::blocking::blocking;
+use crate::error::{ErrorExt as _, bad_file, cancelled, usage};
+use crate::format::PARTS;
+use crate::format::chain::{Chain, Stored};
+use crate::format::manifest::{Base, Manifest, Progress};
+use crate::format::part::PartWriter;
+use crate::pace::Pace;
+use crate::report::{Copied, Reporter};
+use crate::store::Location;
+use crate::summary::Summary;
+use crate::target::{Destination, Target};
+
+/// The maximum number of pages of rows queued for the thread that writes the files. Each page is at most 1 MiB.
+const PAGES_WAITING_MAX: usize = 4;
+
+pub(super) struct Job {
+    pub client: Client,
+    pub cluster: ClusterId,
+    /// The namespace to back up, or `None` for all.
+    pub only: Option<String>,
+    pub base: Option<Arc<Stored>>,
+    /// Whether the chain of the base is to be verified.
+    pub checks_chain: bool,
+    pub target: Target,
+    pub part_bytes: u64,
+    pub reporter: Reporter,
+    pub pace: Pace,
+}
+
+impl Job {
+    /// Makes the backup. `cancel` stops it at any step but the last.
+    pub(super) async fn run(&self, cancel: BoxFuture<'static, ()>) -> Result<Summary, Error> {
+        let written = tokio::select! {
+            biased;
+            () = cancel => Err(self.advised(cancelled())),
+            written = self.write_parts() => written,
+        };
+        let manifest = written?;
+        let (dir, base) = (self.target.dir.clone(), self.base.as_ref().map(|base| base.dir.clone()));
+        let committing = self.target.run(move |destination| destination.commit(&manifest, base.as_ref()).map(|()| manifest));
+        Ok(Summary::of(&dir, &committing.await?))
+    }
+
+    /// Writes all parts, and returns their manifest.
+    async fn write_parts(&self) -> Result<Manifest, Error> {
+        let found = self.target.run(|destination| destination.progress()).await?;
+        if let Some(progress) = self.resumable(found)? {
+            match self.complete(progress).await {
+                Err(failure) if is_permanent(&failure) => {
+                    self.reporter.note(format!("the interrupted backup cannot be completed ({failure}); starting over"));
+                }
+                ended => return ended.map_err(|failure| self.advised(failure)),
+            }
+        }
+        let progress = self.begin().await?;
+        let ended = match self.complete(progress).await {
+            // A namespace was replaced during the backup. Start over only once, so that frequent replacements cause an error
+            // instead of an endless backup.
+            Err(failure) if self.only.is_none() && failure.kind() == ErrorKind::NoNamespace => {
+                self.reporter.note(format!("{failure}; starting over"));
+                self.complete(self.begin().await?).await
+            }
+            ended => ended,
+        };
+        ended.map_err(|failure| self.advised(failure))
+    }
+
+    /// Returns the progress of an interrupted backup, if it matches the requested one.
+    fn resumable(&self, found: Option<Progress>) -> Result<Option<Progress>, Error> {
+        let Some(progress) = found else { return Ok(None) };
+        let (manifest, to, only) = (&progress.manifest, &self.target.dir, self.only.as_deref());
+        // An interrupted backup of other namespaces belongs to another backup job, which may still resume it, so do not discard
+        // it.
+        if !only.map_or(manifest.only().is_none(), |name| manifest.only().is_some_and(|held| held.is_called(name))) {
+            return Err(bad_file(format!("{to} holds an interrupted backup with another --namespace; give a new directory")));
+        }
+        let base_crc32 = self.base.as_ref().map(|base| base.manifest_crc32);
+        if manifest.cluster != self.cluster || manifest.base.as_ref().map(|base| base.manifest_crc32) != base_crc32 {
+            self.reporter.note(format!("{to} holds an interrupted backup of another cluster or base; starting over"));
+            return Ok(None);
+        }
+        self.reporter.note(format!("resuming the backup of version {} after {} parts", manifest.version, manifest.parts.len()));
+        Ok(Some(progress))
+    }
+
+    /// Chooses the snapshot version, and records the start.
+    async fn begin(&self) -> Result<Progress, Error> {
+        let base = self.recorded_base().await?;
+        let manifest = contents::manifest(&self.client, self.only.as_deref(), self.cluster, base, &self.reporter).await?;
+        if let Some(base) = &self.base {
+            check_selection(base, &manifest)?;
+        }
+        self.target.run(move |destination| destination.begin(manifest)).await
+    }
+
+    async fn recorded_base(&self) -> Result<Option<Base>, Error> {
+        let (base, to) = (self.base.clone(), self.target.dir.clone());
+        blocking(move || base.map(|base| base.as_base_of(&to)).transpose()).await
+    }
+
+    /// Copies the remaining rows and reads everything back. Removes the backup if it can never be completed.
+    async fn complete(&self, progress: Progress) -> Result<Manifest, Error> {
+        let completed = async { self.read_back(self.copy(progress).await?).await }.await;
+        if self.target.is_resumable
+            && completed.as_ref().is_err_and(is_permanent)
+            && let Err(failure) = self.target.run(|destination| destination.clear()).await
+        {
+            self.reporter.note(failure.message());
+        }
+        completed
+    }
+
+    async fn copy(&self, progress: Progress) -> Result<Manifest, Error> {
+        let Some(from) = progress.next() else { return Ok(progress.manifest) };
+        let base = self.base.as_ref().map(|base| &base.manifest);
+        let pages = pages(&self.client, &progress.manifest, base, from, self.reporter.clone());
+        let (sender, receiver) = mpsc::channel(PAGES_WAITING_MAX);
+        let (folder, part_bytes) = (self.target.dir.join(PARTS), self.part_bytes);
+        let writing = self.target.run(move |destination| write(destination, &folder, progress, part_bytes, receiver));
+        let read = self.read(pages, sender).await;
+        // If the writer failed, it closed the channel, so its error takes precedence.
+        let manifest = writing.await?;
+        read.map(|()| manifest)
+    }
+
+    async fn read(&self, mut pages: Pages, sender: mpsc::Sender<Page>) -> Result<(), Error> {
+        let mut total = Copied::default();
+        loop {
+            let asked = Instant::now();
+            let Some(page) = pages.next().await.transpose()? else { return Ok(()) };
+            let (waited, copied) = (asked.elapsed(), size_of_page(&page));
+            if sender.send(page).await.is_err() {
+                return Ok(());
+            }
+            total += copied;
+            self.reporter.progress(total);
+            self.pace.after_page(copied, waited).await;
+        }
+    }
+
+    /// Reads back and verifies the new part files and the chain of earlier backups. This is done last for two reasons: the
+    /// cluster need not retain the snapshot version meanwhile, and an earlier backup may be deleted while this one runs.
+    async fn read_back(&self, mut manifest: Manifest) -> Result<Manifest, Error> {
+        // The base may have moved since the backup was interrupted.
+        manifest.base = self.recorded_base().await?;
+        if self.checks_chain
+            && let Some(base) = &self.base
+        {
+            let dir = base.dir.clone();
+            let chain = blocking(move || Chain::to_continue(&dir)).await.map_err(broken_chain)?;
+            chain.verify().await.map_err(broken_chain)?;
+        }
+        let new = Arc::new(Stored { dir: self.target.dir.clone(), manifest, manifest_crc32: 0 });
+        new.verify(self.pace).await?;
+        Ok(new.manifest.clone())
+    }
+
+    /// Adds advice to the error of an unfinished backup.
+    fn advised(&self, failure: Error) -> Error {
+        match failure.kind() {
+            ErrorKind::Version => failure.with_advice(
+                "the cluster no longer keeps the history that this backup needs: begin a full backup in a new directory or in this \
+                 one, and set the servers' --retention above the time that a backup takes, plus the time since its --base",
+            ),
+            ErrorKind::NoNamespace => {
+                failure.with_advice("it was deleted during the backup; if another namespace has its name now, run the backup again")
+            }
+            // File errors already carry advice.
+            ErrorKind::Storage => failure,
+            _ if self.target.is_resumable => {
+                failure.with_advice(format!("the finished parts are in {}: the same command resumes from there", self.target.dir))
+            }
+            _ => failure.with_advice(format!("no backup was made in {}", self.target.dir)),
+        }
+    }
+}
+
+/// Checks that the base has the same `--namespace` selection. Otherwise a restore would lack the data that the incremental backup
+/// omits as unchanged.
+fn check_selection(base: &Stored, manifest: &Manifest) -> Result<(), Error> {
+    let dir = &base.dir;
+    match (base.manifest.only(), manifest.only()) {
+        (None, None) => Ok(()),
+        (Some(was), Some(now)) if was.id == now.id => Ok(()),
+        (Some(was), Some(now)) if now.is_called(&was.name) => {
+            let (name, was, now) = (&was.name, was.id, now.id);
+            Err(usage(format!(
+                "the base {dir} is a backup of a former namespace {name} ({was}), and {now} has the name now; make a full backup, \
+                 without --base"
+            )))
+        }
+        (was, _) => {
+            let held = was.map_or("all namespaces".to_owned(), |only| format!("the namespace {} ({})", only.name, only.id));
+            Err(usage(format!(
+                "the base {dir} is a backup of {held}; ask for the same with --namespace (KONTIKI_NAMESPACE), or leave --base out"
+            )))
+        }
+    }
+}
+
+/// Whether resuming would only fail in the same way.
+fn is_permanent(failure: &Error) -> bool {
+    failure.is_bad_file() || matches!(failure.kind(), ErrorKind::Version | ErrorKind::NoNamespace)
+}
+
+pub(super) fn broken_chain(failure: Error) -> Error {
+    failure.with_advice(
+        "an incremental backup on this base could not be restored: make a full one, without --base \
+         (or give --skip-chain-check if the older backups are kept elsewhere)",
+    )
+}
+
+fn size_of_page(page: &Page) -> Copied {
+    let bytes: usize = page.changes.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, Bytes::len)).sum();
+    Copied { rows: page.changes.len() as u64, bytes: bytes as u64 }
+}
+
+/// Writes pages of rows into part files until the channel closes. Progress is recorded after each complete part, so an
+/// interruption loses at most one part.
+fn write(
+    destination: &dyn Destination,
+    folder: &Location,
+    mut progress: Progress,
+    part_bytes: u64,
+    mut pages: mpsc::Receiver<Page>,
+) -> Result<Manifest, Error> {
+    let mut part: Option<PartWriter> = None;
+    while let Some(page) = pages.blocking_recv() {
+        let number = progress.manifest.parts.len() as u32 + 1;
+        let mut writer = match part.take() {
+            Some(writer) => writer,
+            None => PartWriter::create(folder, &progress.manifest.header(number))?,
+        };
+        for change in &page.changes {
+            writer.push(change)?;
+        }
+        page.deleted.into_iter().for_each(|id| progress.manifest.leave_out(id));
+        if writer.bytes() < part_bytes && !page.next.is_empty() {
+            part = Some(writer);
+            continue;
+        }
+        progress.done(writer.finish()?, page.next);
+        destination.record(&progress)?;
+    }
+    Ok(progress.manifest)
+}

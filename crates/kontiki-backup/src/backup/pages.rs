@@ -1,0 +1,139 @@
+//! Reads the rows of a backup from the cluster in pages, one namespace after another.
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki_client::{ChangesOptions, Client, ScanOptions};
+use kontiki_types::lease::Lifetime;
+use kontiki_types::namespace::{Namespace, Selection};
+use kontiki_types::pinned::{Call, Freshness, Op, Query, Range, Revision};
+use kontiki_types::{Change, Error, ErrorKind, KeyRange, NamespaceId, ReadLevel, Row, Version, key};
+
+use crate::format::manifest::Manifest;
+use crate::format::part::Entry;
+use crate::format::row::{SavedRow, lifetimes};
+use crate::report::Reporter;
+
+/// A page to be written: its entries, and the start key of the next page (empty after the last page).
+pub(super) struct Page {
+    pub changes: Vec<Entry>,
+    pub next: Bytes,
+    /// A namespace that was deleted during the backup and must be left out.
+    pub deleted: Option<NamespaceId>,
+}
+
+/// Returns the name that the cluster gives to a namespace when it is replaced.
+pub(crate) fn replaced_name(id: NamespaceId) -> String {
+    format!("replaced-{id}")
+}
+
+pub(super) type Pages = BoxStream<'static, Result<Page, Error>>;
+
+/// Streams the pages starting at the key `from`. A namespace that `base` lacks is read in full.
+pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Manifest>, from: Bytes, reporter: Reporter) -> Pages {
+    let (version, after, is_internal) = (manifest.version, manifest.after(), manifest.has_internal_keys());
+    let (from, continued) = (manifest.internal(from), base.map(Manifest::namespace_ids).unwrap_or_default());
+    let (lowest, is_of_all) = (*manifest.header(1).versions().start(), manifest.only().is_none());
+    let (first, all, pinned) = (key::namespace_of(&from), manifest.namespaces(), manifest.pinned());
+    let following = all.iter().skip(1).map(|next| key::internal(next.id, b"")).chain([Bytes::new()]);
+    let left = all.iter().zip(following).filter(|(namespace, _)| namespace.id >= first);
+    let each: Vec<_> = left.map(|(namespace, following)| (client.namespace_of(namespace), following)).collect();
+    let of_one = move |(client, following): (Client, Bytes)| {
+        let id = client.namespace_id();
+        let start = if id == first { from.slice(key::NAMESPACE_PREFIX_BYTES..) } else { Bytes::new() };
+        let stored = move |user: Bytes| if is_internal { key::internal(id, &user) } else { user };
+        let entry = move |entry: Entry| Entry { key: stored(entry.key), version: entry.version.max(lowest), ..entry };
+        let page = move |read: Result<Page, Error>| match read {
+            Ok(Page { changes, next, deleted }) => {
+                let next = if next.is_empty() { following.clone() } else { stored(next) };
+                Ok(Page { changes: changes.into_iter().map(entry).collect(), next, deleted })
+            }
+            Err(error) if error.kind() == ErrorKind::NoNamespace && is_of_all => {
+                Ok(Page { changes: Vec::new(), next: following.clone(), deleted: Some(id) })
+            }
+            Err(error) => Err(error),
+        };
+        let until_error = |has_failed: &mut bool, read: Result<Page, Error>| {
+            std::future::ready((!std::mem::replace(has_failed, read.is_err())).then_some(read))
+        };
+        let read = match pinned.get(&id) {
+            Some(revision) => of_pinned(client, start, *revision),
+            None => of_namespace(client, start, continued.contains(&id).then_some(after), version),
+        };
+        read.scan(false, until_error).map(page)
+    };
+    let client = client.clone();
+    let checked = move |page: Page| {
+        let vanished = page.deleted.and_then(|id| all.iter().find(|namespace| namespace.id == id).cloned());
+        unless_replaced(client.clone(), vanished, page, reporter.clone())
+    };
+    stream::iter(each).flat_map(of_one).and_then(checked).boxed()
+}
+
+/// Returns the page unchanged, unless it reports a namespace as deleted although that namespace was replaced, or its id, name or
+/// an alias is still served. That case is an error, because the backup would lack a namespace that, to its users, never
+/// disappeared.
+async fn unless_replaced(client: Client, vanished: Option<Namespace>, page: Page, reporter: Reporter) -> Result<Page, Error> {
+    let Some(old) = vanished else { return Ok(page) };
+    let (id, name) = (old.id, &old.name);
+    let listed = client.list_namespaces(Selection::All).await?.namespaces;
+    let succeeds = |now: &Namespace| now.id == id || now.is_called(name) || old.aliases.iter().any(|alias| now.is_called(alias));
+    // A replaced namespace is renamed to `replaced-ID`. That name identifies it even if it had been renamed before the
+    // replacement.
+    let is_replaced = |now: &Namespace| now.id == id && now.name == replaced_name(id);
+    if listed.iter().any(|now| is_replaced(now) || (now.gone_at_ms.is_none() && succeeds(now))) {
+        return Err(Error::new(ErrorKind::NoNamespace, format!("the namespace {name} ({id}) was replaced")));
+    }
+    reporter.note(format!("the namespace {name} ({id}) was deleted meanwhile, and is left out"));
+    Ok(page)
+}
+
+/// Streams the key-value pairs of a pinned (etcd-compatible) namespace at `revision`. Keys have no namespace prefix.
+fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
+    let first = Range { range: KeyRange::new(from, ""), ..Range::first_page(revision) };
+    let read = async |(client, asked): (Client, Option<Range>)| {
+        let Some(asked) = asked else { return Ok(None) };
+        let answer =
+            client.pinned(Call::Query(Query::Read(Op::Range(asked.clone()).into()), Freshness::AtLeast(asked.revision))).await?;
+        let remedy = "back it up alone with --namespace, or have its clients compact less often";
+        let compacted = |_| {
+            let what = format!("revision {} of a pinned namespace was compacted during the backup", asked.revision);
+            Error::new(ErrorKind::Version, format!("{what}; {remedy}"))
+        };
+        let found = answer.into_page().map_err(compacted)?;
+        let next = asked.next_page(&found);
+        let entry = |SavedRow { key, value, ttl_ms }| Entry { key, value: Some(value), version: Version::ZERO, ttl_ms };
+        let changes = found.pairs.into_iter().filter_map(SavedRow::of_pair).map(entry).collect();
+        let page = Page { changes, next: next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default(), deleted: None };
+        Ok(Some((page, (client, next))))
+    };
+    stream::try_unfold((client, Some(first)), read).boxed()
+}
+
+/// Streams all rows at `version`, or only the changes since `after`. Keys have no namespace prefix.
+fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Version) -> Pages {
+    let read = if let Some(after) = after {
+        let changes = client.changes(ChangesOptions::after(after).at(version).range(from, ""));
+        changes.map_ok(|page| (page.changes, page.resume)).boxed()
+    } else {
+        let put = |row: Row| Change { key: row.key, value: Some(row.value), version: row.version };
+        let pages = client.scan_pages(ScanOptions::range(from, "").level(ReadLevel::Snapshot(version)));
+        pages.map_ok(move |page| (page.rows.into_iter().map(put).collect(), page.resume)).boxed()
+    };
+    let pages = read.map_ok(move |(changes, resume): (Vec<Change>, Option<Bytes>)| {
+        let client = client.clone();
+        async move {
+            let ends = lifetimes(&client, changes.iter().map(|change| change.key.clone()).collect(), version).await?;
+            let entry = |Change { key, value, version }| match ends.get(&key) {
+                None => Some(Entry { key, value, version, ttl_ms: None }),
+                Some(Lifetime::Timed { ttl_ms }) => Some(Entry { key, value, version, ttl_ms: Some(*ttl_ms) }),
+                // Keys attached to a lease are not backed up. An incremental backup records them as deleted, so that a restore
+                // does not bring back an older value from the base backup.
+                Some(Lifetime::Leased(_)) => after.map(|_| Entry { key, value: None, version, ttl_ms: None }),
+            };
+            Ok(Page { changes: changes.into_iter().filter_map(entry).collect(), next: resume.unwrap_or_default(), deleted: None })
+        }
+    });
+    // Prefetch the next page.
+    pages.try_buffered(2).boxed()
+}

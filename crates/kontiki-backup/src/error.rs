@@ -1,0 +1,96 @@
+//! The errors that this crate raises itself. They are ordinary [`Error`]s, whose source is a [`Cause`].
+
+use std::{fmt, io};
+
+use kontiki_types::{Error, ErrorKind};
+
+/// The reason for an error that did not come from the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// A disk or an object store failed. The kind is `Storage`, and the same call may succeed later.
+    Io,
+    /// A location holds something other than expected, such as a damaged or incomplete backup. The kind is `Storage`.
+    Contents,
+    /// The request does not fit the backup or the cluster. The kind is `Invalid`.
+    Usage,
+    /// The future that was passed to `cancel_on` has completed. The kind is `Stopped`.
+    Cancelled,
+}
+
+impl Cause {
+    /// Returns the cause of an error, or `None` if it has none of these.
+    pub fn of(error: &Error) -> Option<Self> {
+        std::error::Error::source(error)?.downcast_ref::<Self>().copied()
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Io => "a disk or an object store failed",
+            Self::Contents => "a location has unexpected contents",
+            Self::Usage => "the request cannot be carried out",
+            Self::Cancelled => "the caller has cancelled the operation",
+        })
+    }
+}
+
+impl std::error::Error for Cause {}
+
+/// An I/O operation failed.
+pub(crate) fn io_error(action: impl fmt::Display, error: &io::Error) -> Error {
+    Error::with_source(ErrorKind::Storage, format!("{action} failed: {error}"), Cause::Io)
+}
+
+/// An I/O operation on a file of a backup failed. Adds advice if the disk is full.
+pub(crate) fn failed(action: &str, place: impl fmt::Display, error: &io::Error) -> Error {
+    let failure = io_error(format!("{action} {place}"), error);
+    if error.kind() == io::ErrorKind::StorageFull {
+        return failure.with_advice("free space on that disk and run the same command again: it resumes where it stopped");
+    }
+    failure
+}
+
+/// A file or directory has invalid or unexpected contents.
+pub(crate) fn bad_file(message: impl Into<String>) -> Error {
+    Error::with_source(ErrorKind::Storage, message, Cause::Contents)
+}
+
+/// The request is invalid.
+pub(crate) fn usage(message: impl Into<String>) -> Error {
+    Error::with_source(ErrorKind::Invalid, message, Cause::Usage)
+}
+
+/// The caller has cancelled the operation.
+pub(crate) fn cancelled() -> Error {
+    Error::with_source(ErrorKind::Stopped, "interrupted", Cause::Cancelled)
+}
+
+/// An internal error, which indicates a bug.
+pub(crate) fn internal(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Internal, message)
+}
+
+/// Methods that this crate adds to [`Error`].
+pub(crate) trait ErrorExt {
+    /// Appends advice to the message.
+    fn with_advice(self, advice: impl fmt::Display) -> Error;
+
+    /// Whether it is a [`bad_file`].
+    fn is_bad_file(&self) -> bool;
+}
+
+impl ErrorExt for Error {
+    fn with_advice(self, advice: impl fmt::Display) -> Error {
+        let (kind, message) = (self.kind(), format!("{self}; {advice}"));
+        match Cause::of(&self) {
+            Some(cause) => Error::with_source(kind, message, cause),
+            None => Error::with_source(kind, message, self),
+        }
+    }
+
+    fn is_bad_file(&self) -> bool {
+        Cause::of(self) == Some(Cause::Contents)
+    }
+}

@@ -1,0 +1,36 @@
+//! The files of a backup. `docs/formats/backup.md` describes the format.
+//!
+//! ```text
+//!   DIR/MANIFEST         describes the backup and each part; written last, it marks the backup as complete
+//!   DIR/PROGRESS         lists the finished parts until then, so that the same command can resume
+//!   DIR/WRITER           in place of PROGRESS, in S3 and in a schedule: reserves DIR for one run
+//!   DIR/parts/000001     rows in key order, in blocks with checksums
+//!   DIR/parts/000002 ...
+//! ```
+//!
+//! A full backup holds every key at one version. An incremental one holds what was written since its base, deletions
+//! included. A base and its increments form a chain, in which each backup identifies its predecessor by checksum.
+//!
+//! **Invariant:** files are only read and written sequentially.
+
+pub(crate) mod chain;
+pub(crate) mod manifest;
+pub(crate) mod merge;
+pub(crate) mod part;
+pub(crate) mod row;
+mod tenancy;
+
+/// The file that marks a backup as complete.
+pub(crate) const MANIFEST: &str = "MANIFEST";
+/// The file that lets an interrupted backup resume.
+pub(crate) const PROGRESS: &str = "PROGRESS";
+/// The file that reserves a location for one run. Its name sorts after the manifest's, so a listing reports it later.
+pub(crate) const WRITER: &str = "WRITER";
+/// The subfolder of a backup that holds its data files, which are called parts.
+pub(crate) const PARTS: &str = "parts";
+/// The size at which a part file is closed and the next is started. Larger parts mean fewer files, but more work lost in an
+/// interruption.
+pub(crate) const PART_BYTES: u64 = 64 * 1024 * 1024;
+
+#[cfg(test)]
+mod tests;

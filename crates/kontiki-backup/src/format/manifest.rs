@@ -1,0 +1,394 @@
+//! The manifest of a complete backup, and the progress file of an incomplete one. Both are JSON, followed by a line with
+//! the CRC-32 of all preceding lines.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use kontiki_types::access::{Fingerprint, Mode, Rules, Users};
+use kontiki_types::namespace::{self, Namespace};
+use kontiki_types::{ClusterId, Error, NamespaceId, NodeId, Version, key};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::part::{Header, Part};
+use super::row::Pinned;
+use super::tenancy::{SavedNamespace, SavedRules};
+use super::{MANIFEST, PROGRESS, WRITER};
+use crate::error::{bad_file, internal};
+use crate::store::{Location, local};
+
+/// The name of a cluster that was not given one.
+const DEFAULT_NAME: &str = "kontiki";
+/// The newest supported backup format. It is written only if the backup lists the revoked public keys of removed nodes.
+const FORMAT: u32 = 6;
+/// The format version of a backup that contains a pinned (etcd-compatible) namespace.
+const FORMAT_WITH_PINNED: u32 = 5;
+/// The format of a backup with namespaces or users.
+const FORMAT_WITH_TENANTS: u32 = 4;
+/// The format of a backup that contains keys with a TTL.
+const FORMAT_WITH_TTLS: u32 = 3;
+/// The format of a backup with a `cluster_name`.
+const FORMAT_WITH_NAME: u32 = 2;
+/// The format version of a backup without a `cluster_name`. Even a Kontiki release that supports only format 1 can read it.
+const FORMAT_WITHOUT_NAME: u32 = 1;
+
+/// A reference to the base of an incremental backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Base {
+    /// The snapshot version of the base backup.
+    #[serde(with = "as_text")]
+    pub version: Version,
+    /// The checksum of the base's manifest, which identifies the base regardless of its location.
+    pub manifest_crc32: u32,
+    /// The base's location when the incremental backup was made. A relative path is relative to the incremental backup.
+    pub directory: PathBuf,
+}
+
+impl Base {
+    /// Returns the name of the base, if it was recorded as a sibling of the incremental backup.
+    pub(crate) fn sibling(&self) -> Option<&str> {
+        self.directory.to_str()?.strip_prefix("../").filter(|name| !name.contains('/'))
+    }
+}
+
+/// Describes a backup and its parts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Manifest {
+    format: u32,
+    /// The Kontiki release that made the backup.
+    pub made_by: String,
+    /// The cluster.
+    #[serde(with = "as_uuid")]
+    pub cluster: ClusterId,
+    /// The cluster's name, unless it is the default name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cluster_name: Option<String>,
+    /// The version of the snapshot that the backup holds.
+    #[serde(with = "as_text")]
+    pub version: Version,
+    /// The base, if the backup is incremental.
+    pub base: Option<Base>,
+    /// The namespaces in the backup, ordered by id. If this list is present, each key is prefixed with the id of its
+    /// namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    namespaces: Option<Vec<SavedNamespace>>,
+    /// Whether the user asked to back up a single namespace rather than all namespaces.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    of_one: bool,
+    /// The users, if the cluster had any or required authentication.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rules: Option<SavedRules>,
+    /// The split keys of the namespace `default`, in hex.
+    #[serde(with = "as_hex")]
+    pub boundaries: Vec<Bytes>,
+    /// The backup's data files (parts), in key order.
+    pub parts: Vec<Part>,
+}
+
+impl Manifest {
+    /// The manifest of a backup that holds nothing yet.
+    pub(crate) fn new(cluster: ClusterId, version: Version, base: Option<Base>, boundaries: Vec<Bytes>) -> Self {
+        let (format, made_by) = (FORMAT_WITHOUT_NAME, env!("CARGO_PKG_VERSION").to_owned());
+        Self {
+            format,
+            made_by,
+            cluster,
+            cluster_name: None,
+            version,
+            base,
+            namespaces: None,
+            of_one: false,
+            rules: None,
+            boundaries,
+            parts: Vec::new(),
+        }
+    }
+
+    /// Records the cluster's name, which a restored cluster inherits.
+    #[must_use]
+    pub(crate) fn of_cluster_called(mut self, name: String) -> Self {
+        if name != DEFAULT_NAME && !name.is_empty() {
+            (self.format, self.cluster_name) = (self.format.max(FORMAT_WITH_NAME), Some(name));
+        }
+        self
+    }
+
+    /// Records the namespaces in the backup. `of_one` means that a single namespace was requested. If a whole cluster is backed
+    /// up and has only the namespace `default`, without quotas, nothing is recorded and the format version is not raised.
+    #[must_use]
+    pub(crate) fn of_namespaces(mut self, namespaces: &[Namespace], of_one: bool) -> Self {
+        if of_one || namespaces != self.namespaces() {
+            (self.format, self.namespaces, self.of_one) =
+                (self.format.max(FORMAT_WITH_TENANTS), Some(namespaces.iter().map(Into::into).collect()), of_one);
+        }
+        self
+    }
+
+    /// Records the revision at which each pinned (etcd-compatible) namespace is read.
+    #[must_use]
+    pub(crate) fn with_pinned(mut self, pinned: &Pinned) -> Self {
+        for saved in self.namespaces.iter_mut().flatten() {
+            saved.revision = pinned.get(&Namespace::from(&*saved).id).copied();
+            self.format = if saved.revision.is_some() { self.format.max(FORMAT_WITH_PINNED) } else { self.format };
+        }
+        self
+    }
+
+    /// Returns the pinned (etcd-compatible) namespaces with their revisions. Even an incremental backup contains each of them in
+    /// full.
+    pub(crate) fn pinned(&self) -> Pinned {
+        self.namespaces.iter().flatten().filter_map(|saved| Some((Namespace::from(saved).id, saved.revision?))).collect()
+    }
+
+    /// Returns the single namespace that was requested, or `None` if all were.
+    pub(crate) fn only(&self) -> Option<Namespace> {
+        self.of_one.then(|| self.namespaces().pop())?
+    }
+
+    /// Removes a namespace from the list. Readers then skip its entries.
+    pub(crate) fn leave_out(&mut self, id: NamespaceId) {
+        self.namespaces.iter_mut().for_each(|all| all.retain(|saved| Namespace::from(saved).id != id));
+    }
+
+    /// Records the users, which a restored cluster inherits.
+    #[must_use]
+    pub(crate) fn with_users(mut self, users: Option<Users>) -> Self {
+        if let Some(users) = users.filter(|users| users.mode == Mode::Closed || !users.users.is_empty()) {
+            (self.format, self.rules) = (self.format.max(FORMAT_WITH_TENANTS), Some(users.into()));
+        }
+        self
+    }
+
+    /// Records the revoked public keys of removed nodes, so that a restored cluster rejects them too. Call this after
+    /// [`Manifest::with_users`].
+    #[must_use]
+    pub(crate) fn with_revoked(mut self, revoked: &BTreeMap<Fingerprint, NodeId>) -> Self {
+        if !revoked.is_empty() {
+            self.format = FORMAT;
+            self.rules.get_or_insert_default().revoke(revoked);
+        }
+        self
+    }
+
+    /// Returns the namespaces in the backup, ordered by id.
+    pub(crate) fn namespaces(&self) -> Vec<Namespace> {
+        let only_default = || vec![Namespace::new(NamespaceId::DEFAULT, namespace::DEFAULT_NAME)];
+        self.namespaces.as_ref().map_or_else(only_default, |saved| saved.iter().map(Into::into).collect())
+    }
+
+    /// Returns the ids of the namespaces in the backup.
+    pub(crate) fn namespace_ids(&self) -> BTreeSet<NamespaceId> {
+        self.namespaces().iter().map(|namespace| namespace.id).collect()
+    }
+
+    /// Returns the users, and whether the cluster required authentication.
+    #[cfg_attr(not(any(test, feature = "rocksdb")), expect(dead_code, reason = "only a new cluster gets the users"))]
+    pub(crate) fn rules(&self) -> Option<Rules> {
+        self.rules.as_ref().map(Into::into)
+    }
+
+    /// Returns whether the keys in the part files are internal keys, prefixed with a namespace id. If not, they are plain keys of
+    /// the namespace `default`.
+    pub(crate) fn has_internal_keys(&self) -> bool {
+        self.namespaces.is_some()
+    }
+
+    /// Converts a key as stored in the parts to an internal key.
+    pub(crate) fn internal(&self, stored: Bytes) -> Bytes {
+        if self.has_internal_keys() { stored } else { key::internal(NamespaceId::DEFAULT, &stored) }
+    }
+
+    /// The name of the cluster.
+    pub(crate) fn cluster_name(&self) -> &str {
+        self.cluster_name.as_deref().unwrap_or(DEFAULT_NAME)
+    }
+
+    /// Returns the version of the base, or zero if there is none. The backup contains only later writes.
+    pub(crate) fn after(&self) -> Version {
+        self.base.as_ref().map_or(Version::ZERO, |base| base.version)
+    }
+
+    /// The header of part `number`.
+    pub(crate) fn header(&self, number: u32) -> Header {
+        Header { cluster: self.cluster, after: self.after(), version: self.version, number }
+    }
+
+    /// Returns the total number of rows, deleted keys and bytes in all parts.
+    pub(crate) fn totals(&self) -> (u64, u64, u64) {
+        let sum = |of: fn(&Part) -> u64| self.parts.iter().map(of).sum();
+        (sum(|part| part.rows), sum(|part| part.removed), sum(|part| part.bytes))
+    }
+
+    /// Whether a directory holds a complete backup.
+    pub(crate) fn is_in(dir: &Location) -> Result<bool, Error> {
+        dir.join(MANIFEST).exists()
+    }
+
+    /// Reads the manifest of a directory, and its checksum.
+    pub(crate) fn load(dir: &Location) -> Result<(Self, u32), Error> {
+        match load::<Self>(&dir.join(MANIFEST))? {
+            Some(found) => Ok(found),
+            None if dir.join(PROGRESS).exists()? => Err(bad_file(format!(
+                "the backup in {dir} was interrupted and is not complete; run the `kontiki backup --to` command again to resume it"
+            ))),
+            None if dir.join(WRITER).exists()? => {
+                Err(bad_file(format!("the backup in {dir} is not complete: it is still being written, or was interrupted")))
+            }
+            None => Err(bad_file(format!("{dir} is not a backup: it has no {MANIFEST}"))),
+        }
+    }
+
+    /// Writes the manifest unless the directory has one, which marks the backup as complete.
+    pub(crate) fn save(&self, dir: &Location) -> Result<(), Error> {
+        if create_once(&dir.join(MANIFEST), seal(self)?.as_bytes())? { Ok(()) } else { Err(complete_already(dir)) }
+    }
+}
+
+/// The error of a backup whose directory is taken.
+pub(crate) fn complete_already(dir: &Location) -> Error {
+    bad_file(format!("{dir} holds a complete backup already; give a new directory"))
+}
+
+/// Writes a file unless it exists, and returns whether the file now has these bytes.
+pub(crate) fn create_once(file: &Location, bytes: &[u8]) -> Result<bool, Error> {
+    let created = file.create_new(bytes);
+    // An object store may have carried out a request whose response was lost. A retry then finds the file of the first attempt.
+    if !matches!(created, Ok(true))
+        && file.local().is_none()
+        && let Ok(Some(found)) = file.read()
+    {
+        return Ok(found == bytes);
+    }
+    created
+}
+
+/// The progress of an incomplete backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Progress {
+    format: u32,
+    /// The manifest so far, which lists the part files that are finished.
+    pub manifest: Manifest,
+    /// A list of at most one key, stored in hex: the key to resume at, which follows the last key of the finished part files. The
+    /// list is empty once all parts are finished.
+    #[serde(with = "as_hex")]
+    next: Vec<Bytes>,
+}
+
+impl Progress {
+    /// Returns the progress of a backup that has no parts yet.
+    pub(crate) fn start(manifest: Manifest) -> Self {
+        Self { format: manifest.format, manifest, next: vec![Bytes::new()] }
+    }
+
+    /// Returns the key to resume at (empty for the beginning), or `None` if all parts are finished.
+    pub(crate) fn next(&self) -> Option<Bytes> {
+        self.next.first().cloned()
+    }
+
+    /// Records that a part file is durable, and that the backup continues at the key `next`. An empty `next` marks the last part.
+    pub(crate) fn done(&mut self, part: Part, next: Bytes) {
+        if part.timed > 0 {
+            let format = self.format.max(FORMAT_WITH_TTLS);
+            (self.format, self.manifest.format) = (format, format);
+        }
+        self.manifest.parts.push(part);
+        self.next = if next.is_empty() { Vec::new() } else { vec![next] };
+    }
+
+    /// Reads the progress of a directory; `None` if there is none.
+    pub(crate) fn load(dir: &Path) -> Result<Option<Self>, Error> {
+        Ok(load(&Location::directory(dir.join(PROGRESS)))?.map(|(progress, _)| progress))
+    }
+
+    /// Writes the progress file, replacing the previous one.
+    pub(crate) fn save(&self, dir: &Path) -> Result<(), Error> {
+        local::replace(&dir.join(PROGRESS), &seal(self)?)
+    }
+
+    /// Removes the progress file. Call this once the manifest exists.
+    pub(crate) fn remove(dir: &Path) -> Result<(), Error> {
+        Location::directory(dir.join(PROGRESS)).remove()
+    }
+}
+
+/// Serializes a document and appends its checksum.
+fn seal(document: &impl Serialize) -> Result<String, Error> {
+    let json = serde_json::to_string_pretty(document).map_err(|error| internal(error.to_string()))? + "\n";
+    let line = checksum_line(&json);
+    Ok(json + &line)
+}
+
+fn checksum_line(json: &str) -> String {
+    format!("crc32 {:08x}\n", crc32fast::hash(json.as_bytes()))
+}
+
+/// Reads a document written by `seal`, and its checksum. Returns `None` if the file does not exist.
+fn load<T: DeserializeOwned>(path: &Location) -> Result<Option<(T, u32)>, Error> {
+    let Some(bytes) = path.read()? else { return Ok(None) };
+    let damaged = |why: &str| bad_file(format!("{path} is damaged: {why}; use another copy of this backup"));
+    let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
+    let Some(cut) = text.rfind("crc32 ") else { return Err(damaged("it has no checksum: it is truncated")) };
+    let (json, line) = text.split_at(cut);
+    if line != checksum_line(json) {
+        return Err(damaged("its checksum does not match"));
+    }
+    // Check the format first, because a newer program may have written different fields.
+    let format = serde_json::from_str::<Formatted>(json).map_err(|error| damaged(&error.to_string()))?.format;
+    if format > FORMAT {
+        return Err(bad_file(format!("{path} has format {format}, this program knows {FORMAT}; use a newer one")));
+    }
+    let document = serde_json::from_str(json).map_err(|error| damaged(&error.to_string()))?;
+    Ok(Some((document, crc32fast::hash(json.as_bytes()))))
+}
+
+#[derive(Deserialize)]
+struct Formatted {
+    format: u32,
+}
+
+/// Serializes versions as strings, because they exceed the 53-bit integer precision of many JSON readers.
+mod as_text {
+    use kontiki_types::Version;
+    use serde::{Deserialize, Deserializer, Serializer, de};
+
+    pub(crate) fn serialize<S: Serializer>(version: &Version, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(version)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Version, D::Error> {
+        String::deserialize(deserializer)?.parse().map(Version).map_err(de::Error::custom)
+    }
+}
+
+mod as_uuid {
+    use kontiki_types::ClusterId;
+    use serde::{Deserialize, Deserializer, Serializer, de};
+
+    pub(crate) fn serialize<S: Serializer>(cluster: &ClusterId, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(cluster)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ClusterId, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let id = ClusterId::parse(&text).ok_or_else(|| de::Error::custom(format!("`{text}` is not a cluster id")))?;
+        Ok(id)
+    }
+}
+
+mod as_hex {
+    use bytes::Bytes;
+    use serde::{Deserialize, Deserializer, Serializer, de};
+
+    pub(crate) fn serialize<S: Serializer>(keys: &[Bytes], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(keys.iter().map(hex::encode))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Bytes>, D::Error> {
+        let keys = Vec::<String>::deserialize(deserializer)?;
+        keys.iter().map(|key| hex::decode(key).map(Bytes::from).map_err(de::Error::custom)).collect()
+    }
+}

@@ -1,0 +1,162 @@
+//! Merges the backups of a chain into one stream of rows in key order.
+//!
+//! Each backup that is being read holds a block and a read buffer in memory. The increments of a long chain are therefore first
+//! merged in groups, each into a temporary file, so that memory does not grow with the length of the chain.
+
+use std::cmp::Ordering;
+use std::collections::binary_heap::PeekMut;
+use std::collections::{BTreeSet, BinaryHeap};
+use std::path::Path;
+
+use kontiki_types::{ClusterId, Error, NamespaceId, Version, key};
+
+use super::chain::{Chain, RANGE_BYTES};
+use super::part::{Entry, Header, PartReader, PartWriter};
+use super::row::{Found, SavedRow};
+use crate::error::cancelled;
+use crate::store::local::{self, Spill};
+
+/// The maximum number of increments that are read at once. Its square exceeds the length of any chain, so one round of
+/// temporary files is enough.
+const SOURCES_MAX: usize = 64;
+
+/// An iterator over the entries of one backup, with keys in internal form (prefixed with the namespace id).
+type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Error>> + 'a>;
+
+/// Iterates in key order over the rows of `namespaces`, as of the newest backup. Yields the newest entry of each key, unless that
+/// entry is a deletion. If a backup lacks a namespace, all older backups are ignored for that namespace, because the first later
+/// backup that includes the namespace has a full copy.
+///
+/// Temporary files are created in `scratch`, or else in the system's folder. Reading fails once `is_wanted` returns `false`.
+pub(crate) fn rows<'a>(
+    chain: &'a Chain,
+    namespaces: BTreeSet<NamespaceId>,
+    scratch: Option<&Path>,
+    is_wanted: &'a dyn Fn() -> bool,
+) -> Result<Box<dyn Iterator<Item = Found> + 'a>, Error> {
+    Ok(Box::new(merged(chain, namespaces, scratch, is_wanted)?.filter_map(|entry| entry.map(row_of).transpose())))
+}
+
+/// Like [`rows`], but yields entries with internal keys, deletions included.
+pub(super) fn merged<'a>(
+    chain: &'a Chain,
+    mut namespaces: BTreeSet<NamespaceId>,
+    scratch: Option<&Path>,
+    is_wanted: &'a dyn Fn() -> bool,
+) -> Result<Merged<'a>, Error> {
+    let shared_range_bytes = RANGE_BYTES.min(4 * RANGE_BYTES / chain.links().len().min(SOURCES_MAX) as u64);
+    let mut sources: Vec<Source<'a>> = Vec::new();
+    for backup in chain.links().iter().rev() {
+        namespaces = &namespaces & &backup.manifest.namespace_ids();
+        let (manifest, selected) = (&backup.manifest, namespaces.clone());
+        let entries = backup.entries(if manifest.base.is_none() { RANGE_BYTES } else { shared_range_bytes });
+        sources.push(Box::new(entries.filter_map(move |entry| match entry {
+            Ok(_) if !is_wanted() => Some(Err(cancelled())),
+            Ok(entry) => {
+                let key = manifest.internal(entry.key);
+                selected.contains(&key::namespace_of(&key)).then_some(Ok(Entry { key, ..entry }))
+            }
+            Err(error) => Some(Err(error)),
+        })));
+        namespaces = &namespaces - &manifest.pinned().into_keys().collect();
+    }
+    sources.reverse();
+    let mut increments = sources.split_off(1);
+    let is_long = increments.len() > SOURCES_MAX;
+    while is_long && !increments.is_empty() {
+        let group: Vec<Source<'a>> = increments.drain(..SOURCES_MAX.min(increments.len())).collect();
+        sources.push(Box::new(spilled(Merged::of(group)?, chain.newest().manifest.cluster, scratch)?));
+    }
+    sources.append(&mut increments);
+    Merged::of(sources)
+}
+
+fn row_of(Entry { key, value, ttl_ms, .. }: Entry) -> Option<(NamespaceId, SavedRow)> {
+    Some((key::namespace_of(&key), SavedRow::new(key.slice(key::NAMESPACE_PREFIX_BYTES..), value?, ttl_ms)))
+}
+
+/// Writes entries to a temporary file, and returns its reader.
+fn spilled(entries: Merged<'_>, cluster: ClusterId, scratch: Option<&Path>) -> Result<PartReader, Error> {
+    let header = Header { cluster, after: Version::ZERO, version: Version::MAX, number: 1 };
+    let Spill { sink, reader } = local::spill(scratch)?;
+    let mut writer = PartWriter::over(sink, &header)?;
+    for entry in entries {
+        let entry = entry?;
+        // The entries of a backup with only pinned namespaces may have version zero.
+        writer.push(&Entry { version: entry.version.max(Version(1)), ..entry })?;
+    }
+    let part = writer.finish()?;
+    PartReader::over((reader, part.bytes), "a temporary file".to_owned(), &part, header)
+}
+
+/// The next entry of one source. The greatest head has the smallest key, and among equal keys the newest source.
+struct Head {
+    entry: Entry,
+    source: usize,
+}
+
+impl Ord for Head {
+    fn cmp(&self, other: &Self) -> Ordering {
+        Ord::cmp(&other.entry.key, &self.entry.key).then(self.source.cmp(&other.source))
+    }
+}
+
+impl PartialOrd for Head {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Head {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Head {}
+
+/// The newest entry of each key, deletions included. The iterator ends after an error.
+pub(super) struct Merged<'a> {
+    /// Oldest first.
+    sources: Vec<Source<'a>>,
+    heads: BinaryHeap<Head>,
+}
+
+impl<'a> Merged<'a> {
+    fn of(mut sources: Vec<Source<'a>>) -> Result<Self, Error> {
+        let mut heads = BinaryHeap::new();
+        for (source, entries) in sources.iter_mut().enumerate() {
+            heads.extend(entries.next().transpose()?.map(|entry| Head { entry, source }));
+        }
+        Ok(Self { sources, heads })
+    }
+
+    /// Returns the entry of the greatest head, and advances its source.
+    fn pop(&mut self) -> Result<Option<Entry>, Error> {
+        let Some(mut head) = self.heads.peek_mut() else { return Ok(None) };
+        Ok(Some(match self.sources[head.source].next().transpose()? {
+            Some(next) => std::mem::replace(&mut head.entry, next),
+            None => PeekMut::pop(head).entry,
+        }))
+    }
+
+    fn step(&mut self) -> Result<Option<Entry>, Error> {
+        let Some(newest) = self.pop()? else { return Ok(None) };
+        while self.heads.peek().is_some_and(|older| older.entry.key == newest.key) {
+            self.pop()?;
+        }
+        Ok(Some(newest))
+    }
+}
+
+impl Iterator for Merged<'_> {
+    type Item = Result<Entry, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let step = self.step();
+        if step.is_err() {
+            self.heads.clear();
+        }
+        step.transpose()
+    }
+}

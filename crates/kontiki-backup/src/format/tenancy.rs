@@ -1,0 +1,151 @@
+//! The representation of namespaces, users and grants in a manifest.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kontiki_types::access::{Fingerprint, Grant, Mode, Right, Rules, User, UserKey, Users};
+use kontiki_types::namespace::{Namespace, Quotas};
+use kontiki_types::{NamespaceId, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// A namespace. An omitted quota means unlimited.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SavedNamespace {
+    id: u32,
+    name: String,
+    aliases: Vec<String>,
+    bytes: Option<u64>,
+    reads: Option<u64>,
+    writes: Option<u64>,
+    weight: u32,
+    /// For a pinned (etcd-compatible) namespace, the revision at which its key-value pairs were read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<i64>,
+}
+
+impl From<&Namespace> for SavedNamespace {
+    fn from(Namespace { id, name, aliases, quotas, .. }: &Namespace) -> Self {
+        let [bytes, reads, writes] =
+            [quotas.bytes, quotas.reads, quotas.writes].map(|quota| (quota != Quotas::UNLIMITED).then_some(quota));
+        Self {
+            id: id.0,
+            name: name.clone(),
+            aliases: aliases.clone(),
+            bytes,
+            reads,
+            writes,
+            weight: quotas.weight,
+            revision: None,
+        }
+    }
+}
+
+impl From<&SavedNamespace> for Namespace {
+    fn from(saved: &SavedNamespace) -> Self {
+        let mut namespace = Self::new(NamespaceId(saved.id), &saved.name);
+        let quotas = &mut namespace.quotas;
+        [quotas.bytes, quotas.reads, quotas.writes] =
+            [saved.bytes, saved.reads, saved.writes].map(|quota| quota.unwrap_or(Quotas::UNLIMITED));
+        (quotas.weight, namespace.aliases) = (saved.weight, saved.aliases.clone());
+        namespace
+    }
+}
+
+/// The users, and whether the cluster required authentication. Contains hashes of public keys, but no secrets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SavedRules {
+    closed: bool,
+    users: BTreeMap<String, SavedUser>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    revoked: Vec<RevokedKey>,
+}
+
+impl SavedRules {
+    /// Adds the revoked public keys of removed nodes.
+    pub(crate) fn revoke(&mut self, keys: &BTreeMap<Fingerprint, NodeId>) {
+        self.revoked.extend(keys.iter().map(|(key, node)| RevokedKey { sha256: key.0, node: node.0 }));
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RevokedKey {
+    #[serde(with = "as_hex")]
+    sha256: [u8; 32],
+    node: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedUser {
+    keys: Vec<SavedKey>,
+    grants: Vec<SavedGrant>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedKey {
+    #[serde(with = "as_hex")]
+    sha256: [u8; 32],
+    expires_ms: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedGrant {
+    right: Right,
+    /// The namespace of the grant, or `None` for the whole store.
+    namespace: Option<u32>,
+    /// The key prefix of the grant. An empty prefix covers the whole namespace.
+    #[serde(with = "as_hex")]
+    prefix: Vec<u8>,
+}
+
+impl From<Users> for SavedRules {
+    fn from(all: Users) -> Self {
+        let key = |key: UserKey| SavedKey { sha256: key.fingerprint.0, expires_ms: key.expires_ms };
+        let grant = |grant: Grant| SavedGrant {
+            right: grant.right(),
+            namespace: grant.namespace().map(|id| id.0),
+            prefix: grant.prefix().map(|prefix| prefix.to_vec()).unwrap_or_default(),
+        };
+        let user = |User { keys, grants }| SavedUser {
+            keys: keys.into_iter().map(key).collect(),
+            grants: grants.into_iter().map(grant).collect(),
+        };
+        let users = all.users.into_iter().map(|(name, one)| (name, user(one))).collect();
+        Self { closed: all.mode == Mode::Closed, users, revoked: Vec::new() }
+    }
+}
+
+impl From<&SavedRules> for Rules {
+    fn from(saved: &SavedRules) -> Self {
+        let key = |key: &SavedKey| UserKey { fingerprint: Fingerprint(key.sha256), expires_ms: key.expires_ms };
+        let grant = |SavedGrant { right, namespace, prefix }: &SavedGrant| {
+            let grant = if prefix.is_empty() { right.everywhere() } else { right.on_prefix(Bytes::copy_from_slice(prefix)) };
+            namespace.map_or(grant.clone(), |id| grant.within(NamespaceId(id)))
+        };
+        let user =
+            |one: &SavedUser| User { keys: one.keys.iter().map(key).collect(), grants: one.grants.iter().map(grant).collect() };
+        let users = saved.users.iter().map(|(name, one)| (name.clone(), user(one))).collect();
+        let mut rules = Self { users, ..Self::empty(Self::ASSUMED, if saved.closed { Mode::Closed } else { Mode::Open }) };
+        rules.head.revoked = saved.revoked.iter().map(|key| (Fingerprint(key.sha256), NodeId(key.node))).collect();
+        rules
+    }
+}
+
+mod as_hex {
+    use serde::{Deserialize, Deserializer, Serializer, de};
+
+    pub(crate) fn serialize<S: Serializer>(bytes: &impl AsRef<[u8]>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&hex::encode(bytes))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: hex::FromHex<Error = hex::FromHexError>>(
+        from: D,
+    ) -> Result<T, D::Error> {
+        T::from_hex(String::deserialize(from)?).map_err(de::Error::custom)
+    }
+}

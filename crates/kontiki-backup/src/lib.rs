@@ -1,0 +1,84 @@
+//! Backs up, verifies and restores the key-value store Kontiki from inside a program. The `kontiki` program uses this crate too,
+//! so each reads the other's backups. `docs/backup.md` describes what a backup holds.
+//!
+//! ```
+//! use kontiki::Node;
+//! use kontiki_backup::{Backup, Restore};
+//!
+//! # #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let scratch = tempfile::tempdir()?;
+//! # let dir = scratch.path();
+//! let node = Node::open(dir.join("data")).await?;
+//! let client = node.client();
+//! client.put("user/7", "Anna").await?;
+//! let full = Backup::new(&client, dir.join("backups/full")).run().await?;
+//!
+//! client.put("user/8", "Bo").await?;
+//! let next = Backup::new(&client, dir.join("backups/next")).base(&full.location).run().await?;
+//! assert_eq!(next.rows, 1);
+//! node.stop().await;
+//!
+//! let restored = Restore::new(&next.location).into_directory(dir.join("restored")).run().await?;
+//! assert_eq!(restored.rows, 2);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | make a full or an incremental backup | [`Backup`] |
+//! | check every byte of a backup | [`Restore::verify`] |
+//! | restore as a new cluster | `Restore::into_directory`, with the default feature `rocksdb` |
+//! | restore one namespace into a running cluster | [`Restore::into_namespace`] |
+//!
+//! Everything but restoring a directory needs only a `Client`, which may be embedded or remote. All futures are `Send`, and need a
+//! tokio runtime, on whose blocking pool files are read and written. Errors are those of the client, and [`Cause`] tells this
+//! crate's own apart. Their advice names the options of the command line, each of which has a method here.
+//!
+//! Each module depends only on those below it:
+//!
+//! ```text
+//!   restore     selects a backup; restores it into a directory or a namespace
+//!   rebuild     builds a data directory from rows
+//!   load        writes rows into namespaces
+//!   backup      reads the cluster, and writes the parts and the manifest
+//!   target      reserves a location for one backup
+//!   summary     describes a backup
+//!   format      manifests, parts and chains
+//!   store       local directories and S3
+//!   pace  report  blocking  error
+//! ```
+
+mod backup;
+mod blocking;
+mod error;
+mod format;
+mod load;
+mod pace;
+#[cfg(feature = "rocksdb")]
+mod rebuild;
+mod report;
+mod restore;
+mod store;
+mod summary;
+mod target;
+
+pub use backup::Backup;
+pub use error::Cause;
+pub use report::Copied;
+pub use restore::Restore;
+#[cfg(feature = "rocksdb")]
+pub use restore::directory::{DirectoryRestore, RestoredDirectory};
+pub use restore::namespace::{NamespaceRestore, RestoredNamespace};
+pub use store::Location;
+pub use summary::Summary;
+
+/// What `kontiki recover`, `import` and `export` share with backups.
+#[doc(hidden)]
+pub mod shared {
+    pub use crate::format::row::{SavedRow, lifetimes};
+    pub use crate::load::rows::Feed;
+    #[cfg(feature = "rocksdb")]
+    pub use crate::rebuild::{Plan, place::TargetDir};
+}

@@ -1,0 +1,85 @@
+//! Creates the namespaces of an old cluster in a new one, where they get ids of their own.
+
+use std::collections::BTreeMap;
+
+use kontiki_client::Client;
+use kontiki_types::namespace::{Namespace, NamespaceChange, QuotaChange, Quotas};
+use kontiki_types::{Error, NamespaceId};
+
+use crate::format::row::Pinned;
+use crate::report::Reporter;
+
+/// The namespaces of the new cluster, indexed by the ids that they had in the old cluster.
+pub(crate) struct Targets {
+    default: Client,
+    old: Vec<Namespace>,
+    pinned: Pinned,
+    clients: BTreeMap<NamespaceId, Client>,
+}
+
+/// Creates a namespace without quotas.
+pub(crate) async fn create(client: &Client, name: &str, is_pinned: bool) -> Result<Client, Error> {
+    if is_pinned { client.pin_namespace(name).await } else { client.create_namespace(name, QuotaChange::default()).await }
+}
+
+impl Targets {
+    /// Sends the rows of the old namespace `old` to an existing namespace.
+    pub(crate) fn one(old: NamespaceId, client: &Client, pinned: Pinned) -> Self {
+        Self { default: client.clone(), old: Vec::new(), pinned, clients: BTreeMap::from([(old, client.clone())]) }
+    }
+
+    /// The pinned (etcd-compatible) namespaces, by their old ids.
+    pub(super) fn pinned(&self) -> Pinned {
+        self.pinned.clone()
+    }
+
+    /// Creates each namespace with its name and aliases. Quotas are set later, so that they do not throttle the rows.
+    pub(crate) async fn create(default: &Client, old: Vec<Namespace>, pinned: Pinned) -> Result<Self, Error> {
+        let mut clients = BTreeMap::from([(NamespaceId::DEFAULT, default.clone())]);
+        for Namespace { id, name, aliases, .. } in &old {
+            if *id == NamespaceId::DEFAULT {
+                continue;
+            }
+            let first = aliases.first().unwrap_or(name);
+            clients.insert(*id, create(default, first, pinned.contains_key(id)).await?);
+            let later: Vec<String> = aliases.iter().chain([name]).skip(1).cloned().collect();
+            for to in later {
+                default.change_namespace(NamespaceChange::Rename { name: first.clone(), to, keep: true }).await?;
+            }
+        }
+        Ok(Self { default: default.clone(), old, pinned, clients })
+    }
+
+    /// Returns the client for the new namespace that corresponds to the id `old`, if that namespace has been created.
+    pub(crate) fn known(&self, old: NamespaceId) -> Option<&Client> {
+        self.clients.get(&old)
+    }
+
+    /// Returns the client for a namespace's rows. If the rows survived but the namespace's metadata did not, creates a namespace
+    /// that is named after the old id.
+    pub(crate) async fn for_rows(&mut self, old: NamespaceId, reporter: &Reporter) -> Result<Client, Error> {
+        if let Some(known) = self.known(old) {
+            return Ok(known.clone());
+        }
+        let name = format!("recovered-{old}");
+        reporter.note(format!("the name of the namespace {old} is lost; its keys are in {name}"));
+        let client = create(&self.default, &name, self.pinned.contains_key(&old)).await?;
+        self.clients.insert(old, client.clone());
+        Ok(client)
+    }
+
+    /// Sets the quotas, and deletes the namespaces that were marked as deleted in the old cluster.
+    pub(crate) async fn finish(&self) -> Result<(), Error> {
+        for Namespace { name, quotas, gone_at_ms, .. } in &self.old {
+            if *quotas != Quotas::default() {
+                self.default
+                    .change_namespace(NamespaceChange::SetQuotas { name: name.clone(), quotas: (*quotas).into() })
+                    .await?;
+            }
+            if gone_at_ms.is_some() {
+                self.default.change_namespace(NamespaceChange::Delete { name: name.clone(), now: false }).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,255 @@
+//! Builds a new data directory from rows, for `restore` and `recover`. A node is started in it, receives the rows as
+//! ordinary writes, and is stopped. The result is therefore an ordinary data directory in the current format.
+//!
+//! The new node forms a cluster with a new id, so clients and tokens of the old cluster are rejected with an error that
+//! says so. Its clocks start above every version that the old cluster used.
+
+pub(crate) mod place;
+mod sessions;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kontiki::access::{AccessChange, Grant, Mode, Rules};
+use kontiki::namespace::Namespace;
+use kontiki::offline::Partitioning;
+use kontiki::{
+    Client, ClusterId, Error, ErrorKind, Level, Node, NodeOptions, PartitionId, Secret, SecurityOptions, SettingsChange, Version,
+    key,
+};
+use tokio::time::sleep;
+
+use self::place::TargetDir;
+use crate::blocking::blocking;
+use crate::error::{ErrorExt as _, internal};
+use crate::format::row::Pinned;
+use crate::load::load;
+use crate::load::namespaces::Targets;
+use crate::load::rows::{Feed, Rows};
+use crate::report::{Copied, Reporter};
+
+/// The timeout for the new node to become ready, and for each write.
+const NODE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which the new node is polled.
+const POLL_EVERY: Duration = Duration::from_millis(100);
+
+/// Describes the cluster to build.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The new cluster's name.
+    pub cluster_name: String,
+    /// The number of partitions that divide the key space evenly, if there are no `boundaries`.
+    pub partitions: u32,
+    /// The split keys.
+    pub boundaries: Vec<Bytes>,
+    /// Whether the split keys were inherited from the old cluster, whose splits may have been automatic. If so, they are not
+    /// treated as requested by a user, and merging is enabled only if `partitioning` says so.
+    pub inherits_cut: bool,
+    /// The number of replicas per partition, once there are enough nodes.
+    pub replicas: u32,
+    /// The cluster level (feature version) of the new cluster. `None` selects the newest.
+    pub level_max: Option<Level>,
+    /// Every write in the new cluster gets a version above this one.
+    pub above: Version,
+    /// The users, and whether authentication is required.
+    pub rules: Rules,
+    /// The namespaces, with the old ids that rows, grants and split keys refer to.
+    pub namespaces: Vec<Namespace>,
+    /// The namespaces that are pinned (etcd-compatible), with their revisions.
+    pub pinned: Pinned,
+    /// The settings for splits and merges, and the split keys that users set. Partitions are renumbered, so the next
+    /// partition id is not carried over.
+    pub partitioning: Partitioning,
+    pub(crate) reporter: Reporter,
+}
+
+impl Plan {
+    /// Plans a cluster with one partition, three replicas, no users and no namespaces.
+    pub fn new(cluster_name: String, above: Version) -> Self {
+        Self {
+            cluster_name,
+            partitions: 1,
+            boundaries: Vec::new(),
+            inherits_cut: false,
+            replicas: 3,
+            level_max: None,
+            above,
+            rules: Rules::default(),
+            namespaces: Vec::new(),
+            pinned: Pinned::new(),
+            partitioning: Partitioning::default(),
+            reporter: Reporter::default(),
+        }
+    }
+
+    /// Sets the callbacks for notes and for progress.
+    pub fn report_to(&mut self, note: impl Fn(&str) + Send + Sync + 'static, progress: impl Fn(Copied) + Send + Sync + 'static) {
+        self.reporter = Reporter { on_note: Arc::new(note), on_progress: Arc::new(progress) };
+    }
+
+    /// Builds the directory from the rows that `read` sends, on a thread that may block. Returns the new cluster's id and the
+    /// number of rows. `advice` is appended to an error that leaves the directory incomplete.
+    pub fn build(
+        self,
+        place: TargetDir,
+        advice: String,
+        read: impl FnOnce(&Feed) -> Result<(), Error> + Send + 'static,
+    ) -> BoxFuture<'static, Result<(ClusterId, u64), Error>> {
+        Box::pin(self.build_from(Rows::read(read), place, advice))
+    }
+
+    async fn build_from(self, rows: Rows, place: TargetDir, advice: String) -> Result<(ClusterId, u64), Error> {
+        let rebuild = Rebuild::begin(place, self).await.map_err(|error| error.with_advice(&advice))?;
+        let rows = rebuild.fill(rows).await.map_err(|error| error.with_advice(&advice))?;
+        Ok((rebuild.finish().await?, rows))
+    }
+}
+
+/// A node that is being filled.
+struct Rebuild {
+    place: TargetDir,
+    node: Node,
+    client: Client,
+    plan: Plan,
+}
+
+impl Rebuild {
+    /// Starts a node in the directory.
+    async fn begin(place: TargetDir, plan: Plan) -> Result<Self, Error> {
+        // Passing a secret makes the new cluster require authentication. The data directory stores nothing derived from the
+        // secret, so a throwaway one will do.
+        let secret = (plan.rules.head.mode == Mode::Closed).then(Secret::generate).transpose()?;
+        let options = NodeOptions {
+            data_dir: place.node(),
+            cluster_name: plan.cluster_name.clone(),
+            security: SecurityOptions { secret, ..SecurityOptions::default() },
+            partitions: plan.partitions,
+            boundaries: plan.boundaries.clone(),
+            network: false,
+            replicas: plan.replicas,
+            level_max: plan.level_max.unwrap_or(Level::NEWEST),
+            ..NodeOptions::default()
+        };
+        let mut builder = Node::builder(&options.data_dir).inherited_boundaries(plan.inherits_cut);
+        *builder.options() = options;
+        let node = builder.start().await?;
+        let client = node.client().with_timeout(NODE_TIMEOUT);
+        Ok(Self { place, node, client, plan })
+    }
+
+    async fn set_partitioning(&self, targets: &Targets) -> Result<(), Error> {
+        let Partitioning { settings, cuts, .. } = &self.plan.partitioning;
+        if let Some(settings) = settings {
+            let limits = SettingsChange::default().split_size(settings.split_size).split_load(settings.split_load);
+            self.client.change_partition_settings(limits).await?;
+        }
+        for cut in cuts {
+            if let Some((namespace, user)) = key::split_internal(cut)
+                && let Some(client) = targets.known(namespace)
+            {
+                client.split_at(Bytes::copy_from_slice(user)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_users(&self, targets: &Targets) -> Result<(), Error> {
+        self.node.revoke_node_keys(&self.plan.rules.head.revoked).await?;
+        // Translate each grant to the namespace's new id. Drop it if the namespace is not restored, so that it cannot apply to
+        // another namespace that gets the old id.
+        let moved = |grant: &Grant| match grant.namespace() {
+            Some(old) => Some(grant.clone().within(targets.known(old)?.namespace_id())),
+            None => Some(grant.clone()),
+        };
+        for (name, user) in &self.plan.rules.users {
+            let keys: Vec<_> = user.keys.iter().copied().map(Some).chain(user.keys.is_empty().then_some(None)).collect();
+            for key in keys {
+                self.client.change_access(AccessChange::AddUser { user: name.clone(), key }).await?;
+            }
+            let grants: Vec<_> = user.grants.iter().filter_map(moved).collect();
+            if !grants.is_empty() {
+                self.client.grant(name.clone(), grants).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn prepare(&self, above: Version) -> Result<(), Error> {
+        self.node.ready(NODE_TIMEOUT).await?;
+        let map = self.client.refresh_map().await?;
+        for partition in &map.partitions {
+            if partition.id == PartitionId::SYSTEM {
+                continue;
+            }
+            let first = key::split_internal(&partition.range.start).map_or(&[][..], |(_, user)| user);
+            self.client.advance_clock(Bytes::copy_from_slice(first), above).await?;
+        }
+        sessions::refuse_up_to(&self.node, above).await
+    }
+
+    /// Creates the plan's namespaces, users and partitions, and fills them with `rows`. This is the only step in which rows enter
+    /// a new directory.
+    async fn fill(&self, rows: Rows) -> Result<u64, Error> {
+        let filled = async {
+            self.prepare(self.plan.above).await?;
+            let mut targets = Targets::create(&self.client, self.plan.namespaces.clone(), self.plan.pinned.clone()).await?;
+            self.add_users(&targets).await?;
+            self.set_partitioning(&targets).await?;
+            let count = load(rows, &mut targets, &self.plan.reporter).await?;
+            targets.finish().await?;
+            // Enable merging only now, because until they were filled the partitions looked small enough to merge.
+            if let Some(settings) = self.plan.partitioning.settings.filter(|settings| settings.merge) {
+                // Set `split_size` as well. A change of only `merge` would count as the operator's permission to merge across all
+                // boundaries inherited from the old cluster.
+                let change = SettingsChange::default().split_size(settings.split_size).merge(true);
+                self.client.change_partition_settings(change).await?;
+            }
+            Ok(count)
+        };
+        self.unless_broken(filled).await
+    }
+
+    /// Runs `work` while polling the node for faults. A node whose disk has failed accepts no more writes, and the client
+    /// would wait in vain.
+    async fn unless_broken<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let done = tokio::select! {
+            done = work => done.map_err(|failure| self.fault().unwrap_or(failure)),
+            fault = self.broken() => Err(fault),
+        };
+        if done.is_err() {
+            self.node.stop().await;
+        }
+        done
+    }
+
+    /// Returns the fault that has stopped the node or one of its replicas, if any.
+    fn fault(&self) -> Option<Error> {
+        let replicas = || self.node.status().partitions.into_iter().find_map(|partition| partition.fault);
+        let fault = self.node.fault().or_else(replicas)?;
+        let data = self.place.data.display();
+        let message = format!("the new node in {data} cannot continue: {fault}; if that disk is full, free space on it");
+        Some(Error::new(ErrorKind::Storage, message))
+    }
+
+    async fn broken(&self) -> Error {
+        loop {
+            sleep(POLL_EVERY).await;
+            if let Some(fault) = self.fault() {
+                return fault;
+            }
+        }
+    }
+
+    /// Stops the node, moves its files into place, and returns the new cluster's id.
+    async fn finish(self) -> Result<ClusterId, Error> {
+        let Self { place, node, client, plan } = self;
+        let cluster = client.cluster().ok_or_else(|| internal("the new node does not know its cluster"))?;
+        drop(client);
+        node.stop().await;
+        let reporter = plan.reporter;
+        blocking(move || place.complete(&reporter)).await?;
+        Ok(cluster)
+    }
+}

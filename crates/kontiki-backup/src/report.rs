@@ -1,0 +1,81 @@
+//! Passes notes and progress to the caller's callbacks, and formats figures for messages.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The last millisecond of the year 9999. Later times cannot be formatted.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// How much a backup or a restore has copied so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Copied {
+    /// The number of rows.
+    pub rows: u64,
+    /// The size of their keys and values.
+    pub bytes: u64,
+}
+
+impl std::ops::AddAssign for Copied {
+    fn add_assign(&mut self, other: Self) {
+        self.rows += other.rows;
+        self.bytes += other.bytes;
+    }
+}
+
+/// The callbacks of one operation.
+#[derive(Clone)]
+pub(crate) struct Reporter {
+    pub on_note: Arc<dyn Fn(&str) + Send + Sync>,
+    pub on_progress: Arc<dyn Fn(Copied) + Send + Sync>,
+}
+
+impl Default for Reporter {
+    fn default() -> Self {
+        Self { on_note: Arc::new(|note: &str| tracing::info!("{note}")), on_progress: Arc::new(|_: Copied| {}) }
+    }
+}
+
+impl fmt::Debug for Reporter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Reporter")
+    }
+}
+
+impl Reporter {
+    /// Reports something that the user should know, but that is not an error.
+    pub(crate) fn note(&self, note: impl AsRef<str>) {
+        (self.on_note)(note.as_ref());
+    }
+
+    /// Reports the total that has been copied.
+    pub(crate) fn progress(&self, copied: Copied) {
+        (self.on_progress)(copied);
+    }
+}
+
+/// Bytes for people: `512 B`, `1.5 KiB`, `64.0 MiB`.
+pub(crate) fn show_bytes(bytes: u64) -> String {
+    let units = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+    let power = (bytes.max(1).ilog(1024) as usize).min(units.len());
+    match power.checked_sub(1) {
+        Some(unit) => format!("{:.1} {}", bytes as f64 / 1024_f64.powi(power as i32), units[unit]),
+        None => format!("{bytes} B"),
+    }
+}
+
+/// Converts a time in ms since the Unix epoch.
+pub(crate) fn time_of(ms: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX))
+}
+
+/// Formats a time in ms since the Unix epoch as RFC 3339, in UTC.
+pub(crate) fn show_time(ms: u64) -> String {
+    humantime::format_rfc3339_millis(time_of(ms)).to_string()
+}
+
+/// Converts a duration to ms, saturating.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,74 @@
+//! Reads a backup with the earlier backups of its chain: to verify it, to build a new data directory, or to fill a namespace.
+
+#[cfg(feature = "rocksdb")]
+pub(crate) mod directory;
+pub(crate) mod namespace;
+mod replaced;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use kontiki_types::{Error, NamespaceId};
+
+use crate::blocking::blocking;
+use crate::format::chain::Chain;
+use crate::format::merge;
+use crate::load::rows::Feed;
+use crate::report::{Copied, Reporter};
+use crate::store::Location;
+use crate::summary::Summary;
+
+/// Selects the backup to restore. Continue with `into_directory`, [`Restore::into_namespace`] or [`Restore::verify`].
+#[derive(Clone, Debug)]
+#[must_use = "a restore does nothing until it is run"]
+pub struct Restore {
+    from: Location,
+    bases: Vec<Location>,
+    reporter: Reporter,
+}
+
+impl Restore {
+    /// Selects the backup in a location.
+    pub fn new(from: impl Into<Location>) -> Self {
+        Self { from: from.into(), bases: Vec::new(), reporter: Reporter::default() }
+    }
+
+    /// Names the new location of an earlier backup of the chain that was moved. Call it once for each such backup.
+    pub fn base(mut self, base: impl Into<Location>) -> Self {
+        self.bases.push(base.into());
+        self
+    }
+
+    /// Passes notes to `note` instead of logging them.
+    pub fn on_note(mut self, note: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.reporter.on_note = Arc::new(note);
+        self
+    }
+
+    /// Calls `progress` from time to time with the total that has been restored.
+    pub fn on_progress(mut self, progress: impl Fn(Copied) + Send + Sync + 'static) -> Self {
+        self.reporter.on_progress = Arc::new(progress);
+        self
+    }
+
+    /// Reads and checks every byte that a restore would read, and writes nothing. Returns the backups of the chain, oldest first.
+    pub async fn verify(self) -> Result<Vec<Summary>, Error> {
+        let chain = self.open().await?;
+        chain.verify().await?;
+        Ok(chain.links().iter().map(|backup| Summary::of(&backup.dir, &backup.manifest)).collect())
+    }
+
+    async fn open(&self) -> Result<Chain, Error> {
+        self.bases.iter().chain([&self.from]).try_for_each(Location::check)?;
+        let (from, bases) = (self.from.clone(), self.bases.clone());
+        blocking(move || Chain::open(&from, &bases)).await
+    }
+}
+
+/// Sends the rows that a chain holds of `namespaces`. Temporary files are created in `scratch`.
+fn send(chain: &Chain, namespaces: BTreeSet<NamespaceId>, scratch: Option<&Path>, feed: &Feed) -> Result<(), Error> {
+    let is_wanted = || feed.is_open();
+    let rows = merge::rows(chain, namespaces, scratch, &is_wanted)?;
+    feed.send(rows)
+}

@@ -1,0 +1,134 @@
+//! Restores a backup as the data directory of a new cluster with one node.
+
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use kontiki_types::access::Mode;
+use kontiki_types::{ClusterId, Error, Level};
+
+use super::{Restore, send};
+use crate::blocking::blocking;
+use crate::error::usage;
+use crate::format::manifest::Manifest;
+use crate::rebuild::Plan;
+use crate::rebuild::place::TargetDir;
+use crate::store::Location;
+use crate::summary::Summary;
+
+/// A restore into a new data directory, on which a node can then be started. It needs no running cluster and opens no port.
+///
+/// The new cluster has an id of its own, so it rejects the clients of the old one. Unless they are overridden, it has the old
+/// cluster's name, split keys and users. No node starts on the directory of a restore that has failed or was dropped, and the
+/// same call starts over.
+#[derive(Clone, Debug)]
+#[must_use = "a restore does nothing until it is run"]
+pub struct DirectoryRestore {
+    restore: Restore,
+    data: PathBuf,
+    /// The number of even partitions, and the split keys. `None` keeps the split keys of the old cluster.
+    cut: Option<(u32, Vec<Bytes>)>,
+    replicas: u32,
+    cluster_name: Option<String>,
+    level_max: Option<Level>,
+    is_closed: bool,
+}
+
+/// The result of a [`DirectoryRestore`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoredDirectory {
+    /// The backup that was restored.
+    pub backup: Summary,
+    /// The number of rows in the new cluster.
+    pub rows: u64,
+    /// The new cluster's id.
+    pub cluster: ClusterId,
+    /// The new cluster's name.
+    pub cluster_name: String,
+    /// Whether the new cluster requires authentication, so that its nodes need a secret or certificates.
+    pub is_closed: bool,
+}
+
+impl Restore {
+    /// Restores everything in the backup into a data directory that is new or empty. Needs the default feature `rocksdb`.
+    pub fn into_directory(self, data: impl Into<PathBuf>) -> DirectoryRestore {
+        let data = data.into();
+        DirectoryRestore { restore: self, data, cut: None, replicas: 3, cluster_name: None, level_max: None, is_closed: false }
+    }
+}
+
+impl DirectoryRestore {
+    /// Divides the key space evenly into this many partitions, instead of using the old split keys.
+    pub fn partitions(self, count: u32) -> Self {
+        Self { cut: Some((count, Vec::new())), ..self }
+    }
+
+    /// Uses these split keys instead of the old ones.
+    pub fn boundaries(self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
+        Self { cut: Some((1, keys.into_iter().map(Into::into).collect())), ..self }
+    }
+
+    /// Sets the number of replicas per partition, once the cluster has enough nodes. The default is 3.
+    pub fn replicas(self, replicas: u32) -> Self {
+        Self { replicas, ..self }
+    }
+
+    /// Gives the new cluster another name.
+    pub fn cluster_name(self, name: impl Into<String>) -> Self {
+        Self { cluster_name: Some(name.into()), ..self }
+    }
+
+    /// Builds the directory at this cluster level instead of the newest, for nodes that run with a `level_max`.
+    pub fn level_max(self, level: Level) -> Self {
+        Self { level_max: Some(level), ..self }
+    }
+
+    /// Makes the new cluster require authentication, even if the old one did not.
+    pub fn closed(self) -> Self {
+        Self { is_closed: true, ..self }
+    }
+
+    /// Builds the directory.
+    pub async fn run(self) -> Result<RestoredDirectory, Error> {
+        Location::directory(&self.data).check()?;
+        if let Some(level) = self.level_max.filter(|level| *level < Level::HARDENING) {
+            let needed = Level::HARDENING;
+            return Err(usage(format!(
+                "level_max is {level}, but the new cluster needs level {needed} to reject the sessions of the old one; give at least that"
+            )));
+        }
+        let chain = self.restore.open().await?;
+        let newest = chain.newest();
+        let (backup, namespaces) = (Summary::of(&newest.dir, &newest.manifest), newest.manifest.namespace_ids());
+        let plan = self.plan(&newest.manifest);
+        let (cluster_name, is_closed) = (plan.cluster_name.clone(), plan.rules.head.mode == Mode::Closed);
+        let advice = format!("nothing is restored: {} is not complete, and the same command starts over", self.data.display());
+        let sources: Vec<PathBuf> = chain.links().iter().filter_map(|backup| backup.dir.local().map(PathBuf::from)).collect();
+        let data = self.data;
+        let place = blocking(move || TargetDir::claim(&data, &sources)).await?;
+        let scratch = place.scratch();
+        let (cluster, rows) = plan.build(place, advice, move |feed| send(&chain, namespaces, Some(&scratch), feed)).await?;
+        Ok(RestoredDirectory { backup, rows, cluster, cluster_name, is_closed })
+    }
+
+    fn plan(&self, manifest: &Manifest) -> Plan {
+        let cluster_name = self.cluster_name.clone().unwrap_or_else(|| manifest.cluster_name().to_owned());
+        let (partitions, boundaries) = self.cut.clone().unwrap_or_else(|| (1, manifest.boundaries.clone()));
+        let mut rules = manifest.rules().unwrap_or_default();
+        if self.is_closed {
+            rules.head.mode = Mode::Closed;
+        }
+        Plan {
+            partitions,
+            inherits_cut: self.cut.is_none() && !boundaries.is_empty(),
+            boundaries,
+            replicas: self.replicas,
+            level_max: self.level_max,
+            rules,
+            namespaces: manifest.namespaces(),
+            pinned: manifest.pinned(),
+            reporter: self.restore.reporter.clone(),
+            ..Plan::new(cluster_name, manifest.version)
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The local file system as a store. A file is written under a temporary name, synced and renamed, and then its folder is synced.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate's interface to the disk")]
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write as _};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use kontiki_types::Error;
+
+use super::{Item, Opened, Sink, Store};
+use crate::error::{failed, io_error};
+use crate::report::millis;
+
+/// The buffer of an open file. Blocks of rows are larger, and bypass it.
+const BUFFER_BYTES: usize = 16 * 1024;
+/// How many levels are listed: the backups of a schedule, their files, and their parts.
+const LEVELS: u32 = 3;
+
+/// The local file system.
+pub(super) struct Local;
+
+impl Store for Local {
+    fn root(&self) -> &str {
+        ""
+    }
+
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        match fs::exists(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(false),
+            exists => exists,
+        }
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        fs::read(path)
+    }
+
+    fn open(&self, path: &Path, _range_bytes: u64) -> io::Result<Opened> {
+        let file = File::open(path)?;
+        let length = file.metadata()?.len();
+        Ok((Box::new(BufReader::with_capacity(BUFFER_BYTES, file)), length))
+    }
+
+    fn walk(&self, folder: &Path, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<()> {
+        walk(folder, "", LEVELS, visit).map(|_| ())
+    }
+
+    fn create(&self, path: &Path) -> Result<Box<dyn Sink>, Error> {
+        let temporary = path.with_extension("new");
+        let file = File::create(&temporary).map_err(|error| failed("writing", temporary.display(), &error))?;
+        Ok(Box::new(NewFile { file: BufWriter::with_capacity(BUFFER_BYTES, file), temporary, path: path.to_path_buf() }))
+    }
+
+    fn create_new(&self, path: &Path, bytes: &[u8]) -> Result<bool, Error> {
+        let beside = path.with_extension("new");
+        // A leftover of that name may be a second link to the file, and must not be truncated.
+        let _ = fs::remove_file(&beside);
+        write_durably(&beside, bytes)?;
+        // Unlike a rename, a link fails if the name exists. Some file systems have no links.
+        let is_written = match fs::hard_link(&beside, path) {
+            Ok(()) => true,
+            Err(_) if path.exists() => false,
+            Err(_) => fs::rename(&beside, path).map(|()| true).map_err(|error| failed("writing", path.display(), &error))?,
+        };
+        let _ = fs::remove_file(&beside);
+        path.parent().map_or(Ok(()), sync_folder)?;
+        Ok(is_written)
+    }
+
+    fn remove(&self, paths: &[PathBuf]) -> io::Result<()> {
+        for path in paths {
+            unless_missing(fs::remove_file(path))?;
+        }
+        paths.first().and_then(|path| path.parent()).map_or(Ok(()), |folder| unless_missing(sync(folder)))
+    }
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Visits what is below `folder`, with `prefix` before each name. Symbolic links to folders are skipped, and so is whatever
+/// disappears meanwhile.
+fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ControlFlow::Continue(())),
+        // Such as the `lost+found` of a volume.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && levels < LEVELS => return Ok(ControlFlow::Continue(())),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    for entry in entries {
+        let (path, name) = (entry.path(), format!("{prefix}{}", entry.file_name().to_string_lossy()));
+        let Ok(about) = fs::metadata(&path) else { continue };
+        let since_epoch = about.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let modified_ms = since_epoch.map_or(0, millis);
+        let ends = if about.is_file() {
+            visit(Item { name, bytes: about.len(), modified_ms }).is_break()
+        } else if about.is_dir() && levels > 1 && !path.is_symlink() {
+            let name = name + "/";
+            visit(Item { name: name.clone(), bytes: 0, modified_ms }).is_break()
+                || walk(&path, &name, levels - 1, visit)?.is_break()
+        } else {
+            false
+        };
+        if ends {
+            return Ok(ControlFlow::Break(()));
+        }
+    }
+    Ok(ControlFlow::Continue(()))
+}
+
+struct NewFile {
+    file: BufWriter<File>,
+    temporary: PathBuf,
+    path: PathBuf,
+}
+
+impl Sink for NewFile {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.file.write_all(bytes).map_err(|error| failed("writing", self.temporary.display(), &error))
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<(), Error> {
+        let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_all());
+        synced.map_err(|error| failed("writing", self.temporary.display(), &error))?;
+        rename(&self.temporary, &self.path)
+    }
+}
+
+fn write_durably(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+    let written = File::create(path).and_then(|mut file| {
+        file.write_all(bytes)?;
+        file.sync_all()
+    });
+    written.map_err(|error| failed("writing", path.display(), &error))
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+    fs::rename(from, to).map_err(|error| failed("writing", to.display(), &error))?;
+    to.parent().map_or(Ok(()), sync_folder)
+}
+
+/// Replaces a small file atomically and durably.
+pub(crate) fn replace(path: &Path, text: &str) -> Result<(), Error> {
+    let beside = path.with_extension("new");
+    write_durably(&beside, text.as_bytes())?;
+    rename(&beside, path)
+}
+
+/// Does nothing on file systems that cannot sync a folder, such as some network and non-native ones.
+fn sync(folder: &Path) -> io::Result<()> {
+    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
+    match File::open(folder).and_then(|folder| folder.sync_all()) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Makes the creations, renames and removals in a folder durable.
+pub(crate) fn sync_folder(folder: &Path) -> Result<(), Error> {
+    sync(folder).map_err(|error| failed("syncing", folder.display(), &error))
+}
+
+/// Creates a folder and any missing parents durably.
+pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
+    let (parent, is_there) = (path.parent(), path.is_dir());
+    if !is_there {
+        parent.filter(|parent| !parent.as_os_str().is_empty()).map_or(Ok(()), create_dir)?;
+        match fs::create_dir(path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
+            made => made?,
+        }
+    }
+    match parent.map_or(Ok(()), sync) {
+        // This process may lack permission to open the parent of a folder that already existed.
+        Err(error) if is_there && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Removes a folder if it is empty.
+pub(crate) fn remove_if_empty(folder: &Path) {
+    let _ = fs::remove_dir(folder);
+}
+
+/// Returns the canonical path, without symbolic links and `..`.
+pub(crate) fn resolved(path: &Path) -> Result<PathBuf, Error> {
+    fs::canonicalize(path).map_err(|error| io_error(format!("looking for {}", path.display()), &error))
+}
+
+/// If `link` is a symbolic link, returns the entries of the folder that holds its `target`.
+pub(crate) fn beside_target(link: &Path, target: &Path) -> Option<Vec<PathBuf>> {
+    let folder = target.parent().filter(|_| link.is_symlink())?;
+    Some(fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path()).collect())
+}
+
+/// A temporary file without a name, which is first written and then read.
+pub(crate) struct Spill {
+    pub sink: Box<dyn Sink>,
+    /// Reads the file once the sink is finished.
+    pub reader: Box<dyn Read + Send>,
+}
+
+/// Creates a temporary file in `folder`, or in the system's folder for such files.
+pub(crate) fn spill(folder: Option<&Path>) -> Result<Spill, Error> {
+    let file = folder.map_or_else(tempfile::tempfile, tempfile::tempfile_in).map_err(spill_failed)?;
+    let reader = BufReader::with_capacity(BUFFER_BYTES, file.try_clone().map_err(spill_failed)?);
+    Ok(Spill { sink: Box::new(Unnamed(file)), reader: Box::new(reader) })
+}
+
+fn spill_failed(error: io::Error) -> Error {
+    io_error("merging the backups of a long chain in a temporary file", &error)
+}
+
+struct Unnamed(File);
+
+impl Sink for Unnamed {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.0.write_all(bytes).map_err(spill_failed)
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<(), Error> {
+        // The reader shares the position in the file.
+        self.0.rewind().map_err(spill_failed)
+    }
+}

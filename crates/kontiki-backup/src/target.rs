@@ -1,0 +1,85 @@
+//! The location that a backup is being written to, and that no second backup may use meanwhile.
+
+pub(crate) mod claimed;
+pub(crate) mod resumable;
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use kontiki_types::Error;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use self::claimed::Claimed;
+use self::resumable::Resumable;
+use crate::blocking::{OffThread, blocking, off_thread};
+use crate::format::manifest::{Manifest, Progress};
+use crate::report::Reporter;
+use crate::store::Location;
+
+/// The steps of a backup that depend on how its location is reserved. They block, and so does dropping a destination.
+pub(crate) trait Destination: Send + Sync {
+    /// Returns the progress of an interrupted backup in the location, if there is one and it can be resumed.
+    fn progress(&self) -> Result<Option<Progress>, Error>;
+
+    /// Starts a new backup, discarding any unfinished one.
+    fn begin(&self, manifest: Manifest) -> Result<Progress, Error>;
+
+    /// Records that a part is durable.
+    fn record(&self, progress: &Progress) -> Result<(), Error>;
+
+    /// Writes the manifest, which completes the backup. `base` is the location of its base.
+    fn commit(&self, manifest: &Manifest, base: Option<&Location>) -> Result<(), Error>;
+
+    /// Removes an unfinished backup.
+    fn clear(&self) -> Result<(), Error>;
+}
+
+struct Held {
+    destination: Box<dyn Destination>,
+    /// Declared last, so that it is dropped after the destination.
+    _until_released: DropGuard,
+}
+
+/// A reserved location. It is released once this value is dropped and all work on it has ended, even if the backup was
+/// cancelled.
+pub(crate) struct Target {
+    pub dir: Location,
+    /// Whether a later run can resume the backup if this one fails.
+    pub is_resumable: bool,
+    held: Arc<OffThread<Held>>,
+    released: CancellationToken,
+}
+
+impl Target {
+    /// Reserves a location. The backup is resumable if the location is local and `may_resume` is set.
+    pub(crate) async fn claim(dir: Location, may_resume: bool, reporter: Reporter) -> Result<Self, Error> {
+        let claiming = blocking(move || {
+            let is_resumable = may_resume && dir.local().is_some();
+            let destination: Box<dyn Destination> = if is_resumable {
+                Box::new(Resumable::claim(&dir.path, reporter)?)
+            } else {
+                Box::new(Claimed::claim(&dir, &reporter)?)
+            };
+            let released = CancellationToken::new();
+            let held = Arc::new(off_thread(Held { destination, _until_released: released.clone().drop_guard() }));
+            Ok(Self { dir, is_resumable, held, released })
+        });
+        claiming.await
+    }
+
+    /// Starts `work` on the blocking pool. The location stays reserved until it ends.
+    pub(crate) fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Destination) -> Result<T, Error> + Send + 'static,
+    ) -> BoxFuture<'static, Result<T, Error>> {
+        let held = Arc::clone(&self.held);
+        blocking(move || work(held.destination.as_ref()))
+    }
+
+    /// Waits until all work on the location has ended, and another backup can use it.
+    pub(crate) async fn release(self) {
+        let Self { held, released, .. } = self;
+        drop(held);
+        released.cancelled().await;
+    }
+}

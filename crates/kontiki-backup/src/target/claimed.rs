@@ -1,0 +1,208 @@
+//! A location that one run reserves by creating the file `WRITER`, and the removal of such backups. S3 and schedules use it,
+//! because they cannot rely on file locks.
+//!
+//! A run never takes over the location of another, because the other may only be paused, and could overwrite a part later. Such
+//! backups therefore do not resume. A run that fails removes its own files.
+//!
+//! A schedule also removes what a killed run has left, although that run too may only be paused. Each side writes before it
+//! reads, so at least one of them sees the other:
+//!
+//! ```text
+//!   writer    creates MANIFEST ── is WRITER still its own? ── yes: success     no: failure
+//!   remover   removes WRITER ──── is there a MANIFEST? ────── yes: leaves it   no: removes the parts
+//! ```
+//!
+//! **Invariant:** the parts of a backup that has reported success are removed only after its manifest.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+use kontiki_types::Error;
+
+use super::Destination;
+use crate::error::{bad_file, failed};
+use crate::format::manifest::{Manifest, Progress, complete_already, create_once};
+use crate::format::{MANIFEST, PARTS, WRITER, part};
+use crate::report::Reporter;
+use crate::store::{Location, local};
+
+/// A location that was empty when this run reserved it.
+#[derive(Debug)]
+pub(crate) struct Claimed {
+    dir: Location,
+    /// The contents of this run's `WRITER`.
+    token: Vec<u8>,
+    /// Set while the manifest exists or may still appear, because a request for it has failed. The parts must stay then.
+    may_be_complete: AtomicBool,
+}
+
+impl Claimed {
+    /// Reserves an empty location.
+    pub(crate) fn claim(dir: &Location, reporter: &Reporter) -> Result<Self, Error> {
+        let mut first = None;
+        dir.walk(|item| {
+            if item.name.ends_with('/') {
+                return ControlFlow::Continue(());
+            }
+            first = Some(item.name);
+            ControlFlow::Break(())
+        })?;
+        if let Some(name) = first {
+            return Err(taken(dir, &name)?);
+        }
+        let token = format!("{:016x}{:016x}\n", RandomState::new().hash_one(0), RandomState::new().hash_one(1)).into_bytes();
+        // From here on, a failure removes what this run has created.
+        let claimed = Self { dir: dir.clone(), token, may_be_complete: AtomicBool::new(false) };
+        if let Some(path) = dir.local() {
+            local::create_dir(&path.join(PARTS)).map_err(|error| failed("making", dir, &error))?;
+        }
+        let writer = dir.join(WRITER);
+        if !create_once(&writer, &claimed.token)? {
+            return Err(taken(dir, WRITER)?);
+        }
+        if dir.local().is_none() && writer.create_new(&claimed.token)? {
+            reporter.note(format!("the server of {dir} ignores If-None-Match, so never let two backups write to one location"));
+        }
+        Ok(claimed)
+    }
+
+    fn is_own(&self) -> Result<bool, Error> {
+        Ok(self.dir.join(WRITER).read()?.is_some_and(|found| found == self.token))
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        if self.is_own()? { Ok(()) } else { Err(self.lost()) }
+    }
+
+    fn lost(&self) -> Error {
+        bad_file(format!("the unfinished backup in {}, or its base, was removed while it was being written", self.dir))
+    }
+
+    /// Removes this run's files, unless the location may belong to another run by now.
+    fn abandon(&self) -> Result<(), Error> {
+        if self.is_own()? && !Manifest::is_in(&self.dir)? {
+            remove_parts(&self.dir)?;
+            remove_rest(&self.dir)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error for a location that holds the file `name`.
+fn taken(dir: &Location, name: &str) -> Result<Error, Error> {
+    Ok(if Manifest::is_in(dir)? {
+        complete_already(dir)
+    } else if dir.join(WRITER).exists()? {
+        bad_file(format!(
+            "another backup is writing to {dir}, or was killed there; give a new location, or remove all below this one once you \
+             are sure that no backup is running"
+        ))
+    } else {
+        bad_file(format!("{dir} is not empty: it holds `{name}`; give a new location"))
+    })
+}
+
+impl Destination for Claimed {
+    fn progress(&self) -> Result<Option<Progress>, Error> {
+        Ok(None)
+    }
+
+    fn begin(&self, manifest: Manifest) -> Result<Progress, Error> {
+        self.clear()?;
+        Ok(Progress::start(manifest))
+    }
+
+    fn record(&self, _progress: &Progress) -> Result<(), Error> {
+        self.check()
+    }
+
+    fn commit(&self, manifest: &Manifest, base: Option<&Location>) -> Result<(), Error> {
+        // A chain is pruned from its newest backup on, so the chain is whole as long as the base is.
+        let has_base = || base.map_or(Ok(true), Manifest::is_in);
+        if !self.is_own()? || !has_base()? {
+            return Err(self.lost());
+        }
+        self.may_be_complete.store(true, SeqCst);
+        manifest.save(&self.dir)?;
+        let (is_own, has_base) = (self.is_own()?, has_base()?);
+        if is_own && has_base {
+            return Ok(());
+        }
+        // Withdraw the manifest only if the backup is certainly lost. If the remover has seen the manifest, it leaves the backup
+        // whole, and another one may already build on it.
+        let parts = parts(&self.dir)?;
+        if !has_base || manifest.parts.iter().any(|part| parts.binary_search(&part.file).is_err()) {
+            self.dir.join(MANIFEST).remove()?;
+            self.may_be_complete.store(false, SeqCst);
+        }
+        Err(self.lost())
+    }
+
+    fn clear(&self) -> Result<(), Error> {
+        self.check()?;
+        remove_parts(&self.dir)
+    }
+}
+
+impl Drop for Claimed {
+    fn drop(&mut self) {
+        if !*self.may_be_complete.get_mut()
+            && let Err(error) = self.abandon()
+        {
+            tracing::warn!(%error, "the unfinished backup in {} could not be removed", self.dir);
+        }
+    }
+}
+
+/// Returns the names of a backup's part files, sorted.
+fn parts(dir: &Location) -> Result<Vec<String>, Error> {
+    let mut names = Vec::new();
+    dir.join(PARTS).walk(|item| {
+        names.extend(part::is_file_name(&item.name).then_some(item.name));
+        ControlFlow::Continue(())
+    })?;
+    names.sort();
+    Ok(names)
+}
+
+fn remove_parts(dir: &Location) -> Result<(), Error> {
+    let folder = dir.join(PARTS);
+    let paths: Vec<_> = parts(dir)?.iter().map(|name| folder.path.join(name)).collect();
+    folder.store.remove(&paths).map_err(|error| failed("removing the files in", &folder, &error))
+}
+
+/// Removes what is left of a backup without manifest and parts. Other files, and the folders that hold them, stay.
+fn remove_rest(dir: &Location) -> Result<(), Error> {
+    dir.join(WRITER).remove()?;
+    if let Some(path) = dir.local() {
+        for name in [MANIFEST, WRITER] {
+            dir.join(format!("{name}.new")).remove()?;
+        }
+        local::remove_if_empty(&path.join(PARTS));
+        local::remove_if_empty(path);
+    }
+    Ok(())
+}
+
+/// Removes a complete backup. If that is interrupted, an unfinished backup is left.
+pub(crate) fn remove_complete(dir: &Location) -> Result<(), Error> {
+    dir.join(MANIFEST).remove()?;
+    remove_parts(dir)?;
+    remove_rest(dir)
+}
+
+/// Removes an unfinished backup, whose writer may still be alive. Returns `false` if it has been completed meanwhile, and stays.
+pub(crate) fn remove_unfinished(dir: &Location) -> Result<bool, Error> {
+    if Manifest::is_in(dir)? {
+        return Ok(false);
+    }
+    dir.join(WRITER).remove()?;
+    if Manifest::is_in(dir)? {
+        return Ok(false);
+    }
+    remove_parts(dir)?;
+    // The writer may have created a manifest since, and seen all its parts. It has reported a failure then.
+    dir.join(MANIFEST).remove()?;
+    remove_rest(dir).map(|()| true)
+}
