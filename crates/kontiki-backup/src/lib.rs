@@ -28,6 +28,7 @@
 //! | to | use |
 //! |---|---|
 //! | make a full or an incremental backup | [`Backup`] |
+//! | keep backups in a bucket | `S3`, with the feature `s3` |
 //! | check every byte of a backup | [`Restore::verify`] |
 //! | restore as a new cluster | `Restore::into_directory`, with the default feature `rocksdb` |
 //! | restore one namespace into a running cluster | [`Restore::into_namespace`] |
@@ -72,6 +73,8 @@ pub use restore::Restore;
 pub use restore::directory::{DirectoryRestore, RestoredDirectory};
 pub use restore::namespace::{NamespaceRestore, RestoredNamespace};
 pub use store::Location;
+#[cfg(feature = "s3")]
+pub use store::s3::S3;
 pub use summary::Summary;
 
 /// What `kontiki recover`, `import` and `export` share with backups.

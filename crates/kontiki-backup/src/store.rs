@@ -3,6 +3,10 @@
 //! **Invariant:** every call to a store may block, so it runs on the blocking pool.
 
 pub(crate) mod local;
+#[cfg(feature = "s3")]
+pub(crate) mod objects;
+#[cfg(feature = "s3")]
+pub(crate) mod s3;
 
 use std::fmt;
 use std::io::{self, Read};

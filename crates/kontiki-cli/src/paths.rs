@@ -10,12 +10,15 @@ use crate::text::unquoted;
 
 /// Returns the clap parser for path arguments.
 pub fn parser() -> impl TypedValueParser<Value = PathBuf> {
-    OsStringValueParser::new().try_map(|typed| {
-        if typed.is_empty() {
-            return Err("it is empty; give a path".to_owned());
-        }
-        from_folder(&typed, Path::new(""))
-    })
+    OsStringValueParser::new().try_map(|typed| argument(&typed))
+}
+
+/// Parses a path argument.
+pub fn argument(typed: &OsStr) -> Result<PathBuf, String> {
+    if typed.is_empty() {
+        return Err("it is empty; give a path".to_owned());
+    }
+    from_folder(typed, Path::new(""))
 }
 
 /// Resolves the path in a setting relative to `folder`. Surrounding quotes that no shell has removed are stripped.

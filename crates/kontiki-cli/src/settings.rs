@@ -6,10 +6,12 @@
 //!   settings file ────┴─> text, with its source (`given`) ── one parser for each setting ──> ServerSettings
 //! ```
 
+mod aws;
 mod credentials;
 mod diagnostics;
 mod file;
 mod given;
+mod place;
 
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -25,6 +27,7 @@ pub use diagnostics::Diagnostics;
 pub use file::SettingList;
 use file::{SettingValue, SettingsFile};
 use given::{Given, Source, Sources, one_of};
+pub use place::Place;
 
 use crate::args::{LogFormat, ServerArgs};
 use crate::encoding::Encoding;

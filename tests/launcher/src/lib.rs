@@ -25,13 +25,17 @@ pub const ASK_EVERY: Duration = Duration::from_millis(20);
 /// The interval for polling an exiting process, and therefore the precision of the stop times that benchmarks report.
 const REAP_EVERY: Duration = Duration::from_millis(1);
 
-/// Builds a command that has no standard input, and does not inherit the user's `KONTIKI_` variables.
+/// Builds a command that has no standard input, and does not inherit the user's `KONTIKI_` variables. Nor does it
+/// find the user's credentials for S3, so a URL in a test never reaches a real bucket.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null());
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KONTIKI_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| ["KONTIKI_", "AWS_"].iter().any(|own| name.to_string_lossy().starts_with(own)))
+    {
         command.env_remove(name);
     }
+    command.env("AWS_CONFIG_FILE", "/dev/null").env("AWS_SHARED_CREDENTIALS_FILE", "/dev/null");
     command
 }
 

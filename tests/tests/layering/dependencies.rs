@@ -104,6 +104,8 @@ const ONLY: &[(&str, &[&str], &str)] = &[
     ("aws-lc*", &["kontiki-tls"], "one home for cryptography"),
     ("rcgen", &["kontiki-tls"], "one home for cryptography"),
     ("x509*", &["kontiki-tls"], "one home for cryptography"),
+    ("object_store", &["kontiki-backup"], "only backups talk to S3"),
+    ("reqwest", &["kontiki-backup"], "only backups talk to S3"),
     ("turmoil", &["kontiki-testing"], "production code does not know that it is simulated"),
     (
         "clap*",
@@ -148,6 +150,9 @@ const ROCKSDB: [(&str, &str, &str); 6] = [
     ("kontiki-storage", "default", "rocksdb"),
     ("kontiki-storage", "rocksdb", "dep:rocksdb"),
 ];
+
+/// The feature that lets backups use S3, as (crate, feature, what it enables): the store's client, and the HTTP client beneath it.
+const S3: (&str, &str, [&str; 2]) = ("kontiki-backup", "s3", ["dep:object_store", "dep:reqwest"]);
 
 /// The feature that re-exports the console.
 const CONSOLE: (&str, &str, &str) = ("kontiki", "console", "dep:kontiki-console");
@@ -297,9 +302,10 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
     for (feature, contents) in &manifest.features {
         let is_this =
             |(name, known, content): &(&str, &str, &str)| *name == manifest.name && known == feature && *contents == [*content];
-        if !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &(home, testing, content)]).any(is_this) {
+        let is_s3 = manifest.name == S3.0 && feature == S3.1 && *contents == S3.2;
+        if !is_s3 && !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &(home, testing, content)]).any(is_this) {
             violations.push(format!(
-                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `console`, `recipes`, `etcd` and `rocksdb` exist, which each add one crate",
+                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `console`, `recipes`, `etcd`, `rocksdb` and `s3` exist, which only add dependencies",
                 manifest.name
             ));
         }

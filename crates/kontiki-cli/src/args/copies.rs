@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 
 use kontiki::Level;
+use kontiki_backup::Location;
 
-use crate::settings::{self, Cut};
+use crate::failure::Failure;
+use crate::settings::{self, Cut, Place};
 
 /// Parses the `--level-max` of `restore` and `recover`.
 pub fn level_max(typed: &str) -> Result<Level, String> {
@@ -19,17 +21,18 @@ pub fn level_max(typed: &str) -> Result<Level, String> {
 }
 
 /// Selects a backup, and the new locations of earlier backups in its chain.
-pub fn source(from: PathBuf, bases: Vec<PathBuf>) -> kontiki_backup::Restore {
-    bases.into_iter().fold(kontiki_backup::Restore::new(from), kontiki_backup::Restore::base)
+pub fn source(from: Place, bases: Vec<Place>) -> Result<kontiki_backup::Restore, Failure> {
+    let from = kontiki_backup::Restore::new(from.location()?);
+    bases.into_iter().try_fold(from, |from, base| Ok(from.base(base.location()?)))
 }
 
 /// The arguments of `backup`.
 #[derive(Debug)]
 pub struct BackupTo {
-    /// The directory to write the backup to.
-    pub to: PathBuf,
-    /// For an incremental backup, the directory of the earlier backup that it builds on.
-    pub base: Option<PathBuf>,
+    /// The location to write the backup to.
+    pub to: Location,
+    /// For an incremental backup, the location of the earlier backup that it builds on.
+    pub base: Option<Location>,
     /// Whether to verify that the base and all earlier backups in its chain are complete and undamaged.
     pub checks_chain: bool,
     /// Overrides the default size of each of the backup's data files (parts), in bytes.

@@ -19,7 +19,7 @@ use super::partition::PartitionTask;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::settings::{Cut, ServerSettings, SettingList};
+use crate::settings::{Cut, Place, ServerSettings, SettingList};
 use crate::values::addresses::Addresses;
 
 /// The default log filter of a server. At `info`, openraft would log every action of every Raft group.
@@ -394,7 +394,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
 }
 
 fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
-    let from = source(args.from, args.base);
+    let from = source(args.from, args.base)?;
     let data = match (args.data, args.into, namespace) {
         (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, name, replace: args.replace })),
         (Some(data), None, None) => data,
@@ -414,9 +414,10 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
 
 fn backup(args: BackupArgs) -> Result<Task, Failure> {
     match (args.to, args.other) {
-        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup(source(dir, base))),
+        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup(source(dir, base)?)),
         (Some(to), None) => {
-            Ok(Task::Backup(BackupTo { to, base: args.base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))
+            let (to, base) = (to.location()?, args.base.map(Place::location).transpose()?);
+            Ok(Task::Backup(BackupTo { to, base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))
         }
         (None, None) => Err(Failure::usage("say where the backup goes: --to DIR")),
     }

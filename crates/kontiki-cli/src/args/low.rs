@@ -18,6 +18,7 @@ use super::server::ServerArgs;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::paths;
+use crate::settings::Place;
 use crate::values::addresses::{self, Addresses};
 use crate::values::{self, OneOf, amounts};
 
@@ -182,7 +183,7 @@ pub enum Command {
     Import(ImportArgs),
     /// Write rows as JSON Lines, in key order, from one snapshot
     Export(ExportArgs),
-    /// Write a snapshot of all partitions to a directory while the cluster serves, or verify a backup
+    /// Write a snapshot of all partitions to a directory or to S3 while the cluster serves, or verify a backup
     Backup(BackupArgs),
     /// Build the data directory of a new cluster from a backup, or restore one namespace into a running cluster
     Restore(RestoreArgs),
@@ -443,18 +444,18 @@ pub struct ExportArgs {
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     after_help = "\
-Run the same command again to resume an interrupted backup. A directory is a complete backup once it holds the file MANIFEST. \
+Run the same command again to resume an interrupted backup in a local directory. A directory is a complete backup once it holds the file MANIFEST. \
 Keep the base of an incremental backup: restoring needs it. Keys attached to a lease are left out; a TTL restarts at the \
 restore."
 )]
 pub struct BackupArgs {
-    /// Directory to write to: new, empty, or that of an interrupted backup
-    #[arg(long, value_name = "DIR", required = true, value_parser = paths::parser())]
-    pub to: Option<PathBuf>,
+    /// Directory to write to: new, empty, or that of an interrupted backup; or s3://BUCKET/PREFIX, with the usual AWS_ variables
+    #[arg(long, value_name = "DIR", required = true, value_parser = Place::parser())]
+    pub to: Option<Place>,
     /// Write only what has changed since this backup, which may be incremental itself and must be younger than the
     /// servers' --retention
-    #[arg(long, value_name = "DIR", value_parser = paths::parser())]
-    pub base: Option<PathBuf>,
+    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
+    pub base: Option<Place>,
     /// Do not verify the base and the backups that it continues, for a chain whose older backups are kept elsewhere
     #[arg(long, requires = "base")]
     pub skip_chain_check: bool,
@@ -476,12 +477,12 @@ pub enum BackupCommand {
 /// Arguments of `backup verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// The backup
-    #[arg(value_parser = paths::parser())]
-    pub dir: PathBuf,
+    /// The backup: a directory, or s3://BUCKET/PREFIX
+    #[arg(value_parser = Place::parser())]
+    pub dir: Place,
     /// New location of a base backup that was moved; may be given several times
-    #[arg(long, value_name = "DIR", value_parser = paths::parser())]
-    pub base: Vec<PathBuf>,
+    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
+    pub base: Vec<Place>,
 }
 
 /// Arguments of `restore`.
@@ -490,12 +491,12 @@ pub struct VerifyArgs {
 The new cluster has one node, number 1, and an id of its own: clients and tokens of the old cluster are refused. Restore on one machine only, and start \
 that node first. With their usual --members or --join, the other nodes then join it with empty directories. No node starts on the directory of an interrupted restore; the same command starts over.")]
 pub struct RestoreArgs {
-    /// The backup
-    #[arg(long, value_name = "DIR", value_parser = paths::parser())]
-    pub from: PathBuf,
+    /// The backup: a directory, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
+    pub from: Place,
     /// New location of a base backup that was moved; may be given several times
-    #[arg(long, value_name = "DIR", value_parser = paths::parser())]
-    pub base: Vec<PathBuf>,
+    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
+    pub base: Vec<Place>,
     /// The new data directory: new or empty
     #[arg(long, value_name = "DIR", required_unless_present = "into", value_parser = paths::parser())]
     pub data: Option<PathBuf>,

@@ -1,0 +1,362 @@
+//! An object store as a [`Store`]. Its requests run as tasks of the runtime, and the calling thread waits for them.
+//!
+//! A file is written in chunks, as one multipart upload, and is read in ranges. In both directions, one request is in flight
+//! while the caller works on the chunk next to it.
+//!
+//! **Invariant:** every request has a deadline, and no error contains a credential or the body of a response.
+
+use std::io::{self, Read};
+use std::ops::{ControlFlow, Range};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki_types::Error;
+use object_store::path::Path as Key;
+use object_store::{GetOptions, MultipartUpload, ObjectMeta, ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload};
+use tokio::runtime::Handle;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Item, Opened, Sink, Store};
+use crate::error::failed;
+
+/// The number of objects that are listed within one deadline. S3 returns this many in one response.
+const LISTED_AT_ONCE: usize = 1000;
+/// The number of objects that are removed within one deadline.
+const REMOVED_AT_ONCE: usize = 20;
+/// The maximum number of characters of a server's error that a message repeats.
+const EXPLANATION_CHARS_MAX: usize = 600;
+
+/// Creates the client of a store. It may block, because it reads the system's certificates.
+pub(crate) type Connect = Box<dyn FnOnce() -> Result<Client, String> + Send>;
+
+/// A bucket, which is connected at its first use.
+pub(crate) struct Objects {
+    root: String,
+    client: LazyLock<Result<Client, String>, Connect>,
+}
+
+/// The client of a bucket. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Client {
+    pub store: Arc<dyn ObjectStore>,
+    /// The time limit of one call, including its retries.
+    pub deadline: Duration,
+    /// The size of the chunks of an upload. A smaller file is written with a single request.
+    pub chunk_bytes: usize,
+    /// The texts to remove from errors.
+    pub secrets: Arc<[String]>,
+}
+
+/// A call in flight. Dropping it cancels the call.
+struct Call<T>(AbortOnDropHandle<io::Result<T>>);
+
+impl<T> Call<T> {
+    fn wait(self) -> io::Result<T> {
+        futures::executor::block_on(self.0).unwrap_or_else(|_| Err(io::Error::other("the request was cancelled")))
+    }
+}
+
+impl Client {
+    fn start<T: Send + 'static>(
+        &self,
+        call: impl Future<Output = object_store::Result<T>> + Send + 'static,
+    ) -> io::Result<Call<T>> {
+        let (runtime, deadline, secrets) =
+            (Handle::try_current().map_err(io::Error::other)?, self.deadline, self.secrets.clone());
+        Ok(Call(AbortOnDropHandle::new(runtime.spawn(async move {
+            match timeout(deadline, call).await {
+                Ok(result) => result.map_err(|error| converted(&error, &secrets)),
+                Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("the server did not answer within {deadline:?}"))),
+            }
+        }))))
+    }
+
+    fn get(&self, key: Key, range: Option<Range<u64>>) -> io::Result<Call<Bytes>> {
+        let (store, options) = (self.store.clone(), GetOptions { range: range.map(Into::into), ..GetOptions::default() });
+        self.start(async move { store.get_opts(&key, options).await?.bytes().await })
+    }
+
+    fn length(&self, key: Key) -> io::Result<u64> {
+        let (store, options) = (self.store.clone(), GetOptions { head: true, ..GetOptions::default() });
+        self.start(async move { store.get_opts(&key, options).await.map(|found| found.meta.size) })?.wait()
+    }
+
+    fn put(&self, key: Key, bytes: Vec<u8>, mode: PutMode) -> io::Result<()> {
+        let (store, payload, options) = (self.store.clone(), PutPayload::from(bytes), PutOptions::from(mode));
+        self.start(async move { store.put_opts(&key, payload, options).await.map(drop) })?.wait()
+    }
+}
+
+/// Converts an error, keeping only the kinds that callers act on.
+fn converted(error: &object_store::Error, secrets: &[String]) -> io::Error {
+    let (mut text, mut deepest): (String, &dyn std::error::Error) = (error.to_string(), error);
+    while let Some(source) = deepest.source() {
+        deepest = source;
+    }
+    // The message of a failed connection leaves out the reason.
+    let reason = deepest.to_string();
+    if !text.contains(&reason) {
+        text = format!("{text}: {reason}");
+    }
+    let kind = match error {
+        object_store::Error::NotFound { .. } if !text.contains("NoSuchBucket") => io::ErrorKind::NotFound,
+        object_store::Error::AlreadyExists { .. } => io::ErrorKind::AlreadyExists,
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, explanation(&text, secrets))
+}
+
+/// Reduces the body of an error response to its code and message. The rest may repeat the request, including its session token.
+fn explanation(text: &str, secrets: &[String]) -> String {
+    let text = secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), "***"));
+    let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.to_owned());
+    let head = text.split('<').next().unwrap_or_default().trim_end_matches([':', ' ', '\n']).to_owned();
+    let kept: Vec<String> = [Some(head), element("Code"), element("Message")].into_iter().flatten().collect();
+    kept.join(": ").chars().filter(|c| !c.is_control()).take(EXPLANATION_CHARS_MAX).collect()
+}
+
+/// Converts a path to the key of an object.
+pub(super) fn key_of(path: &Path) -> io::Result<Key> {
+    let text = path.to_str().ok_or_else(|| io::Error::other("the name is not UTF-8"))?;
+    Key::parse(text).map_err(io::Error::other)
+}
+
+impl Objects {
+    /// `root` is the text that precedes a key in the name of a location.
+    pub(crate) fn new(root: String, connect: Connect) -> Self {
+        Self { root, client: LazyLock::new(connect) }
+    }
+
+    fn client(&self) -> io::Result<&Client> {
+        LazyLock::force(&self.client).as_ref().map_err(|why| io::Error::other(why.clone()))
+    }
+
+    fn shown(&self, path: &Path) -> String {
+        format!("{}{}", self.root, path.display())
+    }
+}
+
+impl Store for Objects {
+    fn root(&self) -> &str {
+        &self.root
+    }
+
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        match self.client()?.length(key_of(path)?) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        Ok(self.client()?.get(key_of(path)?, None)?.wait()?.into())
+    }
+
+    fn open(&self, path: &Path, range_bytes: u64) -> io::Result<Opened> {
+        let (client, key) = (self.client()?.clone(), key_of(path)?);
+        let length = client.length(key.clone())?;
+        Ok((Box::new(Download { client, key, left: 0..length, range_bytes, range: Bytes::new(), next: None }), length))
+    }
+
+    fn walk(&self, folder: &Path, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<()> {
+        let (client, folder) = (self.client()?, key_of(folder)?);
+        let (prefix, mut listing) = (folder.to_string(), client.store.list((!folder.is_root()).then_some(&folder)));
+        loop {
+            let asking = client.start(async move {
+                let mut page: Vec<ObjectMeta> = Vec::new();
+                while page.len() < LISTED_AT_ONCE {
+                    let Some(object) = listing.next().await else { break };
+                    page.push(object?);
+                }
+                Ok((page, listing))
+            });
+            let (page, rest) = asking?.wait()?;
+            for object in &page {
+                let key = object.location.to_string();
+                let name = key.strip_prefix(prefix.as_str()).unwrap_or_default().trim_start_matches('/').to_owned();
+                let modified_ms = u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0);
+                // An object that has the name of the folder itself only marks that folder.
+                if !name.is_empty() && visit(Item { name, bytes: object.size, modified_ms }).is_break() {
+                    return Ok(());
+                }
+            }
+            if page.len() < LISTED_AT_ONCE {
+                return Ok(());
+            }
+            listing = rest;
+        }
+    }
+
+    fn create(&self, path: &Path) -> Result<Box<dyn Sink>, Error> {
+        let shown = self.shown(path);
+        let found = self.client().and_then(|client| Ok((client.clone(), key_of(path)?)));
+        let (client, key) = found.map_err(|error| failed("writing", &shown, &error))?;
+        Ok(Box::new(Upload { client, key, shown, chunk: Vec::new(), multipart: None, sending: None }))
+    }
+
+    fn create_new(&self, path: &Path, bytes: &[u8]) -> Result<bool, Error> {
+        match self.client().and_then(|client| client.put(key_of(path)?, bytes.to_vec(), PutMode::Create)) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+            written => written.map(|()| true).map_err(|error| failed("writing", self.shown(path), &error)),
+        }
+    }
+
+    fn remove(&self, paths: &[PathBuf]) -> io::Result<()> {
+        let client = self.client()?;
+        for group in paths.chunks(REMOVED_AT_ONCE) {
+            let keys: Vec<object_store::Result<Key>> =
+                group.iter().map(|path| key_of(path).map(Ok)).collect::<io::Result<_>>()?;
+            let mut removing = client.store.delete_stream(stream::iter(keys).boxed());
+            let removed = client.start(async move {
+                loop {
+                    match removing.try_next().await {
+                        Ok(Some(_)) | Err(object_store::Error::NotFound { .. }) => {}
+                        Ok(None) => return Ok(()),
+                        Err(error) => return Err(error),
+                    }
+                }
+            });
+            removed?.wait()?;
+        }
+        Ok(())
+    }
+}
+
+/// An object that is being read.
+struct Download {
+    client: Client,
+    key: Key,
+    /// The bytes that have not been requested yet.
+    left: Range<u64>,
+    range_bytes: u64,
+    /// The unread rest of the current range.
+    range: Bytes,
+    next: Option<Call<Bytes>>,
+}
+
+impl Download {
+    fn request(&mut self) -> io::Result<()> {
+        if self.next.is_none() && !self.left.is_empty() {
+            let range = self.left.start..self.left.end.min(self.left.start + self.range_bytes);
+            self.left.start = range.end;
+            self.next = Some(self.client.get(self.key.clone(), Some(range))?);
+        }
+        Ok(())
+    }
+}
+
+impl Read for Download {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if self.range.is_empty() {
+            self.request()?;
+            let Some(next) = self.next.take() else { return Ok(0) };
+            self.range = next.wait()?;
+            self.request()?;
+        }
+        let count = into.len().min(self.range.len());
+        self.range.copy_to_slice(&mut into[..count]);
+        Ok(count)
+    }
+}
+
+type Multipart = Arc<Mutex<Box<dyn MultipartUpload>>>;
+
+/// An object that is being written. Dropping it aborts the upload, whose chunks the server would otherwise keep.
+struct Upload {
+    client: Client,
+    key: Key,
+    shown: String,
+    chunk: Vec<u8>,
+    /// The upload, from its first full chunk until it is complete.
+    multipart: Option<Multipart>,
+    sending: Option<Call<()>>,
+}
+
+impl Upload {
+    fn push(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            // Some servers require that all chunks but the last have the same size.
+            let (taken, rest) = bytes.split_at(bytes.len().min(self.client.chunk_bytes - self.chunk.len()));
+            self.chunk.extend_from_slice(taken);
+            bytes = rest;
+            if self.chunk.len() == self.client.chunk_bytes {
+                self.send_chunk()?;
+                self.chunk.reserve_exact(self.client.chunk_bytes);
+            }
+        }
+        Ok(())
+    }
+
+    fn multipart(&mut self) -> io::Result<Multipart> {
+        if let Some(multipart) = &self.multipart {
+            return Ok(Arc::clone(multipart));
+        }
+        let (store, key) = (self.client.store.clone(), self.key.clone());
+        let starting = self.client.start(async move { store.put_multipart_opts(&key, PutMultipartOptions::default()).await });
+        let multipart = Arc::new(Mutex::new(starting?.wait()?));
+        self.multipart = Some(Arc::clone(&multipart));
+        Ok(multipart)
+    }
+
+    fn send_chunk(&mut self) -> io::Result<()> {
+        let (multipart, payload) = (self.multipart()?, PutPayload::from(std::mem::take(&mut self.chunk)));
+        self.sending.take().map_or(Ok(()), Call::wait)?;
+        self.sending = Some(self.client.start(async move {
+            let sending = multipart.lock().await.put_part(payload);
+            sending.await
+        })?);
+        Ok(())
+    }
+
+    fn complete(&mut self) -> io::Result<()> {
+        let Some(multipart) = self.multipart.clone() else {
+            return self.client.put(self.key.clone(), std::mem::take(&mut self.chunk), PutMode::Overwrite);
+        };
+        if !self.chunk.is_empty() {
+            self.send_chunk()?;
+        }
+        self.sending.take().map_or(Ok(()), Call::wait)?;
+        self.client.start(async move { multipart.lock().await.complete().await.map(drop) })?.wait()?;
+        self.multipart = None;
+        Ok(())
+    }
+}
+
+impl Sink for Upload {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.push(bytes).map_err(|error| failed("writing", &self.shown, &error))
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<(), Error> {
+        self.complete().map_err(|error| failed("writing", &self.shown, &error))
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.sending = None;
+        let Some(multipart) = self.multipart.take() else { return };
+        if let Err(error) = self.client.start(async move { multipart.lock().await.abort().await }).and_then(Call::wait) {
+            tracing::warn!(%error, "the upload of {} could not be aborted; a lifecycle rule of the bucket can remove it", self.shown);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_keeps_only_the_code_and_the_message_of_a_response() {
+        let text = "Server returned 403 Forbidden: <?xml version=\"1.0\"?>\n<Error><Code>SignatureDoesNotMatch</Code><Message>Check the \
+                    key AKIA7</Message><CanonicalRequest>x-amz-security-token:unknown</CanonicalRequest></Error>";
+        let explained = explanation(text, &["AKIA7".to_owned()]);
+        assert_eq!(explained, "Server returned 403 Forbidden: SignatureDoesNotMatch: Check the key ***");
+        assert_eq!(explanation("connection refused", &[]), "connection refused");
+    }
+}

@@ -1,0 +1,53 @@
+//! Parses the location of a backup, which is a local path or an `s3://` URL.
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::path::PathBuf;
+
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use kontiki_backup::Location;
+
+use super::aws;
+use crate::failure::Failure;
+use crate::paths;
+use crate::text::bare;
+
+/// A location as it was typed.
+#[derive(Clone)]
+pub enum Place {
+    /// A local path.
+    Path(PathBuf),
+    /// A URL that has not been checked. clap would repeat a value that it refuses, and this one may contain a credential.
+    Url(String),
+}
+
+impl fmt::Debug for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Path(path) => write!(f, "{}", path.display()),
+            Self::Url(_) => f.write_str("a URL"),
+        }
+    }
+}
+
+impl Place {
+    /// Returns the clap parser for locations.
+    pub fn parser() -> impl TypedValueParser<Value = Self> {
+        OsStringValueParser::new().try_map(|typed| Self::url(&typed).map_or_else(|| paths::argument(&typed).map(Self::Path), Ok))
+    }
+
+    /// Returns the URL, if the text is one for S3, or one that may carry credentials.
+    fn url(typed: &OsStr) -> Option<Self> {
+        let text = bare(typed.to_str()?);
+        let (scheme, rest) = text.split_once("://").filter(|(scheme, _)| !scheme.contains('/'))?;
+        (scheme.eq_ignore_ascii_case("s3") || rest.contains(['@', '?'])).then(|| Self::Url(text.to_owned()))
+    }
+
+    /// Checks a URL, and reads the credentials for it.
+    pub fn location(self) -> Result<Location, Failure> {
+        match self {
+            Self::Path(path) => Ok(path.into()),
+            Self::Url(url) => aws::location(&url),
+        }
+    }
+}
