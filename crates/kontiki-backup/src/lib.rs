@@ -29,8 +29,10 @@
 //! |---|---|
 //! | make a full or an incremental backup | [`Backup`] |
 //! | keep backups in a bucket | `S3`, with the feature `s3` |
+//! | find the backups in a location | [`list`] |
 //! | check every byte of a backup | [`Restore::verify`] |
 //! | restore as a new cluster | `Restore::into_directory`, with the default feature `rocksdb` |
+//! | restore a point in time | [`Restore::at`] |
 //! | restore one namespace into a running cluster | [`Restore::into_namespace`] |
 //!
 //! Everything but restoring a directory needs only a `Client`, which may be embedded or remote. All futures are `Send`, and need a
@@ -44,6 +46,7 @@
 //!   rebuild     builds a data directory from rows
 //!   load        writes rows into namespaces
 //!   backup      reads the cluster, and writes the parts and the manifest
+//!   catalog     finds the backups in a location
 //!   target      reserves a location for one backup
 //!   summary     describes a backup
 //!   format      manifests, parts and chains
@@ -53,6 +56,7 @@
 
 mod backup;
 mod blocking;
+mod catalog;
 mod error;
 mod format;
 mod load;
@@ -66,6 +70,7 @@ mod summary;
 mod target;
 
 pub use backup::Backup;
+pub use catalog::{Listed, list};
 pub use error::Cause;
 pub use report::Copied;
 pub use restore::Restore;

@@ -8,14 +8,16 @@ mod replaced;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use kontiki_types::{Error, NamespaceId};
 
 use crate::blocking::blocking;
+use crate::catalog::choice::{LATEST, choose};
 use crate::format::chain::Chain;
 use crate::format::merge;
 use crate::load::rows::Feed;
-use crate::report::{Copied, Reporter};
+use crate::report::{Copied, Reporter, millis};
 use crate::store::Location;
 use crate::summary::Summary;
 
@@ -25,13 +27,28 @@ use crate::summary::Summary;
 pub struct Restore {
     from: Location,
     bases: Vec<Location>,
+    /// The time to choose a backup for, in ms since the Unix epoch.
+    at_ms: Option<u64>,
     reporter: Reporter,
 }
 
 impl Restore {
     /// Selects the backup in a location.
     pub fn new(from: impl Into<Location>) -> Self {
-        Self { from: from.into(), bases: Vec::new(), reporter: Reporter::default() }
+        Self { from: from.into(), bases: Vec::new(), at_ms: None, reporter: Reporter::default() }
+    }
+
+    /// Chooses the newest whole backup whose [time](Summary::time) is at or before `time`. The location may then also hold
+    /// several backups, as that of a schedule does. If it is a backup itself, the choice is made within its chain.
+    ///
+    /// A note and the result name the choice. If all backups are newer, the error names their range.
+    pub fn at(self, time: SystemTime) -> Self {
+        Self { at_ms: Some(time.duration_since(UNIX_EPOCH).map_or(0, millis)), ..self }
+    }
+
+    /// Like [`Restore::at`], but chooses the newest whole backup.
+    pub fn latest(self) -> Self {
+        Self { at_ms: Some(LATEST), ..self }
     }
 
     /// Names the new location of an earlier backup of the chain that was moved. Call it once for each such backup.
@@ -61,7 +78,11 @@ impl Restore {
 
     async fn open(&self) -> Result<Chain, Error> {
         self.bases.iter().chain([&self.from]).try_for_each(Location::check)?;
-        let (from, bases) = (self.from.clone(), self.bases.clone());
+        let from = match self.at_ms {
+            Some(at_ms) => choose(&self.from, &self.bases, at_ms, &self.reporter).await?,
+            None => self.from.clone(),
+        };
+        let bases = self.bases.clone();
         blocking(move || Chain::open(&from, &bases)).await
     }
 }

@@ -2,6 +2,7 @@
 //! validates them. Commands see only validated arguments, so a mistake in any argument is reported before a request is sent.
 
 pub mod access;
+mod backup;
 mod check;
 mod console;
 pub mod coordination;

@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub mod amounts;
+pub mod times;
 
 use std::ffi::OsStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -16,7 +16,10 @@ use crate::sources::{Source, code, only_in_tests};
 const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-backup",
-        &["restore", "rebuild", "load", "backup", "target", "summary", "format", "store", "pace", "report", "blocking", "error"],
+        &[
+            "restore", "rebuild", "load", "backup", "catalog", "target", "summary", "format", "store", "pace", "report",
+            "blocking", "error",
+        ],
     ),
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
     ("kontiki-console", &["console", "pages", "problems", "health", "listing", "layout", "query", "text"]),

@@ -7,6 +7,7 @@ use kontiki_backup::Location;
 
 use crate::failure::Failure;
 use crate::settings::{self, Cut, Place};
+use crate::values::times::At;
 
 /// Parses the `--level-max` of `restore` and `recover`.
 pub fn level_max(typed: &str) -> Result<Level, String> {
@@ -21,8 +22,13 @@ pub fn level_max(typed: &str) -> Result<Level, String> {
 }
 
 /// Selects a backup, and the new locations of earlier backups in its chain.
-pub fn source(from: Place, bases: Vec<Place>) -> Result<kontiki_backup::Restore, Failure> {
+pub fn source(from: Place, bases: Vec<Place>, at: Option<At>) -> Result<kontiki_backup::Restore, Failure> {
     let from = kontiki_backup::Restore::new(from.location()?);
+    let from = match at {
+        None => from,
+        Some(At::Time(time)) => from.at(time),
+        Some(At::Latest) => from.latest(),
+    };
     bases.into_iter().try_fold(from, |from, base| Ok(from.base(base.location()?)))
 }
 
@@ -44,6 +50,8 @@ pub struct BackupTo {
 pub struct Restore {
     /// The backup, with the locations of the earlier backups in its chain.
     pub from: kontiki_backup::Restore,
+    /// Whether the backup is chosen by its time, so that the output must name it.
+    pub is_chosen: bool,
     /// The new data directory.
     pub data: PathBuf,
     /// How to partition the new cluster. `None` keeps the partitioning of the old one.
@@ -61,6 +69,8 @@ pub struct Restore {
 pub struct RestoreInto {
     /// The backup, with the locations of the earlier backups in its chain.
     pub from: kontiki_backup::Restore,
+    /// Whether the backup is chosen by its time, so that the output must name it.
+    pub is_chosen: bool,
     /// The name of the new namespace.
     pub name: String,
     /// Whether to replace an existing namespace of that name.

@@ -9,11 +9,12 @@ use kontiki::namespace::DEFAULT_NAME;
 use kontiki::{Increment, NamespaceChange, NodeId, PartitionId, ReadLevel, Version, WatchOptions, key};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::backup::{BackupArgs, BackupCommand, VerifyArgs};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::copies::{BackupTo, Recover, Restore, RestoreInto, source};
 use super::low::{
-    BackupArgs, BackupCommand, Command, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand, OutputFormat,
-    PutArgs, RecoverArgs, RestoreArgs, TxnCommand, VerifyArgs,
+    Command, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, NodeCommand, OutputFormat, PutArgs, RecoverArgs,
+    RestoreArgs, TxnCommand,
 };
 use super::partition::PartitionTask;
 use super::shared::{ConditionArgs, RangeArgs};
@@ -130,6 +131,8 @@ pub enum Task {
     Backup(BackupTo),
     /// Check a backup.
     VerifyBackup(kontiki_backup::Restore),
+    /// List the backups in a location.
+    ListBackups(kontiki_backup::Location),
     /// Create a new cluster from a backup.
     Restore(Restore),
     /// Create a new namespace from a backup.
@@ -394,9 +397,9 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
 }
 
 fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
-    let from = source(args.from, args.base)?;
+    let (from, is_chosen) = (source(args.from, args.base, args.at)?, args.at.is_some());
     let data = match (args.data, args.into, namespace) {
-        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, name, replace: args.replace })),
+        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, is_chosen, name, replace: args.replace })),
         (Some(data), None, None) => data,
         _ => {
             return Err(Failure::usage(
@@ -409,12 +412,13 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
         keys => Some(Cut::at(&SettingList::Joined(keys), encoding)?),
     };
     let (replicas, cluster_name, level_max) = (args.replicas, args.cluster_name, args.level_max);
-    Ok(Task::Restore(Restore { cut, from, data, replicas, cluster_name, level_max }))
+    Ok(Task::Restore(Restore { cut, from, is_chosen, data, replicas, cluster_name, level_max }))
 }
 
 fn backup(args: BackupArgs) -> Result<Task, Failure> {
     match (args.to, args.other) {
-        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup(source(dir, base)?)),
+        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup(source(dir, base, None)?)),
+        (_, Some(BackupCommand::List { location })) => Ok(Task::ListBackups(location.location()?)),
         (Some(to), None) => {
             let (to, base) = (to.location()?, args.base.map(Place::location).transpose()?);
             Ok(Task::Backup(BackupTo { to, base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))

@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki::{Level, NodeId, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::backup::BackupArgs;
 use super::check::CheckArgs;
 use super::console::ConsoleArgs;
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
@@ -20,7 +21,7 @@ use crate::encoding::Encoding;
 use crate::paths;
 use crate::settings::Place;
 use crate::values::addresses::{self, Addresses};
-use crate::values::{self, OneOf, amounts};
+use crate::values::{self, OneOf, amounts, times};
 
 /// The help heading for options that every command except `server` takes. They are still declared global, so that they can
 /// precede the command name.
@@ -183,7 +184,7 @@ pub enum Command {
     Import(ImportArgs),
     /// Write rows as JSON Lines, in key order, from one snapshot
     Export(ExportArgs),
-    /// Write a snapshot of all partitions to a directory or to S3 while the cluster serves, or verify a backup
+    /// Write a snapshot of all partitions to a directory or to S3 while the cluster serves, or list or verify backups
     Backup(BackupArgs),
     /// Build the data directory of a new cluster from a backup, or restore one namespace into a running cluster
     Restore(RestoreArgs),
@@ -438,53 +439,6 @@ pub struct ExportArgs {
     pub level: LevelArgs,
 }
 
-/// Arguments of `backup`.
-#[derive(Debug, Args)]
-#[command(
-    args_conflicts_with_subcommands = true,
-    subcommand_negates_reqs = true,
-    after_help = "\
-Run the same command again to resume an interrupted backup in a local directory. A directory is a complete backup once it holds the file MANIFEST. \
-Keep the base of an incremental backup: restoring needs it. Keys attached to a lease are left out; a TTL restarts at the \
-restore."
-)]
-pub struct BackupArgs {
-    /// Directory to write to: new, empty, or that of an interrupted backup; or s3://BUCKET/PREFIX, with the usual AWS_ variables
-    #[arg(long, value_name = "DIR", required = true, value_parser = Place::parser())]
-    pub to: Option<Place>,
-    /// Write only what has changed since this backup, which may be incremental itself and must be younger than the
-    /// servers' --retention
-    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
-    pub base: Option<Place>,
-    /// Do not verify the base and the backups that it continues, for a chain whose older backups are kept elsewhere
-    #[arg(long, requires = "base")]
-    pub skip_chain_check: bool,
-    /// Size in bytes at which a new part file begins; an interruption loses at most one part
-    #[arg(long, value_name = "BYTES", hide = true, value_parser = amounts::bytes)]
-    pub part_bytes: Option<u64>,
-    /// A subcommand to run instead of making a backup.
-    #[command(subcommand)]
-    pub other: Option<BackupCommand>,
-}
-
-/// The subcommands of `backup`.
-#[derive(Debug, Subcommand)]
-pub enum BackupCommand {
-    /// Verify every byte of a backup and of the backups it is based on
-    Verify(VerifyArgs),
-}
-
-/// Arguments of `backup verify`.
-#[derive(Debug, Args)]
-pub struct VerifyArgs {
-    /// The backup: a directory, or s3://BUCKET/PREFIX
-    #[arg(value_parser = Place::parser())]
-    pub dir: Place,
-    /// New location of a base backup that was moved; may be given several times
-    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
-    pub base: Vec<Place>,
-}
-
 /// Arguments of `restore`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -494,6 +448,10 @@ pub struct RestoreArgs {
     /// The backup: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "DIR", value_parser = Place::parser())]
     pub from: Place,
+    /// Restore the newest backup at or before this time, among the backups below --from or in its chain: 2026-01-05T02:30:00Z,
+    /// "2026-01-05 03:30+01:00", or latest. A time without a zone is in UTC
+    #[arg(long, value_name = "TIME", value_parser = times::at)]
+    pub at: Option<times::At>,
     /// New location of a base backup that was moved; may be given several times
     #[arg(long, value_name = "DIR", value_parser = Place::parser())]
     pub base: Vec<Place>,

@@ -1,8 +1,9 @@
-//! `backup` writes a snapshot of all partitions at one version while they keep serving. `backup verify` checks a backup.
+//! `backup` writes a snapshot of all partitions at one version while they keep serving. `backup verify` checks a backup, and
+//! `backup list` shows those in a location.
 
 use indicatif::ProgressBar;
 use kontiki::Client;
-use kontiki_backup::{Backup, Copied, Restore, Summary};
+use kontiki_backup::{Backup, Copied, Listed, Location, Restore, Summary};
 use serde_json::{Value, json};
 
 use super::import::bar;
@@ -64,6 +65,46 @@ pub async fn verify(output: Output, backup: Restore) -> Result<(), Stop> {
         || output::table(Some(&header), rows) + &format!("\n{newest} is whole"),
         || json!({ "ok": true, "backups": chain.iter().map(described).collect::<Vec<_>>() }),
     )
+}
+
+/// Lists the backups in a location.
+pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
+    let listed = kontiki_backup::list(&location).await?;
+    let row = |Listed { location, summary, problem, .. }: &Listed| {
+        let cell = |of: &dyn Fn(&Summary) -> Option<String>| summary.as_ref().and_then(of).unwrap_or_else(|| "-".to_owned());
+        vec![
+            location.to_string(),
+            cell(&|backup| Some(kind(backup).to_owned())),
+            cell(&time),
+            cell(&|backup| Some(backup.rows.to_string())),
+            cell(&|backup| Some(backup.removed.to_string())),
+            cell(&|backup| Some(show_bytes(backup.bytes))),
+            cell(&|backup| Some(backup.cluster.to_string())),
+            problem.clone().unwrap_or_else(|| "whole".to_owned()),
+        ]
+    };
+    let object = |Listed { location, summary, problem, .. }: &Listed| {
+        let mut object = summary.as_ref().map_or_else(|| json!({ "directory": location.to_string() }), described);
+        object["time"] = json!(summary.as_ref().and_then(time));
+        (object["whole"], object["problem"]) = (json!(problem.is_none()), json!(problem));
+        object
+    };
+    let header = ["BACKUP", "KIND", "TIME", "ROWS", "REMOVED", "BYTES", "CLUSTER", "STATE"];
+    output.print(
+        || {
+            if listed.is_empty() {
+                format!("{location} holds no backups")
+            } else {
+                output::table(Some(&header), listed.iter().map(row))
+            }
+        },
+        || json!({ "backups": listed.iter().map(object).collect::<Vec<_>>() }),
+    )
+}
+
+/// Formats the time of a backup, precisely enough for `restore --at` to choose it.
+pub fn time(backup: &Summary) -> Option<String> {
+    backup.time().map(|time| humantime::format_rfc3339_millis(time).to_string())
 }
 
 fn kind(backup: &Summary) -> &'static str {

@@ -4,10 +4,10 @@
 use std::path::Path;
 
 use kontiki::Client;
-use kontiki_backup::{DirectoryRestore, NamespaceRestore, RestoredDirectory, RestoredNamespace};
-use serde_json::json;
+use kontiki_backup::{DirectoryRestore, NamespaceRestore, RestoredDirectory, RestoredNamespace, Summary};
+use serde_json::{Value, json};
 
-use super::backup::{note, shown_in};
+use super::backup::{note, shown_in, time};
 use super::import::bar;
 use crate::args::{Restore, RestoreInto};
 use crate::output::{self, Output, Stop};
@@ -20,6 +20,14 @@ use crate::values::show_rows;
 pub fn start_with(data: &Path, is_closed: bool) -> String {
     let credentials = if is_closed { "  # closed: add its secret or certificates" } else { "" };
     format!("kontiki server --data {}{credentials}", for_shell(&data.to_string_lossy()))
+}
+
+/// Adds the backup that `--at` has chosen to a JSON result.
+fn naming(chosen: Option<&Summary>, mut result: Value) -> Value {
+    if let Some(backup) = chosen {
+        (result["backup"], result["time"]) = (json!(backup.location.to_string()), json!(time(backup)));
+    }
+    result
 }
 
 /// Builds the data directory. The new cluster requires authentication if the old one did, or if credentials are given.
@@ -44,7 +52,12 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     let (data, version, start) = (asked.data.display().to_string(), backup.version, start_with(&asked.data, is_closed));
     output.confirm(
         || format!("restored {} of version {version} into {data}: the cluster {cluster}\nstart it: {start}", show_rows(rows)),
-        || json!({ "rows": rows, "version": output::version(version), "cluster": cluster.to_string(), "cluster_name": cluster_name, "data": data }),
+        || {
+            let (version, cluster) = (output::version(version), cluster.to_string());
+            let result =
+                json!({ "rows": rows, "version": version, "cluster": cluster, "cluster_name": cluster_name, "data": data });
+            naming(asked.is_chosen.then_some(&backup), result)
+        },
     )
 }
 
@@ -72,7 +85,8 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
         || format!("restored {} of {source} at version {version} into {into}", show_rows(rows)),
         || {
             let version = output::version(version);
-            json!({ "rows": rows, "version": version, "from_namespace": source, "namespace": name, "replaced": replaced, "unconfirmed": unconfirmed })
+            let result = json!({ "rows": rows, "version": version, "from_namespace": source, "namespace": name, "replaced": replaced, "unconfirmed": unconfirmed });
+            naming(asked.is_chosen.then_some(&backup), result)
         },
     )
 }

@@ -1,0 +1,59 @@
+//! The arguments of `backup` and its subcommands, as clap parses them.
+
+use clap::{Args, Subcommand};
+
+use crate::settings::Place;
+use crate::values::amounts;
+
+/// Arguments of `backup`.
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    after_help = "\
+Run the same command again to resume an interrupted backup in a local directory. A directory is a complete backup once it holds the file MANIFEST. \
+Keep the base of an incremental backup: restoring needs it. Keys attached to a lease are left out; a TTL restarts at the \
+restore."
+)]
+pub struct BackupArgs {
+    /// Directory to write to: new, empty, or that of an interrupted backup; or s3://BUCKET/PREFIX, with the usual AWS_ variables
+    #[arg(long, value_name = "DIR", required = true, value_parser = Place::parser())]
+    pub to: Option<Place>,
+    /// Write only what has changed since this backup, which may be incremental itself and must be younger than the
+    /// servers' --retention
+    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
+    pub base: Option<Place>,
+    /// Do not verify the base and the backups that it continues, for a chain whose older backups are kept elsewhere
+    #[arg(long, requires = "base")]
+    pub skip_chain_check: bool,
+    /// Size in bytes at which a new part file begins; an interruption loses at most one part
+    #[arg(long, value_name = "BYTES", hide = true, value_parser = amounts::bytes)]
+    pub part_bytes: Option<u64>,
+    /// A subcommand to run instead of making a backup.
+    #[command(subcommand)]
+    pub other: Option<BackupCommand>,
+}
+
+/// The subcommands of `backup`.
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Verify every byte of a backup and of the backups it is based on
+    Verify(VerifyArgs),
+    /// List the backups in a location, such as that of a schedule, with their times in UTC
+    List {
+        /// A directory or s3://BUCKET/PREFIX that holds backups, or one backup, whose chain is listed
+        #[arg(value_parser = Place::parser())]
+        location: Place,
+    },
+}
+
+/// Arguments of `backup verify`.
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// The backup: a directory, or s3://BUCKET/PREFIX
+    #[arg(value_parser = Place::parser())]
+    pub dir: Place,
+    /// New location of a base backup that was moved; may be given several times
+    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
+    pub base: Vec<Place>,
+}
