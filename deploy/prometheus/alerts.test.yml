@@ -293,3 +293,30 @@ tests:
               summary: The certificate of a has less than 14 days left.
               runbook: docs/monitoring.md#kontikicertificateexpiring
       - { eval_time: 20m, alertname: KontikiCertificateExpiring, exp_alerts: [] }
+
+  - name: a backup is overdue only in a cluster with a schedule, and only if no node knows of a recent one
+    interval: 1m
+    input_series:
+      # Backups stop at 10m and continue at 60m. Node b has just started, and knows of none.
+      - series: kontiki_last_backup_timestamp_seconds{job="kontiki", instance="a"}
+        values: 0x9 600x49 3600x5
+      - series: kontiki_last_backup_timestamp_seconds{job="kontiki", instance="b"}
+        values: 0x65
+      - series: kontiki_backup_interval_seconds{job="kontiki", instance="a"}
+        values: 600x65
+      - series: kontiki_backup_interval_seconds{job="kontiki", instance="b"}
+        values: 600x65
+      - series: kontiki_last_backup_timestamp_seconds{job="kontiki-unscheduled", instance="c"}
+        values: 0x65
+      - series: kontiki_backup_interval_seconds{job="kontiki-unscheduled", instance="c"}
+        values: 0x65
+    alert_rule_test:
+      - { eval_time: 44m, alertname: KontikiBackupOverdue, exp_alerts: [] }
+      - eval_time: 47m
+        alertname: KontikiBackupOverdue
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kontiki }
+            exp_annotations:
+              summary: The newest scheduled backup is more than two intervals old, or there is none.
+              runbook: docs/monitoring.md#kontikibackupoverdue
+      - { eval_time: 61m, alertname: KontikiBackupOverdue, exp_alerts: [] }

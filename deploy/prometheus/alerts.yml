@@ -129,3 +129,15 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} has less than 14 days left."
           runbook: docs/monitoring.md#kontikicertificateexpiring
+
+      # A node without a schedule reports the interval 0. One that knows of no backup reports the time 0.
+      - alert: KontikiBackupOverdue
+        expr: |
+          time() - max by (job) (kontiki_last_backup_timestamp_seconds)
+            > 2 * max by (job) (kontiki_backup_interval_seconds > 0)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The newest scheduled backup is more than two intervals old, or there is none.
+          runbook: docs/monitoring.md#kontikibackupoverdue

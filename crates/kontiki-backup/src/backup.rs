@@ -45,7 +45,7 @@ pub struct Backup {
     part_bytes: u64,
     reporter: Reporter,
     cancel: BoxFuture<'static, ()>,
-    pub(crate) may_resume: bool,
+    pub(crate) is_scheduled: bool,
     pub(crate) pace: Pace,
 }
 
@@ -67,7 +67,7 @@ impl Backup {
             part_bytes: PART_BYTES,
             reporter: Reporter::default(),
             cancel: Box::pin(std::future::pending()),
-            may_resume: true,
+            is_scheduled: false,
             pace: Pace::default(),
         }
     }
@@ -112,7 +112,7 @@ impl Backup {
 
     /// Makes the backup, or completes one that was interrupted, and reads it back.
     pub async fn run(self) -> Result<Summary, Error> {
-        let Self { client, to, base, only, checks_chain, part_bytes, reporter, cancel, may_resume, pace } = self;
+        let Self { client, to, base, only, checks_chain, part_bytes, reporter, cancel, is_scheduled, pace } = self;
         to.check()?;
         let base = match base {
             // Resolved once, because a symbolic link may be changed while the backup runs.
@@ -139,7 +139,7 @@ impl Backup {
                 blocking(move || Chain::to_continue(&dir)).await.map_err(broken_chain)?;
             }
         }
-        let target = Target::claim(to, may_resume, reporter.clone()).await?;
+        let target = Target::claim(to, is_scheduled, reporter.clone()).await?;
         let job = Job { client, cluster, only, base, checks_chain, target, part_bytes, reporter, pace };
         let made = job.run(cancel).await;
         job.target.release().await;

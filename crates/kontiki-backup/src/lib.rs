@@ -28,6 +28,7 @@
 //! | to | use |
 //! |---|---|
 //! | make a full or an incremental backup | [`Backup`] |
+//! | let the cluster back itself up at intervals | [`Schedule`] |
 //! | keep backups in a bucket | `S3`, with the feature `s3` |
 //! | find the backups in a location | [`list`] |
 //! | check every byte of a backup | [`Restore::verify`] |
@@ -42,6 +43,7 @@
 //! Each module depends only on those below it:
 //!
 //! ```text
+//!   schedule    elects a node, which backs up and prunes at intervals
 //!   restore     selects a backup; restores it into a directory or a namespace
 //!   rebuild     builds a data directory from rows
 //!   load        writes rows into namespaces
@@ -65,6 +67,7 @@ mod pace;
 mod rebuild;
 mod report;
 mod restore;
+mod schedule;
 mod store;
 mod summary;
 mod target;
@@ -77,6 +80,7 @@ pub use restore::Restore;
 #[cfg(feature = "rocksdb")]
 pub use restore::directory::{DirectoryRestore, RestoredDirectory};
 pub use restore::namespace::{NamespaceRestore, RestoredNamespace};
+pub use schedule::{Schedule, Scheduler};
 pub use store::Location;
 #[cfg(feature = "s3")]
 pub use store::s3::S3;

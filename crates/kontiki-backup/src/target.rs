@@ -51,14 +51,16 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Reserves a location. The backup is resumable if the location is local and `may_resume` is set.
-    pub(crate) async fn claim(dir: Location, may_resume: bool, reporter: Reporter) -> Result<Self, Error> {
+    /// Reserves a location. A schedule uses each location only once, so only other backups to a local directory are resumable.
+    pub(crate) async fn claim(dir: Location, is_scheduled: bool, reporter: Reporter) -> Result<Self, Error> {
         let claiming = blocking(move || {
-            let is_resumable = may_resume && dir.local().is_some();
+            let is_resumable = !is_scheduled && dir.local().is_some();
             let destination: Box<dyn Destination> = if is_resumable {
                 Box::new(Resumable::claim(&dir.path, reporter)?)
+            } else if is_scheduled {
+                Box::new(Claimed::claim(&dir)?)
             } else {
-                Box::new(Claimed::claim(&dir, &reporter)?)
+                Box::new(Claimed::claim_contested(&dir, &reporter)?)
             };
             let released = CancellationToken::new();
             let held = Arc::new(off_thread(Held { destination, _until_released: released.clone().drop_guard() }));

@@ -7,6 +7,7 @@
 //! ```
 
 mod aws;
+mod backups;
 mod credentials;
 mod diagnostics;
 mod file;
@@ -22,6 +23,7 @@ use bytes::Bytes;
 use clap::ValueEnum as _;
 use kontiki::{EtcdOptions, Level, NodeId, RaftOptions, limits};
 
+pub use backups::Backups;
 pub use credentials::{CredentialSources, Credentials};
 pub use diagnostics::Diagnostics;
 pub use file::SettingList;
@@ -105,6 +107,8 @@ pub struct ServerSettings {
     pub rules_max_age: Option<Duration>,
     /// The settings for slow calls and traces.
     pub diagnostics: Diagnostics,
+    /// The settings for scheduled backups.
+    pub backups: Backups,
     /// The log filter from the settings file.
     pub log: Option<String>,
     /// The log format from the settings file.
@@ -171,6 +175,7 @@ impl ServerSettings {
         let credentials = CredentialSources::of_server(&args, &file, path)?;
         let etcd = etcd_options(&args, &file, &from)?;
         let diagnostics = Diagnostics::merge(&args, &file, &from)?;
+        let backups = Backups::merge(&args, &file, &from)?;
         let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
             Failure::config("no data directory is given: use --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file")
         })?;
@@ -211,6 +216,7 @@ impl ServerSettings {
         let rules_max_age = from.one("rules_max_age", args.rules_max_age, file.rules_max_age);
         let rules_max_age = read(rules_max_age, |typed| rules_age(typed, &raft))?;
         Ok(Self {
+            backups: backups.outside(&data)?,
             data,
             node_id: read(node_id, node)?.unwrap_or(NodeId(1)),
             advertise: read(advertise, |typed| addresses::called(typed, port))?,

@@ -17,8 +17,8 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-backup",
         &[
-            "restore", "rebuild", "load", "backup", "catalog", "target", "summary", "format", "store", "pace", "report",
-            "blocking", "error",
+            "schedule", "restore", "rebuild", "load", "backup", "catalog", "target", "summary", "format", "store", "pace",
+            "report", "blocking", "error",
         ],
     ),
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),

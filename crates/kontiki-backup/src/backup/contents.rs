@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
-use kontiki_client::Client;
+use kontiki_client::{Client, ScanOptions};
 use kontiki_types::access::{Fingerprint, Mode, Users};
 use kontiki_types::namespace::{DEFAULT_NAME, Namespace, Quotas, Selection};
 use kontiki_types::partitioning::SplitLimit;
@@ -17,6 +17,10 @@ use crate::format::manifest::{Base, Manifest};
 use crate::format::row::Pinned;
 use crate::report::{Reporter, show_bytes};
 
+/// The namespace in which schedules hold their elections. Its keys are leased, so it has nothing to back up.
+pub(crate) const ELECTIONS: &str = "kontiki.backup-schedule";
+/// The prefix of all keys of those elections.
+pub(crate) const ELECTION_PREFIX: &str = "backups-";
 /// The number of namespaces whose snapshot versions are requested concurrently.
 const ASKED_AT_ONCE: usize = 16;
 
@@ -113,9 +117,29 @@ async fn namespaces(client: &Client, only: Option<&str>, reporter: &Reporter) ->
         return Ok(vec![Namespace::new(NamespaceId::DEFAULT, DEFAULT_NAME)]);
     }
     let all = client.list_namespaces(only.map_or(Selection::All, |name| Selection::Named(name.to_owned()))).await?.namespaces;
-    let (in_use, deleted): (Vec<_>, Vec<_>) = all.into_iter().partition(|namespace| namespace.gone_at_ms.is_none());
+    let (mut in_use, deleted): (Vec<_>, Vec<_>) = all.into_iter().partition(|namespace| namespace.gone_at_ms.is_none());
     deleted.iter().for_each(|namespace| reporter.note(format!("the deleted namespace {} is left out", namespace.name)));
+    let elections = in_use.iter().position(|namespace| only.is_none() && namespace.name == ELECTIONS);
+    if let Some(at) = elections
+        && !holds_other_keys(client.namespace_of(&in_use[at])).await?
+    {
+        in_use.remove(at);
+    }
     Ok(in_use)
+}
+
+/// Returns whether the namespace of elections is also used for something else, and must therefore be backed up.
+async fn holds_other_keys(client: Client) -> Result<bool, Error> {
+    for around in [ScanOptions::range("", ELECTION_PREFIX), ScanOptions::range(key::prefix_end(ELECTION_PREFIX.as_bytes()), "")] {
+        match client.scan(around.keys_only().limit(1)).try_next().await {
+            Ok(None) => {}
+            Ok(Some(_)) => return Ok(true),
+            // A backup job that was granted each of the users' namespaces must keep working when a schedule is added.
+            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::NoNamespace) => return Ok(false),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the cluster's name as reported by any node, or an empty string if all nodes are too old to report it.

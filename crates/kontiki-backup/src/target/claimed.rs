@@ -39,7 +39,7 @@ pub(crate) struct Claimed {
 
 impl Claimed {
     /// Reserves an empty location.
-    pub(crate) fn claim(dir: &Location, reporter: &Reporter) -> Result<Self, Error> {
+    pub(crate) fn claim(dir: &Location) -> Result<Self, Error> {
         let mut first = None;
         dir.walk(|item| {
             if item.name.ends_with('/') {
@@ -57,11 +57,13 @@ impl Claimed {
         if let Some(path) = dir.local() {
             local::create_dir(&path.join(PARTS)).map_err(|error| failed("making", dir, &error))?;
         }
-        let writer = dir.join(WRITER);
-        if !create_once(&writer, &claimed.token)? {
-            return Err(taken(dir, WRITER)?);
-        }
-        if dir.local().is_none() && writer.create_new(&claimed.token)? {
+        if create_once(&dir.join(WRITER), &claimed.token)? { Ok(claimed) } else { Err(taken(dir, WRITER)?) }
+    }
+
+    /// Like `claim`, for a location that a second backup may be given too. Warns if the store cannot keep that one out.
+    pub(super) fn claim_contested(dir: &Location, reporter: &Reporter) -> Result<Self, Error> {
+        let claimed = Self::claim(dir)?;
+        if dir.join(WRITER).create_new(&claimed.token)? {
             reporter.note(format!("the server of {dir} ignores If-None-Match, so never let two backups write to one location"));
         }
         Ok(claimed)
@@ -172,9 +174,14 @@ fn remove_parts(dir: &Location) -> Result<(), Error> {
     folder.store.remove(&paths).map_err(|error| failed("removing the files in", &folder, &error))
 }
 
-/// Removes what is left of a backup without manifest and parts. Other files, and the folders that hold them, stay.
+/// Removes what is left of a backup without manifest and parts.
 fn remove_rest(dir: &Location) -> Result<(), Error> {
     dir.join(WRITER).remove()?;
+    remove_folders(dir)
+}
+
+/// Removes the empty folders of a local backup. Other files, and the folders that hold them, stay.
+pub(crate) fn remove_folders(dir: &Location) -> Result<(), Error> {
     if let Some(path) = dir.local() {
         for name in [MANIFEST, WRITER] {
             dir.join(format!("{name}.new")).remove()?;
@@ -193,6 +200,8 @@ pub(crate) fn remove_complete(dir: &Location) -> Result<(), Error> {
 }
 
 /// Removes an unfinished backup, whose writer may still be alive. Returns `false` if it has been completed meanwhile, and stays.
+///
+/// The caller must have seen a file of the backup. Otherwise the writer could reserve the location after the checks below.
 pub(crate) fn remove_unfinished(dir: &Location) -> Result<bool, Error> {
     if Manifest::is_in(dir)? {
         return Ok(false);
@@ -204,5 +213,5 @@ pub(crate) fn remove_unfinished(dir: &Location) -> Result<bool, Error> {
     remove_parts(dir)?;
     // The writer may have created a manifest since, and seen all its parts. It has reported a failure then.
     dir.join(MANIFEST).remove()?;
-    remove_rest(dir).map(|()| true)
+    remove_folders(dir).map(|()| true)
 }

@@ -121,6 +121,20 @@ pub struct ServerArgs {
     /// With --otlp: share of the calls without a traceparent that are traced, from 0 to 1 [default: 0.01]
     #[arg(long, env = "KONTIKI_TRACE_RATIO", hide_env_values = true, value_name = "RATIO")]
     pub trace_ratio: Option<String>,
+    /// Where one elected node writes scheduled backups: a directory that all nodes share, or s3://BUCKET/PREFIX with the usual AWS_
+    /// variables; the same on every node [default: no scheduled backups]
+    #[arg(long, env = "KONTIKI_BACKUP_TO", hide_env_values = true, value_name = "LOCATION", value_hint = clap::ValueHint::DirPath)]
+    pub backup_to: Option<String>,
+    /// Interval of scheduled backups; they are incremental where possible, so keep it at half of --retention or less [default: 30m]
+    #[arg(long, env = "KONTIKI_BACKUP_EVERY", hide_env_values = true, value_name = "TIME")]
+    pub backup_every: Option<String>,
+    /// Interval of scheduled full backups [default: 1d]
+    #[arg(long, env = "KONTIKI_BACKUP_FULL_EVERY", hide_env_values = true, value_name = "TIME")]
+    pub backup_full_every: Option<String>,
+    /// Number of scheduled full backups that are kept with their incremental ones, or the period that stays restorable, such as 14d
+    /// [default: 7]
+    #[arg(long, env = "KONTIKI_BACKUP_KEEP", hide_env_values = true, value_name = "N|TIME")]
+    pub backup_keep: Option<String>,
     /// The global options for credentials.
     #[arg(skip)]
     pub credentials: CredentialArgs,

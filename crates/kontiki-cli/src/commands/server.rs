@@ -125,6 +125,14 @@ fn serve_console(node: &Node, options: &NodeOptions, hosts: &[String]) {
     node.serve_pages(move |request| console.respond(request));
 }
 
+/// Stops the schedule of backups first, so that it can still resign through the node.
+async fn stop(node: &Node, scheduler: Option<kontiki_backup::Scheduler>) {
+    if let Some(scheduler) = scheduler {
+        scheduler.stop().await;
+    }
+    node.stop().await;
+}
+
 /// Runs a node.
 pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     raise_open_files();
@@ -145,6 +153,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         rules_max_age: settings.rules_max_age,
     };
     let console_hosts = settings.console_hosts.clone();
+    let (backups, retention) = (settings.backups.clone(), settings.retention);
     let mut builder = budgeted(&settings);
     if let Some(threshold) = settings.diagnostics.slow_call {
         builder = builder.slow_call(threshold);
@@ -160,7 +169,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         );
     }
     *builder.options() = options.clone();
-    let (node, name) = loop {
+    let (node, scheduler, name) = loop {
         let node = tokio::select! {
             started = builder.clone().start() => started.map_err(by_flags)?,
             // A stop signal is not an error, even while the node is still waiting for other nodes.
@@ -170,15 +179,16 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
             }
         };
         serve_console(&node, &options, &console_hosts);
+        let scheduler = backups.start(&node, retention)?;
         let settled =
             tokio::spawn(ignored_settings::settled(node.client(), Given { replicas, cuts: is_cut.then(|| options.cuts()) }));
         let lost = tokio::select! {
-            received = signals.next() => break (node, received.signal),
+            received = signals.next() => break (node, scheduler, received.signal),
             never = systemd.report_readiness(&node) => match never {},
             lost = node.lost() => lost,
         };
         settled.abort();
-        node.stop().await;
+        stop(&node, scheduler).await;
         if lost.kind() != kontiki::ErrorKind::Unavailable {
             return Err(Failure::from(lost).into());
         }
@@ -187,7 +197,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     systemd.send("STOPPING=1\nSTATUS=stopping");
     tracing::info!("{name}: stopping the node; a second one ends the process at once");
     tokio::select! {
-        stopped = node.stop() => stopped,
+        stopped = stop(&node, scheduler) => stopped,
         Received { signal: name, .. } = signals.next() => {
             return Err(Failure::interrupted(format!("{name} again: ended before everything was flushed; the next start replays the log")).into());
         }

@@ -78,6 +78,14 @@ pub struct SettingsFile {
     pub otlp: Option<SettingValue>,
     #[serde(alias = "trace-ratio")]
     pub trace_ratio: Option<SettingValue>,
+    #[serde(alias = "backup-to")]
+    pub backup_to: Option<SettingValue>,
+    #[serde(alias = "backup-every")]
+    pub backup_every: Option<SettingValue>,
+    #[serde(alias = "backup-full-every")]
+    pub backup_full_every: Option<SettingValue>,
+    #[serde(alias = "backup-keep")]
+    pub backup_keep: Option<SettingValue>,
     pub log: Option<SettingValue>,
     #[serde(alias = "log-format")]
     pub log_format: Option<SettingValue>,
@@ -97,6 +105,12 @@ impl SettingsFile {
                     "the settings {shown} hold a secret or key; put it into a file of its own, and give secret_file or tls_key"
                 ));
             }
+            if may_hold_s3_credentials(&error) {
+                return Failure::config(format!(
+                    "the settings {shown} do not parse at a line about S3; write backup_to = \"s3://BUCKET/PREFIX\", and give the \
+                     credentials in the AWS_ variables or their files"
+                ));
+            }
             Failure::config(format!(
                 "the settings {shown} do not parse: {}\n(settings are TOML, such as listen = \"127.0.0.1:7601\")",
                 error.trim_end()
@@ -110,6 +124,12 @@ pub(super) fn is_confidential(text: &str) -> bool {
     let is_body = |rest: &str| rest.chars().take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)).count() >= 40;
     text.contains("PRIVATE KEY")
         || ["kontiki_secret_", "kontiki_token_"].iter().any(|prefix| text.split(prefix).skip(1).any(is_body))
+}
+
+/// Whether the message of a parser quotes a line that may hold credentials for S3.
+fn may_hold_s3_credentials(error: &str) -> bool {
+    let error = error.to_lowercase().replace('-', "_");
+    ["s3://", "aws_", "access_key", "secret_key", "session_token"].iter().any(|word| error.contains(word))
 }
 
 /// A single value, in the syntax of its flag.

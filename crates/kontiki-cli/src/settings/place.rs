@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use kontiki_backup::Location;
@@ -34,6 +34,11 @@ impl Place {
     /// Returns the clap parser for locations.
     pub fn parser() -> impl TypedValueParser<Value = Self> {
         OsStringValueParser::new().try_map(|typed| Self::url(&typed).map_or_else(|| paths::argument(&typed).map(Self::Path), Ok))
+    }
+
+    /// Parses a setting. A path is relative to `folder`.
+    pub fn setting(typed: &OsStr, folder: &Path) -> Result<Self, String> {
+        Self::url(typed).map_or_else(|| paths::setting(typed, folder).map(Self::Path), Ok)
     }
 
     /// Returns the URL, if the text is one for S3, or one that may carry credentials.

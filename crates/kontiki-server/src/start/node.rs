@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use kontiki_client::{Client, ClientOptions, Endpoint, NodeStatus};
@@ -338,6 +338,14 @@ impl Node {
     /// your own HTTP endpoint. It needs no port and checks no permission.
     pub fn metrics(&self) -> String {
         self.this.metrics_text(Form::Text)
+    }
+
+    /// Returns a function that sets the metrics of scheduled backups: their interval, and the time of the newest one. For
+    /// `kontiki-backup`, on which this crate cannot depend.
+    #[doc(hidden)]
+    pub fn backup_gauges(&self) -> Arc<dyn Fn(Duration, Option<SystemTime>) + Send + Sync> {
+        let gauges = self.this.metrics().backups().clone();
+        Arc::new(move |interval: Duration, newest: Option<SystemTime>| gauges.set(interval, newest))
     }
 
     /// Why the node as a whole has failed, if it has. Single replicas that have stopped are reported by

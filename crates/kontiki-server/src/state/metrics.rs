@@ -17,6 +17,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use self::access::AccessMetrics;
+use self::backups::BackupMetrics;
 use self::checks::CheckMetrics;
 pub(crate) use self::health::HealthMetrics;
 use self::leases::LeaseMetrics;
@@ -29,6 +30,7 @@ use self::watch::WatchMetrics;
 use crate::state::tenants::Tenants;
 
 mod access;
+mod backups;
 mod checks;
 mod health;
 mod leases;
@@ -92,6 +94,7 @@ struct Inner {
     partitions: PartitionMetrics,
     watch: WatchMetrics,
     leases: LeaseMetrics,
+    backups: BackupMetrics,
 }
 
 #[derive(Default)]
@@ -144,6 +147,8 @@ impl Metrics {
         let (watch, leases) = (WatchMetrics::default(), LeaseMetrics::default());
         watch.register(&mut registry);
         leases.register(&mut registry);
+        let backups = BackupMetrics::default();
+        backups.register(&mut registry);
         registry.register_collector(Box::new(NamespaceMetrics(tenants)));
         let inner = Inner {
             registry,
@@ -162,6 +167,7 @@ impl Metrics {
             partitions,
             watch,
             leases,
+            backups,
         };
         Self { inner: Arc::new(inner) }
     }
@@ -226,6 +232,11 @@ impl Metrics {
     /// The metrics of leases.
     pub(crate) fn leases(&self) -> &LeaseMetrics {
         &self.inner.leases
+    }
+
+    /// The metrics of scheduled backups.
+    pub(crate) fn backups(&self) -> &BackupMetrics {
+        &self.inner.backups
     }
 
     /// Counts one operation on this node's replicas.

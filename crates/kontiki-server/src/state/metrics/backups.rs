@@ -1,0 +1,29 @@
+//! The metrics of scheduled backups. The schedule runs outside the node, and sets them.
+
+use std::sync::atomic::AtomicU64;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::{Registry, Unit};
+
+/// Both are 0 on a node without a schedule. Clones share their values.
+#[derive(Clone, Default)]
+pub(crate) struct BackupMetrics {
+    interval: Gauge<f64, AtomicU64>,
+    newest: Gauge<f64, AtomicU64>,
+}
+
+impl BackupMetrics {
+    pub(super) fn register(&self, registry: &mut Registry) {
+        let help = "The interval of scheduled backups; 0 if this node has no schedule";
+        registry.register_with_unit("backup_interval", help, Unit::Seconds, self.interval.clone());
+        let help = "The time of the state in the newest whole scheduled backup of this cluster; 0 if this node knows of none";
+        registry.register_with_unit("last_backup_timestamp", help, Unit::Seconds, self.newest.clone());
+    }
+
+    /// Sets the interval of the schedule, and the time of its newest backup.
+    pub(crate) fn set(&self, interval: Duration, newest: Option<SystemTime>) {
+        self.interval.set(interval.as_secs_f64());
+        self.newest.set(newest.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default().as_secs_f64());
+    }
+}
