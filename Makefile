@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all alerts alerts-drill trace-drill slow-disk-drill demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-growth bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all alerts alerts-drill backup-drill trace-drill slow-disk-drill demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-growth bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -117,6 +117,10 @@ alerts: ## Test the alerting rules in deploy/prometheus (needs promtool)
 alerts-drill: setup ## A real Prometheus scrapes three nodes with faults: alerts fire and clear, and the dashboard's queries return data (needs prometheus)
 	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
 	scripts/alerts_drill.py
+
+backup-drill: setup ## Three nodes take scheduled backups to SeaweedFS under faults, and every backup that is kept is restored (needs weed and curl)
+	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
+	scripts/backup_drill.py
 
 trace-drill: setup ## An OTLP receiver gets the spans of three nodes: a forwarded transaction is one tree, without keys or values
 	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests

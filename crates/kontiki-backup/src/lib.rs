@@ -94,3 +94,6 @@ pub mod shared {
     #[cfg(feature = "rocksdb")]
     pub use crate::rebuild::{Plan, place::TargetDir};
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,7 +4,7 @@
 //! `cut` and `recover` check the result against the history of a cluster under load. `reshapes` adds splits and merges, and
 //! `ends` adds expiring keys. `chains` tests backup jobs, and `members` tests starting a restored cluster with its usual
 //! options.
-//! `restores` checks what a restore overwrites, and what it leaves behind.
+//! `restores` checks what a restore overwrites, and what it leaves behind. `schedule` tests scheduled backups.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test: it damages, copies and compares files")]
 
 mod chains;
@@ -15,6 +15,7 @@ mod members;
 mod recover;
 mod reshapes;
 mod restores;
+mod schedule;
 mod sessions;
 
 use std::collections::BTreeMap;

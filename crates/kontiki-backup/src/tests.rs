@@ -1,0 +1,77 @@
+//! Tests backups against an object store in memory, each of whose requests can fail, lose its response or pause.
+#![cfg(all(feature = "rocksdb", feature = "s3"))]
+
+mod bucket;
+mod choice;
+mod faults;
+mod pruning;
+mod schedules;
+mod servers;
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use kontiki::Node;
+use kontiki_types::{ClusterId, Error, Version};
+use tempfile::TempDir;
+
+use crate::blocking::blocking;
+use crate::format::chain::Stored;
+use crate::format::manifest::Manifest;
+use crate::format::part::{Entry, PartWriter};
+use crate::format::{MANIFEST, PARTS};
+use crate::target::Destination as _;
+use crate::target::claimed::Claimed;
+use crate::{Location, Restore};
+
+const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
+
+/// Starts a node without a port. The node is dropped before its folder.
+async fn node() -> (TempDir, Node) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let node = Node::open(folder.path().join("data")).await.expect("starts");
+    node.client().put("first", "1").await.expect("put");
+    (folder, node)
+}
+
+/// Writes a backup of one row at the time `ms` as a schedule does, but without a cluster.
+async fn write(dir: Location, cluster: ClusterId, ms: u64, base: Option<Location>) -> Result<(), Error> {
+    let writing = blocking(move || {
+        let (claimed, version) = (Claimed::claim(&dir)?, Version::from_ms(ms));
+        let recorded = base.as_ref().map(|base| Stored::open(base)?.as_base_of(&dir)).transpose()?;
+        let mut progress = claimed.begin(Manifest::new(cluster, version, recorded, Vec::new()))?;
+        let mut part = PartWriter::create(&dir.join(PARTS), &progress.manifest.header(1))?;
+        part.push(&Entry { key: ms.to_string().into(), value: Some("value".into()), version, ttl_ms: None })?;
+        progress.done(part.finish()?, "".into());
+        claimed.record(&progress)?;
+        claimed.commit(&progress.manifest, base.as_ref())
+    });
+    writing.await
+}
+
+/// Returns the paths of the files below a location.
+async fn files(location: &Location) -> BTreeSet<String> {
+    let location = location.clone();
+    let listing = blocking(move || {
+        let mut names = BTreeSet::new();
+        location.walk(|item| {
+            names.extend((!item.name.ends_with('/')).then_some(item.name));
+            ControlFlow::Continue(())
+        })?;
+        Ok(names)
+    });
+    listing.await.expect("listed")
+}
+
+async fn remove(file: Location) {
+    blocking(move || file.remove()).await.expect("removed");
+}
+
+/// Returns whether a location has a manifest, and checks that it can then be restored.
+async fn is_whole(dir: &Location) -> bool {
+    let looks_whole = files(dir).await.contains(MANIFEST);
+    if looks_whole && let Err(error) = Restore::new(dir).verify().await {
+        panic!("{dir} looks whole, but {error}");
+    }
+    looks_whole
+}
