@@ -18,6 +18,7 @@ pub(crate) mod manifest;
 pub(crate) mod merge;
 pub(crate) mod part;
 pub(crate) mod row;
+pub(crate) mod spool;
 mod tenancy;
 
 /// The file that marks a backup as complete.

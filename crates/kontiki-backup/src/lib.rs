@@ -90,9 +90,8 @@ pub use summary::Summary;
 #[doc(hidden)]
 pub mod shared {
     pub use crate::format::row::{SavedRow, lifetimes};
-    pub use crate::load::rows::Feed;
     #[cfg(feature = "rocksdb")]
-    pub use crate::rebuild::{Plan, place::TargetDir};
+    pub use crate::rebuild::{Plan, place::TargetDir, tables::Intake};
 }
 
 #[cfg(test)]

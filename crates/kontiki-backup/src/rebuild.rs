@@ -1,11 +1,18 @@
-//! Builds a new data directory from rows, for `restore` and `recover`. A node is started in it, receives the rows as
-//! ordinary writes, and is stopped. The result is therefore an ordinary data directory in the current format.
+//! Builds a new data directory from rows, for `restore` and `recover`. The result is an ordinary data directory in the current
+//! format.
+//!
+//! ```text
+//!   a node runs        creates the namespaces, users and partitions
+//!   it is stopped      the rows are written into table files
+//!   it runs again      only for pinned namespaces, and those whose names are lost: their rows go through the Raft log
+//! ```
 //!
 //! The new node forms a cluster with a new id, so clients and tokens of the old cluster are rejected with an error that
 //! says so. Its clocks start above every version that the old cluster used.
 
 pub(crate) mod place;
 mod sessions;
+pub(crate) mod tables;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +26,19 @@ use kontiki::{
     Client, ClusterId, Error, ErrorKind, Level, Node, NodeOptions, PartitionId, Secret, SecurityOptions, SettingsChange, Version,
     key,
 };
-use tokio::time::sleep;
+use kontiki_types::{CallError, Read, ReadLevel};
+use tokio::time::{Instant, sleep};
 
 use self::place::TargetDir;
+use self::tables::Intake;
 use crate::blocking::blocking;
 use crate::error::{ErrorExt as _, internal};
+use crate::format::merge::row_of;
 use crate::format::row::Pinned;
+use crate::format::spool::Spool;
 use crate::load::load;
 use crate::load::namespaces::Targets;
-use crate::load::rows::{Feed, Rows};
+use crate::load::rows::Rows;
 use crate::report::{Copied, Reporter};
 
 /// The timeout for the new node to become ready, and for each write.
@@ -95,29 +106,46 @@ impl Plan {
         self,
         place: TargetDir,
         advice: String,
-        read: impl FnOnce(&Feed) -> Result<(), Error> + Send + 'static,
+        read: impl FnOnce(&mut Intake) -> Result<(), Error> + Send + 'static,
     ) -> BoxFuture<'static, Result<(ClusterId, u64), Error>> {
-        Box::pin(self.build_from(Rows::read(read), place, advice))
+        Box::pin(async move {
+            let built = self.fill(&place, read).await.map_err(|error| error.with_advice(&advice))?;
+            let reporter = self.reporter;
+            blocking(move || place.complete(&reporter)).await?;
+            Ok(built)
+        })
     }
 
-    async fn build_from(self, rows: Rows, place: TargetDir, advice: String) -> Result<(ClusterId, u64), Error> {
-        let rebuild = Rebuild::begin(place, self).await.map_err(|error| error.with_advice(&advice))?;
-        let rows = rebuild.fill(rows).await.map_err(|error| error.with_advice(&advice))?;
-        Ok((rebuild.finish().await?, rows))
+    /// Builds the directory of the node, and leaves the node stopped.
+    async fn fill(
+        &self,
+        place: &TargetDir,
+        read: impl FnOnce(&mut Intake) -> Result<(), Error> + Send + 'static,
+    ) -> Result<(ClusterId, u64), Error> {
+        let first = Rebuild::start(place, self).await?;
+        let (cluster, mut targets) = first.stop_after(first.create_cluster()).await?;
+        drop(first);
+        let (loaded, rest) = tables::write(place, targets.unpinned_ids(), self.reporter.clone(), read).await?;
+        if self.pinned.is_empty() && rest.is_none() {
+            return Ok((cluster, loaded.rows));
+        }
+        let second = Rebuild::start(place, self).await?;
+        let written = second.stop_after(second.write_rest(&mut targets, rest, loaded)).await?;
+        Ok((cluster, loaded.rows + written))
     }
 }
 
-/// A node that is being filled.
-struct Rebuild {
-    place: TargetDir,
+/// One run of the new node.
+struct Rebuild<'a> {
+    place: &'a TargetDir,
     node: Node,
     client: Client,
-    plan: Plan,
+    plan: &'a Plan,
 }
 
-impl Rebuild {
+impl<'a> Rebuild<'a> {
     /// Starts a node in the directory.
-    async fn begin(place: TargetDir, plan: Plan) -> Result<Self, Error> {
+    async fn start(place: &'a TargetDir, plan: &'a Plan) -> Result<Self, Error> {
         // Passing a secret makes the new cluster require authentication. The data directory stores nothing derived from the
         // secret, so a throwaway one will do.
         let secret = (plan.rules.head.mode == Mode::Closed).then(Secret::generate).transpose()?;
@@ -189,38 +217,83 @@ impl Rebuild {
         sessions::refuse_up_to(&self.node, above).await
     }
 
-    /// Creates the plan's namespaces, users and partitions, and fills them with `rows`. This is the only step in which rows enter
-    /// a new directory.
-    async fn fill(&self, rows: Rows) -> Result<u64, Error> {
-        let filled = async {
-            self.prepare(self.plan.above).await?;
-            let mut targets = Targets::create(&self.client, self.plan.namespaces.clone(), self.plan.pinned.clone()).await?;
-            self.add_users(&targets).await?;
-            self.set_partitioning(&targets).await?;
-            let count = load(rows, &mut targets, &self.plan.reporter).await?;
-            targets.finish().await?;
-            // Enable merging only now, because until they were filled the partitions looked small enough to merge.
-            if let Some(settings) = self.plan.partitioning.settings.filter(|settings| settings.merge) {
-                // Set `split_size` as well. A change of only `merge` would count as the operator's permission to merge across all
-                // boundaries inherited from the old cluster.
-                let change = SettingsChange::default().split_size(settings.split_size).merge(true);
-                self.client.change_partition_settings(change).await?;
-            }
-            Ok(count)
-        };
-        self.unless_broken(filled).await
+    /// Creates the plan's namespaces, users and partitions. Returns the new cluster's id and its namespaces.
+    async fn create_cluster(&self) -> Result<(ClusterId, Targets), Error> {
+        self.prepare(self.plan.above).await?;
+        let targets = Targets::create(&self.client, self.plan.namespaces.clone(), self.plan.pinned.clone()).await?;
+        self.add_users(&targets).await?;
+        self.set_partitioning(&targets).await?;
+        // Quotas do not limit rows in table files, so only pinned namespaces are a reason to wait.
+        if self.plan.pinned.is_empty() {
+            self.finish_settings(&targets).await?;
+        }
+        self.until_all_are_led().await?;
+        let cluster = self.client.cluster().ok_or_else(|| internal("the new node does not know its cluster"))?;
+        Ok((cluster, targets))
     }
 
-    /// Runs `work` while polling the node for faults. A node whose disk has failed accepts no more writes, and the client
-    /// would wait in vain.
-    async fn unless_broken<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    /// Writes the rows that were set aside, and returns their number. `loaded` is the progress so far.
+    async fn write_rest(&self, targets: &mut Targets, rest: Option<Spool>, loaded: Copied) -> Result<u64, Error> {
+        self.node.ready(NODE_TIMEOUT).await?;
+        targets.reconnect(&self.client);
+        let rows = Rows::read(move |feed| match rest {
+            Some(rest) => feed.send(rest.into_entries()?.filter_map(|entry| entry.map(row_of).transpose())),
+            None => Ok(()),
+        });
+        let outer = self.plan.reporter.clone();
+        let on_progress = move |mut copied: Copied| {
+            copied += loaded;
+            outer.progress(copied);
+        };
+        let reporter = Reporter { on_progress: Arc::new(on_progress), ..self.plan.reporter.clone() };
+        let count = load(rows, targets, &reporter).await?;
+        if !self.plan.pinned.is_empty() {
+            self.finish_settings(targets).await?;
+        }
+        Ok(count)
+    }
+
+    /// Applies what would hinder writes through the log: quotas, deletions of namespaces, and merging of partitions that are
+    /// still empty.
+    async fn finish_settings(&self, targets: &Targets) -> Result<(), Error> {
+        targets.finish().await?;
+        if let Some(settings) = self.plan.partitioning.settings.filter(|settings| settings.merge) {
+            // Set `split_size` as well. A change of only `merge` would count as the operator's permission to merge across all
+            // boundaries inherited from the old cluster.
+            let change = SettingsChange::default().split_size(settings.split_size).merge(true);
+            self.client.change_partition_settings(change).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until every partition has had a leader, which the loader requires. A split returns before its child has elected one.
+    async fn until_all_are_led(&self) -> Result<(), Error> {
+        let groups = self.node.groups().ok_or_else(|| internal("the new node has stopped"))?;
+        let (map, until) = (self.client.refresh_map().await?, Instant::now() + NODE_TIMEOUT);
+        for partition in &map.partitions {
+            loop {
+                let read = match groups.get(partition.id) {
+                    Some(group) => group.read(&ReadLevel::Linearizable, &Read::Clock, NODE_TIMEOUT).await.map(drop),
+                    None => Err(CallError::unavailable("a replica of the new node is not open")),
+                };
+                match read {
+                    Ok(()) => break,
+                    Err(error) if Instant::now() >= until => return Err(error.into()),
+                    Err(_) => sleep(POLL_EVERY).await,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs `work` while polling the node for faults, and then stops the node. A node whose disk has failed accepts no more
+    /// writes, and the client would wait in vain.
+    async fn stop_after<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let done = tokio::select! {
             done = work => done.map_err(|failure| self.fault().unwrap_or(failure)),
             fault = self.broken() => Err(fault),
         };
-        if done.is_err() {
-            self.node.stop().await;
-        }
+        self.node.stop().await;
         done
     }
 
@@ -241,15 +314,7 @@ impl Rebuild {
             }
         }
     }
-
-    /// Stops the node, moves its files into place, and returns the new cluster's id.
-    async fn finish(self) -> Result<ClusterId, Error> {
-        let Self { place, node, client, plan } = self;
-        let cluster = client.cluster().ok_or_else(|| internal("the new node does not know its cluster"))?;
-        drop(client);
-        node.stop().await;
-        let reporter = plan.reporter;
-        blocking(move || place.complete(&reporter)).await?;
-        Ok(cluster)
-    }
 }
+
+#[cfg(test)]
+mod tests;

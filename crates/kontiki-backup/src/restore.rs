@@ -6,7 +6,6 @@ pub(crate) mod namespace;
 mod replaced;
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -87,9 +86,9 @@ impl Restore {
     }
 }
 
-/// Sends the rows that a chain holds of `namespaces`. Temporary files are created in `scratch`.
-fn send(chain: &Chain, namespaces: BTreeSet<NamespaceId>, scratch: Option<&Path>, feed: &Feed) -> Result<(), Error> {
+/// Sends the rows that a chain holds of `namespaces`.
+fn send(chain: &Chain, namespaces: BTreeSet<NamespaceId>, feed: &Feed) -> Result<(), Error> {
     let is_wanted = || feed.is_open();
-    let rows = merge::rows(chain, namespaces, scratch, &is_wanted)?;
+    let rows = merge::rows(chain, namespaces, None, &is_wanted)?;
     feed.send(rows)
 }

@@ -34,6 +34,8 @@ use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::program::{self, Said};
 use kontiki_tests::small_disk::SmallDisk;
 use kontiki_types::{Bytes, ErrorKind, PartitionMap, ReadLevel, Role, Version};
+use rand::rngs::SmallRng;
+use rand::{RngCore as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
 /// The exit code for storage errors.
@@ -242,7 +244,12 @@ async fn a_full_disk_costs_a_backup_and_a_restore_nothing_but_a_second_attempt()
     let (Some(disk), Some(other)) = (SmallDisk::mount(4), SmallDisk::mount(6)) else { return };
     let cluster = Cluster::start(1, Cuts::Even(2)).await;
     let client = cluster.client().await.with_timeout(DEADLINE);
-    let fill = (0..2500u64).map(|at| client.put(format!("{:02x}/{at:04}", at % 251), format!("{at} {}", "x".repeat(4000))));
+    let fill = (0..2500u64).map(|at| {
+        // Table files are compressed, so only random values fill the disk.
+        let mut value = vec![0_u8; 4000];
+        SmallRng::seed_from_u64(at).fill_bytes(&mut value);
+        client.put(format!("{:02x}/{at:04}", at % 251), value)
+    });
     futures::stream::iter(fill.map(Ok)).try_for_each_concurrent(64, |put| async { put.await.map(drop) }).await.expect("puts");
     let expected = state(&client, ReadLevel::Linearizable).await;
     let (dir, addrs) = (disk.path().join("backup"), cluster.addrs());

@@ -8,13 +8,13 @@ use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::path::Path;
 
-use kontiki_types::{ClusterId, Error, NamespaceId, Version, key};
+use kontiki_types::{Error, NamespaceId, key};
 
 use super::chain::{Chain, RANGE_BYTES};
-use super::part::{Entry, Header, PartReader, PartWriter};
+use super::part::Entry;
 use super::row::{Found, SavedRow};
+use super::spool::Spool;
 use crate::error::cancelled;
-use crate::store::local::{self, Spill};
 
 /// The maximum number of increments that are read at once. Its square exceeds the length of any chain, so one round of
 /// temporary files is enough.
@@ -65,28 +65,17 @@ pub(super) fn merged<'a>(
     let is_long = increments.len() > SOURCES_MAX;
     while is_long && !increments.is_empty() {
         let group: Vec<Source<'a>> = increments.drain(..SOURCES_MAX.min(increments.len())).collect();
-        sources.push(Box::new(spilled(Merged::of(group)?, chain.newest().manifest.cluster, scratch)?));
+        let mut spool = Spool::create(scratch)?;
+        Merged::of(group)?.try_for_each(|entry| spool.push(entry?))?;
+        sources.push(spool.into_entries()?);
     }
     sources.append(&mut increments);
     Merged::of(sources)
 }
 
-fn row_of(Entry { key, value, ttl_ms, .. }: Entry) -> Option<(NamespaceId, SavedRow)> {
+/// Converts an entry with an internal key. Returns `None` for a deletion.
+pub(crate) fn row_of(Entry { key, value, ttl_ms, .. }: Entry) -> Option<(NamespaceId, SavedRow)> {
     Some((key::namespace_of(&key), SavedRow::new(key.slice(key::NAMESPACE_PREFIX_BYTES..), value?, ttl_ms)))
-}
-
-/// Writes entries to a temporary file, and returns its reader.
-fn spilled(entries: Merged<'_>, cluster: ClusterId, scratch: Option<&Path>) -> Result<PartReader, Error> {
-    let header = Header { cluster, after: Version::ZERO, version: Version::MAX, number: 1 };
-    let Spill { sink, reader } = local::spill(scratch)?;
-    let mut writer = PartWriter::over(sink, &header)?;
-    for entry in entries {
-        let entry = entry?;
-        // The entries of a backup with only pinned namespaces may have version zero.
-        writer.push(&Entry { version: entry.version.max(Version(1)), ..entry })?;
-    }
-    let part = writer.finish()?;
-    PartReader::over((reader, part.bytes), "a temporary file".to_owned(), &part, header)
 }
 
 /// The next entry of one source. The greatest head has the smallest key, and among equal keys the newest source.

@@ -50,6 +50,20 @@ impl Targets {
         Ok(Self { default: default.clone(), old, pinned, clients })
     }
 
+    /// Returns the new id for the old id of each namespace that is not pinned.
+    pub(crate) fn unpinned_ids(&self) -> BTreeMap<NamespaceId, NamespaceId> {
+        let unpinned = self.clients.iter().filter(|(old, _)| !self.pinned.contains_key(*old));
+        unpinned.map(|(old, client)| (*old, client.namespace_id())).collect()
+    }
+
+    /// Replaces the clients after the node has restarted.
+    pub(crate) fn reconnect(&mut self, default: &Client) {
+        self.default = default.clone();
+        for client in self.clients.values_mut() {
+            *client = default.in_namespace(client.namespace_id());
+        }
+    }
+
     /// Returns the client for the new namespace that corresponds to the id `old`, if that namespace has been created.
     pub(crate) fn known(&self, old: NamespaceId) -> Option<&Client> {
         self.clients.get(&old)

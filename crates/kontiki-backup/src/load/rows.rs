@@ -18,12 +18,12 @@ type Group = Vec<(NamespaceId, SavedRow)>;
 
 /// The reading thread's end.
 #[derive(Debug)]
-pub struct Feed(mpsc::Sender<Group>);
+pub(crate) struct Feed(mpsc::Sender<Group>);
 
 impl Feed {
     /// Passes on rows in key order, each with the id of its namespace in the old cluster. Stops at the first error, or when the
     /// writer has given up. Blocks while the writer is behind.
-    pub fn send(&self, rows: impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>>) -> Result<(), Error> {
+    pub(crate) fn send(&self, rows: impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>>) -> Result<(), Error> {
         let (mut group, mut bytes) = (Group::new(), 0);
         for found in rows {
             let (namespace, row) = found?;

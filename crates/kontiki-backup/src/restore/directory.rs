@@ -6,10 +6,11 @@ use bytes::Bytes;
 use kontiki_types::access::Mode;
 use kontiki_types::{ClusterId, Error, Level};
 
-use super::{Restore, send};
+use super::Restore;
 use crate::blocking::blocking;
 use crate::error::usage;
 use crate::format::manifest::Manifest;
+use crate::format::merge;
 use crate::rebuild::Plan;
 use crate::rebuild::place::TargetDir;
 use crate::store::Location;
@@ -107,7 +108,12 @@ impl DirectoryRestore {
         let data = self.data;
         let place = blocking(move || TargetDir::claim(&data, &sources)).await?;
         let scratch = place.scratch();
-        let (cluster, rows) = plan.build(place, advice, move |feed| send(&chain, namespaces, Some(&scratch), feed)).await?;
+        let building = plan.build(place, advice, move |intake| {
+            let is_wanted = intake.is_wanted();
+            let rows = merge::rows(&chain, namespaces, Some(scratch.as_path()), &is_wanted)?;
+            intake.send(rows)
+        });
+        let (cluster, rows) = building.await?;
         Ok(RestoredDirectory { backup, rows, cluster, cluster_name, is_closed })
     }
 

@@ -103,7 +103,7 @@ impl NamespaceRestore {
                 raise_clocks(&target, backup.version).await?;
             }
             let (namespaces, mut targets) = (BTreeSet::from([source.id]), Targets::one(source.id, &target, pinned));
-            let rows = Rows::read(move |feed| send(&chain, namespaces, None, feed));
+            let rows = Rows::read(move |feed| send(&chain, namespaces, feed));
             let rows = load(rows, &mut targets, &restore.reporter).await?;
             if let Some(replaced) = &replaced {
                 replaced.raise_successor(&target).await?;

@@ -10,7 +10,7 @@ use std::time::UNIX_EPOCH;
 use kontiki_types::Error;
 
 use super::{Item, Opened, Sink, Store};
-use crate::error::{failed, io_error};
+use crate::error::{ErrorExt as _, failed, io_error};
 use crate::report::millis;
 
 /// The buffer of an open file. Blocks of rows are larger, and bypass it.
@@ -214,7 +214,8 @@ pub(crate) fn spill(folder: Option<&Path>) -> Result<Spill, Error> {
 }
 
 fn spill_failed(error: io::Error) -> Error {
-    io_error("merging the backups of a long chain in a temporary file", &error)
+    let failure = io_error("writing a temporary file", &error);
+    if error.kind() == io::ErrorKind::StorageFull { failure.with_advice("free space on that disk") } else { failure }
 }
 
 struct Unnamed(File);

@@ -60,9 +60,9 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let (old, to, bar) = (survey.cluster, asked.to.display().to_string(), bar(None));
     plan.report_to(note, shown_in(&bar));
     // The closure owns the survey, so the copied data directories are closed before they are removed.
-    let building = plan.build(place, format!("{to} is not complete, and the same command starts over"), move |feed| {
+    let building = plan.build(place, format!("{to} is not complete, and the same command starts over"), move |intake| {
         // The keys of a deleted namespace may not have been purged yet.
-        feed.send(survey.rows().filter(|row| !row.as_ref().is_ok_and(|(id, _)| policy.namespaces().is_gone(*id))))
+        intake.send(survey.rows().filter(|row| !row.as_ref().is_ok_and(|(id, _)| policy.namespaces().is_gone(*id))))
     });
     let built = building.await;
     bar.finish_and_clear();

@@ -1,0 +1,106 @@
+//! Writes rows into the table files of a stopped node, on the thread that reads them. Rows that need a running node are set
+//! aside in a temporary file, so that their source is read only once.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use kontiki::env::Env;
+use kontiki::offline::Loader;
+use kontiki_types::{Error, NamespaceId, Version, key};
+
+use super::place::TargetDir;
+use crate::blocking::blocking;
+use crate::error::cancelled;
+use crate::format::part::Entry;
+use crate::format::row::SavedRow;
+use crate::format::spool::Spool;
+use crate::report::{Copied, Reporter};
+
+/// Progress is reported whenever this many more bytes have been written.
+const REPORT_EVERY_BYTES: u64 = 1024 * 1024;
+
+/// Receives the rows of a new data directory. Its methods block.
+pub struct Intake {
+    loader: Loader,
+    /// The new id for the old id of each namespace that the loader fills.
+    ids: BTreeMap<NamespaceId, NamespaceId>,
+    /// The rows of all other namespaces, if there are any.
+    rest: Option<Spool>,
+    scratch: PathBuf,
+    copied: Copied,
+    reporter: Reporter,
+    abandoned: Arc<AtomicBool>,
+}
+
+impl std::fmt::Debug for Intake {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Intake").field("copied", &self.copied).finish_non_exhaustive()
+    }
+}
+
+impl Intake {
+    /// Takes rows in key order, each with the id of its namespace in the old cluster. Stops at the first error, or when the
+    /// rebuild is abandoned.
+    pub fn send(&mut self, rows: impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>>) -> Result<(), Error> {
+        let mut report_at = self.copied.bytes;
+        for found in rows {
+            let (old, row) = found?;
+            if self.abandoned.load(Ordering::Relaxed) {
+                return Err(cancelled());
+            }
+            let Some(&new) = self.ids.get(&old) else {
+                self.set_aside(old, row)?;
+                continue;
+            };
+            self.loader.put(new, &row.key, &row.value, row.ttl_ms.map(Duration::from_millis))?;
+            self.copied += Copied { rows: 1, bytes: (row.key.len() + row.value.len()) as u64 };
+            if self.copied.bytes >= report_at {
+                self.reporter.progress(self.copied);
+                report_at = self.copied.bytes + REPORT_EVERY_BYTES;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a function that tells whether rows are still wanted.
+    pub(crate) fn is_wanted(&self) -> impl Fn() -> bool + use<> {
+        let abandoned = Arc::clone(&self.abandoned);
+        move || !abandoned.load(Ordering::Relaxed)
+    }
+
+    fn set_aside(&mut self, old: NamespaceId, row: SavedRow) -> Result<(), Error> {
+        let rest = match self.rest.take() {
+            Some(rest) => rest,
+            None => Spool::create(Some(self.scratch.as_path()))?,
+        };
+        let SavedRow { key: user, value, ttl_ms } = row;
+        self.rest.insert(rest).push(Entry { key: key::internal(old, &user), value: Some(value), version: Version::ZERO, ttl_ms })
+    }
+}
+
+/// Stores the rows that `read` sends for the namespaces in `ids`. Returns their amount, and the other rows with internal keys.
+/// If the future is dropped, the thread stops at its next row.
+pub(super) async fn write(
+    place: &TargetDir,
+    ids: BTreeMap<NamespaceId, NamespaceId>,
+    reporter: Reporter,
+    read: impl FnOnce(&mut Intake) -> Result<(), Error> + Send + 'static,
+) -> Result<(Copied, Option<Spool>), Error> {
+    let (node, scratch, abandoned) = (place.node(), place.scratch(), Arc::new(AtomicBool::new(false)));
+    let _abandon_on_drop = scopeguard::guard(Arc::clone(&abandoned), |abandoned| abandoned.store(true, Ordering::Relaxed));
+    let writing = blocking(move || {
+        let loader = Loader::open(&Env::production(), &node)?;
+        let mut intake = Intake { loader, ids, rest: None, scratch, copied: Copied::default(), reporter, abandoned };
+        read(&mut intake)?;
+        if intake.abandoned.load(Ordering::Relaxed) {
+            return Err(cancelled());
+        }
+        intake.loader.finish()?;
+        intake.reporter.progress(intake.copied);
+        Ok((intake.copied, intake.rest))
+    });
+    writing.await
+}
