@@ -18,11 +18,11 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use kontiki_client::Client;
-use kontiki_types::Error;
+use kontiki_types::{ClusterId, Error};
 
 use self::job::{Job, broken_chain};
 use crate::blocking::blocking;
-use crate::error::{bad_file, internal, usage};
+use crate::error::{bad_file, cancelled, internal, usage};
 use crate::format::PART_BYTES;
 use crate::format::chain::{Chain, Stored};
 use crate::pace::Pace;
@@ -88,7 +88,8 @@ impl Backup {
         Self { checks_chain: false, ..self }
     }
 
-    /// Sets the size at which a new part file begins. The default is 64 MiB. An interruption loses at most one part.
+    /// Sets the size at which a new part file begins. For tests, like the hidden flag `--part-bytes`.
+    #[doc(hidden)]
     pub fn part_bytes(self, part_bytes: u64) -> Self {
         Self { part_bytes, ..self }
     }
@@ -112,37 +113,52 @@ impl Backup {
 
     /// Makes the backup, or completes one that was interrupted, and reads it back.
     pub async fn run(self) -> Result<Summary, Error> {
-        let Self { client, to, base, only, checks_chain, part_bytes, reporter, cancel, is_scheduled, pace } = self;
+        let Self { client, to, base, only, checks_chain, part_bytes, reporter, mut cancel, is_scheduled, pace } = self;
         to.check()?;
-        let base = match base {
-            // Resolved once, because a symbolic link may be changed while the backup runs.
-            Some(dir) => Some(blocking(move || Stored::open(&dir.check().and_then(|()| dir.resolved())?)).await?),
-            None => None,
-        };
-        // What the backup holds depends on the cluster level, and the map of an embedded client is empty before its first call.
-        client.refresh_map().await?;
-        let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
-        if let Some(base) = &base {
-            let (dir, other) = (base.dir.clone(), base.manifest.cluster);
-            if other != cluster {
-                return Err(bad_file(format!(
-                    "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"
-                )));
-            }
-            if checks_chain && !dir.shares_store(&to) {
-                return Err(usage(format!(
-                    "the base {dir} is in another store than {to}, where a restore would not find it; keep a chain in one bucket or \
-                     on local disks, or give --skip-chain-check"
-                )));
-            }
-            if checks_chain {
-                blocking(move || Chain::to_continue(&dir)).await.map_err(broken_chain)?;
-            }
-        }
+        let (cluster, base) = tokio::select! {
+            biased;
+            () = &mut cancel => Err(cancelled()),
+            checked = check(&client, &to, base, checks_chain) => checked,
+        }?;
         let target = Target::claim(to, is_scheduled, reporter.clone()).await?;
         let job = Job { client, cluster, only, base, checks_chain, target, part_bytes, reporter, pace };
         let made = job.run(cancel).await;
         job.target.release().await;
         made
     }
+}
+
+/// Opens the base, and checks that a backup of this cluster in `to` can build on it.
+async fn check(
+    client: &Client,
+    to: &Location,
+    base: Option<Location>,
+    checks_chain: bool,
+) -> Result<(ClusterId, Option<Arc<Stored>>), Error> {
+    let base = match base {
+        // Resolved once, because a symbolic link may be changed while the backup runs.
+        Some(dir) => Some(blocking(move || Stored::open(&dir.check().and_then(|()| dir.resolved())?)).await?),
+        None => None,
+    };
+    // What the backup holds depends on the cluster level, and the map of an embedded client is empty before its first call.
+    client.refresh_map().await?;
+    let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
+    if let Some(base) = &base {
+        let (dir, other) = (base.dir.clone(), base.manifest.cluster);
+        if other != cluster {
+            return Err(bad_file(format!(
+                "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"
+            )));
+        }
+        if checks_chain && !dir.shares_store(to) {
+            return Err(usage(format!(
+                "the base {dir} is in another store than {to}, where a restore would not find it; keep a chain in one bucket or \
+                 on local disks, or give --skip-chain-check"
+            )));
+        }
+        if checks_chain {
+            blocking(move || Chain::to_continue(&dir)).await.map_err(broken_chain)?;
+        }
+    }
+    Ok((cluster, base))
 }

@@ -123,6 +123,16 @@ async fn a_backup_that_is_cancelled_at_any_request_is_whole_or_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backup_is_cancelled_while_its_base_does_not_answer() {
+    let ((_folder, node), bucket) = (node().await, Bucket::default());
+    let (root, requests) = bucket.with(0, Fate::Pauses);
+    let made = increment(&node.client(), &root, "new").cancel_on(requests.paused.clone().cancelled_owned()).run().await;
+    assert_eq!(Cause::of(&made.expect_err("cancelled")), Some(Cause::Cancelled));
+    requests.resumed.cancel();
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn of_two_writers_to_one_location_exactly_one_succeeds() {
     let ((_folder, node), bucket) = (node().await, Bucket::default());
     let client = node.client();
