@@ -22,6 +22,8 @@ use crate::summary::Summary;
 
 /// The number of manifests that are read concurrently.
 const READ_AT_ONCE: usize = 16;
+/// The code with which S3 refuses to read an object that a lifecycle rule has moved to an archive.
+const ARCHIVED: &str = "InvalidObjectState";
 
 /// A backup that [`list`] has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,9 +116,13 @@ fn folders(location: &Location) -> Result<Vec<(String, Files)>, Error> {
 }
 
 /// Turns an error about one backup into its problem. A failed request to an object store says nothing about the backup, so it
-/// stays an error.
+/// stays an error. The exception is an archived object, which would otherwise stop every listing, and with it the schedule.
 fn problem_of(error: Error, dir: &Location) -> Result<String, Error> {
-    if error.is_bad_file() || dir.local().is_some() { Ok(error.to_string()) } else { Err(error) }
+    if error.is_bad_file() || dir.local().is_some() || error.message().contains(ARCHIVED) {
+        Ok(error.to_string())
+    } else {
+        Err(error)
+    }
 }
 
 /// Describes one folder, without regard to its base.

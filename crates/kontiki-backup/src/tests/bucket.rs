@@ -29,6 +29,8 @@ pub(super) const CHUNK_BYTES: usize = 256;
 pub(super) enum Fate {
     Succeeds,
     Fails,
+    /// It is refused, because the object is in an archive.
+    Archived,
     /// It is carried out, but the client gets an error.
     LosesResponse,
     /// It is carried out once the test resumes the client.
@@ -64,12 +66,20 @@ impl Requests {
             self.paused.cancel();
             self.resumed.cancelled().await;
         }
-        if fate == Fate::Fails { Err(broken()) } else { Ok(fate) }
+        match fate {
+            Fate::Fails => Err(broken()),
+            Fate::Archived => Err(refused("403 Forbidden: <Error><Code>InvalidObjectState</Code></Error>")),
+            _ => Ok(fate),
+        }
     }
 }
 
 fn broken() -> object_store::Error {
-    object_store::Error::Generic { store: "test", source: "the bucket is full or gone".into() }
+    refused("the bucket is full or gone")
+}
+
+fn refused(why: &str) -> object_store::Error {
+    object_store::Error::Generic { store: "test", source: why.into() }
 }
 
 fn answer<T>(fate: Fate, result: Result<T>) -> Result<T> {

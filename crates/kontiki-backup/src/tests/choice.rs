@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kontiki_types::{Error, ErrorKind};
 use parking_lot::Mutex;
 
-use super::bucket::Bucket;
+use super::bucket::{Bucket, Fate};
 use super::{CLUSTER, remove, write};
 use crate::report::time_of;
 use crate::{Location, Restore, list};
@@ -65,4 +65,15 @@ async fn a_location_without_backups_and_a_url_as_a_path_are_named() {
     assert!(list(folder.path().join("missing")).await.expect_err("missing").message().contains("looking for"));
     let error = list("s3://id:hidden@bucket").await.expect_err("a URL");
     assert!(error.message().contains("S3::location") && !error.message().contains("hidden"), "{error}");
+}
+
+#[tokio::test]
+async fn an_archived_backup_is_skipped_but_a_failed_request_is_an_error() {
+    let bucket = Bucket::default();
+    two_chains(&bucket.sound()).await;
+    let root = |fate: Fate| bucket.client(move |_, request| if request == "get d/MANIFEST" { fate } else { Fate::Succeeds }).0;
+    let (names, notes) = chosen(&root(Fate::Archived), None).await.expect("found");
+    assert_eq!(names, "abc");
+    assert!(notes.contains("/d is skipped") && notes.contains("InvalidObjectState"), "{notes}");
+    assert_eq!(chosen(&root(Fate::Fails), None).await.expect_err("it may be whole").kind(), ErrorKind::Storage);
 }
