@@ -3,7 +3,7 @@
 //! **Invariant:** no message repeats the value of a variable, or a line of a file.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
 use std::path::{Path, PathBuf};
 
 use kontiki::ErrorKind;
@@ -85,12 +85,8 @@ fn profile(variable: Variables<'_>) -> Result<Profile, Failure> {
         let what = if given.is_some() { format!("the file of {setting}") } else { path.display().to_string() };
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
-            // A service may not be allowed to look into its home directory.
-            Err(error)
-                if given.is_none() && matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) =>
-            {
-                continue;
-            }
+            // A service may not be allowed to look into its home directory, or have `/dev/null` as that.
+            Err(error) if given.is_none() && matches!(error.kind(), NotFound | PermissionDenied | NotADirectory) => continue,
             Err(error) => return Err(Failure::file(format!("reading {what}"), &error)),
         };
         let text = text::decode(&bytes).map_err(|why| Failure::config(format!("{what} cannot be read: {why}")))?;
@@ -156,7 +152,7 @@ mod tests {
         std::fs::write(home.path().join(".aws/credentials"), file).expect("written");
         let (home, url) = (("HOME", home.path().to_str().expect("UTF-8")), "s3://bucket/a");
         let (id, secret) = (("AWS_ACCESS_KEY_ID", "hidden"), ("AWS_SECRET_ACCESS_KEY", "hidden"));
-        for variables in [vec![id, secret], vec![home, ("AWS_PROFILE", "prod")]] {
+        for variables in [vec![id, secret], vec![id, secret, ("HOME", "/dev/null")], vec![home, ("AWS_PROFILE", "prod")]] {
             assert_eq!(with(url, &variables).expect("it has credentials").to_string(), url);
         }
         for (url, variables, words) in [
