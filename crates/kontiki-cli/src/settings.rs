@@ -6,11 +6,14 @@
 //!   settings file ────┴─> text, with its source (`given`) ── one parser for each setting ──> ServerSettings
 //! ```
 
+mod aws;
+mod backups;
 mod credentials;
 mod diagnostics;
 mod file;
 mod given;
 mod local;
+mod place;
 
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -21,12 +24,14 @@ use bytes::Bytes;
 use clap::ValueEnum as _;
 use kontiki::{EtcdOptions, Level, NodeId, RaftOptions, limits};
 
+pub use backups::Backups;
 pub use credentials::{CredentialSources, Credentials};
 pub use diagnostics::Diagnostics;
 pub use file::SettingList;
 use file::{SettingValue, SettingsFile};
 use given::{Given, Source, Sources, one_of};
 pub use local::LocalServer;
+pub use place::Place;
 
 use crate::args::{LogFormat, ServerArgs};
 use crate::encoding::Encoding;
@@ -108,6 +113,8 @@ pub struct ServerSettings {
     pub rules_max_age: Option<Duration>,
     /// The settings for slow calls and traces.
     pub diagnostics: Diagnostics,
+    /// The settings for scheduled backups.
+    pub backups: Backups,
     /// The log filter from the settings file.
     pub log: Option<String>,
     /// The log format from the settings file.
@@ -175,6 +182,7 @@ impl ServerSettings {
         let credentials = CredentialSources::of_server(&args, &file, path)?;
         let etcd = etcd_options(&args, &file, &from)?;
         let diagnostics = Diagnostics::merge(&args, &file, &from)?;
+        let backups = Backups::merge(&args, &file, &from)?;
         let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
             Failure::config("no data directory is given: use --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file")
         })?;
@@ -215,6 +223,7 @@ impl ServerSettings {
         let rules_max_age = from.one("rules_max_age", args.rules_max_age, file.rules_max_age);
         let rules_max_age = read(rules_max_age, |typed| rules_age(typed, &raft))?;
         Ok(Self {
+            backups: backups.outside(&data)?,
             data,
             has_node_id: node_id.is_some(),
             node_id: read(node_id, node)?.unwrap_or(NodeId(1)),

@@ -14,6 +14,8 @@ pub struct Source {
 const HOMES: &[(&str, &str, usize)] = &[
     ("bincode", "crates/kontiki-types/src/", 1),
     ("rocksdb", "crates/kontiki-storage/src/engine/rocks/", usize::MAX),
+    ("object_store", "crates/kontiki-backup/src/", usize::MAX),
+    ("reqwest", "crates/kontiki-backup/src/store/s3.rs", 1),
     ("openraft", "crates/kontiki-raft/", usize::MAX),
     ("openraft_macros", "crates/kontiki-raft/", usize::MAX),
     ("openraft_rt", "crates/kontiki-raft/", usize::MAX),
@@ -30,6 +32,10 @@ const SEAMS: &[&str] = &[
     "bench/",
     "tests/",
     "crates/kontiki/examples/",
+    "crates/kontiki-backup/src/blocking.rs",
+    "crates/kontiki-backup/src/rebuild/place.rs", // clears and moves the files of a restored data directory
+    "crates/kontiki-backup/src/store/local.rs",
+    "crates/kontiki-backup/src/target/resumable.rs", // locks and clears the directory of a backup
     "crates/kontiki-cli/",
     "crates/kontiki-client/src/dial.rs",
     "crates/kontiki-client/src/options.rs", // draws the seed of a client that was given none

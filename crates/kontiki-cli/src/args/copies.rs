@@ -3,8 +3,11 @@
 use std::path::PathBuf;
 
 use kontiki::Level;
+use kontiki_backup::Location;
 
-use crate::settings::{self, Cut};
+use crate::failure::Failure;
+use crate::settings::{self, Cut, Place};
+use crate::values::times::At;
 
 /// Parses the `--level-max` of `restore` and `recover`.
 pub fn level_max(typed: &str) -> Result<Level, String> {
@@ -18,13 +21,24 @@ pub fn level_max(typed: &str) -> Result<Level, String> {
     Ok(level)
 }
 
+/// Selects a backup, and the new locations of earlier backups in its chain.
+pub fn source(from: Place, bases: Vec<Place>, at: Option<At>) -> Result<kontiki_backup::Restore, Failure> {
+    let from = kontiki_backup::Restore::new(from.location()?);
+    let from = match at {
+        None => from,
+        Some(At::Time(time)) => from.at(time),
+        Some(At::Latest) => from.latest(),
+    };
+    bases.into_iter().try_fold(from, |from, base| Ok(from.base(base.location()?)))
+}
+
 /// The arguments of `backup`.
 #[derive(Debug)]
 pub struct BackupTo {
-    /// The directory to write the backup to.
-    pub to: PathBuf,
-    /// For an incremental backup, the directory of the earlier backup that it builds on.
-    pub base: Option<PathBuf>,
+    /// The location to write the backup to.
+    pub to: Location,
+    /// For an incremental backup, the location of the earlier backup that it builds on.
+    pub base: Option<Location>,
     /// Whether to verify that the base and all earlier backups in its chain are complete and undamaged.
     pub checks_chain: bool,
     /// Overrides the default size of each of the backup's data files (parts), in bytes.
@@ -34,10 +48,10 @@ pub struct BackupTo {
 /// The arguments for restoring a backup as a new cluster.
 #[derive(Debug)]
 pub struct Restore {
-    /// The backup.
-    pub from: PathBuf,
-    /// The directories of the earlier backups in its chain.
-    pub bases: Vec<PathBuf>,
+    /// The backup, with the locations of the earlier backups in its chain.
+    pub from: kontiki_backup::Restore,
+    /// Whether the backup is chosen by its time, so that the output must name it.
+    pub is_chosen: bool,
     /// The new data directory.
     pub data: PathBuf,
     /// How to partition the new cluster. `None` keeps the partitioning of the old one.
@@ -53,10 +67,10 @@ pub struct Restore {
 /// The arguments for restoring a backup as a namespace of a running cluster.
 #[derive(Debug)]
 pub struct RestoreInto {
-    /// The backup.
-    pub from: PathBuf,
-    /// The directories of the earlier backups in its chain.
-    pub bases: Vec<PathBuf>,
+    /// The backup, with the locations of the earlier backups in its chain.
+    pub from: kontiki_backup::Restore,
+    /// Whether the backup is chosen by its time, so that the output must name it.
+    pub is_chosen: bool,
     /// The name of the new namespace.
     pub name: String,
     /// Whether to replace an existing namespace of that name.

@@ -9,11 +9,11 @@ use kontiki::namespace::DEFAULT_NAME;
 use kontiki::{Increment, NamespaceChange, PartitionId, ReadLevel, Version, WatchOptions, key};
 
 use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::backup::{BackupArgs, BackupCommand, VerifyArgs};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
-use super::copies::{BackupTo, Recover, Restore, RestoreInto};
+use super::copies::{BackupTo, Recover, Restore, RestoreInto, source};
 use super::low::{
-    BackupArgs, BackupCommand, Command, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, OutputFormat, PutArgs,
-    RecoverArgs, RestoreArgs, TxnCommand, VerifyArgs,
+    Command, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, OutputFormat, PutArgs, RecoverArgs, RestoreArgs, TxnCommand,
 };
 use super::node::NodeCommand;
 use super::partition::PartitionTask;
@@ -21,7 +21,7 @@ use super::replicas::ReplicasChange;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::settings::{Cut, ServerSettings, SettingList};
+use crate::settings::{Cut, Place, ServerSettings, SettingList};
 use crate::values::NodeName;
 use crate::values::addresses::Addresses;
 
@@ -132,12 +132,9 @@ pub enum Task {
     /// Make a backup.
     Backup(BackupTo),
     /// Check a backup.
-    VerifyBackup {
-        /// The backup's directory.
-        dir: PathBuf,
-        /// The directories of the earlier backups in its chain.
-        bases: Vec<PathBuf>,
-    },
+    VerifyBackup(kontiki_backup::Restore),
+    /// List the backups in a location.
+    ListBackups(kontiki_backup::Location),
     /// Create a new cluster from a backup.
     Restore(Restore),
     /// Create a new namespace from a backup.
@@ -414,9 +411,9 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
 }
 
 fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
-    let (from, bases) = (args.from, args.base);
+    let (from, is_chosen) = (source(args.from, args.base, args.at)?, args.at.is_some());
     let data = match (args.data, args.into, namespace) {
-        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, bases, name, replace: args.replace })),
+        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, is_chosen, name, replace: args.replace })),
         (Some(data), None, None) => data,
         _ => {
             return Err(Failure::usage(
@@ -429,14 +426,16 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
         keys => Some(Cut::at(&SettingList::Joined(keys), encoding)?),
     };
     let (replicas, cluster_name, level_max) = (args.replicas, args.cluster_name, args.level_max);
-    Ok(Task::Restore(Restore { cut, from, bases, data, replicas, cluster_name, level_max }))
+    Ok(Task::Restore(Restore { cut, from, is_chosen, data, replicas, cluster_name, level_max }))
 }
 
 fn backup(args: BackupArgs) -> Result<Task, Failure> {
     match (args.to, args.other) {
-        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup { dir, bases: base }),
+        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup(source(dir, base, None)?)),
+        (_, Some(BackupCommand::List { location })) => Ok(Task::ListBackups(location.location()?)),
         (Some(to), None) => {
-            Ok(Task::Backup(BackupTo { to, base: args.base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))
+            let (to, base) = (to.location()?, args.base.map(Place::location).transpose()?);
+            Ok(Task::Backup(BackupTo { to, base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))
         }
         (None, None) => Err(Failure::usage("say where the backup goes: --to DIR")),
     }
