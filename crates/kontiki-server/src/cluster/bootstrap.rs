@@ -81,7 +81,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
     if let Some(system) = system {
         let voters: Vec<_> = system.replicas.iter().map(|replica| replica.node).collect();
         let known = tokio::select! {
-            known = founding::is_to_begin(&this, &dir, &plan.members, &voters) => known,
+            known = founding::is_to_begin(&this, &dir, &plan.members, &voters, plan.is_list_plain) => known,
             () = this.stopping().cancelled() => return,
             why = cluster_to_join(&this, &plan) => return restored::give_way(&this, dir.clone(), why).await,
         };

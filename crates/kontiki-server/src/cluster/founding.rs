@@ -4,7 +4,8 @@
 //!
 //! ```text
 //!   no other voter knows of a cluster ──> it is being created: this node votes
-//!   some do not respond ──> after a timeout the rest start without them, unless they have seen a restored cluster
+//!   some do not respond ──> after a timeout the rest start without them, unless their list is plain or they have seen a
+//!                           restored cluster
 //!   one has the map ──> the cluster exists: this node votes once the map lists its store, and never if it lists another
 //! ```
 //!
@@ -56,14 +57,18 @@ type MemberReport = (NodeId, NodeStatus, PartitionMap);
 /// Waits until it is known whether the cluster has yet to be created, and what its id is. `voters` are the `members` that
 /// hold the system partition. If the cluster is to be created and this node is a voter, returns the voters that have
 /// responded. Returns `None` if the cluster exists and this node has received its map.
+///
+/// A list without ids (`is_list_plain`) may have grown since the cluster was created, so that its silent members are the whole
+/// cluster. All of its members must therefore respond.
 pub(crate) async fn is_to_begin(
     this: &ThisNode,
     dir: &Arc<dyn DataDir>,
     members: &[(NodeId, String)],
     voters: &[NodeId],
+    is_list_plain: bool,
 ) -> Option<BTreeMap<NodeId, NodeInfo>> {
     let others: Vec<_> = members.iter().filter(|(id, _)| *id != this.node()).collect();
-    let needs_all = !others.is_empty() && restored::was_seen(this, dir.clone()).await;
+    let needs_all = !others.is_empty() && (is_list_plain || restored::was_seen(this, dir.clone()).await);
     let (report_sender, mut report_receiver) = mpsc::channel(others.len().max(1));
     let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, &report_sender)).collect();
     let first_voter = voters.iter().min().copied();
@@ -79,6 +84,8 @@ pub(crate) async fn is_to_begin(
         let have_all_answered = founding.know_of_none.len() == others.len();
         let may_begin = voters.contains(&this.node())
             && enough(answered_voters, voters.len() - 1, is_late)
+            // The cluster may have raised its replication factor, and so have survived the loss of this sole voter's disk.
+            && (voters.len() > 1 || (founding.know_of_none.len() + 1) * 2 > members.len())
             && (have_all_answered || !needs_all);
         if may_begin && founding.settle_id(is_late || have_all_answered).await {
             let silent = others.iter().filter(|(id, _)| voters.contains(id) && !founding.know_of_none.contains_key(id));
@@ -97,6 +104,10 @@ pub(crate) async fn is_to_begin(
                 let first = others.iter().find(|(id, _)| Some(*id) == first_voter && !founding.know_of_none.contains_key(id));
                 if let Some((node, addr)) = first {
                     tracing::warn!(%node, addr, "the cluster waits for the member with the lowest id, which creates it; start that node");
+                } else if is_list_plain && needs_all {
+                    tracing::warn!("a cluster is created from members without ids only once all of them answer; start them");
+                } else if voters.len() == 1 && founding.know_of_none.len() < others.len() {
+                    tracing::warn!("the cluster is created only once a majority of the members answer");
                 } else if needs_all {
                     tracing::warn!("another member had a restored cluster, so this node waits for all members; start them");
                 }
