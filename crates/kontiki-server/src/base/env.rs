@@ -314,7 +314,12 @@ impl DataDir for LocalDir {
     fn set_aside(&self, folder: &str, files: &[String]) -> io::Result<()> {
         // The directory itself may be a mount point, so only its entries are moved.
         let (names, aside) = (names_in(&self.path)?, self.path.join(folder));
-        for earlier in names.iter().filter(|name| name.starts_with(FORMER_PREFIX) && *name != folder) {
+        // An operator's copy, whose name has another ending, is kept.
+        let is_former = |name: &str| {
+            let parts = name.strip_prefix(FORMER_PREFIX).and_then(|rest| rest.split_once('-'));
+            parts.is_some_and(|(node, store)| node.parse::<u64>().is_ok() && uuid::Uuid::try_parse(store).is_ok())
+        };
+        for earlier in names.iter().filter(|name| is_former(name) && *name != folder) {
             fs::remove_dir_all(self.path.join(earlier))?;
         }
         create_dir(&aside)?;

@@ -133,7 +133,7 @@ async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Result<(), String> {
         return Ok(());
     }
     let (store, cluster_name, members) = (identity.store, identity.cluster_name.clone(), this.map_copy().others(node));
-    let (readmitted, dir) = (Readmitted { node, store, cluster_name, members }, dir.clone());
+    let (readmitted, dir) = (Readmitted { node, store, cluster: identity.cluster, cluster_name, members }, dir.clone());
     match this.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
         Ok(()) => this.note_start_again(format!(
             "{node} was readmitted: start this node again, and it sets its data aside and joins as a new one"

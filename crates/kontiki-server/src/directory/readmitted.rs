@@ -8,7 +8,7 @@
 //!
 //! **Invariant:** the former member's data is only moved. It is deleted when the next node in this directory is readmitted.
 
-use kontiki_types::{Error, NodeId, StoreId};
+use kontiki_types::{ClusterId, Error, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use crate::base::env::DataDir;
@@ -37,6 +37,7 @@ const FILES: [&str; 9] = [
 pub(crate) struct Readmitted {
     pub node: NodeId,
     pub store: StoreId,
+    pub cluster: ClusterId,
     pub cluster_name: String,
     /// The addresses of the members. The node's options may name none.
     pub members: Vec<String>,
@@ -103,8 +104,8 @@ mod tests {
             fs::write(dir.path().join(part).join("file"), part).expect("written");
         }
         fs::write(dir.path().join(STARTS_FILE), "").expect("written");
-        let Identity { node, store, cluster_name, .. } = identity;
-        Readmitted { node, store, cluster_name, members: vec!["a:1".to_owned()] }.keep(dir).expect("kept");
+        let Identity { node, store, cluster, cluster_name, .. } = identity;
+        Readmitted { node, store, cluster, cluster_name, members: vec!["a:1".to_owned()] }.keep(dir).expect("kept");
         dir.path().join(format!("former-node-1-{store}"))
     }
 
@@ -144,7 +145,10 @@ mod tests {
         assert!(!resumes() && folder.path().join(IDENTITY_FILE).exists() && !folder.path().join(READMITTED_FILE).exists());
         assert!(first.exists());
 
+        let (copy, archive) = (first.with_extension("keep"), first.with_extension("tar"));
+        fs::create_dir(&copy).and_then(|()| fs::write(&archive, "")).expect("they are new");
         let second = readmit(dir.as_ref(), 4);
         assert!(resumes() && second.join("log/file").exists() && !first.exists());
+        assert!(copy.exists() && archive.exists(), "the operator's copies are kept");
     }
 }

@@ -21,7 +21,7 @@ use futures::StreamExt as _;
 use futures::future::{join_all, ready};
 use futures::stream::FuturesUnordered;
 use kontiki_client::{ClientOptions, ClusterChange, Dial, Endpoint, Join, Joined, Remote};
-use kontiki_types::{CallError, Denial, Error, ErrorKind, Level, NodeId, NodeState, StoreId};
+use kontiki_types::{CallError, ClusterId, Denial, Error, ErrorKind, Level, NodeId, NodeState, Reject, StoreId};
 use tokio::time::{Instant, sleep};
 
 use crate::base::env::{DataDir, Env};
@@ -29,7 +29,7 @@ use crate::base::options::{DEFAULT_CLUSTER_NAME, NodeOptions};
 use crate::base::remote::remote;
 use crate::cluster::rivals::{self, Rival};
 use crate::cluster::{founding, readmission, restored};
-use crate::directory::cluster_ids::{cluster_id, may_be_same};
+use crate::directory::cluster_ids::{cluster_id, is_derived, may_be_same};
 use crate::directory::identity::Identity;
 use crate::directory::readmitted::Readmitted;
 use crate::services::http::Probes;
@@ -109,6 +109,11 @@ impl Newcomer<'_> {
             addrs.join(", ")
         );
         tracing::info!("this node is new, and {why}");
+        if let [sole] = &addrs[..] {
+            tracing::warn!(
+                "members lists only {sole}, which would create a second cluster if it lost its disk; list three nodes"
+            );
+        }
         let mut requests = Requests::new(self.env, &addrs, join, Patience::UntilReadmitted);
         let (mut probe_at, mut warn_at) = (Instant::now() + PROBE_EVERY, Instant::now() + PROBE_EVERY);
         loop {
@@ -138,11 +143,11 @@ impl Newcomer<'_> {
         let Self { env, dir, probes, .. } = *self;
         let others = restored::others(&options.members, options.node_id);
         let former = Some(options.node_id).filter(|_| !options.members.is_empty());
-        if let Some(Readmitted { cluster_name, members, .. }) = &self.readmitted {
+        if let Some(Readmitted { cluster, cluster_name, members, .. }) = &self.readmitted {
             let all: BTreeSet<&String> = members.iter().chain(&others).chain(&options.join).collect();
             let addrs: Vec<String> = all.into_iter().filter(|addr| **addr != join.addr).cloned().collect();
             let join = Join { cluster_name: cluster_name.clone(), ..join };
-            return Ok(Some((ask(env, &addrs, join, Patience::Unlimited, probes).await?, former)));
+            return Ok(Some((ask(env, &addrs, join, Patience::ForCluster(*cluster), probes).await?, former)));
         }
         if !options.join.is_empty() {
             return Ok(Some((ask(env, &options.join, join, Patience::Limited, probes).await?, None)));
@@ -183,7 +188,11 @@ pub(super) async fn check_cluster(
     let others = options.members.iter().filter(|member| member.0 != options.node_id && !identity.members.contains(member));
     // An empty member that has yet to join a restored cluster may be waiting to create a new one. It gives up once this node
     // serves, so ignore it. So does an empty node whose plain list is not the one that the cluster was created with.
-    let ignores_empty = if options.members.is_empty() { finds_itself } else { restored::began_alone(identity.cluster) };
+    let ignores_empty = if options.members.is_empty() {
+        finds_itself && !is_derived(identity.cluster)
+    } else {
+        restored::began_alone(identity.cluster)
+    };
     let asked = others.map(|(_, addr)| addr).chain(&options.join).map(|addr| async move {
         let member = remote(&env.dial, addr, None, &ClientOptions::default()).ok()?;
         let status = member.status(MOMENT).await.ok().filter(|status| !(ignores_empty && status.partitions.is_empty()))?;
@@ -287,9 +296,10 @@ async fn ask(env: &Env, addrs: &[String], join: Join, patience: Patience, probes
 enum Patience {
     /// It gives up after [`JOIN_TIMEOUT`].
     Limited,
-    Unlimited,
-    /// Like `Unlimited`. At the address of a former member, it also waits for an operator to readmit that address.
+    /// It never gives up. At the address of a former member, it also waits for an operator to readmit that address.
     UntilReadmitted,
+    /// Like `UntilReadmitted`, but it joins only this cluster.
+    ForCluster(ClusterId),
 }
 
 /// The requests of one node to join.
@@ -321,7 +331,8 @@ impl<'a> Requests<'a> {
     async fn round(&mut self) -> Result<Option<Joined>, Error> {
         let (was_held_back, mut untrusted) = (std::mem::take(&mut self.is_held_back), 0);
         for addr in self.addrs {
-            let node = remote(&self.env.dial, addr, None, &ClientOptions::default()).map_err(Error::from)?;
+            let cluster = if let Patience::ForCluster(cluster) = self.patience { Some(cluster) } else { None };
+            let node = remote(&self.env.dial, addr, cluster, &ClientOptions::default()).map_err(Error::from)?;
             match self.attempt(&node).await {
                 Ok(Some(joined)) => return Ok(Some(joined)),
                 Ok(None) if self.is_held_back => {
@@ -341,6 +352,8 @@ impl<'a> Requests<'a> {
                         return Err(Error::new(ErrorKind::Config, format!("this node cannot join: {}", self.last)));
                     }
                 }
+                // An address that a readmitted node remembers may belong to another cluster by now.
+                Err(other @ CallError::Reject(Reject::OtherCluster { .. })) if cluster.is_some() => self.last = other.to_string(),
                 Err(reject @ (CallError::Reject(_) | CallError::Denied(_))) => {
                     let message = format!("{addr} refuses this node: {reject}");
                     return Err(Error::with_source(ErrorKind::Config, message, reject));
@@ -357,7 +370,7 @@ impl<'a> Requests<'a> {
     }
 
     async fn attempt(&mut self, node: &Remote) -> Result<Option<Joined>, CallError> {
-        if self.patience == Patience::UntilReadmitted {
+        if self.patience != Patience::Limited {
             let map = node.map(ATTEMPT_TIMEOUT).await?;
             if map.partitions.is_empty() {
                 return Err(CallError::unavailable("the cluster has not been created yet"));

@@ -104,7 +104,9 @@ impl MemberList {
         dial: &Arc<dyn Dial>,
         listener: &mut dyn Listener,
     ) -> Result<(), Error> {
-        if self.own.is_none() && known.as_ref().is_none_or(|known| known.is_restored()) {
+        // Only a directory that was created from this list remembers its address in it.
+        let needs_address = |known: &Identity| known.is_restored() || known.former.is_some() || self.id_of(known).is_none();
+        if self.own.is_none() && known.as_deref().is_none_or(needs_address) {
             let found = tokio::select! {
                 found = self.probe(dial, store) => found,
                 never = answer_probes(listener, store) => match never {},
