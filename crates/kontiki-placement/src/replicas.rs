@@ -77,8 +77,19 @@ pub(crate) fn resize(view: &View) -> Option<Step> {
         // Shrink only if there are more replicas than the replication factor. If the replicas merely outnumber the nodes that are
         // currently available, they are kept, because the other nodes may return.
         let too_many = most > 0 && has > most && is_calm(view);
-        too_many.then(|| surplus(view, descriptor)).flatten().map(|replica| step(descriptor, &[], &[replica]))
+        too_many.then(|| shrink(view, descriptor)).flatten()
     })
+}
+
+/// Removes one surplus replica, or both of them if one of three is to remain, because two voters stop when either fails.
+fn shrink(view: &View, descriptor: &Descriptor) -> Option<Step> {
+    let mut removed = vec![surplus(view, descriptor)?];
+    if (descriptor.replicas.len(), view.most(descriptor)) == (3, 1) {
+        let mut rest = descriptor.clone();
+        rest.replicas.retain(|replica| replica.id != removed[0].id);
+        removed.extend(surplus(view, &rest));
+    }
+    Some(step(descriptor, &[], &removed))
 }
 
 /// Adds one replica, provided that there are nodes for the next odd number of replicas. A sole replica gets both others at once,

@@ -32,12 +32,14 @@ impl Replication {
 
     /// Returns the replication factor of a partition, which is the highest that applies to any of its keys. All calls depend on
     /// the system partition, so it has the highest factor in the cluster.
+    #[doc(hidden)]
     pub fn of_partition(&self, descriptor: &Descriptor) -> u32 {
         factor_of(self.cluster, &self.namespaces, descriptor)
     }
 
     /// Returns how many replicas a partition gets in a cluster of `nodes` nodes. It is its replication factor, or the highest odd
     /// number that the nodes allow.
+    #[doc(hidden)]
     pub fn possible(&self, descriptor: &Descriptor, nodes: usize) -> usize {
         odd(nodes.min(self.of_partition(descriptor) as usize))
     }

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::{fewest_conflicts, fill_caught_up};
-use crate::world::{carry_out, conflicts, nodes};
+use crate::world::{carry_out, conflicts};
 
 const STEPS_MAX: usize = 600;
 
@@ -45,10 +45,12 @@ fn settle(view: &mut View) -> Result<(), TestCaseError> {
         if let Step::ChangeReplicas { partition, add, remove, .. } = &step {
             let before = view.map.get(*partition).ok_or_else(|| TestCaseError::fail("no such partition"))?;
             let adds_max = if before.replicas.len() == 1 { 2 } else { 1 };
-            prop_assert!(add.len() <= adds_max && remove.len() <= 1, "{:?} of {:?}", step, before);
+            let removes_max = if before.replicas.len() == 3 && add.is_empty() { 2 } else { 1 };
+            prop_assert!(add.len() <= adds_max && remove.len() <= removes_max, "{:?} of {:?}", step, before);
             let works = |node: NodeId| view.alive.contains(&node) && !view.stopped.contains(&(*partition, node));
             let drops_a_sound_one = add.is_empty() && remove.iter().filter_map(|id| before.node_of(*id)).any(works);
-            prop_assert!(!drops_a_sound_one || nodes(before).into_iter().all(works), "{:?} of {:?}", step, before);
+            let mut staying = before.replicas.iter().filter(|replica| !remove.contains(&replica.id));
+            prop_assert!(!drops_a_sound_one || staying.all(|replica| works(replica.node)), "{:?} of {:?}", step, before);
         }
         carry_out(view, &step).map_err(|why| TestCaseError::fail(format!("{step:?}: {why}")))?;
     }

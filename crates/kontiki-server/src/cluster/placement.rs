@@ -156,6 +156,13 @@ impl Driver {
             self.wanted = Some(step);
             return POLL_EVERY;
         }
+        // A deposed or lagging leader may know a replication factor that has since been raised.
+        if matches!(&step, Step::ChangeReplicas { add, .. } if add.is_empty()) {
+            let is_confirmed = access_change::newest(&self.this).await.is_ok();
+            if !is_confirmed || !self.this.held(system).await.is_ok_and(|now| now.replication == held.replication) {
+                return POLL_SOON;
+            }
+        }
         if self.nodes == nodes_before {
             self.carry_out(system, &view, step).await;
         }
