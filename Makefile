@@ -111,7 +111,7 @@ chaos-all: setup ## Ten minutes of each nemesis, then thirty of all combined: mo
 
 alerts: ## Test the alerting rules in deploy/prometheus (needs promtool)
 	@command -v promtool >/dev/null || { echo "promtool is not installed: run 'apt install prometheus' as root, then 'make alerts' again."; exit 1; }
-	promtool check config deploy/prometheus/prometheus.yml
+	promtool check config deploy/prometheus/prometheus.yml deploy/prometheus/compose.yml
 	promtool test rules deploy/prometheus/alerts.test.yml
 
 alerts-drill: setup ## A real Prometheus scrapes three nodes with faults: alerts fire and clear, and the dashboard's queries return data (needs prometheus)

@@ -13,7 +13,7 @@ x-node: &node
     - --listen=0.0.0.0:7601
     - --http=0.0.0.0:7611
     - --http-open
-    - --members=1=n1:7601,2=n2:7601,3=n3:7601
+    - --members=n1:7601,n2:7601,n3:7601
   healthcheck:
     test: [CMD, kontiki, status, --local]
     interval: 5s

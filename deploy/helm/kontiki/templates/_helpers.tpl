@@ -67,7 +67,7 @@ cluster. So once such a cluster has grown, its pods only join.
 {{- $peers := list }}
 {{- range $ordinal := until ($joins | ternary 3 $founders) }}
 {{- $address := printf "%s-%d.%s:7601" (include "kontiki.fullname" $) $ordinal (include "kontiki.domain" $) }}
-{{- $peers = append $peers ($joins | ternary $address (printf "%d=%s" (add1 $ordinal) $address)) }}
+{{- $peers = append $peers $address }}
 {{- end }}
 {{- printf "--%s=%s" ($joins | ternary "join" "members") (join "," $peers) }}
 {{- end }}
