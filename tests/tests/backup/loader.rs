@@ -115,6 +115,12 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
     assert!(plain.delete(found[1].key.clone()).await.expect("delete").existed);
 
     until("the row expires", async || timed.get("brief").await.expect("get").is_none()).await;
+    let timed = timed.namespace_id();
+    node.stop().await;
+
+    // Reading a remaining TTL needs a newer level.
+    let (node, client) = start(folder.path(), Level::NEWEST).await;
+    let timed = client.in_namespace(timed);
     assert!(matches!(timed.ttl("for ever").await.expect("ttl"), Some(Ttl::Unlimited)));
     let left = timed.ttl("long").await.expect("ttl");
     assert!(matches!(left, Some(Ttl::Remaining(left)) if HOUR / 2 < left && left < HOUR), "{left:?}");
