@@ -84,8 +84,6 @@ pub(crate) async fn is_to_begin(
         let have_all_answered = founding.know_of_none.len() == others.len();
         let may_begin = voters.contains(&this.node())
             && enough(answered_voters, voters.len() - 1, is_late)
-            // The cluster may have raised its replication factor, and so have survived the loss of this sole voter's disk.
-            && (voters.len() > 1 || (founding.know_of_none.len() + 1) * 2 > members.len())
             && (have_all_answered || !needs_all);
         if may_begin && founding.settle_id(is_late || have_all_answered).await {
             let silent = others.iter().filter(|(id, _)| voters.contains(id) && !founding.know_of_none.contains_key(id));
@@ -106,8 +104,6 @@ pub(crate) async fn is_to_begin(
                     tracing::warn!(%node, addr, "the cluster waits for the member with the lowest id, which creates it; start that node");
                 } else if is_list_plain && needs_all {
                     tracing::warn!("a cluster is created from members without ids only once all of them answer; start them");
-                } else if voters.len() == 1 && founding.know_of_none.len() < others.len() {
-                    tracing::warn!("the cluster is created only once a majority of the members answer");
                 } else if needs_all {
                     tracing::warn!("another member had a restored cluster, so this node waits for all members; start them");
                 }

@@ -103,7 +103,7 @@ impl Newcomer<'_> {
         };
         let (addrs, join) = (options.join.clone(), self.request(options, listening));
         let why = format!(
-            "its address {} is not in members ({}), so it creates no cluster and waits to join one there; if it is meant to be a \
+            "its address {} is not in members ({}), so it waits to join a cluster there; if it is meant to be a \
              founding member, correct advertise or members",
             join.addr,
             addrs.join(", ")
@@ -123,6 +123,14 @@ impl Newcomer<'_> {
             }
             if Instant::now() >= probe_at && !requests.is_held_back {
                 list.own = list.probe(self.bare_dial, self.store).await;
+                if list.own.is_none() && requests.since.elapsed() >= MEMBERS_TIMEOUT {
+                    list.own = list.missing_first(&self.env.dial).await;
+                    if let Some(first) = list.own {
+                        tracing::warn!(
+                            "this node is {first}, because it has no node_id and nobody answers at that member's address"
+                        );
+                    }
+                }
                 if list.own.is_some() {
                     list.apply(list.own, options);
                     self.list = Some(list);

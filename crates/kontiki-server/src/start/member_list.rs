@@ -4,6 +4,7 @@
 //! ```text
 //!   its address is listed, or a listed address leads to its port ──> `node_id` and `members`
 //!   it is not listed, or its directory does not come from this list ──> `join`
+//!   it is not listed, and nobody else is member 1 of a list with ids ──> member 1, the default id
 //! ```
 
 use std::collections::BTreeSet;
@@ -14,13 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::Dial;
+use kontiki_client::{ClientOptions, Dial, Endpoint as _};
 use kontiki_types::{Error, ErrorKind, NodeId, StoreId, address};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
 use crate::base::env::Listener;
 use crate::base::options::NodeOptions;
+use crate::base::remote::remote;
 use crate::directory::identity::Identity;
 
 /// The id of a node whose options give none.
@@ -152,6 +154,22 @@ impl MemberList {
     /// gives the id, and its empty directory joins without a readmission.
     pub(super) fn is_first_by_default(&self) -> bool {
         !self.is_plain && self.own == Some(FIRST)
+    }
+
+    /// Returns member 1 of a numbered list if the cluster is waiting for it: its address is silent, and with it a majority of
+    /// the members know of no cluster. Member 1 needs no id, and may be unable to reach its own listed address, as behind NAT.
+    pub(super) async fn missing_first(&self, dial: &Arc<dyn Dial>) -> Option<NodeId> {
+        if self.is_plain || self.members[0].0 != FIRST {
+            return None;
+        }
+        let asked = self.members.iter().map(|(_, addr)| async move {
+            let map = remote(dial, addr, None, &ClientOptions::default()).ok()?.map(PROBE_TIMEOUT).await.ok()?;
+            Some(!map.partitions.is_empty())
+        });
+        let has_cluster = join_all(asked).await;
+        let waiting = has_cluster.iter().flatten().count();
+        let is_missing = has_cluster[0].is_none() && !has_cluster.contains(&Some(true)) && (waiting + 1) * 2 > self.members.len();
+        is_missing.then_some(FIRST)
     }
 
     /// Returns the entry whose address leads to this node's port, on which [`answer_probes`] must be running. This recognizes a

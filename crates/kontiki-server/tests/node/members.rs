@@ -69,3 +69,24 @@ async fn nodes_with_a_longer_plain_list_join_the_cluster_instead_of_creating_one
     assert_eq!(row.expect("it is the same cluster").value, "v");
     stop(nodes).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_an_id_is_member_1_although_it_cannot_reach_its_listed_address() {
+    let (root, addrs) = (tempfile::tempdir().expect("a folder"), free_addrs(2));
+    let builder = Node::builder(root.path()).listen(&addrs[0]).members([(NodeId(1), addrs[1].clone())]);
+    for _ in ["new", "restarted"] {
+        let node = timeout(2 * PATIENCE, builder.clone().start()).await.expect("in time").expect("it starts");
+        node.client().with_timeout(PATIENCE).put("k", "v").await.expect("put");
+        assert_eq!((node.id(), node.status().node.addr), (NodeId(1), addrs[1].clone()));
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_sole_voter_of_a_list_with_ids_creates_the_cluster_alone() {
+    let (root, addrs) = (tempfile::tempdir().expect("a folder"), free_addrs(3));
+    let members = (1..).map(NodeId).zip(addrs.clone());
+    let node = Node::builder(root.path()).listen(&addrs[0]).members(members).replicas(1).start().await.expect("it starts");
+    node.client().with_timeout(PATIENCE).put("k", "v").await.expect("put");
+    node.stop().await;
+}
