@@ -90,4 +90,8 @@ pub trait Guard: Send + Sync + 'static {
 
     /// Returns the credential that the guard presents.
     fn own(&self) -> Own;
+
+    /// Lets this guard's later handshakes fall back to TLS 1.2, which is the newest version that some releases of etcd and of its
+    /// clients speak. Never call it on a guard for Kontiki's own protocols.
+    fn allow_tls12(&self) {}
 }

@@ -1,4 +1,5 @@
-//! TLS 1.3 for nodes and clients, and the credentials that it needs.
+//! TLS for nodes and clients, and the credentials that it needs. Only connections with etcd and its clients may use TLS 1.2. All
+//! others use TLS 1.3.
 //!
 //! ```text
 //!   guard         the interface: wraps a connection, and reports what the peer has proven

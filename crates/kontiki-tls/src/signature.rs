@@ -68,6 +68,13 @@ pub(crate) fn check_key(certificate: &Parsed, algorithms: Algorithms) -> Result<
     }
 }
 
+/// Returns whether the certificate's key signed a message, by any of the algorithms that fit that key.
+pub(crate) fn has_signed(certificate: &Parsed, message: &[u8], signature: &[u8], algorithms: Algorithms) -> bool {
+    let key = value(&certificate.certificate.tbs_certificate.subject_public_key_info.algorithm);
+    let mut fitting = algorithms.iter().filter(|one| one.public_key_alg_id().as_ref() == key);
+    fitting.any(|one| one.verify_signature(certificate.raw_key(), message, signature).is_ok())
+}
+
 /// Returns whether the issuer's key signed the certificate. Fails if no accepted algorithm can verify the signature.
 pub(crate) fn is_signed_by(certificate: &Parsed, issuer: &Parsed, algorithms: Algorithms) -> Result<bool, String> {
     let whole = &certificate.certificate;

@@ -3,6 +3,7 @@
 //! current certificates.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
 use futures::FutureExt as _;
@@ -17,20 +18,20 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::version::TLS13;
+use rustls::version::{TLS12, TLS13};
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, ServerConfig,
-    SignatureScheme,
+    SignatureScheme, SupportedProtocolVersion,
 };
 use tokio::io::BufReader;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificates::{self, Certificates, Loaded};
-use crate::guard::{Credentials, Guard, Io, Own, READ_BUFFER_BYTES};
+use crate::guard::{Credentials, Guard, Io, NodeCredentials, Own, READ_BUFFER_BYTES};
 use crate::issue::{DAY_MS, Holder, NODE_HOST, YEAR_MS};
 use crate::line::config;
 use crate::path::Usage;
-use crate::signature::check_key;
+use crate::signature::{check_key, has_signed};
 use crate::verify::Trust;
 use crate::x509::Parsed;
 
@@ -42,11 +43,13 @@ const AGAIN_AFTER_MS: u64 = 1000;
 
 type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// A guard that secures connections with TLS 1.3, using the given credentials.
+/// A guard that secures connections with TLS, using the given credentials. It requires TLS 1.3 until [`Guard::allow_tls12`] is
+/// called.
 pub struct Tls {
     credentials: Credentials,
     wall_ms: Clock,
     state: Mutex<State>,
+    allows_tls12: AtomicBool,
 }
 
 struct State {
@@ -58,11 +61,17 @@ struct State {
     failure: Option<Error>,
 }
 
-struct Built {
-    verifier: Arc<Verifier>,
+/// The configurations for one set of TLS versions.
+struct Configs {
     client: Arc<ClientConfig>,
     /// The server configuration, which only a node has.
     server: Option<Arc<ServerConfig>>,
+}
+
+struct Built {
+    verifier: Arc<Verifier>,
+    tls13: Configs,
+    with_tls12: Configs,
     own: Own,
     /// Whether the certificate's names identify a node to clients that connect to this node's own addresses.
     is_named: bool,
@@ -75,7 +84,7 @@ impl Built {
         if former.is_named && !self.is_named {
             return Err(config("the new certificate has no subjectAltName for the host of this node; issue it with one"));
         }
-        if self.server.is_some() && self.own.expires_ms <= Some(now_ms) && self.own.expires_ms < former.own.expires_ms {
+        if self.tls13.server.is_some() && self.own.expires_ms <= Some(now_ms) && self.own.expires_ms < former.own.expires_ms {
             return Err(config("the new certificate has expired; issue another"));
         }
         Ok(self)
@@ -92,7 +101,13 @@ impl Tls {
         };
         let files = credentials.certificates.as_ref().map(Certificates::loaded);
         let built = Arc::new(build(&credentials, files.as_deref(), &wall_ms)?);
-        Ok(Self { state: Mutex::new(State { built, files, at_ms: wall_ms(), failure: None }), credentials, wall_ms })
+        let state = Mutex::new(State { built, files, at_ms: wall_ms(), failure: None });
+        Ok(Self { state, credentials, wall_ms, allows_tls12: AtomicBool::new(false) })
+    }
+
+    /// Returns the configurations that this guard uses, and the oldest TLS version that they allow.
+    fn configs<'b>(&self, built: &'b Built) -> (&'b Configs, &'static str) {
+        if self.allows_tls12.load(Ordering::Relaxed) { (&built.with_tls12, "1.2") } else { (&built.tls13, "1.3") }
     }
 
     fn current(&self) -> Arc<Built> {
@@ -177,37 +192,54 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock) -> 
         authority: trust.secret_authority().unwrap_or_default().to_vec(),
         warning: None,
     };
-    let (provider, unusable) = (trust.provider.clone(), |error| config(format!("TLS cannot be set up: {error}")));
     let verifier = Arc::new(Verifier { trust, wall_ms: wall_ms.clone() });
     let shown = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)));
-
-    let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]).map_err(unusable)?;
-    let client = client.dangerous().with_custom_certificate_verifier(verifier.clone());
-    let mut client = match shown.clone() {
-        Some(shown) => client.with_client_cert_resolver(shown),
-        None => client.with_no_client_auth(),
+    let configs = |versions: &[&'static SupportedProtocolVersion]| {
+        Configs::new(versions, &verifier, shown.clone(), credentials.node.as_ref())
+            .map_err(|error| config(format!("TLS cannot be set up: {error}")))
     };
-    (client.alpn_protocols, client.resumption) = (vec![b"h2".to_vec()], Resumption::disabled());
+    let (tls13, with_tls12) = (configs(&[&TLS13])?, configs(&[&TLS13, &TLS12])?);
+    Ok(Built { verifier, tls13, with_tls12, own, is_named })
+}
 
-    let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]).map_err(unusable)?;
-    let server = credentials.node.as_ref().zip(shown).map(|(node, shown)| {
-        let mut server = server.with_client_cert_verifier(verifier.clone()).with_cert_resolver(shown);
-        server.alpn_protocols = node.protocol.split(',').map(Into::into).collect();
-        (server.session_storage, server.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
-        Arc::new(server)
-    });
-    Ok(Built { verifier, client: Arc::new(client), server, own, is_named })
+impl Configs {
+    fn new(
+        versions: &[&'static SupportedProtocolVersion],
+        verifier: &Arc<Verifier>,
+        shown: Option<Arc<SingleCertAndKey>>,
+        node: Option<&NodeCredentials>,
+    ) -> Result<Self, rustls::Error> {
+        let provider = verifier.trust.provider.clone();
+        let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(versions)?;
+        let client = client.dangerous().with_custom_certificate_verifier(verifier.clone());
+        let mut client = match shown.clone() {
+            Some(shown) => client.with_client_cert_resolver(shown),
+            None => client.with_no_client_auth(),
+        };
+        (client.alpn_protocols, client.resumption) = (vec![b"h2".to_vec()], Resumption::disabled());
+
+        let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(versions)?;
+        let server = node.zip(shown).map(|(node, shown)| {
+            let mut server = server.with_client_cert_verifier(verifier.clone()).with_cert_resolver(shown);
+            server.alpn_protocols = node.protocol.split(',').map(Into::into).collect();
+            (server.session_storage, server.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+            Arc::new(server)
+        });
+        Ok(Self { client: Arc::new(client), server })
+    }
 }
 
 impl Guard for Tls {
     fn connect(&self, io: Box<dyn Io>, addr: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        let (connector, addr) = (TlsConnector::from(self.current().client.clone()), addr.to_owned());
+        let built = self.current();
+        let (configs, oldest) = self.configs(&built);
+        let (connector, addr) = (TlsConnector::from(configs.client.clone()), addr.to_owned());
         async move {
             let name = ServerName::try_from(host_of(&addr).to_owned()).or_else(|_| ServerName::try_from(NODE_HOST));
             let io = BufReader::with_capacity(READ_BUFFER_BYTES, io);
             match connector.connect(name.map_err(io::Error::other)?, io).await {
                 Ok(stream) => Ok(Box::new(stream) as Box<dyn Io>),
-                Err(error) => Err(explain(&addr, error)),
+                Err(error) => Err(explain(&addr, oldest, error)),
             }
         }
         .boxed()
@@ -215,9 +247,11 @@ impl Guard for Tls {
 
     fn accept(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>> {
         let built = self.current();
+        let (configs, oldest) = self.configs(&built);
+        let server = configs.server.clone();
         async move {
-            let server = built.server.clone().ok_or_else(|| io::Error::other("only a node accepts connections"))?;
-            let stream = TlsAcceptor::from(server).accept(io).await.map_err(explain_to_node)?;
+            let server = server.ok_or_else(|| io::Error::other("only a node accepts connections"))?;
+            let stream = TlsAcceptor::from(server).accept(io).await.map_err(|error| explain_to_node(oldest, error))?;
             let hosts: Vec<_> = members.iter().map(|addr| host_of(addr)).collect();
             let Verifier { trust, wall_ms } = built.verifier.as_ref();
             let proof = trust.prove(stream.get_ref().1.peer_certificates().unwrap_or_default(), &hosts, wall_ms());
@@ -236,10 +270,14 @@ impl Guard for Tls {
         let failure = self.state.lock().failure.as_ref().map(|error| format!("the former certificates stay in use: {error}"));
         Own { warning: failure.or(ending), ..own }
     }
+
+    fn allow_tls12(&self) {
+        self.allows_tls12.store(true, Ordering::Relaxed);
+    }
 }
 
-/// Converts a failed client handshake into a descriptive error.
-fn explain(addr: &str, error: io::Error) -> io::Error {
+/// Converts a failed client handshake into a descriptive error. `oldest` is the oldest TLS version that was offered.
+fn explain(addr: &str, oldest: &str, error: io::Error) -> io::Error {
     let (kind, why) = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => {
             (io::ErrorKind::PermissionDenied, format!("the certificate of {addr} {why}"))
@@ -249,7 +287,7 @@ fn explain(addr: &str, error: io::Error) -> io::Error {
             format!("{addr} speaks no TLS; start that node with a secret or certificate, or connect without any"),
         ),
         Some(rustls::Error::AlertReceived(AlertDescription::ProtocolVersion)) => {
-            (io::ErrorKind::PermissionDenied, format!("{addr} does not speak TLS 1.3; allow that version there"))
+            (io::ErrorKind::PermissionDenied, format!("{addr} does not speak TLS {oldest}; allow that version there"))
         }
         Some(other) => (io::ErrorKind::PermissionDenied, format!("the TLS handshake with {addr} failed: {other}")),
         None => return io::Error::new(error.kind(), format!("the connection ended in the TLS handshake: {error}")),
@@ -259,9 +297,9 @@ fn explain(addr: &str, error: io::Error) -> io::Error {
 
 /// Converts a failed server handshake into a descriptive error. The kind is `PermissionDenied` if the cause is a
 /// certificate or the TLS version, which the operator can fix.
-fn explain_to_node(error: io::Error) -> io::Error {
+fn explain_to_node(oldest: &str, error: io::Error) -> io::Error {
     use AlertDescription::{BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA, UnsupportedCertificate};
-    use rustls::PeerIncompatible::{SupportedVersionsExtensionRequired, Tls12NotOfferedOrEnabled};
+    use rustls::PeerIncompatible::{SupportedVersionsExtensionRequired, Tls12NotOffered, Tls12NotOfferedOrEnabled};
     let why = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => format!("the caller's certificate {why}"),
         Some(rustls::Error::AlertReceived(UnknownCA)) => {
@@ -275,8 +313,10 @@ fn explain_to_node(error: io::Error) -> io::Error {
         Some(rustls::Error::AlertReceived(BadCertificate | CertificateUnknown | UnsupportedCertificate)) => {
             "the caller has refused this node's certificate; its own error message says why".to_owned()
         }
-        Some(rustls::Error::PeerIncompatible(SupportedVersionsExtensionRequired | Tls12NotOfferedOrEnabled)) => {
-            "the caller does not speak TLS 1.3; allow that version there".to_owned()
+        Some(rustls::Error::PeerIncompatible(
+            SupportedVersionsExtensionRequired | Tls12NotOffered | Tls12NotOfferedOrEnabled,
+        )) => {
+            format!("the caller does not speak TLS {oldest}; allow that version there")
         }
         _ => return error,
     };
@@ -302,14 +342,31 @@ impl fmt::Debug for Verifier {
 
 type Signed = Result<HandshakeSignatureValid, rustls::Error>;
 
+fn wrong_key() -> rustls::Error {
+    refusal("does not belong to the key that has signed the handshake; give a matching pair".to_owned())
+}
+
 impl Verifier {
+    /// Parses the other end's certificate, and checks that its key is usable.
+    fn leaf(&self, certificate: &[u8]) -> Result<Parsed, rustls::Error> {
+        let leaf = Parsed::from_der(certificate).map_err(|error| refusal(format!("is not valid X.509: {error}")))?;
+        check_key(&leaf, self.trust.provider.signature_verification_algorithms.all).map_err(refusal)?;
+        Ok(leaf)
+    }
+
     /// Checks that the other end holds the key of its certificate.
     fn check_signature(&self, message: &[u8], certificate: &[u8], signature: &DigitallySignedStruct) -> Signed {
-        let algorithms = &self.trust.provider.signature_verification_algorithms;
-        let leaf = Parsed::from_der(certificate).map_err(|error| refusal(format!("is not valid X.509: {error}")))?;
-        check_key(&leaf, algorithms.all).map_err(refusal)?;
-        verify_tls13_signature_with_raw_key(message, &leaf.public_key.into(), signature, algorithms)
-            .map_err(|_| refusal("does not belong to the key that has signed the handshake; give a matching pair".to_owned()))
+        let (leaf, algorithms) = (self.leaf(certificate)?, &self.trust.provider.signature_verification_algorithms);
+        verify_tls13_signature_with_raw_key(message, &leaf.public_key.into(), signature, algorithms).map_err(|_| wrong_key())
+    }
+
+    /// Like [`Verifier::check_signature`], for TLS 1.2, where a signature scheme does not determine the curve. rustls's own check
+    /// would reject certificates of X.509 version 1, which are accepted with TLS 1.3.
+    fn check_tls12_signature(&self, message: &[u8], certificate: &[u8], signature: &DigitallySignedStruct) -> Signed {
+        let (leaf, schemes) = (self.leaf(certificate)?, self.trust.provider.signature_verification_algorithms.mapping);
+        let scheme = schemes.iter().find(|(scheme, _)| *scheme == signature.scheme);
+        let is_signed = scheme.is_some_and(|&(_, algorithms)| has_signed(&leaf, message, signature.signature(), algorithms));
+        is_signed.then(HandshakeSignatureValid::assertion).ok_or_else(wrong_key)
     }
 }
 
@@ -329,8 +386,8 @@ impl ServerCertVerifier for Verifier {
         }
     }
 
-    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> Signed {
-        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    fn verify_tls12_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
+        self.check_tls12_signature(message, leaf, signature)
     }
 
     fn verify_tls13_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
@@ -362,8 +419,8 @@ impl ClientCertVerifier for Verifier {
         Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> Signed {
-        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    fn verify_tls12_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
+        self.check_tls12_signature(message, leaf, signature)
     }
 
     fn verify_tls13_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
@@ -372,5 +429,24 @@ impl ClientCertVerifier for Verifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.trust.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+impl Tls {
+    /// Returns this guard as a program that speaks only TLS 1.2.
+    pub(crate) fn only_tls12(self) -> Self {
+        let files = self.credentials.certificates.as_ref().map(Certificates::loaded);
+        let own = identity(&self.credentials, files.as_deref(), (self.wall_ms)()).unwrap();
+        self.only_tls12_showing(own)
+    }
+
+    /// Like [`Tls::only_tls12`], with another certificate and key.
+    pub(crate) fn only_tls12_showing(mut self, shown: Option<Arc<CertifiedKey>>) -> Self {
+        let built = Arc::get_mut(&mut self.state.get_mut().built).unwrap();
+        let shown = shown.map(|shown| Arc::new(SingleCertAndKey::from(shown)));
+        built.with_tls12 = Configs::new(&[&TLS12], &built.verifier, shown, self.credentials.node.as_ref()).unwrap();
+        self.allow_tls12();
+        self
     }
 }

@@ -66,7 +66,9 @@ fn channel(
             return Err(wrong("would be called without TLS although --from-ca is given; give https://, or no authority"));
         }
         ("https" | "", Some(files)) => {
-            Some(dial.guard(Credentials { certificates: Some(files.clone()), ..Credentials::default() })?)
+            let guard = dial.guard(Credentials { certificates: Some(files.clone()), ..Credentials::default() })?;
+            guard.allow_tls12();
+            Some(guard)
         }
         ("https", None) => return Err(wrong("speaks TLS; give the authority of its certificate (--from-ca)")),
         _ => return Err(wrong("has an unknown scheme; give http or https")),

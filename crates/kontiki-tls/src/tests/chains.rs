@@ -3,9 +3,11 @@
 
 use kontiki_types::access::{Caller, Proof};
 use kontiki_types::limits::CHAIN_SIGNATURES_MAX;
+use rustls::sign::CertifiedKey;
 
 use super::forge::{CLIENT_AUTH, Draft, Key, SERVER_AUTH, der, issued, pem, signed};
 use super::{as_node, client, day, meet, node, of_files};
+use crate::certificates::identity;
 use crate::issue::DAY_MS;
 use crate::{Credentials, Guard as _, Issued, Pem, Tls};
 
@@ -56,6 +58,34 @@ fn node_draft() -> Draft {
 #[track_caller]
 fn assert_says(text: &str, words: &str) {
     assert!(text.contains(words), "{text}");
+}
+
+#[test]
+fn tls_1_2_is_spoken_only_where_it_is_allowed_and_proves_the_same_names() {
+    let company = Company::new(&[]);
+    let with_key = |algorithm| Draft { key: Key::of_openssl(algorithm), ..Draft::leaf("ann") };
+    let others = ["RSA", "ED25519", "EC -pkeyopt ec_paramgen_curve:P-384"].map(with_key);
+    for leaf in others.into_iter().chain([Draft::version_1("ann")]) {
+        let (old, server) = (client(company.holder(&[&leaf])).only_tls12(), company.node(0));
+        assert_says(&meet(&old, &server).unwrap_err(), "does not speak TLS 1.2");
+        server.allow_tls12();
+        assert_eq!(meet(&old, &server).unwrap().caller, Caller::Certified(vec!["ann".into()]));
+    }
+    let (caller, old) = (client(company.holder(&[&Draft::leaf("ann")])), company.node(0).only_tls12());
+    assert_says(&meet(&caller, &old).unwrap_err(), "does not speak TLS 1.3");
+    caller.allow_tls12();
+    assert_eq!(meet(&caller, &old).unwrap().caller, Caller::Certified(vec!["ann".into()]));
+}
+
+#[test]
+fn tls_1_2_refuses_a_certificate_whose_key_the_caller_lacks() {
+    let company = Company::new(&[]);
+    let [ann, bob] = ["ann", "bob"].map(|name| identity(&issued(&[&Draft::leaf(name), &company.root])).unwrap());
+    let mismatched = CertifiedKey::new(ann.cert.clone(), bob.key.clone());
+    let (old, server) =
+        (client(company.holder(&[&Draft::leaf("bob")])).only_tls12_showing(Some(mismatched.into())), company.node(0));
+    server.allow_tls12();
+    assert!(meet(&old, &server).is_err());
 }
 
 #[test]
