@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kontiki_storage::schema::Key;
 use kontiki_types::pinned::{
     Answer, Body, Change, Delete, Event, History, Import, Op, Pair, PinnedStep, Put, Query, Range, Refusal, Revision,
 };
@@ -39,6 +40,15 @@ impl Store {
         self.0.machines[&PARTITION].reader().query(&query, None).unwrap()
     }
 
+    /// Returns the total size, after a new count if the replica needs one.
+    fn total_bytes(&self) -> u64 {
+        let (reader, mut begun) = (self.0.machines[&PARTITION].reader(), None);
+        while reader.needs_recount() {
+            begun = reader.recount(begun).unwrap();
+        }
+        reader.total_bytes().unwrap()
+    }
+
     /// Returns all events of a range from a revision on, and the number of pages needed.
     fn history(&self, range: &KeyRange, mut from: Revision, with_previous: bool) -> (Vec<Event>, usize) {
         let (mut all, mut pages, upto) = (Vec::new(), 0, self.ask(Query::Members).revision);
@@ -66,6 +76,11 @@ fn delete(range: KeyRange) -> Change {
 
 const GRANT: Change = Change::Grant { lease: LEASE, ttl_ms: 1000 };
 
+fn record_bytes(pair: &Pair) -> u64 {
+    let key = Key::Data { key: key::internal(NamespaceId(2), &pair.key), version: Version(1) }.encode();
+    (key.len() + if pair.is_deleted() { 3 } else { 27 + pair.value.len() }) as u64
+}
+
 #[derive(Default)]
 struct Model {
     pairs: BTreeMap<Bytes, Pair>,
@@ -92,6 +107,14 @@ impl Model {
         (gone, self.pairs) = std::mem::take(&mut self.pairs).into_iter().partition(|(_, pair)| is_meant(pair));
         self.events
             .extend(gone.into_iter().map(|(key, pair)| Event { pair: Pair::deleted(key, modified), previous: Some(pair) }));
+    }
+
+    /// Returns the size of the records of all events after the compacted revision, and of the pairs at that revision.
+    fn total_bytes(&self) -> u64 {
+        let (old, new): (Vec<&Pair>, Vec<&Pair>) =
+            self.events.iter().map(|event| &event.pair).partition(|pair| pair.modified <= self.compacted);
+        let base: BTreeMap<_, _> = old.into_iter().map(|pair| (&pair.key, pair)).collect();
+        base.into_values().filter(|pair| !pair.is_deleted()).chain(new).map(record_bytes).sum()
     }
 
     fn history(&self, range: &KeyRange, from: Revision) -> Vec<Event> {
@@ -138,6 +161,7 @@ proptest! {
             };
             store.apply(None, changes);
             prop_assert_eq!(store.history(&range, revision, true).0, model.history(&range, revision));
+            prop_assert_eq!(store.total_bytes(), model.total_bytes());
         }
         let mut asked = Range { range: KeyRange::all(), revision: model.revision(), limit: 1, ..Range::default() };
         for (at, pair) in model.pairs.values().enumerate() {
@@ -147,6 +171,23 @@ proptest! {
         }
         store.0.check_follower();
     }
+}
+
+#[test]
+fn a_count_in_steps_misses_no_write_and_no_compaction() {
+    let (mut store, value) = (Store::new(), Bytes::from(vec![7; 1 << 20]));
+    let overwrite = |count: usize| (0..count).map(|_| put(key_at(0), value.clone(), 0)).collect::<Vec<_>>();
+    let one = record_bytes(&Pair { key: key_at(0), value: value.clone(), version: 1, ..Pair::default() });
+    store.apply(None, overwrite(10));
+    let reader = store.0.machines[&PARTITION].reader();
+    let begun = reader.recount(None).unwrap();
+    assert!(begun.is_some() && reader.total_bytes().is_none());
+    store.apply(None, [put(key_at(1), value.clone(), 0), Change::Compact(12)]);
+    assert!(reader.recount(begun).unwrap().is_none());
+    assert_eq!((reader.total_bytes(), reader.needs_recount()), (Some(11 * one), true));
+    assert_eq!(store.total_bytes(), 2 * one);
+    store.apply(None, overwrite(1));
+    assert_eq!((reader.total_bytes(), reader.needs_recount()), (Some(3 * one), false));
 }
 
 proptest! {

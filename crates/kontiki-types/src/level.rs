@@ -79,8 +79,11 @@ impl Level {
     pub const REPLICA_CHECKS: Self = Self(14);
     /// Changes of the replication factor and readmission: their gRPC calls and system keys, and the file `READMITTED`.
     pub const MEMBERSHIP: Self = Self(15);
+    /// Limits of pinned (etcd-compatible) namespaces: transactions and import steps beyond the default limits, the larger log
+    /// entries and messages that carry them, and the quota `total_bytes`.
+    pub const ETCD_LIMITS: Self = Self(16);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self::MEMBERSHIP;
+    pub const NEWEST: Self = Self::ETCD_LIMITS;
 }
 
 /// A node that announces no level supports only the first level.

@@ -181,8 +181,9 @@ pub const LINK_ANSWERS_MAX: usize = 1024;
 /// other groups. Larger amounts are sent and applied separately, so that small writes wait for only about a millisecond of
 /// another group's work.
 pub const SHARED_BYTES_MAX: usize = 128 * 1024;
-/// The maximum size of an encoded log entry accepted from a peer or from disk: one request, its framing, and slack.
-pub const LOG_RECORD_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
+/// The maximum size of an encoded log entry accepted from a peer or from disk: the largest change, its framing, and slack.
+/// Below cluster level 16, no entry exceeds `MESSAGE_BYTES_MAX`.
+pub const LOG_RECORD_BYTES_MAX: usize = PINNED_CHANGE_BYTES_MAX + 1024 * 1024;
 /// The maximum size of a gRPC message between nodes: a nearly full `AppendEntries` request, plus the largest log entry, plus
 /// framing.
 pub const PEER_MESSAGE_BYTES_MAX: usize = APPEND_BYTES_MAX + LOG_RECORD_BYTES_MAX + 256 * 1024;
@@ -266,20 +267,29 @@ pub const TAIL_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// caches and the largest request.
 pub const MEMORY_BYTES_MIN: usize = 128 * 1024 * 1024;
 
-/// The maximum number of operations in an etcd transaction, which is etcd's default. Each nesting level counts with the longest
-/// of its comparison, success and failure lists, and the levels are summed.
+/// The default limit on the operations in an etcd transaction, as in etcd, and the maximum depth of its nesting. Each nesting
+/// level counts with the longest of its comparison, success and failure lists, and the levels are summed.
 pub const PINNED_OPS_MAX: usize = 128;
-/// The maximum payload size of an etcd transaction in the Raft log. It exceeds etcd's wire limit of 1.5 MiB because a request is
-/// larger in the log, where each single key counts as a range with two bounds.
+/// The highest value to which a node can raise `PINNED_OPS_MAX`. Part of the replicated format.
+pub const PINNED_RAISED_OPS_MAX: usize = 64 * 1024;
+/// The highest value to which a node can raise the size limit of etcd requests, and the maximum size of a key with its value.
+/// Every replica holds several copies of a request in memory, and the partition's other writes wait while it is replicated. Part
+/// of the replicated format.
+pub const PINNED_RAISED_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The maximum payload size of an etcd transaction or an import step in the Raft log. It exceeds the limit on requests because a
+/// request is larger in the log, where each single key counts as a range with two bounds. Part of the replicated format.
+pub const PINNED_CHANGE_BYTES_MAX: usize = PINNED_RAISED_BYTES_MAX + 8 * 1024 * 1024;
+/// The maximum size of a key in a pinned (etcd-compatible) namespace. Below cluster level 16, it is also the maximum payload size
+/// of an etcd transaction in the Raft log.
 pub const PINNED_REQUEST_BYTES_MAX: usize = REQUEST_BYTES_MAX;
-/// The maximum total number of items in the repeated fields of one etcd request, checked before the request is decoded. A nested
-/// transaction exceeds `PINNED_REQUEST_BYTES_MAX` before it has this many items.
+/// The maximum total number of items in the repeated fields of one etcd request, checked before the request is decoded. A node
+/// with a raised limit on operations allows three items per operation, if that is more.
 pub const PINNED_ITEMS_MAX: usize = 48 * 1024;
 /// The maximum total size of the key-value pairs that one call on a pinned (etcd-compatible) namespace reads into memory. It is
 /// half of the response size that etcd's clients accept.
 pub const PINNED_ANSWER_BYTES_MAX: usize = 1024 * 1024 * 1024;
-/// The maximum size of one batch of an import into a pinned (etcd-compatible) namespace. Each imported key-value pair must later
-/// fit by itself in a response of `ANSWER_BYTES_MAX`.
+/// The maximum size of one batch of an import into a pinned (etcd-compatible) namespace below cluster level 16. There, each
+/// imported key-value pair must later fit by itself in a response of `ANSWER_BYTES_MAX`.
 pub const PINNED_IMPORT_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64 * 1024;
 /// The maximum number of leases plus leased keys in a pinned (etcd-compatible) namespace. They are kept in memory.
 pub const PINNED_LEASED_MAX: usize = 4 * 1024 * 1024;

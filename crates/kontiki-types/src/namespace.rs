@@ -54,10 +54,20 @@ pub struct Quotas {
     pub writes: u64,
     /// The namespace's share of a busy node, relative to the weights of other namespaces.
     pub weight: u32,
+    /// For a pinned (etcd-compatible) namespace, the total size of its keys and values together with their uncompacted history,
+    /// in bytes. Once it is reached, puts are rejected until the history is compacted. The field requires cluster level 16, and
+    /// is stored after the namespace's other fields.
+    #[serde(skip, default = "unlimited")]
+    #[doc(alias = "quota_backend_bytes")]
+    pub total_bytes: u64,
+}
+
+fn unlimited() -> u64 {
+    Quotas::UNLIMITED
 }
 
 impl Quotas {
-    /// The value of `bytes`, `reads` or `writes` that sets no limit.
+    /// The value of `bytes`, `total_bytes`, `reads` or `writes` that sets no limit.
     pub const UNLIMITED: u64 = u64::MAX;
 
     /// Returns whether `bytes`, `reads` or `writes` is limited.
@@ -69,7 +79,7 @@ impl Quotas {
 /// No limits, and a weight of 1.
 impl Default for Quotas {
     fn default() -> Self {
-        Self { bytes: Self::UNLIMITED, reads: Self::UNLIMITED, writes: Self::UNLIMITED, weight: 1 }
+        Self { bytes: Self::UNLIMITED, reads: Self::UNLIMITED, writes: Self::UNLIMITED, weight: 1, total_bytes: Self::UNLIMITED }
     }
 }
 
@@ -86,6 +96,10 @@ pub struct QuotaChange {
     pub writes: Option<u64>,
     /// See [`Quotas::weight`].
     pub weight: Option<u32>,
+    /// See [`Quotas::total_bytes`].
+    // A retry is recognized by the hash of the encoding, which must not differ from that of an older node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub total_bytes: Option<u64>,
 }
 
 impl QuotaChange {
@@ -109,6 +123,11 @@ impl QuotaChange {
         Self { weight: Some(weight), ..self }
     }
 
+    /// Sets [`Quotas::total_bytes`].
+    pub fn total_bytes(self, total_bytes: u64) -> Self {
+        Self { total_bytes: Some(total_bytes), ..self }
+    }
+
     /// Returns the quotas after this change.
     pub fn applied_to(self, old: Quotas) -> Result<Quotas, Reject> {
         if self.reads == Some(0) || self.writes == Some(0) {
@@ -122,21 +141,22 @@ impl QuotaChange {
             reads: self.reads.unwrap_or(old.reads),
             writes: self.writes.unwrap_or(old.writes),
             weight: self.weight.unwrap_or(old.weight),
+            total_bytes: self.total_bytes.unwrap_or(old.total_bytes),
         })
     }
 }
 
-/// Creates a change that sets all four quotas.
+/// Creates a change that sets all quotas.
 impl From<Quotas> for QuotaChange {
-    fn from(Quotas { bytes, reads, writes, weight }: Quotas) -> Self {
-        Self::default().bytes(bytes).reads(reads).writes(writes).weight(weight)
+    fn from(Quotas { bytes, reads, writes, weight, total_bytes }: Quotas) -> Self {
+        Self::default().bytes(bytes).reads(reads).writes(writes).weight(weight).total_bytes(total_bytes)
     }
 }
 
 impl fmt::Display for QuotaChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let all = [("bytes", self.bytes), ("reads", self.reads), ("writes", self.writes), ("weight", self.weight.map(u64::from))];
-        let shown = all.into_iter().filter_map(|(name, value)| match value? {
+        let shown = all.into_iter().chain([("total bytes", self.total_bytes)]).filter_map(|(name, value)| match value? {
             Quotas::UNLIMITED => Some(format!("{name} unlimited")),
             value => Some(format!("{name} {value}")),
         });
@@ -196,6 +216,8 @@ pub struct Usage {
     pub writes: u64,
     /// The CPU time in us per second, as estimated by the cost model for partition load.
     pub load_us: u64,
+    /// The size counted as for [`Quotas::total_bytes`]. It is measured only if the namespace has that quota, and is 0 otherwise.
+    pub total_bytes: u64,
 }
 
 impl std::ops::AddAssign for Usage {
@@ -204,6 +226,7 @@ impl std::ops::AddAssign for Usage {
         self.reads = self.reads.saturating_add(other.reads);
         self.writes = self.writes.saturating_add(other.writes);
         self.load_us = self.load_us.saturating_add(other.load_us);
+        self.total_bytes = self.total_bytes.saturating_add(other.total_bytes);
     }
 }
 
@@ -291,6 +314,18 @@ impl Namespaces {
     pub fn set_named_at(&mut self, id: NamespaceId, version: Version) {
         if let Some(record) = self.records.get_mut(&id) {
             record.named_at = version;
+        }
+    }
+
+    /// Returns the namespaces that have the quota [`Quotas::total_bytes`], each with that quota.
+    pub(crate) fn total_quotas(&self) -> Vec<(NamespaceId, u64)> {
+        self.all().map(|one| (one.id, one.quotas.total_bytes)).filter(|(_, quota)| *quota != Quotas::UNLIMITED).collect()
+    }
+
+    /// Sets [`Quotas::total_bytes`], if the namespace exists.
+    pub(crate) fn set_total_quota(&mut self, id: NamespaceId, total_bytes: u64) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.quotas.total_bytes = total_bytes;
         }
     }
 

@@ -8,8 +8,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::txn::{Block, Compare, Delete, Field, Op, OpReply, Order, Page, Put, Range, Relation, Target, Txn, TxnReply};
-use crate::limits::{PINNED_IMPORT_BYTES_MAX, PINNED_MEMBER_BYTES_MAX, at_most};
-use crate::{KeyRange, NodeId, Reject, RequestId};
+use crate::limits::{
+    PINNED_CHANGE_BYTES_MAX, PINNED_IMPORT_BYTES_MAX, PINNED_MEMBER_BYTES_MAX, PINNED_RAISED_BYTES_MAX, PINNED_REQUEST_BYTES_MAX,
+    at_most,
+};
+use crate::{KeyRange, Level, NodeId, Reject, RequestId};
 
 /// An etcd revision, which counts the changes to a namespace. It serves as the partition's clock and as the version of its rows.
 pub type Revision = i64;
@@ -184,8 +187,25 @@ impl Change {
     pub fn check_size(&self) -> Result<(), Reject> {
         match self {
             Self::SetMember(_) => at_most("bytes of a member's URLs", self.size_bytes(), PINNED_MEMBER_BYTES_MAX),
-            Self::Import(_) => at_most("bytes of one step of an import", self.size_bytes(), PINNED_IMPORT_BYTES_MAX),
+            Self::Import(step) => {
+                if let Import::Copy { pairs, .. } | Import::Follow { changes: pairs } = step {
+                    for Pair { key, value, .. } in pairs {
+                        at_most("bytes of a key", key.len(), PINNED_REQUEST_BYTES_MAX)?;
+                        at_most("bytes of a key with its value", key.len() + value.len(), PINNED_RAISED_BYTES_MAX)?;
+                    }
+                }
+                at_most("bytes of one step of an import", self.size_bytes(), PINNED_CHANGE_BYTES_MAX)
+            }
             _ => Ok(()),
+        }
+    }
+
+    /// Returns the cluster level that the change requires.
+    pub(crate) fn level(&self) -> Level {
+        match self {
+            Self::Txn(txn) => txn.level(),
+            Self::Import(_) if self.size_bytes() > PINNED_IMPORT_BYTES_MAX => Level::ETCD_LIMITS,
+            _ => Level::PINNED,
         }
     }
 }
@@ -325,9 +345,10 @@ pub struct Status {
     pub committed_index: u64,
     /// The last entry that it has applied.
     pub applied_index: u64,
-    /// The size of the partition's data in the storage engine's SST files.
+    /// The size of the partition's data in the storage engine's SST files, or the size that counts towards the quota
+    /// `total_bytes` if the namespace has one.
     pub bytes: u64,
-    /// Whether the namespace has reached its quota of bytes.
+    /// Whether the namespace has reached its quota `bytes` or `total_bytes`.
     pub is_full: bool,
 }
 

@@ -187,7 +187,7 @@ impl<B> Step<B> {
                 step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(own, Level::max)
             }
             Self::Ends(..) => Level::LEASES,
-            Self::Pinned(_) => Level::PINNED,
+            Self::Pinned(step) => step.change.level(),
         }
     }
 

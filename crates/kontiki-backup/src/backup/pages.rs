@@ -6,7 +6,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{ChangesOptions, Client, ScanOptions};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{Namespace, Selection};
-use kontiki_types::pinned::{Call, Freshness, Op, Query, Range, Revision};
+use kontiki_types::pinned::{Call, Freshness, Op, Query, Range, Refusal, Revision};
 use kontiki_types::{Change, Error, ErrorKind, KeyRange, NamespaceId, ReadLevel, Row, Version, key};
 
 use crate::format::manifest::Manifest;
@@ -92,9 +92,15 @@ async fn unless_replaced(client: Client, vanished: Option<Namespace>, page: Page
 fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
     let first = Range { range: KeyRange::new(from, ""), ..Range::first_page(revision) };
     let read = async |(client, asked): (Client, Option<Range>)| {
-        let Some(asked) = asked else { return Ok(None) };
-        let answer =
-            client.pinned(Call::Query(Query::Read(Op::Range(asked.clone()).into()), Freshness::AtLeast(asked.revision))).await?;
+        let Some(mut asked) = asked else { return Ok(None) };
+        let answer = loop {
+            let query = Query::Read(Op::Range(asked.clone()).into());
+            let answer = client.pinned(Call::Query(query, Freshness::AtLeast(asked.revision))).await?;
+            match asked.smaller_page() {
+                Some(smaller) if answer.body == Err(Refusal::AnswerTooLarge) => asked = smaller,
+                _ => break answer,
+            }
+        };
         let remedy = "back it up alone with --namespace, or have its clients compact less often";
         let compacted = |_| {
             let what = format!("revision {} of a pinned namespace was compacted during the backup", asked.revision);

@@ -20,8 +20,10 @@ use crate::store::{Location, local};
 
 /// The name of a cluster that was not given one.
 const DEFAULT_NAME: &str = "kontiki";
-/// The newest supported backup format. It is written only if the backup lists the revoked public keys of removed nodes.
-const FORMAT: u32 = 6;
+/// The newest supported backup format. It is written only if a namespace has the quota `total_bytes`.
+const FORMAT: u32 = 7;
+/// The format of a backup that lists the revoked public keys of removed nodes.
+const FORMAT_WITH_REVOKED: u32 = 6;
 /// The format version of a backup that contains a pinned (etcd-compatible) namespace.
 const FORMAT_WITH_PINNED: u32 = 5;
 /// The format of a backup with namespaces or users.
@@ -124,6 +126,9 @@ impl Manifest {
             (self.format, self.namespaces, self.of_one) =
                 (self.format.max(FORMAT_WITH_TENANTS), Some(namespaces.iter().map(Into::into).collect()), of_one);
         }
+        if self.namespaces.iter().flatten().any(|saved| saved.total_bytes.is_some()) {
+            self.format = FORMAT;
+        }
         self
     }
 
@@ -167,7 +172,7 @@ impl Manifest {
     #[must_use]
     pub(crate) fn with_revoked(mut self, revoked: &BTreeMap<Fingerprint, NodeId>) -> Self {
         if !revoked.is_empty() {
-            self.format = FORMAT;
+            self.format = self.format.max(FORMAT_WITH_REVOKED);
             self.rules.get_or_insert_default().revoke(revoked);
         }
         self

@@ -38,7 +38,7 @@ const REMOVED: u8 = 2;
 const PUT_WITH_TTL: u8 = 3;
 /// The maximum combined size of a key and its value. The limit is combined because a pinned (etcd-compatible) namespace does not
 /// limit them separately.
-const ROW_BYTES_MAX: usize = limits::PINNED_REQUEST_BYTES_MAX;
+const ROW_BYTES_MAX: usize = limits::PINNED_CHANGE_BYTES_MAX;
 
 /// A backup's entry for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -22,12 +22,14 @@ pub(crate) struct SavedNamespace {
     /// For a pinned (etcd-compatible) namespace, the revision at which its key-value pairs were read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total_bytes: Option<u64>,
 }
 
 impl From<&Namespace> for SavedNamespace {
     fn from(Namespace { id, name, aliases, quotas, .. }: &Namespace) -> Self {
-        let [bytes, reads, writes] =
-            [quotas.bytes, quotas.reads, quotas.writes].map(|quota| (quota != Quotas::UNLIMITED).then_some(quota));
+        let [bytes, reads, writes, total_bytes] = [quotas.bytes, quotas.reads, quotas.writes, quotas.total_bytes]
+            .map(|quota| (quota != Quotas::UNLIMITED).then_some(quota));
         Self {
             id: id.0,
             name: name.clone(),
@@ -37,6 +39,7 @@ impl From<&Namespace> for SavedNamespace {
             writes,
             weight: quotas.weight,
             revision: None,
+            total_bytes,
         }
     }
 }
@@ -45,8 +48,8 @@ impl From<&SavedNamespace> for Namespace {
     fn from(saved: &SavedNamespace) -> Self {
         let mut namespace = Self::new(NamespaceId(saved.id), &saved.name);
         let quotas = &mut namespace.quotas;
-        [quotas.bytes, quotas.reads, quotas.writes] =
-            [saved.bytes, saved.reads, saved.writes].map(|quota| quota.unwrap_or(Quotas::UNLIMITED));
+        [quotas.bytes, quotas.reads, quotas.writes, quotas.total_bytes] =
+            [saved.bytes, saved.reads, saved.writes, saved.total_bytes].map(|quota| quota.unwrap_or(Quotas::UNLIMITED));
         (quotas.weight, namespace.aliases) = (saved.weight, saved.aliases.clone());
         namespace
     }

@@ -157,10 +157,10 @@ fn what_is_no_backup_or_newer_is_named() {
     assert!(open(folder.path()).expect_err("empty").message().contains("is not a backup"));
     Progress::start(Manifest::new(CLUSTER, Version(1), None, vec![])).save(folder.path()).expect("saves");
     assert!(open(folder.path()).expect_err("begun").message().contains("was interrupted"));
-    let json = "{ \"format\": 7, \"what\": \"of later\" }\n";
+    let json = "{ \"format\": 8, \"what\": \"of later\" }\n";
     let sealed = format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()));
     std::fs::write(folder.path().join("MANIFEST"), sealed).expect("writable");
-    assert!(open(folder.path()).expect_err("newer").message().contains("has format 7, this program knows 6"));
+    assert!(open(folder.path()).expect_err("newer").message().contains("has format 8, this program knows 7"));
 }
 
 #[test]
@@ -224,6 +224,21 @@ fn only_a_backup_with_revoked_keys_has_the_sixth_format() {
     let rules = format!(r#""rules":{{"closed":false,"users":{{}},"revoked":[{{"sha256":"{}","node":2}}]}}"#, "ab".repeat(32));
     assert!(text.contains(r#""format":6,"#) && text.contains(&rules), "{text}");
     assert_eq!(open(folder.path()).expect("opens").manifest.rules().expect("rules").head.revoked, revoked);
+}
+
+#[test]
+fn only_a_backup_with_a_quota_of_total_bytes_has_the_seventh_format() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut etcd = kontiki_types::namespace::Namespace::new(kontiki_types::NamespaceId(2), "etcd");
+    for (quota, format, field) in [(u64::MAX, 4, r#""weight":1}"#), (9, 7, r#""weight":1,"total_bytes":9}"#)] {
+        etcd.quotas.total_bytes = quota;
+        let all = std::slice::from_ref(&etcd);
+        overwrite(&Manifest::new(CLUSTER, Version(5), None, vec![]).of_namespaces(all, true), folder.path());
+        let text: String =
+            std::fs::read_to_string(folder.path().join("MANIFEST")).expect("readable").split_whitespace().collect();
+        assert!(text.contains(&format!(r#""format":{format},"#)) && text.contains(field), "{text}");
+        assert_eq!(open(folder.path()).expect("opens").manifest.namespaces(), all);
+    }
 }
 
 #[test]

@@ -84,11 +84,14 @@ impl Targets {
 
     /// Sets the quotas, and deletes the namespaces that were marked as deleted in the old cluster.
     pub(crate) async fn finish(&self) -> Result<(), Error> {
-        for Namespace { name, quotas, gone_at_ms, .. } in &self.old {
-            if *quotas != Quotas::default() {
-                self.default
-                    .change_namespace(NamespaceChange::SetQuotas { name: name.clone(), quotas: (*quotas).into() })
-                    .await?;
+        for Namespace { id, name, quotas, gone_at_ms, .. } in &self.old {
+            let mut quotas = *quotas;
+            // A recovery does not know that a namespace was pinned if all its replicas are lost.
+            if !self.pinned.contains_key(id) {
+                quotas.total_bytes = Quotas::UNLIMITED;
+            }
+            if quotas != Quotas::default() {
+                self.default.change_namespace(NamespaceChange::SetQuotas { name: name.clone(), quotas: quotas.into() }).await?;
             }
             if gone_at_ms.is_some() {
                 self.default.change_namespace(NamespaceChange::Delete { name: name.clone(), now: false }).await?;

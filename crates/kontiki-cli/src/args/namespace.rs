@@ -16,7 +16,7 @@ pub enum NamespaceCommand {
         #[command(flatten)]
         args: QuotaArgs,
         /// Create an etcd-compatible namespace, in a single partition; set its quotas afterwards
-        #[arg(long, conflicts_with_all = ["bytes", "reads", "writes", "weight"])]
+        #[arg(long, conflicts_with_all = ["bytes", "total_bytes", "reads", "writes", "weight"])]
         pinned: bool,
     },
     /// Change the quotas of a namespace
@@ -59,6 +59,10 @@ pub struct QuotaArgs {
     /// Total size of keys and values at which puts are refused, such as 20GiB; or unlimited
     #[arg(long, value_name = "SIZE", value_parser = |typed: &str| limit(typed, amounts::bytes))]
     bytes: Option<u64>,
+    /// For an etcd-compatible namespace: size of keys and values with their uncompacted history at which puts are refused, such
+    /// as 8GiB; or unlimited
+    #[arg(long, value_name = "SIZE", value_parser = |typed: &str| limit(typed, amounts::bytes))]
+    total_bytes: Option<u64>,
     /// Reads per second in the whole cluster, or unlimited; a read counts once for each 4 KiB that it returns
     #[arg(long, value_name = "N", value_parser = rate)]
     reads: Option<u64>,
@@ -94,6 +98,7 @@ impl QuotaArgs {
     fn quotas(&self) -> QuotaChange {
         let mut change = QuotaChange::default();
         (change.bytes, change.reads, change.writes, change.weight) = (self.bytes, self.reads, self.writes, self.weight);
+        change.total_bytes = self.total_bytes;
         change
     }
 }

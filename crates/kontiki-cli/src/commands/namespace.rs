@@ -74,10 +74,14 @@ fn cells(one: &Namespace, usage: Usage, now_ms: u64) -> Vec<String> {
         Quotas::UNLIMITED => show(used),
         quota => format!("{} of {}", show(used), show(quota)),
     };
+    let total = match one.quotas.total_bytes {
+        Quotas::UNLIMITED => String::new(),
+        quota => format!(", with history {}", of(usage.total_bytes, quota, show_bytes)),
+    };
     let cells = [
         one.name.clone(),
         one.id.to_string(),
-        of(usage.bytes, one.quotas.bytes, show_bytes),
+        of(usage.bytes, one.quotas.bytes, show_bytes) + &total,
         of(usage.reads, one.quotas.reads, |count| count.to_string()),
         of(usage.writes, one.quotas.writes, |count| count.to_string()),
         one.quotas.weight.to_string(),
@@ -95,12 +99,17 @@ fn remark(one: &Namespace, now_ms: u64) -> Option<String> {
 
 fn described(one: &Namespace, usage: Usage) -> Value {
     let (limit, quotas) = (|quota: u64| (quota != Quotas::UNLIMITED).then_some(quota), one.quotas);
-    json!({
+    let mut described = json!({
         "namespace": one.name,
         "id": one.id.0,
         "aliases": one.aliases,
         "gone_at_ms": one.gone_at_ms,
         "quotas": { "bytes": limit(quotas.bytes), "reads": limit(quotas.reads), "writes": limit(quotas.writes), "weight": quotas.weight },
         "usage": { "bytes": usage.bytes, "reads": usage.reads, "writes": usage.writes, "load_us": usage.load_us },
-    })
+    });
+    if let Some(quota) = limit(quotas.total_bytes) {
+        described["quotas"]["total_bytes"] = quota.into();
+        described["usage"]["total_bytes"] = usage.total_bytes.into();
+    }
+    described
 }

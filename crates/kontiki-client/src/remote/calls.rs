@@ -275,13 +275,20 @@ impl Endpoint for Remote {
 
     fn pinned(&self, route: Route, call: pinned::Call, timeout: Duration) -> Answer<pinned::Answer> {
         let (this, applies) = (self.clone(), matches!(call, pinned::Call::Change(_)));
-        let question =
-            Question::Pinned(v1::PinnedRequest { call: encoding::encode(&call).into(), route: Some(convert::route_to(route)) });
-        let is_small = call.is_small();
+        let (encoded, is_small) = (Bytes::from(encoding::encode(&call)), call.is_small());
         Box::pin(async move {
-            let answered = match is_small {
-                true => this.ask(question, timeout, applies).await,
-                false => Box::pin(this.call(timeout, applies, this.ask_unary(question, timeout))).await,
+            let question =
+                || Question::Pinned(v1::PinnedRequest { call: encoded.clone(), route: Some(convert::route_to(route)) });
+            let unary = || Box::pin(this.call(timeout, applies, this.ask_unary(question(), timeout)));
+            let answered = if is_small { this.ask(question(), timeout, applies).await } else { unary().await };
+            let answered = match answered {
+                // One key-value pair can be too large for the stream. A change has been applied by then, and its request id gets
+                // the same reply again. So no error of this second attempt may say that the change was not applied.
+                Err(CallError::Reject(Reject::TooLarge { what, .. })) if is_small && what == "bytes of the answer" => {
+                    let lost = |error: CallError| CallError::ambiguous(format!("its answer could not be fetched: {error}"));
+                    unary().await.map_err(|error| if applies { lost(error) } else { error })
+                }
+                answered => answered,
             };
             match answered? {
                 Answered::Pinned(response) => encoding::decode_answer(&response.answer).map_err(|_| wrong_response_type(applies)),

@@ -28,6 +28,7 @@ impl Router {
             NamespaceChange::Replace { .. } | NamespaceChange::PinOnce { .. } => {
                 self.await_level(Level::HARDENING, "replacements of namespaces", &mut call).await?;
             }
+            _ if change.limits_total_bytes() => self.await_level(Level::ETCD_LIMITS, "quotas of total bytes", &mut call).await?,
             _ => self.await_namespaces(&mut call).await?,
         }
         self.change_rules(call, |endpoint, after, time| endpoint.change_namespace(change.clone(), after, time)).await

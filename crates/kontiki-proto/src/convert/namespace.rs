@@ -10,13 +10,14 @@ use kontiki_types::{NamespaceId, Reject, Version};
 use crate::v1;
 use crate::v1::change_namespace_request::{Change, Delete, Empty, Rename};
 
-fn quotas_to(QuotaChange { bytes, reads, writes, weight, .. }: QuotaChange) -> v1::Quotas {
-    v1::Quotas { bytes, reads, writes, weight }
+fn quotas_to(QuotaChange { bytes, reads, writes, weight, total_bytes, .. }: QuotaChange) -> v1::Quotas {
+    v1::Quotas { bytes, reads, writes, weight, total_bytes }
 }
 
 fn quotas(wire: v1::Quotas) -> QuotaChange {
     let mut change = QuotaChange::default();
     (change.bytes, change.reads, change.writes, change.weight) = (wire.bytes, wire.reads, wire.writes, wire.weight);
+    change.total_bytes = wire.total_bytes;
     change
 }
 
@@ -71,7 +72,7 @@ impl From<v1::ListNamespacesRequest> for Selection {
 
 /// Converts namespace usage to protobuf.
 pub fn usages_to(usages: Usages) -> BTreeMap<u32, v1::Usage> {
-    let one = |Usage { bytes, reads, writes, load_us, .. }| v1::Usage { bytes, reads, writes, load_us };
+    let one = |Usage { bytes, reads, writes, load_us, total_bytes, .. }| v1::Usage { bytes, reads, writes, load_us, total_bytes };
     usages.into_iter().map(|(id, usage)| (id.0, one(usage))).collect()
 }
 
@@ -80,6 +81,7 @@ pub fn usages(wire: BTreeMap<u32, v1::Usage>) -> Usages {
     let one = |wire: v1::Usage| {
         let mut usage = Usage::default();
         (usage.bytes, usage.reads, usage.writes, usage.load_us) = (wire.bytes, wire.reads, wire.writes, wire.load_us);
+        usage.total_bytes = wire.total_bytes;
         usage
     };
     wire.into_iter().map(|(id, usage)| (NamespaceId(id), one(usage))).collect()
@@ -90,7 +92,8 @@ impl From<NamespaceList> for v1::ListNamespacesResponse {
         let limit = |value: u64| (value != Quotas::UNLIMITED).then_some(value);
         let one = |Namespace { id, name, aliases, quotas, gone_at_ms, named_at, .. }| {
             let (bytes, reads, writes) = (limit(quotas.bytes), limit(quotas.reads), limit(quotas.writes));
-            let quotas = Some(v1::Quotas { bytes, reads, writes, weight: Some(quotas.weight) });
+            let quotas =
+                Some(v1::Quotas { bytes, reads, writes, weight: Some(quotas.weight), total_bytes: limit(quotas.total_bytes) });
             v1::Namespace { id: id.0, name, aliases, quotas, gone_at_ms, named_at: named_at.0 }
         };
         Self { version, namespaces: namespaces.into_iter().map(one).collect(), usages: usages_to(usages), now_ms }

@@ -9123,7 +9123,7 @@ pub mod leases_server {
     }
 }
 /// The quotas of a namespace. In a change, absent fields keep their values, and 18446744073709551615 removes the limit on `bytes`,
-/// `reads` or `writes`.
+/// `total_bytes`, `reads` or `writes`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Quotas {
     /// The total size of the newest version of all keys and values, plus about 18 bytes per key.
@@ -9138,6 +9138,10 @@ pub struct Quotas {
     /// The namespace's share of a busy node, relative to the weights of other namespaces: 1 to 1000.
     #[prost(uint32, optional, tag = "4")]
     pub weight: ::core::option::Option<u32>,
+    /// For a pinned (etcd-compatible) namespace, the total size of all keys and values together with their uncompacted history.
+    /// Requires cluster level 16; an older node ignores it.
+    #[prost(uint64, optional, tag = "5")]
+    pub total_bytes: ::core::option::Option<u64>,
 }
 /// One namespace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9177,6 +9181,9 @@ pub struct Usage {
     /// CPU time in microseconds per second, estimated with the cost model for partition load.
     #[prost(uint64, tag = "4")]
     pub load_us: u64,
+    /// The size counted as for `Quotas.total_bytes`, or 0 if the namespace has no such quota.
+    #[prost(uint64, tag = "5")]
+    pub total_bytes: u64,
 }
 /// Lists namespaces.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

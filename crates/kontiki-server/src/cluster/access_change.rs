@@ -97,6 +97,9 @@ async fn change_namespace_if(
     change.check()?;
     let is_replacement = matches!(change, NamespaceChange::Replace { .. });
     this.level().check(if is_replacement { Level::HARDENING } else { Level::NAMESPACES })?;
+    if change.limits_total_bytes() {
+        this.level().check(Level::ETCD_LIMITS)?;
+    }
     let _one_at_a_time = this.access().changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
@@ -114,6 +117,10 @@ async fn change_namespace_if(
     if this.level().allows(Level::CATCH_UP) {
         let is_pinned = table.get(id).is_some_and(Namespace::is_reserved)
             || this.held(&system).await?.map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
+        if change.limits_total_bytes() && !is_pinned {
+            let why = "only a pinned (etcd-compatible) namespace has a quota of total bytes; limit this one with --bytes";
+            return Err(Reject::invalid(format!("cannot {change}: {why}")).into());
+        }
         ops.extend(succession::note(this, &system, (policy.namespaces(), &mut table), id, !is_pinned).await?);
     }
     ops.extend(set_namespace(&table, id));

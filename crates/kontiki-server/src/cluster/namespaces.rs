@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   sizes    each leader estimates the size of each namespace in its partitions
+//!   total    each replica of a pinned namespace with the quota `total_bytes` counts its size with history
 //!   usage    each node polls all others for the usage of limited namespaces, and derives its share of each rate limit
 //!   purge    each leader deletes the keys and leases of namespaces that are gone
 //!   upkeep   the leader of the system partition removes deleted namespaces
@@ -16,6 +17,7 @@ pub(crate) mod pinning;
 mod purge;
 mod sizes;
 pub(crate) mod succession;
+pub(crate) mod total;
 mod upkeep;
 pub(crate) mod usage;
 
@@ -30,6 +32,7 @@ pub(crate) async fn run(this: ThisNode, periods: Periods, cuts: bool) {
         let _ = this.access().adopted.subscribe().wait_for(|_| this.tenants().is_used()).await.map(drop);
         tokio::join!(
             sizes::follow(&this, periods.tick),
+            total::follow(&this, periods.tick),
             usage::exchange(&this, periods.tick),
             purge::run(&this, periods.tick),
             succession::run(&this, periods.tick),

@@ -186,6 +186,12 @@ impl Replayed {
         let pages = std::iter::from_fn(move || {
             let asked = left.take()?;
             let page = self.reader.query(&Query::Read(pinned::Op::Range(asked.clone()).into()), None).map_err(not_refused);
+            if page.as_ref().is_ok_and(|answer| answer.body == Err(pinned::Refusal::AnswerTooLarge))
+                && let Some(smaller) = asked.smaller_page()
+            {
+                left = Some(smaller);
+                return Some(Ok(pinned::Page::default()));
+            }
             let page = page
                 .and_then(|answer| answer.into_page().map_err(|refusal| Error::new(ErrorKind::Internal, format!("{refusal:?}"))));
             left = page.as_ref().ok().and_then(|page| asked.next_page(page));

@@ -13,8 +13,12 @@ use kontiki_types::txn::ReadRange;
 use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, Reject, Version, key};
 
 use super::Local;
-use crate::cluster::namespaces::{full, pinning, usage};
+use crate::cluster::namespaces::{full, pinning, total, usage};
 use crate::state::tenants::Demand;
+
+/// How long a status query waits for a full namespace to be counted again after a compaction. The wait is short, because the etcd
+/// front end tracks the leader with these queries.
+const STATUS_RECOUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Returns the number of key-value pairs in a reply, and their total size.
 fn returned(reply: &TxnReply) -> (usize, usize) {
@@ -73,7 +77,7 @@ impl Local {
         step.change.check_size()?;
         let (keys, grows) = match &step.change {
             Change::Txn(txn) => {
-                if let Err(refusal) = txn.check() {
+                if let Err(refusal) = txn.check_raised() {
                     return Ok(Answer { revision: 0, compacted: 0, term: 0, body: Err(refusal) });
                 }
                 let puts_when_full =
@@ -92,6 +96,10 @@ impl Local {
             Change::Txn(txn) => !txn.ops().any(|op| matches!(op, Op::Put(_))),
             change => matches!(change, Change::Revoke(_)),
         };
+        // As in etcd, a put in any branch counts, and so does a lease.
+        if grows || (!only_removes && matches!(step.change, Change::Txn(_))) {
+            total::check_room(&self.this, group, wait / 4).await?;
+        }
         let _ticket = self.this.tenants().admit(namespace, Demand::of_write(keys, bytes).removing(only_removes)).await?;
         let _admitted = self.this.admission().write(bytes)?;
         self.this.meters().pinned(group.partition(), keys, Some(bytes));
@@ -133,7 +141,12 @@ impl Local {
                 let may_read = |user: &Bytes| Read::Get { keys: vec![key::internal(namespace, user)] };
                 lease.keys.retain(|user| self.this.may(&self.origin, Need::Read(group.partition(), &may_read(user))));
             }
-            Ok(Body::Status(status)) => status.is_full = self.this.tenants().full(namespace).is_some(),
+            Ok(Body::Status(status)) => {
+                status.is_full = self.this.tenants().full(namespace).is_some();
+                if let Some((bytes, quota)) = total::measure(&self.this, group, STATUS_RECOUNT_TIMEOUT.min(wait / 4)).await {
+                    (status.bytes, status.is_full) = (bytes, status.is_full || bytes >= quota);
+                }
+            }
             _ => {}
         }
         Ok(answer)

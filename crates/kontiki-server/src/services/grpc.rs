@@ -17,7 +17,9 @@ use kontiki_proto::v1::partitioning_server::PartitioningServer;
 use kontiki_proto::v1::peer_server::PeerServer;
 use kontiki_proto::v1::pinned_server::PinnedServer;
 use kontiki_proto::v1::watch_server::WatchServer;
-use kontiki_types::limits::{ANSWER_BYTES_MAX, CLIENT_SILENCE_MS_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
+use kontiki_types::limits::{
+    ANSWER_BYTES_MAX, CLIENT_SILENCE_MS_MAX, LOG_RECORD_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
+};
 use kontiki_types::{Error, ErrorKind};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -80,7 +82,7 @@ impl Services {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(ANSWER_BYTES_MAX);
         let pinned =
-            PinnedServer::new(KvService::new(local.clone(), client.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            PinnedServer::new(KvService::new(local.clone(), client.clone())).max_decoding_message_size(LOG_RECORD_BYTES_MAX);
         let pinned = Relay::new(Metered::new(pinned, this.buffers()), this.clone(), peers.clone());
         let access = AccessServer::new(AccessService::new(local.clone(), client.clone()));
         let access = Relay::new(Metered::new(access, this.buffers()), this.clone(), peers.clone());

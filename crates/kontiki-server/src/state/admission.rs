@@ -58,9 +58,8 @@ impl Admission {
 
     /// Admits a write with this payload size. A write that has only conditions still takes at least one byte of the limit.
     pub(crate) fn write(&self, size_bytes: usize) -> Result<SemaphorePermit<'_>, Retry> {
-        // The size has been checked against the limits, so it fits in 32 bits. Option validation ensures that the largest
-        // write fits in `write_bytes_max`.
-        let permits = u32::try_from(size_bytes.max(1)).unwrap_or(u32::MAX);
+        // Only a change to a pinned namespace can exceed `write_bytes_max`. It is admitted alone.
+        let permits = u32::try_from(size_bytes.min(self.options.write_bytes_max).max(1)).unwrap_or(u32::MAX);
         take(&self.write_bytes, permits, "bytes of concurrent writes", self.options.write_bytes_max)
     }
 
@@ -124,6 +123,9 @@ mod tests {
         assert!(!admission.is_idle());
         drop(large);
         assert!(admission.is_idle() && admission.write(10).is_ok());
+        let larger = admission.write(11).expect("it takes all the room");
+        assert!(admission.write(1).is_err());
+        drop(larger);
     }
 
     #[test]

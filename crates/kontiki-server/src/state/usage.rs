@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use kontiki_types::namespace::Usages;
 use kontiki_types::{NamespaceId, NodeId, PartitionId, Version};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The local size estimates of namespaces, and the other nodes' latest usage reports.
@@ -18,6 +19,10 @@ pub(crate) struct UsageBook {
     /// When the last measurement of the namespaces at their byte quota began, and when the next may begin. Locked during a
     /// measurement.
     pub(crate) remeasured: tokio::sync::Mutex<Option<(Instant, Instant)>>,
+    /// Notified when a call waits for the total size of a pinned namespace to be counted again.
+    pub(crate) recount: Notify,
+    /// Notifies the waiting calls after each round of such counts.
+    pub(crate) recounted: Notify,
 }
 
 /// The size of one namespace in one partition.

@@ -291,6 +291,7 @@ impl Machine {
         // Publish the new events before the clock, so that a watcher that sees a revision also finds its events in memory.
         if self.state.pinned.is_some() {
             self.published.recent.write().extend(changed.pinned.revisions);
+            self.published.total.write().follow(self.state.clock, self.state.horizon, changed.pinned.written_bytes);
         }
         if changed.pinned.skips_history {
             // If the event buffer were kept, watchers would silently skip the imported key-value pairs. Resetting it makes them

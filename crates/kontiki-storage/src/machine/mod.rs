@@ -61,6 +61,7 @@ use crate::ends::Ends;
 use crate::engine::{Batch, Engine};
 use crate::locks::{self, Decisions, Locks};
 use crate::mvcc::{Gaps, Prefetcher};
+pub use crate::pinned::Recount;
 use crate::pinned::{Head, version_of};
 use crate::schema::{self, Key};
 use crate::sessions::Sessions;

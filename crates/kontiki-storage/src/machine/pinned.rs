@@ -242,7 +242,9 @@ impl ApplyContext<'_, '_> {
     /// Writes the record of a key-value pair, and updates the key's lease.
     fn write_pair(&mut self, pair: &Pair) {
         let (key, version) = (key::internal(self.namespace(), &pair.key), version_of(pair.modified));
+        let before = self.batch.size_bytes();
         self.batch.put_with(|out| Key::Data { key: &key, version }.encode_into(out), |out| record::pair_into(pair, out));
+        self.changed.pinned.written_bytes += self.batch.size_bytes() - before;
         if pair.is_deleted() {
             self.engine.horizons().deletes().deleted(&key, version);
         }

@@ -22,7 +22,7 @@ use crate::ends::Ends;
 use crate::engine::{Batch, Engine};
 use crate::locks::{Decisions, Locks};
 use crate::mvcc;
-use crate::pinned::{Counts, Head, Recent};
+use crate::pinned::{Counts, Head, Recent, Total};
 
 /// The state that readers see. It is updated after each engine batch, and `view` is replaced atomically.
 pub(super) struct Published {
@@ -39,6 +39,8 @@ pub(super) struct Published {
     pub(super) recent: RwLock<Recent>,
     /// The cached key counts of ranges in a pinned (etcd-compatible) partition.
     counts: Counts,
+    /// The total size of a pinned (etcd-compatible) partition.
+    pub(super) total: RwLock<Total>,
     /// For a pinned (etcd-compatible) partition, the version whose keys an import has finished copying. Set only if that happened
     /// since the replica was opened.
     pub(super) copied: RwLock<Option<Version>>,
@@ -113,6 +115,7 @@ impl Published {
             sessions: RwLock::new(Arc::clone(state.sessions.ids())),
             recent: RwLock::default(),
             counts: Counts::default(),
+            total: RwLock::new(Total::new(state.clock, state.horizon)),
             copied: RwLock::default(),
             check: RwLock::new(Arc::clone(&state.check)),
         }
@@ -135,6 +138,7 @@ impl Published {
     /// Publishes a state that is not the result of an ordinary batch, as after a snapshot installation or a change of the range.
     pub(super) fn replace(&self, state: &State) {
         *self.ends.write() = state.ends.clone();
+        self.total.write().replace(state.clock, state.horizon);
         *self.check.write() = Arc::clone(&state.check);
         self.cache.reset(state.clock, || *self.view.write() = View::of(state));
         if let Some(event_buffer) = &mut *self.event_buffer.write() {

@@ -13,6 +13,7 @@
 mod counts;
 mod history;
 mod pairs;
+mod total;
 mod txn;
 
 use kontiki_types::Version;
@@ -22,6 +23,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::counts::Counts;
 pub(crate) use self::history::{RECENT_BYTES_MAX, Recent, read_history, trim_history, write_history};
 pub(crate) use self::pairs::{Pairs, Pending};
+pub use self::total::Recount;
+pub(crate) use self::total::Total;
 pub(crate) use self::txn::{Stage, TxnOutcome, run};
 
 /// The metadata that a pinned (etcd-compatible) partition keeps in addition to its keys and leases. Stored as is.

@@ -23,6 +23,8 @@ pub(crate) struct Pending {
     pub(crate) revisions: Vec<Box<[Event]>>,
     /// The total bytes of the previous key-value pairs that these events carry.
     pub(crate) previous_bytes: usize,
+    /// The total bytes of the new data records.
+    pub(crate) written_bytes: usize,
     /// The revision and part number of each new history record.
     pub(crate) parts: Vec<(Revision, u32)>,
     /// Whether an import has changed the revision or some keys without producing events.

@@ -60,7 +60,7 @@ struct Run<'a> {
 
 /// Runs a transaction.
 pub(crate) fn run(stage: &Stage<'_>, txn: &Txn) -> Result<TxnOutcome, Fault> {
-    if let Err(refusal) = txn.check() {
+    if let Err(refusal) = txn.check_raised() {
         return Ok(Err(refusal));
     }
     let mut run = Run { stage, txn, events: Vec::new(), places: BTreeMap::new(), bytes: 0, deleted_bytes: 0 };

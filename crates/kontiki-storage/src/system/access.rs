@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use kontiki_types::access::{AuditRow, Mode, Policy, Rules, RulesHead, User};
 use kontiki_types::limits::{AUDIT_ROWS_MAX, FORMER_NAMES_MAX, FORMER_PINNED_NAMES_MAX};
-use kontiki_types::namespace::{Namespace, Namespaces};
+use kontiki_types::namespace::{Namespace, Namespaces, Quotas};
 use kontiki_types::{Condition, Fault, KeyRange, NamespaceId, Op, Row, Version, encoding, key};
 
 use super::{decode, numbered, prefixed, rows, value};
@@ -46,13 +46,17 @@ pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>,
     Ok(Some(Policy::with(rules, Namespaces::of(next, stored))))
 }
 
-/// Decodes the record of a namespace. From cluster level 11 on, its `named_at` field may be appended to it.
+/// Decodes the record of a namespace. From cluster level 11 on, its `named_at` field may be appended to it, and from level
+/// 16 on, its quota `total_bytes` may follow that.
 fn namespace(row: &Row) -> Result<Namespace, Fault> {
     if let Ok(plain) = encoding::decode(&row.value) {
         return Ok(plain);
     }
-    let (mut namespace, named_at): (Namespace, Version) = decode(row)?;
-    namespace.named_at = named_at;
+    let (mut namespace, named_at, total_bytes) = match encoding::decode::<(Namespace, Version)>(&row.value) {
+        Ok((namespace, named_at)) => (namespace, named_at, Quotas::UNLIMITED),
+        Err(_) => decode(row)?,
+    };
+    (namespace.named_at, namespace.quotas.total_bytes) = (named_at, total_bytes);
     Ok(namespace)
 }
 
@@ -61,6 +65,9 @@ fn namespace(row: &Row) -> Result<Namespace, Fault> {
 pub fn set_namespace(table: &Namespaces, id: NamespaceId) -> [Op<Bytes>; 2] {
     let key = numbered(NAMESPACE, id.0.into());
     let record = match table.get(id) {
+        Some(namespace) if namespace.quotas.total_bytes != Quotas::UNLIMITED => {
+            Op::Put { key, value: encoding::encode(&(namespace, namespace.named_at, namespace.quotas.total_bytes)).into() }
+        }
         Some(namespace) if namespace.named_at > Version::ZERO => {
             Op::Put { key, value: encoding::encode(&(namespace, namespace.named_at)).into() }
         }
@@ -153,6 +160,17 @@ mod tests {
         table.set_named_at(record.id, Version(5));
         let [Op::Put { value, .. }, _] = set_namespace(&table, record.id) else { panic!("the record is stored") };
         assert_eq!(value, [&encoding::encode(&record)[..], &[5]].concat());
+    }
+
+    #[test]
+    fn golden_record_with_a_quota_of_total_bytes() {
+        let plain = Namespace::new(NamespaceId(2), "a");
+        let mut record = plain.clone();
+        record.quotas.total_bytes = 7;
+        let table = Namespaces::of(NamespaceId(3), [record.clone()]);
+        let [Op::Put { key, value }, _] = set_namespace(&table, record.id) else { panic!("the record is stored") };
+        assert_eq!(value, [&encoding::encode(&plain)[..], &[0, 7]].concat());
+        assert_eq!(namespace(&Row { key, value, version: Version(1) }).expect("decodes"), record);
     }
 
     #[test]

@@ -114,8 +114,13 @@ impl Policy {
     }
 
     /// Encodes the policy in the format that nodes send and store. The rules come first. The namespace table follows unless it is
-    /// still in its initial state, and then the versions at which namespaces took over a name, if there are any.
+    /// still in its initial state, and then the versions at which namespaces took over a name, and the quotas `total_bytes`.
+    /// Empty lists at the end are left out.
     pub fn encode(&self) -> Vec<u8> {
+        let totals = self.namespaces.total_quotas();
+        if !totals.is_empty() {
+            return encoding::encode(&(&self.rules, &self.namespaces, &self.namings, totals));
+        }
         if !self.namings.is_empty() {
             return encoding::encode(&(&self.rules, &self.namespaces, &self.namings));
         }
@@ -132,7 +137,15 @@ impl Policy {
             Err(DecodeError::Trailing(_)) => {}
             both => return both.map(|(rules, namespaces)| Self::with(rules, namespaces)),
         }
-        let (rules, mut namespaces, namings): (Rules, Namespaces, Vec<(Version, NamespaceId)>) = encoding::decode(bytes)?;
+        type Named = (Rules, Namespaces, Vec<(Version, NamespaceId)>);
+        let ((rules, mut namespaces, namings), totals): (Named, Vec<(NamespaceId, u64)>) = match encoding::decode::<Named>(bytes)
+        {
+            Err(DecodeError::Trailing(_)) => encoding::decode(bytes)?,
+            named => (named?, Vec::new()),
+        };
+        for (id, quota) in totals {
+            namespaces.set_total_quota(id, quota);
+        }
         for (version, id) in namings {
             namespaces.set_named_at(id, version);
         }

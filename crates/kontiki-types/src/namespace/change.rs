@@ -97,6 +97,13 @@ impl NamespaceChange {
         }
     }
 
+    /// Returns whether the change sets a limit in [`Quotas::total_bytes`], which needs cluster level 16 and a pinned namespace.
+    #[doc(hidden)]
+    pub fn limits_total_bytes(&self) -> bool {
+        let (Self::Create { quotas, .. } | Self::SetQuotas { quotas, .. }) = self else { return false };
+        quotas.total_bytes.is_some_and(|quota| quota != Quotas::UNLIMITED)
+    }
+
     /// Runs the checks that do not depend on the namespace table.
     pub fn check(&self) -> Result<(), Reject> {
         check_name(self.name())?;

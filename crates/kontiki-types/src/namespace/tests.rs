@@ -120,3 +120,17 @@ fn the_versions_of_names_that_were_taken_over_follow_the_table() {
     assert_eq!(Policy::decode(&after).expect("decodes").namespaces(), &table);
     assert_eq!(Policy::decode(&before).expect("decodes").named_after(Version::ZERO).count(), 0);
 }
+
+#[test]
+fn the_quotas_of_total_bytes_follow_the_versions_of_names() {
+    use crate::access::{Policy, Rules};
+    let mut table = Namespaces::default();
+    let id = create("etcd").apply(&mut table, 0).expect("created");
+    let before = Policy::with(Rules::default(), table.clone()).encode();
+    assert_eq!(Policy::decode(&before).expect("decodes").namespaces(), &table);
+    table.set_total_quota(id, 7);
+    let after = Policy::with(Rules::default(), table.clone()).encode();
+    assert_eq!(after, [&before[..], &[0, 1, 2, 7]].concat());
+    assert_eq!(Policy::decode(&after).expect("decodes").namespaces(), &table);
+    assert_eq!(encoding::encode(&QuotaChange::default().bytes(7)), [1, 1, 7, 0, 0, 0], "an older node hashes these bytes");
+}

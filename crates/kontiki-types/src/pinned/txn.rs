@@ -1,19 +1,22 @@
 //! Transactions in a pinned (etcd-compatible) namespace. Each has comparisons and two branches, which may contain nested
 //! transactions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Pair, Refusal, Revision};
-use crate::limits::{PINNED_OPS_MAX, PINNED_REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX};
-use crate::{KeyRange, key};
+use crate::limits::{
+    PINNED_CHANGE_BYTES_MAX, PINNED_OPS_MAX, PINNED_RAISED_BYTES_MAX, PINNED_RAISED_OPS_MAX, PINNED_REQUEST_BYTES_MAX,
+    SCAN_PAGE_BYTES_MAX,
+};
+use crate::{KeyRange, Level, key};
 
 /// The maximum framing overhead of a comparison, operation or block in the log. It exceeds the overhead in etcd's protocol.
 const ITEM_BYTES: usize = 96;
-/// The minimum and maximum number of pairs per page when copying a namespace. Even a full page of the largest pairs stays
-/// below the response size limit.
+/// The minimum and maximum number of pairs per page when copying a namespace. The minimum number of the largest pairs
+/// stays below the response size limit.
 const PAGE_PAIRS_MIN: u64 = 4;
 const PAGE_PAIRS_MAX: u64 = 250;
 /// The maximum number of zero bytes in a key. Each takes two bytes on disk, and one snapshot message must hold three keys.
@@ -144,6 +147,13 @@ impl Range {
         let limit = (u64::from(SCAN_PAGE_BYTES_MAX) * self.limit / bytes as u64).clamp(PAGE_PAIRS_MIN, PAGE_PAIRS_MAX);
         Some(Self { range: KeyRange::new(key::successor(&last.key), Bytes::new()), limit, ..self.clone() })
     }
+
+    /// Returns the request for the smallest page at the same place, to be sent after [`Refusal::AnswerTooLarge`]. That happens if
+    /// many very large pairs follow small ones. Returns `None` if the page is the smallest already.
+    #[doc(hidden)]
+    pub fn smaller_page(&self) -> Option<Self> {
+        (self.limit > PAGE_PAIRS_MIN).then(|| Self { limit: PAGE_PAIRS_MIN, ..self.clone() })
+    }
 }
 
 /// Sets a key's value and lease together.
@@ -214,27 +224,60 @@ impl From<Block> for Txn {
     }
 }
 
+impl Block {
+    /// Returns the length of its longest list, which is what counts towards the limit on operations.
+    fn longest(&self) -> usize {
+        self.compares.len().max(self.success.len()).max(self.failure.len())
+    }
+}
+
+impl Put {
+    fn is_too_large(&self) -> bool {
+        self.key.len() > PINNED_REQUEST_BYTES_MAX
+            || self.key.len() + self.value.as_ref().map_or(0, Bytes::len) > PINNED_RAISED_BYTES_MAX
+            || self.key.iter().filter(|byte| **byte == 0).nth(KEY_ZEROS_MAX).is_some()
+    }
+}
+
 /// The keys and ranges that a branch may write.
 #[derive(Default)]
 struct Written<'t> {
     puts: BTreeSet<&'t Bytes>,
-    deletes: Vec<&'t KeyRange>,
+    /// The deleted ranges by their start. None contains another, so they are in the order of their ends too.
+    deletes: BTreeMap<&'t Bytes, &'t KeyRange>,
 }
 
 impl<'t> Written<'t> {
-    fn has_put_in(&self, range: &KeyRange) -> bool {
+    fn has_put_in(&self, range: &'t KeyRange) -> bool {
         self.puts.range::<&Bytes, _>(&range.start..).next().is_some_and(|put| range.contains(put))
     }
 
+    /// Of the deleted ranges that start at or before `key`, returns the one that ends last.
+    fn delete_upto(&self, key: &'t Bytes) -> Option<&'t KeyRange> {
+        self.deletes.range::<&Bytes, _>(..=key).next_back().map(|(_, range)| *range)
+    }
+
+    /// Returns whether both write a key that one of them puts. The time is proportional to the size of `other`.
     fn meets(&self, other: &Self) -> bool {
-        !self.puts.is_disjoint(&other.puts)
-            || self.deletes.iter().any(|range| other.has_put_in(range))
-            || other.deletes.iter().any(|range| self.has_put_in(range))
+        let is_written =
+            |key: &'t Bytes| self.puts.contains(key) || self.delete_upto(key).is_some_and(|range| range.contains(key));
+        other.puts.iter().copied().any(is_written) || other.deletes.values().copied().any(|range| self.has_put_in(range))
     }
 
     fn add(&mut self, other: Self) {
         self.puts.extend(other.puts);
-        self.deletes.extend(other.deletes);
+        for range in other.deletes.into_values() {
+            if range.is_empty() || self.delete_upto(&range.start).is_some_and(|known| known.contains_range(range)) {
+                continue;
+            }
+            let later = self.deletes.range::<&Bytes, _>(&range.start..);
+            let inside: Vec<&'t Bytes> =
+                later.take_while(|(_, known)| range.contains_range(known)).map(|(start, _)| *start).collect();
+            for start in inside {
+                self.deletes.remove(start);
+            }
+            self.deletes.insert(&range.start, range);
+        }
     }
 }
 
@@ -313,31 +356,58 @@ impl Txn {
         self.blocks.iter().map(most).sum::<usize>() <= 1 && self.compares().all(|compare| compare.range.is_one_key())
     }
 
-    /// Runs the checks that do not depend on stored data. A transaction that passes never produces two events for one key
-    /// in one revision.
+    /// Runs the checks that do not depend on stored data, with the default limits. A transaction that passes never produces two
+    /// events for one key in one revision.
     pub fn check(&self) -> Result<(), Refusal> {
-        let mut rooms = vec![None; self.blocks.len()];
-        *rooms.first_mut().ok_or(Refusal::TooManyOps)? = Some(PINNED_OPS_MAX);
+        self.check_within(PINNED_OPS_MAX, PINNED_REQUEST_BYTES_MAX)
+    }
+
+    /// Like [`Txn::check`], with the highest limits that a node can be given. Replicas apply these limits, whatever their own
+    /// settings are.
+    #[doc(hidden)]
+    pub fn check_raised(&self) -> Result<(), Refusal> {
+        self.check_within(PINNED_RAISED_OPS_MAX, PINNED_CHANGE_BYTES_MAX)
+    }
+
+    /// Returns the cluster level that the transaction requires. An older replica would refuse one beyond the default limits while
+    /// a newer one applies it.
+    #[doc(hidden)]
+    pub fn level(&self) -> Level {
+        // The sum over all blocks is an upper bound, and needs no allocation.
+        let has_few =
+            self.blocks.iter().map(Block::longest).sum::<usize>() <= PINNED_OPS_MAX || self.check_blocks(PINNED_OPS_MAX).is_ok();
+        if has_few && self.size_bytes() <= PINNED_REQUEST_BYTES_MAX { Level::PINNED } else { Level::ETCD_LIMITS }
+    }
+
+    fn check_within(&self, ops_max: usize, bytes_max: usize) -> Result<(), Refusal> {
+        self.check_blocks(ops_max)?;
+        if self.size_bytes() > bytes_max {
+            return Err(Refusal::RequestTooLarge);
+        }
+        if self.ops().nth(1).is_none() { Ok(()) } else { self.written(0).map(drop) }
+    }
+
+    /// Checks that the blocks form a tree within the limits, and checks each put. The depth has a limit of its own, because
+    /// running a transaction and encoding its reply recurse.
+    fn check_blocks(&self, ops_max: usize) -> Result<(), Refusal> {
+        // For each block, the operations that its outer blocks leave to it, and its depth.
+        let mut rooms: Vec<Option<(usize, usize)>> = vec![None; self.blocks.len()];
+        *rooms.first_mut().ok_or(Refusal::TooManyOps)? = Some((ops_max, 0));
         for (at, block) in self.blocks.iter().enumerate() {
-            let longest = block.compares.len().max(block.success.len()).max(block.failure.len());
-            let left = rooms[at].and_then(|room: usize| room.checked_sub(longest)).ok_or(Refusal::TooManyOps)?;
+            let (room, depth) = rooms[at].filter(|(_, depth)| *depth <= PINNED_OPS_MAX).ok_or(Refusal::TooManyOps)?;
+            let left = (room.checked_sub(block.longest()).ok_or(Refusal::TooManyOps)?, depth + 1);
             for op in block.success.iter().chain(&block.failure) {
                 match op {
                     Op::Block(inner) if rooms.get_mut(*inner).is_none_or(|room| room.replace(left).is_some()) => {
                         return Err(Refusal::TooManyOps);
                     }
                     Op::Put(put) if put.key.is_empty() => return Err(Refusal::EmptyKey),
-                    Op::Put(put) if put.key.iter().filter(|byte| **byte == 0).nth(KEY_ZEROS_MAX).is_some() => {
-                        return Err(Refusal::RequestTooLarge);
-                    }
+                    Op::Put(put) if put.is_too_large() => return Err(Refusal::RequestTooLarge),
                     _ => {}
                 }
             }
         }
-        if self.size_bytes() > PINNED_REQUEST_BYTES_MAX {
-            return Err(Refusal::RequestTooLarge);
-        }
-        if self.ops().nth(1).is_none() { Ok(()) } else { self.written(0).map(drop) }
+        Ok(())
     }
 
     fn written(&self, block: usize) -> Result<Written<'_>, Refusal> {
@@ -347,8 +417,10 @@ impl Txn {
             for op in branch {
                 let own = match op {
                     Op::Range(_) => continue,
-                    Op::Put(put) => Written { puts: [&put.key].into(), deletes: Vec::new() },
-                    Op::Delete(delete) => Written { puts: BTreeSet::new(), deletes: vec![&delete.range] },
+                    Op::Put(put) => Written { puts: [&put.key].into(), deletes: BTreeMap::new() },
+                    Op::Delete(delete) => {
+                        Written { puts: BTreeSet::new(), deletes: [(&delete.range.start, &delete.range)].into() }
+                    }
                     Op::Block(inner) => self.written(*inner)?,
                 };
                 if all.meets(&own) {
@@ -364,6 +436,9 @@ impl Txn {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     fn put(key: &'static str) -> Op {
@@ -398,5 +473,58 @@ mod tests {
         }
         let chain = |depth| Txn { blocks: (1..=depth).map(|next| naming(&[next])).chain([naming(&[])]).collect() };
         assert_eq!((chain(PINNED_OPS_MAX).check(), chain(PINNED_OPS_MAX + 1).check()), (Ok(()), Err(Refusal::TooManyOps)));
+        assert_eq!(chain(PINNED_OPS_MAX + 1).check_raised(), Err(Refusal::TooManyOps));
+    }
+
+    fn put_of(key: Vec<u8>, value_bytes: usize) -> Op {
+        Op::Put(Put { key: key.into(), value: Some(vec![0; value_bytes].into()), lease: None, with_previous: false })
+    }
+
+    fn delete_of(range: KeyRange) -> Op {
+        Op::Delete(Delete { range, with_previous: false })
+    }
+
+    #[test]
+    fn what_the_default_limits_refuse_needs_the_level_of_raised_limits() {
+        let ops = |count: usize| -> Vec<Op> {
+            let op = |(at, key): (usize, String)| {
+                if at < count / 2 { delete_of(KeyRange::of_key(key.as_bytes())) } else { put_of(key.into(), 0) }
+            };
+            (0..count).map(|at| (at, at.to_string())).map(op).collect()
+        };
+        let flat = |count| Txn::from(block(ops(count), vec![]));
+        let nested = |count| Txn {
+            blocks: vec![block(vec![Op::Block(1)], vec![Op::Block(2)]), block(ops(count), vec![]), block(ops(count), vec![])],
+        };
+        let large = |bytes: usize| Txn::from(put_of(vec![1], bytes - 1));
+        for usual in [flat(PINNED_OPS_MAX), nested(PINNED_OPS_MAX - 1), large(PINNED_REQUEST_BYTES_MAX - ITEM_BYTES)] {
+            assert_eq!((usual.check(), usual.level()), (Ok(()), Level::PINNED));
+        }
+        let just_above = [flat(PINNED_OPS_MAX + 1), nested(PINNED_OPS_MAX), large(PINNED_REQUEST_BYTES_MAX - ITEM_BYTES + 1)];
+        for raised in just_above.into_iter().chain([flat(PINNED_RAISED_OPS_MAX), large(PINNED_RAISED_BYTES_MAX)]) {
+            assert_eq!((raised.check().is_ok(), raised.check_raised(), raised.level()), (false, Ok(()), Level::ETCD_LIMITS));
+        }
+        assert_eq!(flat(PINNED_RAISED_OPS_MAX + 1).check_raised(), Err(Refusal::TooManyOps));
+        for huge in [large(PINNED_RAISED_BYTES_MAX + 1), put_of(vec![1; PINNED_REQUEST_BYTES_MAX + 1], 0).into()] {
+            assert_eq!(huge.check_raised(), Err(Refusal::RequestTooLarge));
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(7), cases: 2000, ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_put_conflicts_with_exactly_the_deletes_that_cover_its_key(
+            bounds in prop::collection::vec((1..20_u8, 0..20_u8), 0..8),
+            key in 1..20_u8,
+            place in 0..9_usize,
+        ) {
+            // The end 0 stands for no upper bound.
+            let range = |(start, end): (u8, u8)| KeyRange::new(vec![start], if end == 0 { vec![] } else { vec![end] });
+            let is_covered = bounds.iter().any(|bounds| range(*bounds).contains(&[key]));
+            let mut ops: Vec<Op> = bounds.into_iter().map(range).map(delete_of).collect();
+            ops.insert(place.min(ops.len()), put_of(vec![key], 0));
+            prop_assert_eq!(Txn::from(block(ops, vec![])).check(), if is_covered { Err(Refusal::DuplicateKey) } else { Ok(()) });
+        }
     }
 }

@@ -6,16 +6,18 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Quotas(_message.Message):
-    __slots__ = ("bytes", "reads", "writes", "weight")
+    __slots__ = ("bytes", "reads", "writes", "weight", "total_bytes")
     BYTES_FIELD_NUMBER: _ClassVar[int]
     READS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     bytes: int
     reads: int
     writes: int
     weight: int
-    def __init__(self, bytes: _Optional[int] = ..., reads: _Optional[int] = ..., writes: _Optional[int] = ..., weight: _Optional[int] = ...) -> None: ...
+    total_bytes: int
+    def __init__(self, bytes: _Optional[int] = ..., reads: _Optional[int] = ..., writes: _Optional[int] = ..., weight: _Optional[int] = ..., total_bytes: _Optional[int] = ...) -> None: ...
 
 class Namespace(_message.Message):
     __slots__ = ("id", "name", "aliases", "quotas", "gone_at_ms", "named_at")
@@ -34,16 +36,18 @@ class Namespace(_message.Message):
     def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., aliases: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Union[Quotas, _Mapping]] = ..., gone_at_ms: _Optional[int] = ..., named_at: _Optional[int] = ...) -> None: ...
 
 class Usage(_message.Message):
-    __slots__ = ("bytes", "reads", "writes", "load_us")
+    __slots__ = ("bytes", "reads", "writes", "load_us", "total_bytes")
     BYTES_FIELD_NUMBER: _ClassVar[int]
     READS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     LOAD_US_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     bytes: int
     reads: int
     writes: int
     load_us: int
-    def __init__(self, bytes: _Optional[int] = ..., reads: _Optional[int] = ..., writes: _Optional[int] = ..., load_us: _Optional[int] = ...) -> None: ...
+    total_bytes: int
+    def __init__(self, bytes: _Optional[int] = ..., reads: _Optional[int] = ..., writes: _Optional[int] = ..., load_us: _Optional[int] = ..., total_bytes: _Optional[int] = ...) -> None: ...
 
 class ListNamespacesRequest(_message.Message):
     __slots__ = ("name", "with_usage", "local_only")

@@ -133,7 +133,7 @@ fn added_bytes(ops: &[Op<Bytes>]) -> usize {
     ops.iter().map(added).sum()
 }
 
-/// Like [`accepts`], for an etcd transaction in a pinned namespace. The transaction must have passed `Txn::check`.
+/// Like [`accepts`], for an etcd transaction in a pinned namespace. The transaction must have passed `Txn::check_raised`.
 pub(crate) async fn accepts_pinned(group: &Group, txn: &pinned::Txn, within: Duration) -> Result<bool, CallError> {
     let late =
         |_| CallError::unavailable("the namespace is full, and the keys that this write replaces could not be read in time");

@@ -7,7 +7,7 @@ use kontiki_types::namespace::{UsageQuery, Usages};
 use kontiki_types::{CallError, Denial, NamespaceId, NodeId};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::sizes;
+use super::{sizes, total};
 use crate::state::tenants::Crowd;
 use crate::state::this_node::ThisNode;
 
@@ -28,7 +28,7 @@ pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
     if !query.fresh.is_empty() {
         sizes::refresh(this, &query.fresh).await;
     }
-    let (mut usages, policy) = (sum([&sizes::led(this), &this.tenants().asked()]), this.access().policy());
+    let (mut usages, policy) = (sum([&sizes::led(this), &total::led(this), &this.tenants().asked()]), this.access().policy());
     usages.retain(|id, _| policy.namespaces().get(*id).is_some_and(|found| !query.only_limited || found.quotas.has_limit()));
     usages
 }

@@ -8,7 +8,7 @@ use kontiki_types::{CallError, Fault, KeyRange, Reject, key};
 
 use super::{MachineReader, later};
 use crate::engine::Engine;
-use crate::pinned::{self, Pairs, Pending, Stage, revision_of};
+use crate::pinned::{self, Pairs, Pending, Recount, Stage, revision_of};
 use crate::schema;
 
 type Found = Result<Result<Body, Refusal>, Fault>;
@@ -96,6 +96,29 @@ impl MachineReader {
     pub fn has_recent(&self, asked: &History) -> bool {
         let first = History { upto: asked.from, range: KeyRange::new("a", "a"), ..asked.clone() };
         asked.is_live && (asked.from > revision_of(self.clock()) || self.recent(&first).is_some())
+    }
+
+    /// Returns the size of a pinned namespace's keys and values with their uncompacted history, or `None` if it has not been
+    /// counted since the replica was opened. After a compaction, it is too high until it is counted again.
+    pub fn total_bytes(&self) -> Option<u64> {
+        self.published.total.read().bytes()
+    }
+
+    /// Returns whether a new count could change [`MachineReader::total_bytes`].
+    pub fn needs_recount(&self) -> bool {
+        self.published.total.read().is_stale()
+    }
+
+    /// Does one step of a count of the total size, or its first step if `begun` is `None`. Returns what the next step needs, or
+    /// `None` when the count is finished. Blocks.
+    pub fn recount(&self, begun: Option<Recount>) -> Result<Option<Recount>, CallError> {
+        let descriptor = self.descriptor();
+        let mut recount = begun.unwrap_or_else(|| self.published.total.read().begin(&descriptor.range));
+        if !recount.step(self.open()?.as_ref())? {
+            return Ok(Some(recount));
+        }
+        self.published.total.write().finish(&recount);
+        Ok(None)
     }
 
     fn growth(&self, range: &KeyRange, after: Revision, upto: Revision) -> Option<i64> {

@@ -1,0 +1,119 @@
+//! Enforces the quota `total_bytes` of pinned (etcd-compatible) namespaces, which counts their history.
+//!
+//! Every replica knows its own size, so a new leader enforces the quota at once. A replica adds up its writes, and counts its
+//! records again after a compaction.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kontiki_raft::Group;
+use kontiki_types::namespace::{Quotas, Usages};
+use kontiki_types::{CallError, Denial, NamespaceId, PartitionId, key};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::state::this_node::ThisNode;
+
+/// Between two counts of a replica, the node waits up to this many times as long as a count takes. The wait shrinks with the room
+/// that is left, so that a size that is too high does not reach the quota.
+const REST_TIMES: f64 = 25.0;
+/// The minimum pause between two rounds of counts.
+const PAUSE: Duration = Duration::from_millis(10);
+/// How long a write waits for a count that may show that a compaction has made room.
+const RECOUNT_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn namespace_of(group: &Group) -> NamespaceId {
+    key::namespace_of(&group.descriptor().range.start)
+}
+
+fn quota_of(this: &ThisNode, group: &Group) -> Option<u64> {
+    let quota = this.access().policy().namespaces().get(namespace_of(group))?.quotas.total_bytes;
+    (quota != Quotas::UNLIMITED && group.descriptor().is_pinned()).then_some(quota)
+}
+
+/// Keeps the sizes of this node's replicas up to date. Never returns.
+pub(super) async fn follow(this: &ThisNode, tick: Duration) {
+    // For each replica, when its last count ended and how long that took.
+    let mut counts = BTreeMap::<PartitionId, (Instant, Duration)>::new();
+    let is_needed = || this.access().policy().namespaces().all().any(|one| one.quotas.total_bytes != Quotas::UNLIMITED);
+    loop {
+        // The sender lives as long as the node.
+        let _ = this.access().adopted.subscribe().wait_for(|_| is_needed()).await.map(drop);
+        let limited: Vec<(u64, Group)> =
+            this.replicas().into_iter().filter_map(|group| Some((quota_of(this, &group)?, group))).collect();
+        counts.retain(|partition, _| limited.iter().any(|(_, group)| group.partition() == *partition));
+        for (quota, group) in limited {
+            let room = quota.saturating_sub(group.reader().total_bytes().unwrap_or(quota)) as f64 / quota.max(1) as f64;
+            let is_rested =
+                counts.get(&group.partition()).is_none_or(|(ended, took)| ended.elapsed() >= took.mul_f64(REST_TIMES * room));
+            if is_rested && group.reader().needs_recount() {
+                let began = Instant::now();
+                if let Err(error) = recount(this, &group).await {
+                    tracing::debug!(partition = %group.partition(), %error, "the total size could not be counted");
+                    sleep(tick).await;
+                }
+                counts.insert(group.partition(), (Instant::now(), began.elapsed()));
+            }
+        }
+        this.usage().recounted.notify_waiters();
+        sleep(PAUSE).await;
+        let _ = timeout(tick / 2, this.usage().recount.notified()).await;
+    }
+}
+
+async fn recount(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+    let mut begun = None;
+    loop {
+        let reader = group.reader().clone();
+        begun = this.blocking(move || reader.recount(begun)).await??;
+        if begun.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns a replica's size and its namespace's quota, or `None` if there is no quota or the first count is not finished. If the
+/// replica was full before a compaction, waits up to `patience` for its new size.
+pub(crate) async fn measure(this: &ThisNode, group: &Group, patience: Duration) -> Option<(u64, u64)> {
+    let (quota, reader) = (quota_of(this, group)?, group.reader());
+    let is_in_doubt = || reader.needs_recount() && reader.total_bytes().is_some_and(|bytes| bytes >= quota);
+    if is_in_doubt() {
+        let settled = async {
+            loop {
+                let recounted = this.usage().recounted.notified();
+                if !is_in_doubt() {
+                    break;
+                }
+                this.usage().recount.notify_one();
+                recounted.await;
+            }
+        };
+        // If the count takes longer, the last known size decides.
+        let _ = Box::pin(timeout(patience, settled)).await;
+    }
+    Some((reader.total_bytes()?, quota))
+}
+
+/// Checks on the leader that the namespace has room for a write. Waits at most `within`.
+pub(crate) async fn check_room(this: &ThisNode, group: &Group, within: Duration) -> Result<(), CallError> {
+    match measure(this, group, within.min(RECOUNT_TIMEOUT)).await {
+        // A follower may not have applied a compaction yet. It refuses the write anyway, and names the leader.
+        Some((bytes, quota)) if bytes >= quota && group.is_leader() => {
+            let name = this.tenants().refuse_bytes(namespace_of(group));
+            let why = format!(
+                "the namespace {name} holds {bytes} bytes with its history, its quota is {quota}; compact it, or ask for more \
+                 (kontiki namespace set {name} --total-bytes SIZE)"
+            );
+            Err(Denial::QuotaExceeded.because(why).into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the size of each namespace with the quota whose partition this node leads.
+pub(super) fn led(this: &ThisNode) -> Usages {
+    let mut usages = Usages::new();
+    for group in this.replicas().into_iter().filter(|group| group.is_leader() && quota_of(this, group).is_some()) {
+        usages.entry(namespace_of(&group)).or_default().total_bytes = group.reader().total_bytes().unwrap_or(0);
+    }
+    usages
+}

@@ -1,0 +1,136 @@
+//! The total size of a pinned (etcd-compatible) namespace: the data records that the engine must keep, before compression. They
+//! are the newest pairs and their history since the compacted revision.
+//!
+//! ```text
+//!   total = the last count of the records + the bytes written since
+//! ```
+//!
+//! Only a compaction frees records, so the sum is exact until the next one. It is then too high until the records are counted
+//! again. The figure is neither stored nor replicated, and applying never reads it.
+
+use kontiki_types::{Fault, KeyRange, Version};
+
+use crate::engine::{Cursor, Engine};
+use crate::record::is_tombstone;
+use crate::schema;
+
+/// The bytes that one step of a count reads, which takes a few milliseconds.
+const STEP_BYTES: u64 = 8 * 1024 * 1024;
+/// The fixed cost of reading a record, expressed as the number of bytes that take as long to read.
+const RECORD_EFFORT_BYTES: u64 = 256;
+/// The number of a key's compacted versions that are stepped over before a seek skips the rest.
+const STEPS_BEFORE_SEEK: usize = 8;
+
+/// A state of the replica, as far as it matters for its size.
+#[derive(Clone, Copy, Debug, Default)]
+struct Mark {
+    clock: Version,
+    horizon: Version,
+    /// The bytes of the data records that were written since the replica was opened.
+    written_bytes: u64,
+    /// How often a snapshot or an import has changed the records since then.
+    replacements: u64,
+}
+
+/// What a replica knows about its total size.
+#[derive(Debug)]
+pub(crate) struct Total {
+    now: Mark,
+    /// The last count, and the state that it describes.
+    counted: Option<(u64, Mark)>,
+}
+
+impl Total {
+    pub(crate) fn new(clock: Version, horizon: Version) -> Self {
+        Self { now: Mark { clock, horizon, ..Mark::default() }, counted: None }
+    }
+
+    /// Records a batch that the engine has accepted.
+    pub(crate) fn follow(&mut self, clock: Version, horizon: Version, written_bytes: usize) {
+        self.now = Mark { clock, horizon, written_bytes: self.now.written_bytes + written_bytes as u64, ..self.now };
+    }
+
+    /// Records that the records have changed in another way than by new revisions.
+    pub(crate) fn replace(&mut self, clock: Version, horizon: Version) {
+        self.now = Mark { clock, horizon, replacements: self.now.replacements + 1, ..self.now };
+    }
+
+    /// Returns the size, or `None` before the first count.
+    pub(crate) fn bytes(&self) -> Option<u64> {
+        self.counted.map(|(bytes, at)| bytes + self.now.written_bytes - at.written_bytes)
+    }
+
+    /// Returns whether a new count could give another size.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.counted.is_none_or(|(_, at)| (at.horizon, at.replacements) != (self.now.horizon, self.now.replacements))
+    }
+
+    /// Begins a count of the partition's records as they are now.
+    pub(crate) fn begin(&self, range: &KeyRange) -> Recount {
+        let (next, to) = schema::data(range);
+        Recount { at: self.now, next, to, bytes: 0 }
+    }
+
+    /// Adopts a finished count.
+    pub(crate) fn finish(&mut self, recount: &Recount) {
+        self.counted = Some((recount.bytes, recount.at));
+    }
+}
+
+/// A count of a pinned namespace's records that is in progress. It keeps no engine view between its steps.
+#[derive(Debug)]
+pub struct Recount {
+    at: Mark,
+    /// The engine keys that remain to be counted.
+    next: Vec<u8>,
+    to: Vec<u8>,
+    bytes: u64,
+}
+
+fn record_bytes(cursor: &dyn Cursor) -> u64 {
+    (cursor.key().len() + cursor.value().len()) as u64
+}
+
+impl Recount {
+    /// Counts the next records, bypassing the block cache. Returns whether the count is finished.
+    pub(crate) fn step(&mut self, engine: &dyn Engine) -> Result<bool, Fault> {
+        let view = engine.view();
+        let (mut cursor, mut effort, mut key) = (view.cursor(&self.next, &self.to)?, 0, Vec::new());
+        cursor.seek(&self.next)?;
+        while cursor.valid() {
+            if effort >= STEP_BYTES {
+                self.next = cursor.key().to_vec();
+                return Ok(false);
+            }
+            let no_data = || Fault::corrupt(schema::place(cursor.key()), "it is stored among the data records, but is not one");
+            let (part, version) = schema::split_data(cursor.key()).ok_or_else(no_data)?;
+            let bytes = record_bytes(cursor.as_ref());
+            effort += bytes + RECORD_EFFORT_BYTES;
+            if version > self.at.horizon {
+                self.bytes += if version <= self.at.clock { bytes } else { 0 };
+                cursor.next()?;
+                continue;
+            }
+            // This is the key's state at the compacted revision. Its older versions are garbage.
+            self.bytes += if is_tombstone(cursor.value()) { 0 } else { bytes };
+            key.clear();
+            key.extend_from_slice(part);
+            effort += pass_versions(cursor.as_mut(), &mut key)?;
+        }
+        Ok(true)
+    }
+}
+
+/// Moves the cursor past the versions of the key with the prefix `part`, and returns the effort.
+fn pass_versions(cursor: &mut dyn Cursor, part: &mut Vec<u8>) -> Result<u64, Fault> {
+    let mut effort = 0;
+    for _ in 0..STEPS_BEFORE_SEEK {
+        cursor.next()?;
+        if !cursor.valid() || !cursor.key().starts_with(part) {
+            return Ok(effort);
+        }
+        effort += record_bytes(cursor) + RECORD_EFFORT_BYTES;
+    }
+    part.extend([0xff; schema::VERSION_BYTES + 1]);
+    cursor.seek(part).map(|()| effort)
+}
