@@ -10,6 +10,7 @@ mod aws;
 mod backups;
 mod credentials;
 mod diagnostics;
+mod etcd;
 mod file;
 mod given;
 mod local;
@@ -51,8 +52,6 @@ const RETENTION: Duration = Duration::from_millis(limits::RETENTION_MS);
 const HEARTBEATS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_millis(300);
 /// The minimum of the setting `rules_max_age`, in heartbeat intervals.
 const RULES_AGE_HEARTBEATS_MIN: u64 = 50;
-/// The default port of the etcd API.
-const ETCD_PORT: u16 = 2379;
 
 /// The merged settings of one node.
 #[derive(Clone, Debug, PartialEq)]
@@ -265,15 +264,8 @@ impl ServerSettings {
 
 fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<EtcdOptions, Failure> {
     let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
-    let (mut etcd, word) = (EtcdOptions::default(), |typed: &str| Ok(bare(typed).to_owned()));
-    let listen = one("etcd", &args.etcd, &file.etcd);
-    let advertise = one("etcd_advertise", &args.etcd_advertise, &file.etcd_advertise);
-    if is_https(&listen) || is_https(&advertise) {
-        etcd = etcd.tls_only();
-    }
-    etcd.listen = read(listen, |typed| addresses::listened(typed, Some(ETCD_PORT)))?;
-    let port = etcd.listen.as_deref().and_then(addresses::port_of).filter(|port| *port > 0);
-    etcd.advertise = read(advertise, |typed| addresses::called(typed, port))?;
+    let (mut etcd, word) =
+        (etcd::limits(etcd::ports(args, file, from)?, args, file, from)?, |typed: &str| Ok(bare(typed).to_owned()));
     etcd.namespace = read(one("etcd_namespace", &args.etcd_namespace, &file.etcd_namespace), word)?.unwrap_or(etcd.namespace);
     etcd.version = read(one("etcd_version", &args.etcd_version, &file.etcd_version), word)?.unwrap_or(etcd.version);
     let progress_every = one("etcd_progress_every", &args.etcd_progress_every, &file.etcd_progress_every);

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use kontiki_types::KeyRange;
-use kontiki_types::limits::PINNED_OPS_MAX;
 use kontiki_types::pinned::{
     Block, Compare, Delete, Field, NO_LEASE, Op, OpReply, Order, Page, Pair, Put, Range, Refusal, Relation, Revision, Target,
     Txn, TxnReply,
@@ -111,9 +110,9 @@ fn compare(wire: pb::Compare) -> Result<Compare, Status> {
 }
 
 /// Converts a transaction. Also returns whether all its range reads are serializable, so that any replica can serve them.
-pub(crate) fn txn(wire: pb::TxnRequest) -> Result<(Txn, bool), Status> {
+pub(crate) fn txn(wire: pb::TxnRequest, ops_max: usize) -> Result<(Txn, bool), Status> {
     let mut flat = Flat { blocks: Vec::new(), ranges: 0, serializable: 0 };
-    flat.add(wire, PINNED_OPS_MAX)?;
+    flat.add(wire, ops_max)?;
     Ok((Txn { blocks: flat.blocks }, flat.ranges > 0 && flat.serializable == flat.ranges))
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use kontiki_client::Client;
 use kontiki_types::access::Need;
+use kontiki_types::limits::{PINNED_ITEMS_MAX, PINNED_OPS_MAX};
 use kontiki_types::{CallError, ClusterId, NamespaceId, NodeId, PartitionMap};
 use tonic::Status;
 use tonic::body::Body;
@@ -27,8 +28,50 @@ pub struct Settings {
     pub seed: u64,
 }
 
+/// The settings of one node's front end that have defaults. The node's `EtcdOptions` documents them in detail.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Tuning {
+    /// The maximum number of operations in a transaction.
+    pub txn_ops_max: usize,
+    /// The maximum size of a write request.
+    pub request_bytes_max: usize,
+    /// If set, the history before this many newest revisions is compacted automatically.
+    pub kept_revisions: Option<u64>,
+    /// The URLs at which clients reach this front end besides [`Settings::url`].
+    pub more_urls: Vec<String>,
+}
+
+/// etcd's defaults.
+static USUAL: Tuning =
+    Tuning { txn_ops_max: PINNED_OPS_MAX, request_bytes_max: 1536 * 1024, kept_revisions: None, more_urls: Vec::new() };
+
+impl Default for Tuning {
+    fn default() -> Self {
+        USUAL.clone()
+    }
+}
+
+impl Tuning {
+    /// Returns the maximum size of the protobuf request of a call. As in etcd, it exceeds the limit on writes by 512 KiB. A
+    /// raised limit does not apply to the requests of a stream, which hold no values.
+    pub(crate) fn message_bytes_max(&self, is_stream: bool) -> usize {
+        512 * 1024 + if is_stream { USUAL.request_bytes_max } else { self.request_bytes_max }
+    }
+
+    /// Returns the maximum number of items in the repeated fields of a request. A transaction has three such fields.
+    pub(crate) fn items_max(&self) -> usize {
+        PINNED_ITEMS_MAX.max(3 * self.txn_ops_max)
+    }
+}
+
 /// The node that hosts the front end.
 pub trait Host: Send + Sync + 'static {
+    /// Returns the settings that have defaults.
+    fn tuning(&self) -> &Tuning {
+        &USUAL
+    }
+
     /// Returns the node's cluster id and node id.
     fn identity(&self) -> (ClusterId, NodeId);
 

@@ -27,8 +27,6 @@ use crate::error::{failed, stream_failed};
 use crate::host::{Caller, Meter};
 use crate::services::Current;
 
-/// The maximum size of a protobuf request, which is etcd's default.
-const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The maximum number of concurrent calls on one connection. A client may open a stream for each of its watchers.
 const STREAMS_MAX: u32 = 64 * 1024;
 /// The flow-control windows of one stream and of the whole connection.

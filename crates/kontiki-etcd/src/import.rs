@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_client::Client;
-use kontiki_types::limits::{LEASE_CALL_MAX, PINNED_IMPORT_BYTES_MAX};
+use kontiki_types::limits::LEASE_CALL_MAX;
 use kontiki_types::pinned::{Import, NO_LEASE, Pair, Revision};
 use kontiki_types::{Error, ErrorKind, key};
 use tokio::time::{Instant, sleep_until};
@@ -259,8 +259,12 @@ impl Run<'_> {
         let (mut step, mut bytes) = (Vec::new(), 0);
         for of_one in changes.chunk_by(|one, next| one.modified == next.modified) {
             let size: usize = of_one.iter().map(Pair::size_bytes).sum();
-            if size > PINNED_IMPORT_BYTES_MAX {
-                return Err(Break::Again(format!("revision {} changes {} keys at once", of_one[0].modified, of_one.len())));
+            if size > self.target.revision_bytes_max() || of_one.iter().any(|pair| self.target.check(pair).is_err()) {
+                return Err(Break::Again(format!(
+                    "revision {} changes {} keys with {size} bytes at once",
+                    of_one[0].modified,
+                    of_one.len()
+                )));
             }
             if bytes + size > STEP_BYTES {
                 self.write(std::mem::take(&mut step)).await?;

@@ -26,4 +26,4 @@ mod services;
 mod store;
 
 pub use front::Front;
-pub use host::{Caller, Host, Meter, Settings};
+pub use host::{Caller, Host, Meter, Settings, Tuning};

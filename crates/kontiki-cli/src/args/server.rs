@@ -33,11 +33,11 @@ pub struct ServerArgs {
     /// the node's own names]
     #[arg(long, env = "KONTIKI_CONSOLE_HOSTS", hide_env_values = true, value_name = "NAMES")]
     pub console_hosts: Vec<String>,
-    /// Address to serve the etcd API on, such as 127.0.0.1:2379; with https:// it accepts only TLS [default: not served]
-    #[arg(long, env = "KONTIKI_ETCD", hide_env_values = true, value_name = "ADDR")]
+    /// Addresses to serve the etcd API on, such as 127.0.0.1:2379,10.0.0.1:2379; one with https:// accepts only TLS [default: not served]
+    #[arg(long, env = "KONTIKI_ETCD", hide_env_values = true, value_name = "ADDRS")]
     pub etcd: Option<String>,
-    /// Address at which etcd clients reach this node, if it differs from --etcd
-    #[arg(long, env = "KONTIKI_ETCD_ADVERTISE", hide_env_values = true, value_name = "ADDR")]
+    /// Addresses at which etcd clients reach this node [default: the first of --etcd that is not on loopback, or else its first]
+    #[arg(long, env = "KONTIKI_ETCD_ADVERTISE", hide_env_values = true, value_name = "ADDRS")]
     pub etcd_advertise: Option<String>,
     /// Namespace that holds the keys of etcd clients, created if it does not exist; the same on every node [default: etcd]
     #[arg(long, env = "KONTIKI_ETCD_NAMESPACE", hide_env_values = true, value_name = "NAME")]
@@ -51,6 +51,19 @@ pub struct ServerArgs {
     /// Automatically compact etcd history older than this [default: only clients compact it, as in etcd]
     #[arg(long, env = "KONTIKI_ETCD_COMPACT_AFTER", hide_env_values = true, value_name = "TIME")]
     pub etcd_compact_after: Option<String>,
+    /// Automatically compact all etcd history but this many revisions, every 5m; with --etcd-compact-after, history stays while
+    /// either keeps it [default: 0, which is off]
+    #[arg(long, env = "KONTIKI_ETCD_KEEP_REVISIONS", hide_env_values = true, value_name = "N")]
+    pub etcd_keep_revisions: Option<String>,
+    /// Maximum number of operations in an etcd transaction; more than 65536 counts as that [default: 128]
+    #[arg(long, env = "KONTIKI_ETCD_MAX_TXN_OPS", hide_env_values = true, value_name = "N")]
+    pub etcd_max_txn_ops: Option<String>,
+    /// Maximum size of an etcd write request; more than 32MiB counts as that [default: 1.5MiB]
+    #[arg(long, env = "KONTIKI_ETCD_MAX_REQUEST_BYTES", hide_env_values = true, value_name = "BYTES")]
+    pub etcd_max_request_bytes: Option<String>,
+    /// Oldest TLS version that etcd clients may use, 1.2 or 1.3; all other ports require 1.3 [default: 1.2]
+    #[arg(long, env = "KONTIKI_ETCD_TLS_MIN_VERSION", hide_env_values = true, value_name = "VERSION")]
+    pub etcd_tls_min_version: Option<String>,
     /// The nodes that create the cluster: HOST:PORT,... or 1=HOST:PORT,2=HOST:PORT,... The same on every node; one that is not
     /// listed joins them [default: this node alone]
     #[arg(long, env = "KONTIKI_MEMBERS", hide_env_values = true, value_name = "ADDRS")]

@@ -77,8 +77,8 @@ impl CredentialSources {
             from.one("listen", args.listen.clone(), file.listen.clone()),
             from.one("advertise", args.advertise.clone(), file.advertise.clone()),
             from.one("http", args.http.clone(), file.http.clone()),
-            from.one("etcd", args.etcd.clone(), file.etcd.clone()),
-            from.one("etcd_advertise", args.etcd_advertise.clone(), file.etcd_advertise.clone()),
+            from.several("etcd", Vec::from_iter(args.etcd.clone()), file.etcd.clone()),
+            from.several("etcd_advertise", Vec::from_iter(args.etcd_advertise.clone()), file.etcd_advertise.clone()),
         ];
         let needs_tls = addresses.iter().flatten().any(|given| asks_for_tls(&given.line()));
         Ok(Self {

@@ -23,9 +23,9 @@ pub struct SettingsFile {
     pub http: Option<SettingValue>,
     #[serde(alias = "console-hosts")]
     pub console_hosts: Option<SettingList>,
-    pub etcd: Option<SettingValue>,
+    pub etcd: Option<SettingList>,
     #[serde(alias = "etcd-advertise")]
-    pub etcd_advertise: Option<SettingValue>,
+    pub etcd_advertise: Option<SettingList>,
     #[serde(alias = "etcd-namespace")]
     pub etcd_namespace: Option<SettingValue>,
     #[serde(alias = "etcd-version")]
@@ -34,6 +34,14 @@ pub struct SettingsFile {
     pub etcd_progress_every: Option<SettingValue>,
     #[serde(alias = "etcd-compact-after")]
     pub etcd_compact_after: Option<SettingValue>,
+    #[serde(alias = "etcd-keep-revisions")]
+    pub etcd_keep_revisions: Option<SettingValue>,
+    #[serde(alias = "etcd-max-txn-ops")]
+    pub etcd_max_txn_ops: Option<SettingValue>,
+    #[serde(alias = "etcd-max-request-bytes")]
+    pub etcd_max_request_bytes: Option<SettingValue>,
+    #[serde(alias = "etcd-tls-min-version")]
+    pub etcd_tls_min_version: Option<SettingValue>,
     pub members: Option<SettingList>,
     pub join: Option<SettingList>,
     pub zone: Option<SettingValue>,

@@ -112,7 +112,7 @@ fn in_brackets(text: &str) -> String {
 }
 
 /// Splits a list of addresses at commas and whitespace, ignoring empty items.
-fn items(typed: &str) -> impl Iterator<Item = &str> {
+pub fn items(typed: &str) -> impl Iterator<Item = &str> {
     bare(typed).split(|c: char| c == ',' || c.is_whitespace()).map(bare).filter(|item| !item.is_empty())
 }
 

@@ -10,7 +10,6 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Incoming;
-use prost_reflect::MessageDescriptor;
 use serde_json::Value;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -91,7 +90,8 @@ async fn call(connection: &Connection, method: &services::Method, request: Reque
     let kinds = json::method(method.name).ok_or_else(mixed_up)?;
     let is_stream = method.handler.is_stream();
     let (body, meter) = connection.metered(is_stream, request.into_body(), false);
-    let mut requests = requests(kinds.input(), body, meter.clone().filter(|_| is_stream));
+    let limits = json::Limits::new(connection.current.host.tuning(), is_stream);
+    let mut requests = requests(Requests::new(kinds.input(), limits), body, meter.clone().filter(|_| is_stream));
     // The first request determines the HTTP status. An empty body is an empty request.
     let first = requests.try_next().await?.unwrap_or_default();
     match method.handler {
@@ -125,7 +125,7 @@ fn broken_off(status: Status) -> Status {
 
 /// Splits an HTTP body into JSON requests. For a streaming call, the buffered text of an incomplete request is charged to the
 /// memory budget through `meter`.
-fn requests(kind: MessageDescriptor, body: Body, meter: Option<Arc<dyn Meter>>) -> Messages {
+fn requests(parser: Requests, body: Body, meter: Option<Arc<dyn Meter>>) -> Messages {
     let next = async |(mut requests, mut body, meter, mut is_over): (Requests, Body, Option<Arc<dyn Meter>>, bool)| loop {
         match requests.next(is_over)? {
             Some(request) => return Ok(Some((request, (requests, body, meter, is_over)))),
@@ -140,7 +140,7 @@ fn requests(kind: MessageDescriptor, body: Body, meter: Option<Arc<dyn Meter>>) 
             None => is_over = true,
         }
     };
-    stream::try_unfold((Requests::new(kind), body, meter, false), next).fuse().boxed()
+    stream::try_unfold((parser, body, meter, false), next).fuse().boxed()
 }
 
 /// Formats one response of a stream as a line of JSON, and also returns whether it is an error. Each line is a separate HTTP

@@ -17,7 +17,7 @@ use tonic::{Code, Status, Streaming};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::{Connection, MESSAGE_BYTES_MAX};
+use super::Connection;
 use crate::services::{Handler, METHODS, Messages};
 
 /// The initial buffer size for a request. A typical request fits, and the allocator serves this size from its per-thread cache.
@@ -47,24 +47,27 @@ impl Decoder for Encoded {
 }
 
 /// Converts tonic's `OutOfRange` for an oversized message to `ResourceExhausted`, which Go uses and etcd clients expect.
-fn as_in_go(status: Status) -> Status {
+fn as_in_go(status: Status, bytes_max: usize) -> Status {
     match status.code() {
-        Code::OutOfRange => Status::resource_exhausted(format!("grpc: received message larger than max ({MESSAGE_BYTES_MAX})")),
+        Code::OutOfRange => Status::resource_exhausted(format!("grpc: received message larger than max ({bytes_max})")),
         _ => status,
     }
 }
 
-async fn only(requests: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
-    requests.message().await.map_err(as_in_go)?.ok_or_else(|| Status::internal("grpc: the call has no request"))
+async fn only(requests: &mut Streaming<Bytes>, bytes_max: usize) -> Result<Bytes, Status> {
+    let request = requests.message().await.map_err(|status| as_in_go(status, bytes_max))?;
+    request.ok_or_else(|| Status::internal("grpc: the call has no request"))
 }
 
 pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -> Response<Body> {
     let (head, body) = request.into_parts();
     let name = head.uri.path().trim_start_matches('/');
-    let messages = |body: Body| Streaming::new_request(Encoded, body, None, Some(MESSAGE_BYTES_MAX));
-    let Some(method) = METHODS.iter().find(|method| method.name == name) else {
+    let method = METHODS.iter().find(|method| method.name == name);
+    let bytes_max = connection.current.host.tuning().message_bytes_max(method.is_none_or(|method| method.handler.is_stream()));
+    let messages = |body: Body| Streaming::new_request(Encoded, body, None, Some(bytes_max));
+    let Some(method) = method else {
         let mut requests = messages(connection.metered(false, body, true).0);
-        return response(Box::pin(other(name, &mut requests)).await);
+        return response(Box::pin(other(name, &mut requests, bytes_max)).await);
     };
     let is_stream = method.handler.is_stream();
     let (body, meter) = connection.metered(is_stream, body, true);
@@ -79,12 +82,14 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
             current.begin(caller, method.name, needs_leader).await?.with_timeout(crate::services::stated_timeout(&head.headers));
         Ok(match method.handler {
             Handler::Unary(answer) => {
-                let request = only(&mut requests).await?;
+                let request = only(&mut requests, bytes_max).await?;
                 // Free the decoder's buffer before handling the call, because it is as large as the request.
                 drop(requests);
                 Answers::one(&answer(call.metered(meter.clone()), request).await?)
             }
-            Handler::Stream(answer) => Answers::many(answer(call, requests.map_err(as_in_go).boxed())),
+            Handler::Stream(answer) => {
+                Answers::many(answer(call, requests.map_err(move |status| as_in_go(status, bytes_max)).boxed()))
+            }
         })
     };
     let answered = answered.await;
@@ -97,11 +102,12 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
 
 /// Handles methods that are not in the method table. The health service reports a node as serving as long as it responds at
 /// all.
-async fn other(name: &str, requests: &mut Streaming<Bytes>) -> Result<Answers, Status> {
+async fn other(name: &str, requests: &mut Streaming<Bytes>, bytes_max: usize) -> Result<Answers, Status> {
     let Some(method @ ("Check" | "Watch")) = name.strip_prefix("grpc.health.v1.Health/") else {
         return Err(Status::unimplemented(format!("kontiki: the method {name} is not supported (docs/etcd.md)")));
     };
-    let asked = HealthCheckRequest::decode(only(requests).await?).map_err(|error| Status::internal(error.to_string()))?;
+    let asked =
+        HealthCheckRequest::decode(only(requests, bytes_max).await?).map_err(|error| Status::internal(error.to_string()))?;
     let status = if asked.service.is_empty() { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
     let health_response = Bytes::from(HealthCheckResponse { status: status.into() }.encode_to_vec());
     match method {

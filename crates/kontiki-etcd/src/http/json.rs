@@ -3,27 +3,19 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use kontiki_types::limits::PINNED_ITEMS_MAX;
 use kontiki_types::pinned::Refusal;
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use serde_json::Value;
 use tonic::Status;
 
-use super::MESSAGE_BYTES_MAX;
 use crate::error::refused;
+use crate::host::Tuning;
 use crate::pb::FILE_DESCRIPTOR_SET;
 
-/// The maximum size of a JSON request: enough for the largest message in base64, plus its field names.
-const TEXT_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 /// A streamed request up to this size is parsed as soon as it is complete. Parsing a longer one may be delayed, but no reasonable
 /// streamed request is that long.
 const EAGER_BYTES_MAX: usize = 16 * 1024;
-/// The maximum number of objects in a JSON request. Each transaction operation consists of two objects.
-const OBJECTS_MAX: usize = 2 * PINNED_ITEMS_MAX;
-/// The maximum number of commas plus arrays in a JSON request, which approximates its number of values. A real field takes at
-/// least eight bytes of text.
-const VALUES_MAX: usize = TEXT_BYTES_MAX / 8;
 /// The byte order mark that some editors put at the start of UTF-8 text.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -71,17 +63,45 @@ fn count_values(text: &[u8]) -> (usize, usize) {
     (objects, values)
 }
 
+/// The limits of one JSON request.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    /// The size of the request as a protobuf message.
+    message_bytes: usize,
+    /// The size of its text: enough for the largest message in base64, plus its field names.
+    text_bytes: usize,
+    /// Its objects. Each transaction operation consists of two.
+    objects: usize,
+    /// Its commas plus arrays, which approximates its number of values.
+    values: usize,
+}
+
+impl Limits {
+    pub(super) fn new(tuning: &Tuning, is_stream: bool) -> Self {
+        let (message_bytes, items) = (tuning.message_bytes_max(is_stream), tuning.items_max());
+        // An operation takes up to this much more text than protobuf, because of the names of its fields.
+        let names_bytes = 256 * tuning.txn_ops_max;
+        let text_bytes = (2 * message_bytes).max(message_bytes / 3 * 4 + if is_stream { 0 } else { names_bytes });
+        Self { message_bytes, text_bytes, objects: 2 * items, values: (8 * items).max(512 * 1024) }
+    }
+
+    fn too_large(self) -> Status {
+        Status::resource_exhausted(format!("grpc: received message larger than max ({})", self.message_bytes))
+    }
+}
+
 /// Splits a body into requests as its bytes arrive.
 pub(super) struct Requests {
     kind: MessageDescriptor,
+    limits: Limits,
     text: BytesMut,
     /// The length of `text` when it was last found to be incomplete.
     tried: usize,
 }
 
 impl Requests {
-    pub(super) fn new(kind: MessageDescriptor) -> Self {
-        Self { kind, text: BytesMut::new(), tried: 0 }
+    pub(super) fn new(kind: MessageDescriptor, limits: Limits) -> Self {
+        Self { kind, limits, text: BytesMut::new(), tried: 0 }
     }
 
     pub(super) fn push(&mut self, bytes: &[u8]) {
@@ -102,9 +122,9 @@ impl Requests {
         // its size has doubled.
         let is_worth_it = self.tried < EAGER_BYTES_MAX || self.text.len() >= 2 * self.tried;
         let may_be_whole = is_over || (is_worth_it && self.text.get(self.tried..).is_some_and(|new| new.contains(&b'}')));
-        if may_be_whole && self.text.len() > OBJECTS_MAX {
+        if may_be_whole && self.text.len() > self.limits.objects {
             let (objects, values) = count_values(&self.text);
-            if objects > OBJECTS_MAX || values > VALUES_MAX {
+            if objects > self.limits.objects || values > self.limits.values {
                 return Err(refused(Refusal::RequestTooLarge));
             }
         }
@@ -117,7 +137,7 @@ impl Requests {
                 self.encoded(value).map(Some)
             }
             Some(Err(error)) if is_over || !error.is_eof() => Err(not_json(&error, &self.text)),
-            _ if self.text.len() > TEXT_BYTES_MAX => Err(too_large()),
+            _ if self.text.len() > self.limits.text_bytes => Err(self.limits.too_large()),
             tried => {
                 self.tried = if tried.is_some() { self.text.len() } else { self.tried };
                 Ok(None)
@@ -129,12 +149,12 @@ impl Requests {
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let message =
             DynamicMessage::deserialize_with_options(self.kind.clone(), value, &options).map_err(|error| no_message(&error))?;
-        if message.encoded_len() > MESSAGE_BYTES_MAX { Err(too_large()) } else { Ok(message.encode_to_vec().into()) }
+        if message.encoded_len() > self.limits.message_bytes {
+            Err(self.limits.too_large())
+        } else {
+            Ok(message.encode_to_vec().into())
+        }
     }
-}
-
-fn too_large() -> Status {
-    Status::resource_exhausted(format!("grpc: received message larger than max ({MESSAGE_BYTES_MAX})"))
 }
 
 /// Converts a JSON syntax error. The two most common mistakes, here and in `no_message`, get Go's error messages, because
@@ -161,7 +181,8 @@ mod tests {
 
     /// Parses a body that arrives in chunks of the given size, and returns all requests up to the first error.
     fn all(body: &[u8], piece: usize) -> Result<Vec<Bytes>, String> {
-        let (mut requests, mut found) = (Requests::new(method("etcdserverpb.KV/Txn").unwrap().input()), Vec::new());
+        let (kind, limits) = (method("etcdserverpb.KV/Txn").unwrap().input(), Limits::new(&Tuning::default(), false));
+        let (mut requests, mut found) = (Requests::new(kind, limits), Vec::new());
         for (bytes, is_over) in body.chunks(piece).map(|bytes| (bytes, false)).chain([(&[][..], true)]) {
             requests.push(bytes);
             while let Some(request) = requests.next(is_over).map_err(|status| format!("{:?}", status.code()))? {
@@ -181,7 +202,7 @@ mod tests {
     #[test]
     fn a_text_of_tiny_values_is_rejected_before_it_is_parsed() {
         let body = |item: &str, count: usize| format!(r#"{{"unknown":[{}0]}}"#, item.repeat(count));
-        for (item, most) in [("{},", OBJECTS_MAX), ("0,", VALUES_MAX)] {
+        for (item, most) in [("{},", 98_304), ("0,", 524_288)] {
             assert_eq!(all(body(item, most - 1).as_bytes(), 1 << 20), Ok(vec![Bytes::new()]));
             assert_eq!(all(body(item, most).as_bytes(), 1 << 20), Err("InvalidArgument".to_owned()));
         }

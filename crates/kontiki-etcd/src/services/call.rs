@@ -9,7 +9,6 @@ use futures::{StreamExt as _, stream};
 use kontiki_client::Client;
 use kontiki_proto::wire::{ITEM_BYTES, Schema};
 use kontiki_types::access::Need;
-use kontiki_types::limits::PINNED_ITEMS_MAX;
 use kontiki_types::pinned::{self, Body, Change, Freshness, PinnedStep, Query, Refusal, Revision};
 use kontiki_types::txn::ReadRange;
 use kontiki_types::{KeyRange, PartitionId, Version};
@@ -122,7 +121,7 @@ impl Call {
             && let Some(lists) = SCHEMA.lists(method)
         {
             let items = lists.count(&request).map_err(unreadable)?;
-            if items > PINNED_ITEMS_MAX {
+            if items > self.store.host.tuning().items_max() {
                 return Err(refused(if method.ends_with("/Txn") { Refusal::TooManyOps } else { Refusal::RequestTooLarge }));
             }
             if let Some(meter) = &self.meter {

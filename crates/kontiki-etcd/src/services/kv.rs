@@ -1,5 +1,6 @@
 //! `etcdserverpb.KV`. Each call except `Compact` is one transaction of the partition.
 
+use kontiki_types::Level;
 use kontiki_types::pinned::{Body, Change, Op, OpReply, Query, Range, Refusal, Revision, Txn, TxnReply};
 use prost::Message;
 use tonic::Status;
@@ -10,16 +11,30 @@ use crate::error::{mixed_up, refused};
 use crate::pb::etcdserverpb as pb;
 use crate::pb::etcdserverpb::response_op::Response;
 
-/// The maximum size of a write request, which is etcd's default.
-const WRITE_BYTES_MAX: usize = 1536 * 1024;
+pub(super) fn check_size(call: &Call, request: &impl Message) -> Result<(), Status> {
+    if request.encoded_len() > call.store.host.tuning().request_bytes_max {
+        Err(refused(Refusal::RequestTooLarge))
+    } else {
+        Ok(())
+    }
+}
 
-pub(super) fn check_size(request: &impl Message) -> Result<(), Status> {
-    if request.encoded_len() > WRITE_BYTES_MAX { Err(refused(Refusal::RequestTooLarge)) } else { Ok(()) }
+/// Refuses a transaction that not all nodes support yet. The leader would only let it time out.
+fn check_level(call: &Call, txn: &Txn) -> Result<(), Status> {
+    let needed = txn.level();
+    let Some(level) = (needed > Level::PINNED).then(|| call.store.host.map().level).filter(|level| *level < needed) else {
+        return Ok(());
+    };
+    Err(Status::invalid_argument(format!(
+        "kontiki: more than 128 operations or 4 MiB need cluster level {needed}, and the cluster is at {level}; `kontiki status` \
+         shows why"
+    )))
 }
 
 /// Runs a transaction. A read-only transaction needs no log entry.
 pub(super) async fn run(call: &Call, txn: Txn, is_serializable: bool) -> Result<(Revision, TxnReply), Status> {
-    txn.check().map_err(refused)?;
+    txn.check_raised().map_err(refused)?;
+    check_level(call, &txn)?;
     let answer =
         if txn.writes() { call.change(Change::Txn(txn)).await } else { call.query(Query::Read(txn), is_serializable).await };
     if let (revision, Body::Txn(reply)) = answer? { Ok((revision, reply)) } else { Err(mixed_up()) }
@@ -44,7 +59,7 @@ pub(super) async fn range(call: &Call, request: pb::RangeRequest) -> Result<pb::
 }
 
 pub(super) async fn put(call: &Call, request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
-    check_size(&request)?;
+    check_size(call, &request)?;
     match convert::response(run_one(call, convert::put(request)?, false).await?, |revision| call.header(revision)) {
         Response::ResponsePut(response) => Ok(response),
         _ => Err(mixed_up()),
@@ -52,7 +67,7 @@ pub(super) async fn put(call: &Call, request: pb::PutRequest) -> Result<pb::PutR
 }
 
 pub(super) async fn delete_range(call: &Call, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Status> {
-    check_size(&request)?;
+    check_size(call, &request)?;
     match convert::response(run_one(call, convert::delete(request)?, false).await?, |revision| call.header(revision)) {
         Response::ResponseDeleteRange(response) => Ok(response),
         _ => Err(mixed_up()),
@@ -60,7 +75,8 @@ pub(super) async fn delete_range(call: &Call, request: pb::DeleteRangeRequest) -
 }
 
 pub(super) async fn txn(call: &Call, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-    let (fits, (txn, is_serializable)) = (check_size(&request), convert::txn(request)?);
+    let (fits, (txn, is_serializable)) =
+        (check_size(call, &request), convert::txn(request, call.store.host.tuning().txn_ops_max)?);
     if txn.writes() {
         fits?;
     } else if txn.ops().any(|op| matches!(op, Op::Range(range) if is_list(range))) {

@@ -139,7 +139,7 @@ async fn acquire(call: &Call, name: Bytes, mut lease: i64, value: Option<Bytes>)
 }
 
 pub(super) async fn lock(call: &Call, request: lock::LockRequest) -> Result<lock::LockResponse, Status> {
-    kv::check_size(&request)?;
+    kv::check_size(call, &request)?;
     let (revision, held) = acquire(call, request.name, request.lease, None).await.map_err(passed_on)?;
     Ok(lock::LockResponse { header: call.header(revision), key: held.key })
 }
@@ -153,7 +153,7 @@ pub(super) async fn unlock(call: &Call, request: lock::UnlockRequest) -> Result<
 }
 
 pub(super) async fn campaign(call: &Call, request: election::CampaignRequest) -> Result<election::CampaignResponse, Status> {
-    kv::check_size(&request)?;
+    kv::check_size(call, &request)?;
     let (revision, held) = acquire(call, request.name, request.lease, Some(request.value)).await.map_err(passed_on)?;
     Ok(election::CampaignResponse { header: call.header(revision), leader: Some(held) })
 }
@@ -174,7 +174,7 @@ async fn as_leader(
 }
 
 pub(super) async fn proclaim(call: &Call, request: election::ProclaimRequest) -> Result<election::ProclaimResponse, Status> {
-    kv::check_size(&request)?;
+    kv::check_size(call, &request)?;
     match as_leader(call, request.leader, |leader| put(&leader.key, request.value, leader.lease)).await? {
         (revision, true) => Ok(election::ProclaimResponse { header: call.header(revision) }),
         (_, false) => Err(Status::unknown("election: not leader")),

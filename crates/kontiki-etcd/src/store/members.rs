@@ -89,7 +89,8 @@ impl Store {
         let listed = self.listed(records).into_iter().find(|listed| listed.node.as_ref().is_some_and(|node| node.id == own));
         let known = listed.ok_or_else(|| Status::unavailable("the map does not name this node yet"))?.record;
         self.member_id.store(known.id, Relaxed);
-        let record = Member { node: Some(own), client_urls: vec![self.settings.url.clone()], ..known.clone() };
+        let client_urls = [&self.settings.url].into_iter().chain(&self.host.tuning().more_urls).cloned().collect();
+        let record = Member { node: Some(own), client_urls, ..known.clone() };
         if record != known {
             self.change(&self.client, Change::SetMember(record)).await?;
         }

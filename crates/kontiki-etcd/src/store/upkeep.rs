@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use kontiki_types::pinned::{Answer, Body, Call, Change, Freshness, Query};
+use kontiki_types::pinned::{Answer, Body, Call, Change, Freshness, Query, Revision};
 use kontiki_types::{CallError, Denial, Denied};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,6 +20,9 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of automatic compactions per `compact_after` period. History may outlive `compact_after` by the interval between
 /// two compactions.
 const COMPACTIONS_PER_AGE: u32 = 10;
+/// The interval of automatic compactions that go by the number of revisions alone, as in etcd. Frequent compactions would break
+/// paged lists and backups.
+const COMPACT_EVERY: Duration = Duration::from_secs(300);
 
 impl Store {
     /// Runs the background tasks, and calls `serve` when the store is ready for callers. Returns the reason why the
@@ -41,7 +44,7 @@ impl Store {
             }
         };
         let others = async {
-            tokio::join!(start, self.feed(), self.compact_by_age());
+            tokio::join!(start, self.feed(), self.compact_periodically());
             std::future::pending().await
         };
         tokio::select! {
@@ -71,16 +74,21 @@ impl Store {
         }
     }
 
-    /// Periodically compacts the history that is older than `compact_after`. Every node with that setting does so, and a rejected
-    /// compaction means that another node was first.
-    async fn compact_by_age(&self) {
-        let Some(age) = self.settings.compact_after else { return };
+    /// Periodically compacts the history that neither `compact_after` nor `kept_revisions` keeps. Every node with one of these
+    /// settings does so, and a rejected compaction means that another node was first.
+    async fn compact_periodically(&self) {
+        let kept = self.host.tuning().kept_revisions.map(|count| Revision::try_from(count).unwrap_or(Revision::MAX));
+        let (age, every) = match (self.settings.compact_after, kept) {
+            (Some(age), _) => (age, age / COMPACTIONS_PER_AGE),
+            (None, Some(_)) => (Duration::ZERO, COMPACT_EVERY),
+            (None, None) => return,
+        };
         let mut seen = VecDeque::new();
         loop {
-            sleep(age / COMPACTIONS_PER_AGE).await;
+            sleep(every).await;
             seen.push_back((Instant::now(), self.revision()));
             let old = seen.iter().take_while(|(at, _)| at.elapsed() >= age).count();
-            let due = seen.drain(..old).next_back().map(|(_, revision)| revision);
+            let due = seen.drain(..old).next_back().map(|(_, revision)| revision.min(self.revision() - kept.unwrap_or(0)));
             if let Some(revision) = due.filter(|revision| *revision > self.compacted())
                 && let Err(status) = self.change(&self.client, Change::Compact(revision)).await
             {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use kontiki_types::address::{of_https, without_url};
+use kontiki_types::limits::PINNED_OPS_MAX;
 use kontiki_types::namespace::{DEFAULT_NAME, check_name};
 use kontiki_types::{Error, ErrorKind};
 
@@ -27,6 +29,13 @@ pub struct EtcdOptions {
     /// History older than this is compacted. Default: only clients compact, as in etcd.
     pub compact_after: Option<Duration>,
     pub(crate) is_tls_only: bool,
+    pub(crate) is_tls13_only: bool,
+    /// As given, with their schemes.
+    more_listen: Vec<String>,
+    pub(crate) more_advertise: Vec<String>,
+    pub(crate) txn_ops_max: usize,
+    pub(crate) request_bytes_max: usize,
+    pub(crate) kept_revisions: Option<u64>,
 }
 
 impl Default for EtcdOptions {
@@ -39,6 +48,12 @@ impl Default for EtcdOptions {
             progress_every: Duration::from_secs(600),
             compact_after: None,
             is_tls_only: false,
+            is_tls13_only: false,
+            more_listen: Vec::new(),
+            more_advertise: Vec::new(),
+            txn_ops_max: PINNED_OPS_MAX,
+            request_bytes_max: 1536 * 1024,
+            kept_revisions: None,
         }
     }
 }
@@ -51,6 +66,58 @@ impl EtcdOptions {
         Self { is_tls_only: true, ..self }
     }
 
+    /// Refuses TLS 1.2. By default the port accepts it, like etcd's, because some etcd clients speak nothing newer.
+    #[must_use]
+    pub fn tls13_only(self) -> Self {
+        Self { is_tls13_only: true, ..self }
+    }
+
+    /// Serves etcd clients on this `host:port` as well as on `listen`. With `https://` the address refuses plaintext, and with
+    /// `http://` it accepts it. Without a scheme it follows [`EtcdOptions::tls_only`].
+    #[must_use]
+    pub fn also_listen(mut self, addr: impl Into<String>) -> Self {
+        self.more_listen.push(addr.into());
+        self
+    }
+
+    /// Adds a `host:port` to the addresses at which clients reach this node.
+    #[must_use]
+    pub fn also_advertise(mut self, addr: impl Into<String>) -> Self {
+        let addr: String = addr.into();
+        self.more_advertise.push(without_url(&addr).to_owned());
+        self
+    }
+
+    /// Sets the maximum number of operations in a transaction that this node accepts. Default 128. A number above
+    /// [`PINNED_RAISED_OPS_MAX`](kontiki_types::limits::PINNED_RAISED_OPS_MAX) is lowered to that, with a warning.
+    #[must_use]
+    pub fn max_txn_ops(self, count: usize) -> Self {
+        Self { txn_ops_max: count, ..self }
+    }
+
+    /// Sets the maximum size of a write request that this node accepts. Default 1.5 MiB. A size above
+    /// [`PINNED_RAISED_BYTES_MAX`](kontiki_types::limits::PINNED_RAISED_BYTES_MAX) is lowered to that, with a warning.
+    #[must_use]
+    pub fn max_request_bytes(self, bytes: usize) -> Self {
+        Self { request_bytes_max: bytes, ..self }
+    }
+
+    /// Compacts all history but the newest `count` revisions, every 5 minutes. With `compact_after`, only the history that is also
+    /// older than that is compacted, at that option's interval. As in etcd, 0 switches this off, which is the default.
+    #[must_use]
+    pub fn keep_revisions(self, count: u64) -> Self {
+        Self { kept_revisions: (count > 0).then_some(count), ..self }
+    }
+
+    /// Returns each `host:port` to listen on, and whether it refuses plaintext.
+    pub(crate) fn listens(&self) -> Vec<(&str, bool)> {
+        let more = self.more_listen.iter().map(|addr| match of_https(addr) {
+            Some(plain) => (plain, true),
+            None => (without_url(addr), self.is_tls_only && !addr.contains("://")),
+        });
+        self.listen.iter().map(|addr| (addr.as_str(), self.is_tls_only)).chain(more).collect()
+    }
+
     pub(crate) fn check(&self, has_credentials: bool) -> Result<(), Error> {
         let periods = [("progress_every", Some(self.progress_every)), ("compact_after", self.compact_after)];
         let numbers: Vec<_> = self.version.split('.').collect();
@@ -58,7 +125,13 @@ impl EtcdOptions {
         let wrong = if self.listen.is_some() && !cfg!(feature = "etcd") {
             "etcd.listen is set, and this program has no front end for etcd; build it with the feature `etcd` of kontiki"
                 .to_owned()
-        } else if self.is_tls_only && !has_credentials {
+        } else if self.listen.is_none() && !self.more_listen.is_empty() {
+            "etcd.listen is not set, but further addresses are; give it the first of them".to_owned()
+        } else if self.txn_ops_max == 0 {
+            "etcd.max_txn_ops is 0, which allows no transaction; give 1 or more".to_owned()
+        } else if self.request_bytes_max < 1024 {
+            format!("etcd.max_request_bytes is {} bytes; give 1KiB or more", self.request_bytes_max)
+        } else if (self.is_tls_only || self.listens().iter().any(|(_, is_tls_only)| *is_tls_only)) && !has_credentials {
             "etcd.listen asks for TLS, and there are no credentials; give the node a secret or certificates".to_owned()
         } else if let Err(reject) = check_name(&self.namespace) {
             format!("etcd.namespace: {reject}")

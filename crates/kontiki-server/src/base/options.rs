@@ -204,13 +204,17 @@ impl NodeOptions {
                 return Err(config(format!("listen and http_listen are both {http}; give HTTP a port of its own")));
             }
         }
-        if let Some(etcd) = &self.etcd.listen
-            && host_and_port("etcd.listen", etcd)?.1 != 0
-            && (*etcd == self.listen || Some(etcd) == self.http_listen.as_ref())
-        {
-            return Err(config(format!("etcd.listen is {etcd}, as is listen or http_listen; give etcd a port of its own")));
+        let listens = self.etcd.listens();
+        for (at, &(etcd, _)) in listens.iter().enumerate() {
+            let is_fixed = host_and_port("etcd.listen", etcd)?.1 != 0;
+            if is_fixed && (etcd == self.listen || Some(etcd) == self.http_listen.as_deref()) {
+                return Err(config(format!("etcd.listen is {etcd}, as is listen or http_listen; give etcd a port of its own")));
+            }
+            if is_fixed && listens[..at].iter().any(|(earlier, _)| *earlier == etcd) {
+                return Err(config(format!("etcd.listen has {etcd} twice; give each address once")));
+            }
         }
-        self.etcd.advertise.iter().try_for_each(|addr| reachable("etcd.advertise", addr))?;
+        self.etcd.advertise.iter().chain(&self.etcd.more_advertise).try_for_each(|addr| reachable("etcd.advertise", addr))?;
         if let Some(advertise) = &self.advertise {
             reachable("advertise", advertise)?;
         } else if self.members.is_empty() && is_wildcard(listen_host) {

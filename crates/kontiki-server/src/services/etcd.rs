@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use kontiki_client::Client;
-use kontiki_etcd::{Caller, Host, Meter};
+use kontiki_etcd::{Caller, Host, Meter, Tuning};
 use kontiki_types::access::Need;
 use kontiki_types::{CallError, ClusterId, Descriptor, KeyRange, NamespaceId, NodeId, PartitionMap};
 use parking_lot::Mutex;
@@ -22,9 +22,13 @@ use crate::state::this_node::ThisNode;
 const LIST_BYTES: usize = 4 * 1024 * 1024;
 
 /// This node, as the front end's `Host`.
-pub(crate) struct EtcdHost(pub ThisNode);
+pub(crate) struct EtcdHost(pub ThisNode, pub Tuning);
 
 impl Host for EtcdHost {
+    fn tuning(&self) -> &Tuning {
+        &self.1
+    }
+
     fn identity(&self) -> (ClusterId, NodeId) {
         (self.0.identity().cluster, self.0.node())
     }

@@ -259,7 +259,7 @@ impl Node {
         running.tasks.push(tokio::spawn(membership::run(this.clone(), peers.clone(), changes.clone())));
         running.tasks.push(tokio::spawn(checks::run(this.clone(), check_period)));
         // Tasks are running now, so any failure from here on must stop them.
-        let etcd_addr = sockets.etcd.as_ref().map(|(_, addr)| addr.clone());
+        let etcd_addr = sockets.etcd.first().map(|(_, addr)| addr.clone());
         let (cuts, inherits_cuts) = (options.cuts(), more.inherits_cuts);
         let plan = bootstrap::Plan { members, cuts, inherits_cuts, replicas: options.replicas, is_list_plain };
         let starting = Starting { env: &env, this: &this, client: &client, metrics, peers, options: &options, plan, dir };
@@ -334,7 +334,7 @@ impl Node {
         let _ = self.probes.pages.set(Box::new(pages));
     }
 
-    /// Returns the address on which the node serves etcd clients, if any.
+    /// Returns the address on which the node serves etcd clients, if any. Of several addresses, it is the first.
     pub fn etcd_addr(&self) -> Option<&str> {
         self.etcd_addr.as_deref()
     }
@@ -501,11 +501,10 @@ impl Starting<'_> {
             tokio::spawn(address_discovery::run(this.clone(), address_discovery::configured_addrs(options))),
             tokio::spawn(placement::run(this.clone(), own, client.clone(), options.balance, options.dead_after)),
         ]);
-        let places = sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(sockets.etcd.is_some()));
+        let places = sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(!sockets.etcd.is_empty()));
         #[cfg(feature = "etcd")]
-        if let Some((listener, addr)) = sockets.etcd {
-            let port = (listener, addr, places);
-            tasks.push(tokio::spawn(super::etcd::start(self.env, options, this, client, port)?));
+        if !sockets.etcd.is_empty() {
+            tasks.push(tokio::spawn(super::etcd::start(self.env, options, this, client, (sockets.etcd, places))?));
         }
         let acceptor = acceptor(this.access().guard.clone(), this, options);
         let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });

@@ -18,17 +18,18 @@ pub(super) struct Sockets {
     pub grpc: Box<dyn Listener>,
     pub addr: String,
     pub http: Option<(Box<dyn Listener>, String)>,
-    pub etcd: Option<(Box<dyn Listener>, String)>,
+    /// The listeners for etcd clients, in the order of `EtcdOptions::listens`.
+    pub etcd: Vec<(Box<dyn Listener>, String)>,
     /// How many files and connections the process may have open.
     pub descriptors_max: u64,
     pub tls_only: TlsOnly,
 }
 
 impl Sockets {
-    /// Returns the gRPC address, or failing that the etcd address, if other machines can reach it.
+    /// Returns the gRPC address, or failing that an etcd address, if other machines can reach it.
     pub(super) fn exposed(&self) -> Option<String> {
         let is_exposed = |addr: &&String| addr.parse::<SocketAddr>().is_ok_and(|addr| !addr.ip().to_canonical().is_loopback());
-        [&self.addr].into_iter().chain(self.etcd.as_ref().map(|(_, addr)| addr)).find(is_exposed).cloned()
+        [&self.addr].into_iter().chain(self.etcd.iter().map(|(_, addr)| addr)).find(is_exposed).cloned()
     }
 
     pub(super) async fn take(env: &Env, options: &NodeOptions, tls_only: TlsOnly) -> Result<Self, Error> {
@@ -41,10 +42,10 @@ impl Sockets {
             Some(address) => Some(listen(env, "http_listen", address).await?),
             None => None,
         };
-        let etcd = match &options.etcd.listen {
-            Some(address) => Some(listen(env, "etcd.listen", address).await?),
-            None => None,
-        };
+        let mut etcd = Vec::new();
+        for (address, _) in options.etcd.listens() {
+            etcd.push(listen(env, "etcd.listen", address).await?);
+        }
         Ok(Self { grpc, addr, http, etcd, descriptors_max: env.listen.descriptors_max(), tls_only })
     }
 }
