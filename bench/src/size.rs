@@ -18,7 +18,7 @@
 
 mod budget;
 mod catch_up;
-mod cluster;
+pub(crate) mod cluster;
 mod counter;
 mod embedded;
 mod fill;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   events, leases   the parts of the benchmark: the same code measures both systems
-//!   front            the part in which the same etcd client calls both
+//!   front            the parts in which the same etcd client calls both
 //!   audience         watchers, and the events that they have received
 //!   writers          callers that put, as fast as they can or at a fixed rate
 //!   store            a cluster of either system, and connections (links) to it
@@ -37,7 +37,7 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 /// What to measure.
 #[derive(Clone, Debug, Args)]
 pub struct Plan {
-    /// Run only these experiments [default: all]
+    /// Run only these experiments [default: all but etcd-list and etcd-keys]
     #[arg(long, value_enum, value_delimiter = ',')]
     pub part: Vec<Part>,
     /// How many times each system is measured; memory and leases are measured only once
@@ -64,11 +64,22 @@ pub struct Plan {
     /// leases: their TTL
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=600))]
     pub ttl: u32,
+    /// etcd-list: the number of keys
+    #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    pub listed: u64,
+    /// etcd-keys: the number of keys
+    #[arg(long, default_value_t = 3_000_000, value_parser = clap::value_parser!(u64).range(1..=30_000_000))]
+    pub keys: u64,
 }
 
 impl Plan {
     fn window(&self) -> Duration {
         Duration::from_millis(self.window)
+    }
+
+    /// The parts that first write many keys take minutes, and run only on request.
+    fn includes(&self, part: Part) -> bool {
+        if self.part.is_empty() { !matches!(part, Part::EtcdList | Part::EtcdKeys) } else { self.part.contains(&part) }
     }
 }
 
@@ -89,6 +100,10 @@ pub enum Part {
     Memory,
     /// Kontiki's etcd-compatible API: puts, range reads and event delay, measured with the same client as etcd
     Etcd,
+    /// The same API and client: listing many keys in pages, as Kubernetes does
+    EtcdList,
+    /// The same API and client: puts among millions of keys, and the servers' memory
+    EtcdKeys,
 }
 
 impl Part {
@@ -101,6 +116,17 @@ impl Part {
             Self::Leases => "leases",
             Self::Memory => "memory",
             Self::Etcd => "etcd",
+            Self::EtcdList => "etcd-list",
+            Self::EtcdKeys => "etcd-keys",
+        }
+    }
+
+    /// Returns the flags of Kontiki's servers, if the part calls its etcd-compatible API.
+    fn front_flags(self) -> Option<&'static [&'static str]> {
+        match self {
+            Self::Etcd | Self::EtcdList => Some(&[]),
+            Self::EtcdKeys => Some(&["--memory", "512MiB"]),
+            _ => None,
         }
     }
 }
@@ -126,7 +152,7 @@ impl Run<'_> {
             (self.say)(HOW_TO_INSTALL);
         }
         let (mut all, mut failed) = (Vec::new(), Vec::new());
-        for part in Part::value_variants().iter().filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part)) {
+        for part in Part::value_variants().iter().filter(|part| self.plan.includes(**part)) {
             match self.part(*part).await {
                 Ok(figures) => {
                     figures.iter().for_each(|figure| (self.say)(&format!("{}; {}", figure.line(), figure.note)));
@@ -154,7 +180,7 @@ impl Run<'_> {
     }
 
     async fn turn(&self, part: Part, etcd: Option<&Etcd>) -> Result<Vec<Sample>, Failure> {
-        let (plan, start) = (self.plan, async || Store::start(&self.server, etcd, &self.directory, part == Part::Etcd).await);
+        let (plan, start) = (self.plan, async || Store::start(&self.server, etcd, &self.directory, part.front_flags()).await);
         let measured = async {
             let store = &mut start().await?;
             match part {
@@ -165,6 +191,8 @@ impl Run<'_> {
                 Part::Leases => leases::many(plan, store).await,
                 Part::Memory => events::memory(plan, store, true).await,
                 Part::Etcd => front::measure(plan, store).await,
+                Part::EtcdList => front::list(plan, store).await,
+                Part::EtcdKeys => front::many_keys(plan, store).await,
             }
         };
         let what = format!("{}, {}", part.name(), if etcd.is_some() { "etcd" } else { "Kontiki" });

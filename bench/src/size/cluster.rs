@@ -25,7 +25,7 @@ const BACK_WITHIN: Duration = Duration::from_secs(3600);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Waits until these processes have finished their background work, and returns how long that took.
-pub(super) async fn await_quiet(pids: &[u32]) -> Result<Duration, Failure> {
+pub(crate) async fn await_quiet(pids: &[u32]) -> Result<Duration, Failure> {
     let start = Instant::now();
     while start.elapsed() < QUIET_WITHIN {
         let before = Usage::of(pids)?;

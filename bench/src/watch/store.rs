@@ -55,8 +55,14 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Starts etcd if it is given, and otherwise Kontiki. With `speaks_etcd`, clients connect to Kontiki's etcd-compatible API.
-    pub(super) async fn start(server: &Path, etcd: Option<&Etcd>, directory: &Path, speaks_etcd: bool) -> Outcome<Self> {
+    /// Starts etcd if it is given, and otherwise Kontiki. With `front_flags`, Kontiki's servers get those flags, and clients
+    /// connect to its etcd-compatible API.
+    pub(super) async fn start(
+        server: &Path,
+        etcd: Option<&Etcd>,
+        directory: &Path,
+        front_flags: Option<&[&str]>,
+    ) -> Outcome<Self> {
         let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(directory)?;
         if let Some(etcd) = etcd {
             let mut nodes = etcd.start(directory.path())?;
@@ -75,14 +81,14 @@ impl Store {
         };
         let mut servers = Servers::start(settings, &[])?;
         for (node, front) in fronts.all() {
-            if speaks_etcd {
-                servers.set_flags(&["--etcd", front]);
+            if let Some(flags) = front_flags {
+                servers.set_flags(&[&["--etcd", front.as_str()][..], flags].concat());
             }
             servers.start_node(*node)?;
         }
         let client = connect(&mut servers).await?;
         processes::wait_until_served(&mut servers, &client, 3).await?;
-        let nodes = if speaks_etcd { Nodes::Front(servers, fronts) } else { Nodes::Kontiki(servers) };
+        let nodes = if front_flags.is_some() { Nodes::Front(servers, fronts) } else { Nodes::Kontiki(servers) };
         Ok(Self { nodes, _directory: directory })
     }
 

@@ -8,7 +8,7 @@ async fn every_part_gives_its_figures() {
     let server =
         crate::processes::server_binary(own.ancestors().nth(2).map(|folder| folder.join("kontiki"))).expect("it is built");
     let plan = Plan {
-        part: vec![],
+        part: Part::value_variants().to_vec(),
         rounds: 1,
         window: 100,
         connections: 2,
@@ -17,6 +17,8 @@ async fn every_part_gives_its_figures() {
         write_within: 30,
         leases: 20,
         ttl: 2,
+        listed: 1100,
+        keys: 300,
     };
     let directory = tempfile::tempdir().expect("a directory");
     let run =
@@ -24,7 +26,7 @@ async fn every_part_gives_its_figures() {
     let (figures, ended) = run.measure().await;
     ended.expect("no part fails");
     let counts = Part::value_variants().iter().map(|part| figures.iter().filter(|it| it.experiment == part.name()).count());
-    assert_eq!(counts.collect::<Vec<_>>(), [5, 6, 1, 1, 3, 4, 6]);
+    assert_eq!(counts.collect::<Vec<_>>(), [5, 6, 1, 1, 3, 4, 6, 1, 2]);
     // CPU time is counted in ticks and memory in pages, so such a short run may measure zero of either.
     let mut counted = figures.iter().filter(|it| !["processor time", "growth"].iter().any(|name| it.name.starts_with(name)));
     assert!(counted.all(|figure| figure.value > 0.0 && figure.value.is_finite()), "{figures:#?}");
