@@ -4,6 +4,7 @@
 //!   wire      a gRPC client that takes and returns JSON
 //!   golden    responses recorded from a real etcd, over gRPC and over HTTP
 //!   rules     behaviour that other stores have got wrong; limits; lost leaders
+//!   settings  raised limits, addresses, TLS versions, automatic compaction, and the quota that counts history
 //!   memory    large calls under a memory budget
 //!   copies    the import, backups, and the namespace as Kontiki's own clients see it
 //! ```
@@ -14,6 +15,7 @@ mod copies;
 mod golden;
 mod memory;
 mod rules;
+mod settings;
 mod wire;
 
 use std::time::Duration;
