@@ -13,6 +13,7 @@ mod check;
 mod cluster_change;
 mod health;
 mod lease;
+mod logins;
 mod membership;
 mod namespace;
 mod observe;

@@ -15,6 +15,7 @@ mod check;
 mod choose;
 mod lease;
 mod level;
+mod logins;
 mod map_cache;
 mod membership;
 mod namespace;

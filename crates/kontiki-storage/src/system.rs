@@ -17,6 +17,9 @@
 //!   merge-unknown  `true` once an operator has allowed merges across boundaries that have neither key (level 13)
 //!   replicas/<id be>    the replication factor of a namespace that has its own (level 15)
 //!   readmitted/<id be>  a former member at whose address a node may return; the value is empty (level 15)
+//!   logins              whether etcd's authentication is enabled, and the key of its tokens (this and the next two: level 16)
+//!   logins/user/<name>  the password and the roles of one user
+//!   logins/role/<name>  the permissions of one role
 //! ```
 
 pub mod access;

@@ -10,6 +10,7 @@
 //!   signature     verifies one signature, and rejects weak keys
 //!   certificates  PEM files, replaceable while they are in use
 //!   secret token  the cluster secret and user tokens, each one line of text
+//!   login         the signed tokens that etcd clients get for a password
 //!   line          the text format of secrets and tokens
 //!   issue         generates certificates
 //!   x509          parses certificates
@@ -23,6 +24,7 @@ mod chain;
 mod guard;
 mod issue;
 mod line;
+pub mod login;
 mod names;
 mod path;
 mod secret;

@@ -123,11 +123,23 @@ impl Trust {
         };
         let is_meant_as_node = (self.is_own(leaf) || self.names_of_node(leaf, hosts).next().is_some())
             && leaf.extensions.as_ref().is_ok_and(|extensions| is_for(extensions, Usage::Server));
-        let proof = self.paths(&presented).and_then(|paths| match is_meant_as_node.then(|| first_valid(&paths, as_node)) {
+        let flawed = |why: String, until_ms: Option<u64>| Proof {
+            flaw: Some(format!("the caller's certificate {why}")),
+            until_ms,
+            ..Proof::of(Caller::Key(key))
+        };
+        let paths = match self.paths(&presented) {
+            Ok(paths) => paths,
+            Err(why) => return flawed(why, None),
+        };
+        let proof = match is_meant_as_node.then(|| first_valid(&paths, as_node)) {
             Some(as_node) => as_node.or_else(|why| first_valid(&paths, as_user).map_err(|_| why)),
             None => first_valid(&paths, as_user),
-        });
-        proof.unwrap_or_else(|why| Proof { flaw: Some(format!("the caller's certificate {why}")), ..Proof::of(Caller::Key(key)) })
+        };
+        // A valid client certificate that names no user still has an expiry, which shows that an authority vouches for it.
+        let as_client =
+            |path: &Path<'_>| path.check_dates(now_ms, 0).and_then(|()| path.check(Usage::Client)).map(|()| path.expires_ms());
+        proof.unwrap_or_else(|why| flawed(why, first_valid(&paths, as_client).ok()))
     }
 
     /// Returns whether the chain's names would identify a node to a client that connects to one of `hosts`.

@@ -11,6 +11,7 @@ mod caller;
 mod change;
 mod grant;
 mod policy;
+mod protected;
 mod report;
 mod rules;
 

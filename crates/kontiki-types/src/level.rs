@@ -79,8 +79,10 @@ impl Level {
     pub const REPLICA_CHECKS: Self = Self(14);
     /// Changes of the replication factor and readmission: their gRPC calls and system keys, and the file `READMITTED`.
     pub const MEMBERSHIP: Self = Self(15);
+    /// etcd's passwords and roles: their gRPC calls, their system keys, and their part of the file `ACCESS`.
+    pub const LOGINS: Self = Self(16);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self::MEMBERSHIP;
+    pub const NEWEST: Self = Self::LOGINS;
 }
 
 /// A node that announces no level supports only the first level.

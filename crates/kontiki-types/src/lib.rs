@@ -17,7 +17,7 @@
 //!   report                                            where a call has spent its time
 //!   error ── limits ── encoding                       errors, size limits and serialisation
 //!   level                                             the commands and formats that all nodes support
-//!   access ── namespace                               callers, users, permissions and namespaces
+//!   access ── logins ── namespace                     callers, users, permissions, passwords and namespaces
 //! ```
 //!
 //! **Invariant:** no tokio, clock, randomness, thread or I/O in this crate.
@@ -38,6 +38,8 @@ pub mod lease;
 pub mod level;
 pub mod limits;
 pub mod lineage;
+#[doc(hidden)]
+pub mod logins;
 pub mod namespace;
 pub mod partition;
 pub mod partitioning;

@@ -56,6 +56,13 @@ pub const USER_GRANTS_MAX: usize = 64;
 pub const USER_NAME_BYTES_MAX: usize = 64;
 /// The maximum size of a grant's key prefix, which is shown in listings and in the audit log.
 pub const GRANT_PREFIX_BYTES_MAX: usize = 1024;
+/// The maximum size of the name of a user or role of etcd's `Auth` service. A forwarded call carries its user's name.
+pub const LOGIN_NAME_BYTES_MAX: usize = 255;
+/// The maximum total size of etcd's accounts and roles. Nodes send them to each other in one message with the users.
+pub const LOGIN_BYTES_MAX: usize = 1024 * 1024;
+/// The maximum number of permissions that all users together have through etcd's roles. Every node sorts them whenever the rules
+/// change.
+pub const LOGIN_PERMISSIONS_MAX: usize = USERS_MAX * USER_GRANTS_MAX;
 /// The maximum number of signatures verified for one certificate chain. An untrusted peer chooses the chain, and each signature
 /// costs CPU time.
 pub const CHAIN_SIGNATURES_MAX: usize = 64;

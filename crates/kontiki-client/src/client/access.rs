@@ -10,7 +10,8 @@ use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use kontiki_tls::UserToken;
 use kontiki_types::access::{AccessChange, AuditRow, Caller, Fingerprint, Grant, OnBehalf, Refusals, Users};
-use kontiki_types::{Error, NodeId, PartitionId, PartitionMap};
+use kontiki_types::logins::{LoginChange, Logins};
+use kontiki_types::{CallError, Error, NodeId, PartitionId, PartitionMap};
 
 use super::Client;
 use crate::endpoint::Endpoint;
@@ -64,6 +65,20 @@ impl Client {
     /// Changes the access rules, and waits up to 5 s for all members to enforce the new rules.
     pub async fn change_access(&self, change: AccessChange) -> Result<AccessChanged, Error> {
         let version = self.router().change_access(&change, self.call()).await.map_err(|error| self.failed(error))?;
+        Ok(self.confirmed(version).await)
+    }
+
+    /// Returns etcd's accounts and roles. A caller without the admin permission learns only whether etcd's authentication is
+    /// enabled.
+    #[doc(hidden)]
+    pub async fn logins(&self) -> Result<Logins, Error> {
+        self.router().logins(self.call()).await.map_err(|error| self.failed(error))
+    }
+
+    /// Like [`Client::change_access`], for etcd's accounts and roles.
+    #[doc(hidden)]
+    pub async fn change_logins(&self, change: LoginChange) -> Result<AccessChanged, CallError> {
+        let version = self.router().change_logins(&change, self.call()).await?;
         Ok(self.confirmed(version).await)
     }
 

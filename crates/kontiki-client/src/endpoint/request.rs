@@ -3,6 +3,7 @@
 //! gRPC call.
 
 use kontiki_types::check::{CheckCall, CheckReply};
+use kontiki_types::logins::{LoginChange, Logins};
 use kontiki_types::replication::Replication;
 use kontiki_types::report::CallReport;
 use kontiki_types::{CallError, Fault, NodeId};
@@ -30,6 +31,10 @@ pub enum NodeRequest {
         /// The new factor, or `None` to return the namespace to the cluster's.
         replicas: Option<u32>,
     },
+    /// Asks for etcd's accounts and roles.
+    Logins,
+    /// Changes etcd's accounts and roles, unless the same change was made after the given version of the access rules.
+    ChangeLogins(Box<LoginChange>, u64),
 }
 
 /// The response to the [`NodeRequest`] of the same name.
@@ -46,6 +51,10 @@ pub enum NodeResponse {
     Readmissions(Vec<String>),
     /// The replication factors.
     Replication(Replication),
+    /// etcd's accounts and roles, as far as the caller may see them.
+    Logins(Box<Logins>),
+    /// The version of the access rules that contains the change.
+    ChangeLogins(u64),
     /// The response to a request that only changes something.
     Done,
 }
@@ -59,6 +68,7 @@ impl NodeRequest {
             Self::Health => "this node does not report its health",
             Self::Readmit(_) | Self::Readmissions => "this node does not support readmission",
             Self::Replication | Self::SetReplicas { .. } => "this node cannot change the number of replicas",
+            Self::Logins | Self::ChangeLogins(..) => "this node does not support etcd's users and roles",
         })
     }
 }

@@ -379,6 +379,8 @@ impl Endpoint for Remote {
             NodeRequest::SetReplicas { namespace, replicas } => {
                 self.clone().send_set_replicas(namespace, replicas, timeout).boxed()
             }
+            NodeRequest::Logins => self.clone().send_logins(timeout).boxed(),
+            NodeRequest::ChangeLogins(change, after) => self.clone().send_change_logins(change, after, timeout).boxed(),
         }
     }
 

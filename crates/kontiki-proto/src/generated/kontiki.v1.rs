@@ -2717,6 +2717,26 @@ pub mod revoked_keys_response {
         pub node_id: u64,
     }
 }
+/// Asks for etcd's accounts and roles.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoginsRequest {}
+/// etcd's accounts and roles.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoginsResponse {
+    /// In Kontiki's internal encoding. A caller without `admin` learns only whether etcd's authentication is enabled.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub logins: ::prost::bytes::Bytes,
+}
+/// One change of etcd's accounts and roles.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeLoginsRequest {
+    /// The change, in Kontiki's internal encoding.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub change: ::prost::bytes::Bytes,
+    /// The version of the rules before the first attempt. The change is not applied again if it was made after that version.
+    #[prost(uint64, tag = "2")]
+    pub after_version: u64,
+}
 /// Reads the audit log. The cluster keeps the last 10,000 entries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditRequest {
@@ -3094,6 +3114,51 @@ pub mod access_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Access", "Audit"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Returns etcd's accounts and roles, for use in a backup. Only the leader of the system partition serves it. Requires cluster
+        /// level 16. Other programs should use etcd's `Auth` service (docs/etcd.md).
+        pub async fn logins(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoginsRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoginsResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kontiki.v1.Access/Logins");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Access", "Logins"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes etcd's accounts and roles, and records the change in the audit log. Like `Logins`, and requires `admin`.
+        pub async fn change_logins(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeLoginsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Access/ChangeLogins",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Access", "ChangeLogins"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3166,6 +3231,20 @@ pub mod access_server {
             &self,
             request: tonic::Request<super::AuditRequest>,
         ) -> std::result::Result<tonic::Response<Self::AuditStream>, tonic::Status>;
+        /// Returns etcd's accounts and roles, for use in a backup. Only the leader of the system partition serves it. Requires cluster
+        /// level 16. Other programs should use etcd's `Auth` service (docs/etcd.md).
+        async fn logins(
+            &self,
+            request: tonic::Request<super::LoginsRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoginsResponse>, tonic::Status>;
+        /// Changes etcd's accounts and roles, and records the change in the audit log. Like `Logins`, and requires `admin`.
+        async fn change_logins(
+            &self,
+            request: tonic::Request<super::ChangeLoginsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        >;
     }
     /// Manages the access rules: the users, their keys and grants, and the access mode. Changes require cluster level 3.
     #[derive(Debug)]
@@ -3548,6 +3627,94 @@ pub mod access_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Access/Logins" => {
+                    #[allow(non_camel_case_types)]
+                    struct LoginsSvc<T: Access>(pub Arc<T>);
+                    impl<T: Access> tonic::server::UnaryService<super::LoginsRequest>
+                    for LoginsSvc<T> {
+                        type Response = super::LoginsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LoginsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::logins(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LoginsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Access/ChangeLogins" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeLoginsSvc<T: Access>(pub Arc<T>);
+                    impl<
+                        T: Access,
+                    > tonic::server::UnaryService<super::ChangeLoginsRequest>
+                    for ChangeLoginsSvc<T> {
+                        type Response = super::ChangeAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeLoginsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::change_logins(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeLoginsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use kontiki_types::access::{AuditRow, Mode, Policy, Rules, RulesHead, User};
 use kontiki_types::limits::{AUDIT_ROWS_MAX, FORMER_NAMES_MAX, FORMER_PINNED_NAMES_MAX};
+use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, Namespaces};
 use kontiki_types::{Condition, Fault, KeyRange, NamespaceId, Op, Row, Version, encoding, key};
 
@@ -16,6 +17,7 @@ const NEXT_NAMESPACE: &[u8] = b"namespace";
 const NAMESPACE: &[u8] = b"namespace/";
 const FORMER_PINNED_NAMES: &[u8] = b"former-pinned-names";
 const FORMER_NAMES: &[u8] = b"former-names";
+const LOGINS: &[u8] = b"logins";
 const LAST_ROW: &[u8] = b"audit";
 const ROW: &[u8] = b"audit/";
 
@@ -31,7 +33,7 @@ pub fn read_rules(reader: &MachineReader, known: u64) -> Result<Option<Rules>, F
     Ok(read_policy(reader, known)?.map(|policy| policy.rules().clone()))
 }
 
-/// Like [`read_rules`], but also reads the namespaces at the same version.
+/// Like [`read_rules`], but also reads the namespaces and etcd's accounts and roles at the same version.
 pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>, Fault> {
     let at = reader.clock();
     let head = value(reader, system_key(HEAD), at)?.unwrap_or_else(|| Rules::empty(Rules::UNWRITTEN, Mode::Open).head);
@@ -43,7 +45,25 @@ pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>,
     let rules = Rules { head, users: users.collect::<Result<_, Fault>>()? };
     let stored: Vec<Namespace> = rows(reader, prefixed(NAMESPACE), at)?.iter().map(namespace).collect::<Result<_, _>>()?;
     let next = value(reader, system_key(NEXT_NAMESPACE), at)?.unwrap_or_default();
-    Ok(Some(Policy::with(rules, Namespaces::of(next, stored))))
+    let mut logins = Logins::default();
+    for row in rows(reader, prefixed(LOGINS), at)? {
+        let added = logins.add_record(&row.key[key::NAMESPACE_PREFIX_BYTES + LOGINS.len()..], &row.value);
+        added.map_err(|error| Fault::corrupt(format!("system key `{}`", key::display(&row.key)), error.to_string()))?;
+    }
+    Ok(Some(Policy::with_logins(rules, Namespaces::of(next, stored), logins)))
+}
+
+/// Returns the operations that turn the stored accounts and roles from `before` into `after`.
+pub fn change_logins(before: &Logins, after: &Logins) -> Vec<Op<Bytes>> {
+    let (mut stale, mut ops) = (before.records(), Vec::new());
+    let key_of = |suffix: &[u8]| system_key(&[LOGINS, suffix].concat());
+    for (suffix, value) in after.records() {
+        if stale.remove(&suffix).as_ref() != Some(&value) {
+            ops.push(Op::Put { key: key_of(&suffix), value: value.into() });
+        }
+    }
+    ops.extend(stale.keys().map(|suffix| Op::Delete { key: key_of(suffix) }));
+    ops
 }
 
 /// Decodes the record of a namespace. From cluster level 11 on, its `named_at` field may be appended to it.
@@ -153,6 +173,15 @@ mod tests {
         table.set_named_at(record.id, Version(5));
         let [Op::Put { value, .. }, _] = set_namespace(&table, record.id) else { panic!("the record is stored") };
         assert_eq!(value, [&encoding::encode(&record)[..], &[5]].concat());
+    }
+
+    #[test]
+    fn only_the_changed_records_of_logins_are_written() {
+        let (mut before, mut after) = (Logins::default(), Logins::default());
+        before.roles.extend([("kept".to_owned(), Vec::new()), ("old".to_owned(), Vec::new())]);
+        after.roles.insert("kept".to_owned(), Vec::new());
+        assert_eq!(change_logins(&before, &after), [Op::Delete { key: Bytes::from_static(b"\0\0\0\0logins/role/old") }]);
+        assert_eq!(change_logins(&Logins::default(), &after)[0].key(), b"\0\0\0\0logins");
     }
 
     #[test]

@@ -73,7 +73,8 @@ pub struct Proof {
     pub is_encrypted: bool,
     /// What is wrong with the peer's certificate, if anything. It is included in the error when a call is denied.
     pub flaw: Option<String>,
-    /// When the certificate stops being accepted, in ms since the Unix epoch. The node then closes the connection.
+    /// When the certificate stops being accepted, in ms since the Unix epoch. The node then closes the connection. It is set for
+    /// every certificate that a trusted authority vouches for, even if the certificate names no user.
     pub until_ms: Option<u64>,
 }
 

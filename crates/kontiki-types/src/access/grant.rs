@@ -149,9 +149,10 @@ impl fmt::Display for Grant {
 pub(super) struct Ranges(Vec<KeyRange>);
 
 impl Ranges {
-    pub(super) fn of(grants: &[Grant], right: Right) -> Self {
+    /// Combines the grants that give `right` with the ranges on which the user's roles give it.
+    pub(super) fn of(grants: &[Grant], right: Right, of_roles: Vec<KeyRange>) -> Self {
         let giving = grants.iter().filter(|grant| grant.right == right || grant.right == Right::Admin);
-        let mut ranges: Vec<KeyRange> = giving.map(Grant::range).collect();
+        let mut ranges: Vec<KeyRange> = giving.map(Grant::range).chain(of_roles).collect();
         ranges.sort_by(|a, b| a.start.cmp(&b.start));
         ranges.dedup_by(|next, last| {
             let touches = last.end.is_empty() || next.start <= last.end;

@@ -3,16 +3,18 @@
 //! **Invariant:** the matches over reads, operations and conditions have no catch-all arm, so a new kind does not compile
 //! until it states which right it requires.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::caller::{Caller, Fingerprint, ROOT};
 use super::change::AccessChange;
 use super::grant::{Ranges, Right};
+use super::protected::Protected;
 use super::report::relative_time;
 use super::rules::{Rules, User};
 use crate::encoding::{self, DecodeError};
+use crate::logins::Logins;
 use crate::namespace::Namespaces;
 use crate::{Condition, Denial, Denied, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, StoreId, Version, Write, key};
 
@@ -63,7 +65,9 @@ pub struct Policy {
     /// The namespaces that have taken over another namespace's name, each with the version at which it did so, in ascending
     /// order.
     namings: Vec<(Version, NamespaceId)>,
-    /// Sorted by name.
+    logins: Logins,
+    protected: Protected,
+    /// The users, and the accounts without a user, sorted by name.
     users: Vec<Rights>,
     /// Maps each public key's fingerprint to its owner's index in `users`, and to the key's expiry time.
     keys: BTreeMap<Fingerprint, (usize, Option<u64>)>,
@@ -100,22 +104,34 @@ impl Policy {
 
     /// Builds the policy from rules and namespaces. Grants in permanently removed namespaces are dropped here, because no
     /// single write could remove them from all users.
-    pub fn with(mut rules: Rules, namespaces: Namespaces) -> Self {
+    pub fn with(rules: Rules, namespaces: Namespaces) -> Self {
+        Self::with_logins(rules, namespaces, Logins::default())
+    }
+
+    /// Like [`Policy::with`], and adds the permissions of etcd's roles to the grants of their users.
+    #[doc(hidden)]
+    pub fn with_logins(mut rules: Rules, namespaces: Namespaces, logins: Logins) -> Self {
         for user in rules.users.values_mut() {
             user.grants.retain(|grant| !grant.namespace().is_some_and(|id| namespaces.is_gone(id)));
         }
-        let users = rules.users.iter().map(|(name, user)| Rights::of(name, user)).collect();
-        let numbered = rules.users.values().enumerate();
+        let names: BTreeSet<&String> = rules.users.keys().chain(logins.accounts.keys()).collect();
+        let users = names.iter().map(|name| Rights::of(name, rules.users.get(*name), &logins)).collect();
+        let numbered = names.iter().enumerate().filter_map(|(at, name)| Some((at, rules.users.get(*name)?)));
         let keys = numbered.flat_map(|(at, user)| user.keys.iter().map(move |key| (key.fingerprint, (at, key.expires_ms))));
+        let (keys, protected) = (keys.collect(), Protected::of(&logins, &namespaces));
         let mut namings: Vec<_> =
             namespaces.all().map(|one| (one.named_at, one.id)).filter(|(at, _)| *at > Version::ZERO).collect();
         namings.sort_unstable();
-        Self { keys: keys.collect(), users, rules, namespaces, namings }
+        Self { keys, users, rules, namespaces, namings, logins, protected }
     }
 
     /// Encodes the policy in the format that nodes send and store. The rules come first. The namespace table follows unless it is
-    /// still in its initial state, and then the versions at which namespaces took over a name, if there are any.
+    /// still in its initial state, and then the versions at which namespaces took over a name, if there are any. etcd's accounts
+    /// and roles come last, if they are used.
     pub fn encode(&self) -> Vec<u8> {
+        if self.logins.is_used() {
+            return encoding::encode(&(&self.rules, &self.namespaces, &self.namings, &self.logins));
+        }
         if !self.namings.is_empty() {
             return encoding::encode(&(&self.rules, &self.namespaces, &self.namings));
         }
@@ -132,11 +148,27 @@ impl Policy {
             Err(DecodeError::Trailing(_)) => {}
             both => return both.map(|(rules, namespaces)| Self::with(rules, namespaces)),
         }
-        let (rules, mut namespaces, namings): (Rules, Namespaces, Vec<(Version, NamespaceId)>) = encoding::decode(bytes)?;
+        type Named = (Rules, Namespaces, Vec<(Version, NamespaceId)>);
+        let ((rules, mut namespaces, namings), logins) = match encoding::decode::<Named>(bytes) {
+            Err(DecodeError::Trailing(_)) => encoding::decode::<(Named, Logins)>(bytes)?,
+            named => (named?, Logins::default()),
+        };
         for (version, id) in namings {
             namespaces.set_named_at(id, version);
         }
-        Ok(Self::with(rules, namespaces))
+        Ok(Self::with_logins(rules, namespaces, logins))
+    }
+
+    /// etcd's accounts and roles.
+    #[doc(hidden)]
+    pub fn logins(&self) -> &Logins {
+        &self.logins
+    }
+
+    /// Returns whether etcd's authentication requires the rules to be enforced on a call, even if the cluster is not closed.
+    #[doc(hidden)]
+    pub fn protects(&self, need: Need<'_>) -> bool {
+        self.protected.covers(need)
     }
 
     /// Returns the namespaces that took over another namespace's name at a version above `clock`, each with that version, newest
@@ -257,13 +289,19 @@ impl<'p> Subject<'p> {
 const ONLY_NODES: &str = "make the calls of a node: its certificate is not that of a node (see --node-names)";
 
 impl Rights {
-    fn of(name: &str, User { grants, .. }: &User) -> Self {
+    fn of(name: &str, user: Option<&User>, logins: &Logins) -> Self {
+        let mut grants = user.map(|user| user.grants.clone()).unwrap_or_default();
+        grants.extend(logins.is_admin(name).then(|| Right::Admin.everywhere()));
+        let of_roles = |for_reads: bool| -> Vec<KeyRange> {
+            let giving = logins.permissions(name).filter(|one| if for_reads { one.reads } else { one.writes });
+            giving.flat_map(|one| logins.pinned().iter().map(move |id| one.range(*id))).collect()
+        };
         let is_admin = grants.contains(&Right::Admin.everywhere());
         Self {
             name: name.to_owned(),
-            read: Ranges::of(grants, Right::Read),
-            write: Ranges::of(grants, Right::Write),
-            admin: Ranges::of(grants, Right::Admin),
+            read: Ranges::of(&grants, Right::Read, of_roles(true)),
+            write: Ranges::of(&grants, Right::Write, of_roles(false)),
+            admin: Ranges::of(&grants, Right::Admin, Vec::new()),
             observes: is_admin || grants.contains(&Right::Observe.everywhere()),
             is_admin,
         }

@@ -210,6 +210,24 @@ class RevokedKeysResponse(_message.Message):
     keys: _containers.RepeatedCompositeFieldContainer[RevokedKeysResponse.Key]
     def __init__(self, keys: _Optional[_Iterable[_Union[RevokedKeysResponse.Key, _Mapping]]] = ...) -> None: ...
 
+class LoginsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class LoginsResponse(_message.Message):
+    __slots__ = ("logins",)
+    LOGINS_FIELD_NUMBER: _ClassVar[int]
+    logins: bytes
+    def __init__(self, logins: _Optional[bytes] = ...) -> None: ...
+
+class ChangeLoginsRequest(_message.Message):
+    __slots__ = ("change", "after_version")
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
+    AFTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    change: bytes
+    after_version: int
+    def __init__(self, change: _Optional[bytes] = ..., after_version: _Optional[int] = ...) -> None: ...
+
 class AuditRequest(_message.Message):
     __slots__ = ("after", "follow", "local_only")
     AFTER_FIELD_NUMBER: _ClassVar[int]

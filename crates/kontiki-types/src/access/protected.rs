@@ -1,0 +1,51 @@
+//! What etcd's authentication protects in a cluster that is not closed: the keys of the pinned namespaces, and every call through
+//! which a stranger could reach them. Those are the calls of administrators and nodes, and the system keys.
+
+use super::policy::Need;
+use crate::logins::Logins;
+use crate::namespace::Namespaces;
+use crate::{KeyRange, NamespaceId, PartitionId, Read};
+
+/// The protected ranges of internal keys. There are none while etcd's authentication is disabled.
+#[derive(Debug)]
+pub(super) struct Protected(Vec<KeyRange>);
+
+impl Protected {
+    pub(super) fn of(logins: &Logins, namespaces: &Namespaces) -> Self {
+        let pinned = logins.pinned().iter().copied().filter(|id| !namespaces.is_gone(*id));
+        Self(pinned.chain([NamespaceId::SYSTEM]).filter(|_| logins.enabled).map(KeyRange::namespace).collect())
+    }
+
+    fn has(&self, key: &[u8]) -> bool {
+        self.0.iter().any(|own| own.contains(key))
+    }
+
+    /// Unlike `KeyRange::overlaps`, this also holds for an empty range among the protected keys.
+    fn touches(&self, range: &KeyRange) -> bool {
+        self.0.iter().any(|own| own.contains(&range.start) || range.contains(&own.start))
+    }
+
+    pub(super) fn covers(&self, need: Need<'_>) -> bool {
+        if self.0.is_empty() {
+            return false;
+        }
+        match need {
+            Need::Known | Need::Map | Need::Observe => false,
+            Need::Node | Need::Admin | Need::Change(_) => true,
+            Need::Partition(partition) | Need::Read(partition, Read::Clock) => partition == PartitionId::SYSTEM,
+            Need::Read(_, Read::Get { keys }) => keys.iter().any(|key| self.has(key)),
+            Need::Read(_, Read::Scan(scan)) => self.touches(&scan.range),
+            Need::Read(_, Read::Changes(changes)) => self.touches(&changes.range),
+            Need::Write(write) => {
+                write
+                    .ops
+                    .iter()
+                    .any(|op| self.touches(&op.span()) || op.life().and_then(|life| life.at()).is_some_and(|at| self.has(at)))
+                    || write.conditions.iter().any(|condition| self.touches(&condition.span()))
+            }
+            Need::WriteRange(range) => self.touches(range),
+            // A pinned namespace has a partition of its own, so a partition that merely contains a reserved one stays open.
+            Need::Within(range) | Need::WriteWithin(range) => self.has(&range.start),
+        }
+    }
+}
