@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use kontiki_types::KeyRange;
 use kontiki_types::limits::PINNED_OPS_MAX;
+use kontiki_types::logins::Permission;
 use kontiki_types::pinned::{
     Block, Compare, Delete, Field, NO_LEASE, Op, OpReply, Order, Page, Pair, Put, Range, Refusal, Relation, Revision, Target,
     Txn, TxnReply,
@@ -12,6 +13,7 @@ use tonic::Status;
 
 use crate::error::{invalid, refused};
 use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::pb::etcdserverpb::permission::Type;
 use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::response_op::Response;
@@ -26,6 +28,12 @@ pub(crate) fn keys(key: Bytes, end: Bytes) -> KeyRange {
         _ if end < key => KeyRange::new(key.clone(), key),
         _ => KeyRange::new(key, end),
     }
+}
+
+/// Converts a role's permission. One of an unknown type allows nothing.
+pub(crate) fn permission(pb::Permission { perm_type, key, range_end }: &pb::Permission) -> Permission {
+    let allows = |one: Type| [i32::from(one), i32::from(Type::Readwrite)].contains(perm_type);
+    Permission::new(key, range_end, allows(Type::Read), allows(Type::Write))
 }
 
 fn named_keys(key: Bytes, end: Bytes) -> Result<KeyRange, Status> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki_client::Client;
-use kontiki_types::access::Need;
+use kontiki_types::access::{Need, Policy, Rules};
 use kontiki_types::{CallError, ClusterId, NamespaceId, NodeId, PartitionMap};
 use tonic::Status;
 use tonic::body::Body;
@@ -39,6 +39,26 @@ pub trait Host: Send + Sync + 'static {
     /// map. This needs no quorum.
     fn pinned(&self, name: &str) -> Option<NamespaceId>;
 
+    /// Returns whether etcd's authentication is enabled.
+    fn has_auth(&self) -> bool {
+        false
+    }
+
+    /// Waits until etcd's authentication is enabled.
+    fn until_auth(&self) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
+    }
+
+    /// Returns the node's copy of the access rules, which include etcd's accounts and roles.
+    fn policy(&self) -> Arc<Policy> {
+        Arc::new(Policy::new(Rules::default()))
+    }
+
+    /// Returns a token for a user who has given the password that it has in `policy`.
+    fn token_for(&self, _policy: &Policy, _user: &str) -> String {
+        String::new()
+    }
+
     /// Records a call in the node's metrics.
     fn count(&self, method: &'static str, result: &Result<(), Status>);
 
@@ -65,6 +85,45 @@ pub trait Caller: Send + Sync + 'static {
 
     /// Checks against the current access rules that the caller has a permission.
     fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError>;
+
+    /// Like [`Caller::client`], but always names the caller, for the audit log.
+    fn administrator(&self, own: &Client) -> Client {
+        self.client(own)
+    }
+
+    /// Returns the user of a token that was sent on this connection, or `None` if the token is not valid.
+    fn with_token(&self, _token: &str) -> Option<Arc<dyn Caller>> {
+        None
+    }
+
+    /// Returns a caller with all permissions, if the node admits any certificate of its authorities and this connection has one.
+    fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
+        None
+    }
+
+    /// Returns the caller's user name, if it has proven one.
+    fn name(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns whether the connection uses TLS.
+    fn is_encrypted(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a login succeeds while etcd's authentication is disabled.
+    fn may_use_any_password(&self) -> bool {
+        false
+    }
+
+    /// Runs the hashing of a password off the runtime's threads, when it is this caller's turn. The work is dropped if too many
+    /// callers are ahead.
+    fn run_hashing(&self, _work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Records a wrong user name or password.
+    fn count_failed_login(&self, _user: &str) {}
 
     /// Returns the node's metrics in the Prometheus format, if the caller may see them.
     fn metrics(&self) -> Result<String, CallError>;

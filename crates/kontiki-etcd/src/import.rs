@@ -10,6 +10,7 @@
 
 mod source;
 mod target;
+mod users;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -29,6 +30,7 @@ use self::source::is_transient;
 pub use self::source::{Source, SourceOptions};
 use self::target::STEP_BYTES;
 pub use self::target::Target;
+pub use self::users::Users;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{self as pb, RangeRequest, RangeResponse, WatchResponse};
 

@@ -1,10 +1,13 @@
 //! The table of etcd's methods, shared by gRPC and the gateway. The handlers take and return encoded messages.
 
+mod auth;
 mod call;
 mod cluster;
+mod identity;
 mod kv;
 mod lease;
 mod maintenance;
+pub(crate) mod password;
 mod wait_queue;
 mod watch;
 
@@ -105,10 +108,23 @@ pub(crate) const METHODS: &[Method] = &[
     unary!("etcdserverpb.Maintenance/Defragment", ["maintenance/defragment"], maintenance::defragment),
     unary!("etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"], maintenance::hash_kv),
     unary!("etcdserverpb.Maintenance/MoveLeader", ["maintenance/transfer-leadership"], maintenance::move_leader),
-    unary!("etcdserverpb.Auth/AuthStatus", ["auth/status"], maintenance::auth_status),
-    unary!("etcdserverpb.Auth/Authenticate", ["auth/authenticate"], maintenance::authenticate),
-    unary!("etcdserverpb.Auth/UserList", ["auth/user/list"], maintenance::user_list),
-    unary!("etcdserverpb.Auth/RoleList", ["auth/role/list"], maintenance::role_list),
+    unary!("etcdserverpb.Auth/AuthStatus", ["auth/status"], auth::status),
+    unary!("etcdserverpb.Auth/Authenticate", ["auth/authenticate"], auth::authenticate),
+    unary!("etcdserverpb.Auth/AuthEnable", ["auth/enable"], auth::enable),
+    unary!("etcdserverpb.Auth/AuthDisable", ["auth/disable"], auth::disable),
+    unary!("etcdserverpb.Auth/UserAdd", ["auth/user/add"], auth::user_add),
+    unary!("etcdserverpb.Auth/UserGet", ["auth/user/get"], auth::user_get),
+    unary!("etcdserverpb.Auth/UserList", ["auth/user/list"], auth::user_list),
+    unary!("etcdserverpb.Auth/UserDelete", ["auth/user/delete"], auth::user_delete),
+    unary!("etcdserverpb.Auth/UserChangePassword", ["auth/user/changepw"], auth::user_change_password),
+    unary!("etcdserverpb.Auth/UserGrantRole", ["auth/user/grant"], auth::user_grant_role),
+    unary!("etcdserverpb.Auth/UserRevokeRole", ["auth/user/revoke"], auth::user_revoke_role),
+    unary!("etcdserverpb.Auth/RoleAdd", ["auth/role/add"], auth::role_add),
+    unary!("etcdserverpb.Auth/RoleGet", ["auth/role/get"], auth::role_get),
+    unary!("etcdserverpb.Auth/RoleList", ["auth/role/list"], auth::role_list),
+    unary!("etcdserverpb.Auth/RoleDelete", ["auth/role/delete"], auth::role_delete),
+    unary!("etcdserverpb.Auth/RoleGrantPermission", ["auth/role/grant"], auth::role_grant_permission),
+    unary!("etcdserverpb.Auth/RoleRevokePermission", ["auth/role/revoke"], auth::role_revoke_permission),
 ];
 
 #[cfg(test)]

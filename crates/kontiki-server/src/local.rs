@@ -488,6 +488,7 @@ impl Endpoint for Local {
                 async move { local.bounded("membership", timeout, local.membership_now(request), CallError::unavailable).await }
                     .boxed()
             }
+            NodeRequest::Logins | NodeRequest::ChangeLogins(..) => self.clone().answer_logins(request, timeout).boxed(),
             _ => std::future::ready(Err(request.unsupported())).boxed(),
         }
     }

@@ -22,15 +22,7 @@ use crate::host::Meter;
 use crate::services::{self, Handler, METHODS, Messages};
 
 /// The prefixes of paths that etcd serves but this gateway does not implement.
-const UNANSWERED: [&str; 7] = [
-    "auth/enable",
-    "auth/disable",
-    "auth/user/",
-    "auth/role/",
-    "maintenance/hash",
-    "maintenance/snapshot",
-    "maintenance/downgrade",
-];
+const UNANSWERED: [&str; 3] = ["maintenance/hash", "maintenance/snapshot", "maintenance/downgrade"];
 
 /// Returns the part of a gateway path after the API version.
 pub(super) fn path_of(path: &str) -> Option<&str> {
@@ -87,10 +79,15 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
 async fn call(connection: &Connection, method: &services::Method, request: Request<Incoming>) -> Result<Body, Status> {
     let needs_leader = request.headers().get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
     let timeout = services::stated_timeout(request.headers());
-    let call = connection.current.begin(connection.caller.clone(), method.name, needs_leader).await?.with_timeout(timeout);
+    let (head, body) = request.into_parts();
+    let call = connection
+        .current
+        .begin(connection.caller.clone(), method.name, needs_leader, &head.headers)
+        .await?
+        .with_timeout(timeout);
     let kinds = json::method(method.name).ok_or_else(mixed_up)?;
     let is_stream = method.handler.is_stream();
-    let (body, meter) = connection.metered(is_stream, request.into_body(), false);
+    let (body, meter) = connection.metered(is_stream, body, false);
     let mut requests = requests(kinds.input(), body, meter.clone().filter(|_| is_stream));
     // The first request determines the HTTP status. An empty body is an empty request.
     let first = requests.try_next().await?.unwrap_or_default();

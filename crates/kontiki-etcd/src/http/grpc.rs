@@ -75,8 +75,10 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
         if head.headers.get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
             return Err(Status::unimplemented("kontiki: compressed requests are not supported; send them uncompressed"));
         }
-        let call =
-            current.begin(caller, method.name, needs_leader).await?.with_timeout(crate::services::stated_timeout(&head.headers));
+        let call = current
+            .begin(caller, method.name, needs_leader, &head.headers)
+            .await?
+            .with_timeout(crate::services::stated_timeout(&head.headers));
         Ok(match method.handler {
             Handler::Unary(answer) => {
                 let request = only(&mut requests).await?;

@@ -122,6 +122,11 @@ impl Source {
         Error::new(kind, format!("the etcd at {all} has failed: {why}; {advice}"))
     }
 
+    /// Returns the name and password with which the import has logged in, if etcd has accepted them.
+    pub(super) fn login(&self) -> Option<(String, String)> {
+        self.user.clone().filter(|_| self.token.is_some())
+    }
+
     /// Opens a stream and sends a single request on it.
     pub(super) async fn stream<Q, A>(&self, method: &'static str, request: Q) -> Result<Streaming<A>, Status>
     where

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::Messages;
+use super::{Messages, identity};
 use crate::error::{failed, no_leader, refused, stopped, too_many_requests};
 use crate::host::{Caller, Host, Meter, Settings};
 use crate::pb::FILE_DESCRIPTOR_SET;
@@ -35,6 +35,11 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(FILE_DESCRIPTOR_S
 
 fn unreadable(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("grpc: error unmarshalling request: {error}"))
+}
+
+/// The error of a call that began before etcd's authentication was enabled.
+fn auth_enabled() -> Status {
+    Status::unavailable("kontiki: authentication has been enabled meanwhile; call again")
 }
 
 /// Whether a node serves its namespace.
@@ -76,13 +81,22 @@ impl Current {
     }
 
     /// Admits a call. `needs_leader` means that the call has the `hasleader` metadata.
-    pub(crate) async fn begin(&self, caller: Arc<dyn Caller>, method: &'static str, needs_leader: bool) -> Result<Call, Status> {
-        caller.judge(method, Need::Known).map_err(failed)?;
+    pub(crate) async fn begin(
+        &self,
+        caller: Arc<dyn Caller>,
+        method: &'static str,
+        needs_leader: bool,
+        headers: &http::HeaderMap,
+    ) -> Result<Call, Status> {
+        let has_auth = self.host.has_auth();
+        let is_public = identity::is_public(method, has_auth);
+        let caller = if is_public { caller } else { identity::identify(caller, method, has_auth, headers)? };
         let store = self.store().await?;
         if needs_leader && store.leader.borrow().is_none() {
             return Err(no_leader());
         }
-        Ok(Call { client: caller.client(&store.client), store, caller, needs_leader, meter: None, timeout: None })
+        let client = if is_public { store.client.clone() } else { caller.client(&store.client) };
+        Ok(Call { client, store, caller, has_auth, needs_leader, meter: None, timeout: None })
     }
 }
 
@@ -93,6 +107,8 @@ pub(crate) struct Call {
     /// A client with the caller's permissions.
     pub(super) client: Client,
     pub(super) caller: Arc<dyn Caller>,
+    /// Whether etcd's authentication was enabled when the call began.
+    pub(super) has_auth: bool,
     needs_leader: bool,
     meter: Option<Arc<dyn Meter>>,
     /// The timeout that the caller specified.
@@ -118,6 +134,10 @@ impl Call {
     /// Decodes a request of `method`. For a large request, the elements of its repeated fields are first counted and charged to
     /// the memory budget.
     pub(super) fn decode<M: Message + Default>(&self, method: &str, request: Bytes) -> Result<M, Status> {
+        // A call is admitted by its headers, and a stranger could hold back its request until there is something to protect.
+        if !self.has_auth && self.store.host.has_auth() {
+            return Err(auth_enabled());
+        }
         if request.len() > SMALL_REQUEST_BYTES_MAX
             && let Some(lists) = SCHEMA.lists(method)
         {
@@ -169,10 +189,10 @@ impl Call {
         self.caller.judge("etcdserverpb.Watch/Watch", Need::Read(PartitionId::default(), read)).map_err(failed)
     }
 
-    /// Wraps a response stream so that it ends when the node stops, or when the caller requires a leader and there is none. The
-    /// stream ends with an error that makes clients reconnect.
+    /// Wraps a response stream so that it ends when the node stops, when etcd's authentication gets enabled, or when the caller
+    /// requires a leader and there is none. The stream ends with an error that makes clients reconnect.
     pub(super) fn until_cut_off(&self, answers: Messages) -> Messages {
-        let (store, needs_leader) = (self.store.clone(), self.needs_leader);
+        let (store, needs_leader, has_auth) = (self.store.clone(), self.needs_leader, self.has_auth);
         let cut_off = Box::pin(async move {
             let mut leader = store.leader.subscribe();
             let leaderless = async {
@@ -184,7 +204,14 @@ impl Call {
                     }
                 }
             };
-            store.ended.run_until_cancelled(leaderless).await.unwrap_or_else(stopped)
+            let ending = async {
+                tokio::select! {
+                    biased;
+                    () = store.host.until_auth(), if !has_auth => auth_enabled(),
+                    status = leaderless => status,
+                }
+            };
+            store.ended.run_until_cancelled(ending).await.unwrap_or_else(stopped)
         });
         let mut until = answers.take_until(cut_off);
         let ended =

@@ -34,7 +34,12 @@ pub(super) async fn list(call: &Call, request: pb::MemberListRequest) -> Result<
     if request.linearizable {
         call.query(Query::Members, false).await?;
     }
-    Ok(pb::MemberListResponse { members: members(call).await?, header: call.header(0) })
+    let mut members = members(call).await?;
+    // Authentication requires nodes with TLS, which advertise `https`. A client that logs in without TLS needs `http` URLs.
+    if call.has_auth && !call.caller.is_encrypted() {
+        members.iter_mut().flat_map(|member| &mut member.client_ur_ls).for_each(|url| *url = url.replacen("https:", "http:", 1));
+    }
+    Ok(pb::MemberListResponse { members, header: call.header(0) })
 }
 
 pub(super) async fn add(call: &Call, request: pb::MemberAddRequest) -> Result<pb::MemberAddResponse, Status> {

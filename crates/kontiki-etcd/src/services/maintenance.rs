@@ -1,9 +1,8 @@
-//! `etcdserverpb.Maintenance`, health checks, and the responses that `etcdserverpb.Auth` gives when etcd's authentication
-//! is disabled.
+//! `etcdserverpb.Maintenance`, and health checks.
 
-use std::sync::Once;
 use std::time::Duration;
 
+use kontiki_types::access::Need;
 use kontiki_types::pinned::{self, Body, Freshness, Query, Revision};
 use kontiki_types::{KeyRange, NodeId};
 use tonic::{Code, Status};
@@ -66,7 +65,13 @@ pub(super) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::
 }
 
 /// Does nothing, because the storage engine compacts its files automatically.
-pub(super) async fn defragment(_: &Call, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
+pub(super) async fn defragment(call: &Call, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
+    if call.has_auth {
+        call.caller.judge("etcdserverpb.Maintenance/Defragment", Need::Admin).map_err(|error| match failed(error) {
+            denied if denied.code() == Code::PermissionDenied => Status::unknown("auth: permission denied"),
+            other => other,
+        })?;
+    }
     Ok(pb::DefragmentResponse::default())
 }
 
@@ -101,31 +106,6 @@ pub(super) async fn move_leader(call: &Call, request: pb::MoveLeaderRequest) -> 
     call.client.transfer_leader(partition.id, node.id).await.map_err(not_changed)?;
     // Unlike etcd, send a header here, because the crate `etcd-client` uses it to detect that the leader has moved.
     Ok(pb::MoveLeaderResponse { header: call.header(call.store.revision()) })
-}
-
-pub(super) async fn auth_status(call: &Call, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
-    Ok(pb::AuthStatusResponse { header: call.header(own_status(call).await?.0), enabled: false, auth_revision: 1 })
-}
-
-/// Always fails with etcd's error for disabled authentication. Only after that exact error does a client with a password continue
-/// without a token.
-pub(super) async fn authenticate(_: &Call, _: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
-    static WARNED: Once = Once::new();
-    WARNED.call_once(|| {
-        tracing::warn!(
-            "an etcd client has sent a password, which is not checked: only a closed cluster authenticates callers, by \
-             certificates"
-        );
-    });
-    Err(etcd(Code::FailedPrecondition, "authentication is not enabled"))
-}
-
-pub(super) async fn user_list(call: &Call, _: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Status> {
-    Ok(pb::AuthUserListResponse { header: call.header(own_status(call).await?.0), users: Vec::new() })
-}
-
-pub(super) async fn role_list(call: &Call, _: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Status> {
-    Ok(pb::AuthRoleListResponse { header: call.header(own_status(call).await?.0), roles: Vec::new() })
 }
 
 /// Checks that the namespace can serve a read: a linearizable one, or with `is_serializable` one at the nearest replica.

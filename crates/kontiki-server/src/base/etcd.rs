@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki_types::namespace::{DEFAULT_NAME, check_name};
 use kontiki_types::{Error, ErrorKind};
 
-/// The allowed range of `progress_every` and `compact_after`.
+/// The allowed range of `progress_every`, `compact_after` and `token_ttl`.
 const PERIODS: std::ops::RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(366 * 24 * 3600);
 
 /// Options of the etcd front end (`docs/etcd.md`), which needs the cargo feature `etcd`. It is disabled by default.
@@ -26,6 +26,14 @@ pub struct EtcdOptions {
     pub progress_every: Duration,
     /// History older than this is compacted. Default: only clients compact, as in etcd.
     pub compact_after: Option<Duration>,
+    /// A token expires at a node once it has not been used there for this long. Default 5 min, as in etcd.
+    pub token_ttl: Duration,
+    /// While etcd's authentication is disabled, answer every login with a token that means nothing, for the clients that stop
+    /// without one. Default: `Authenticate` then fails, as in etcd.
+    pub any_password: bool,
+    /// While etcd's authentication is disabled, let every client certificate from a trusted authority read and write all keys on
+    /// this port, whatever its name. Default: in a closed cluster, a certificate must name a user.
+    pub any_certificate: bool,
     pub(crate) is_tls_only: bool,
 }
 
@@ -38,6 +46,9 @@ impl Default for EtcdOptions {
             version: "3.5.33".to_owned(),
             progress_every: Duration::from_secs(600),
             compact_after: None,
+            token_ttl: Duration::from_secs(300),
+            any_password: false,
+            any_certificate: false,
             is_tls_only: false,
         }
     }
@@ -52,7 +63,11 @@ impl EtcdOptions {
     }
 
     pub(crate) fn check(&self, has_credentials: bool) -> Result<(), Error> {
-        let periods = [("progress_every", Some(self.progress_every)), ("compact_after", self.compact_after)];
+        let periods = [
+            ("progress_every", Some(self.progress_every)),
+            ("compact_after", self.compact_after),
+            ("token_ttl", Some(self.token_ttl)),
+        ];
         let numbers: Vec<_> = self.version.split('.').collect();
         let is_number = |number: &&str| (1..=4).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit());
         let wrong = if self.listen.is_some() && !cfg!(feature = "etcd") {
@@ -60,6 +75,8 @@ impl EtcdOptions {
                 .to_owned()
         } else if self.is_tls_only && !has_credentials {
             "etcd.listen asks for TLS, and there are no credentials; give the node a secret or certificates".to_owned()
+        } else if self.any_certificate && !has_credentials {
+            "etcd.any_certificate is set, and there are no credentials; give the node certificates".to_owned()
         } else if let Err(reject) = check_name(&self.namespace) {
             format!("etcd.namespace: {reject}")
         } else if self.namespace == DEFAULT_NAME {

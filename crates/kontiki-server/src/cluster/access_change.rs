@@ -1,6 +1,8 @@
 //! Changes access rules and namespaces. Runs on the leader of the system partition. Each change is one conditional write, which
 //! fails if the rules have changed since they authorized it.
 
+mod logins;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use kontiki_storage::system::access::{
 };
 use kontiki_tls::sha256;
 use kontiki_types::access::{AccessChange, Facts as _, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead};
+use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
     Bytes, CallError, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Read,
@@ -20,6 +23,8 @@ use kontiki_types::{
 };
 use serde::Serialize;
 
+pub(crate) use self::logins::change_logins;
+use self::logins::note_pinned;
 use crate::cluster::namespaces::succession;
 use crate::cluster::survey::Statuses;
 use crate::cluster::system_write::{leading, write, write_if};
@@ -65,8 +70,12 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
     }
     let rules = change.apply(policy.rules().clone(), this.now_ms())?;
     let ops = change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().collect();
-    let next = Next { rules, table: table.clone(), conditions, ops, hash, text: change.described(table) };
-    next.write(this, origin, &system, &policy.rules().head).await
+    let mut logins = policy.logins().clone();
+    if let AccessChange::RemoveUser { user } = change {
+        logins.remove_account(user);
+    }
+    let next = Next { rules, table: table.clone(), logins, conditions, ops, hash, text: change.described(table) };
+    next.write(this, origin, &system, &policy).await
 }
 
 /// Like [`change`], for a namespace.
@@ -120,7 +129,11 @@ async fn change_namespace_if(
     let replaced = policy.namespaces().named(change.name()).filter(|_| is_replacement).map(|old| old.id);
     let factors = this.held(&system).await?.replication;
     ops.extend(replication::follow(&factors, id, table.get(id).is_none(), replaced));
-    let mut next = Next { rules: policy.rules().clone(), table, conditions: Vec::new(), ops, hash, text: change.to_string() };
+    let (rules, mut logins) = (policy.rules().clone(), policy.logins().clone());
+    if logins.is_used() {
+        note_pinned(&mut logins, &table, None);
+    }
+    let mut next = Next { rules, table, logins, conditions: Vec::new(), ops, hash, text: change.to_string() };
     if let Some(before) = policy.namespaces().named(change.name()) {
         let map = this.held(&system).await?.map;
         let is_pinned = |id| map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
@@ -134,7 +147,7 @@ async fn change_namespace_if(
             next.note_freed_names(this, &system, before).await?;
         }
     }
-    next.write(this, origin, &system, &policy.rules().head).await
+    next.write(this, origin, &system, &policy).await
 }
 
 /// Returns the former names of pinned (etcd-compatible) namespaces.
@@ -162,6 +175,7 @@ fn made(head: &RulesHead, hash: u64, after: u64) -> Result<Option<u64>, Reject> 
 struct Next {
     rules: Rules,
     table: Namespaces,
+    logins: Logins,
     conditions: Vec<Condition<Bytes>>,
     ops: Vec<Op<Bytes>>,
     hash: u64,
@@ -201,7 +215,11 @@ impl Next {
     }
 
     /// Writes the change as the rules version that follows `before`, and returns the new version.
-    async fn write(mut self, this: &ThisNode, origin: &Origin, system: &Group, before: &RulesHead) -> Result<u64, CallError> {
+    async fn write(mut self, this: &ThisNode, origin: &Origin, system: &Group, before: &Policy) -> Result<u64, CallError> {
+        if self.logins != *before.logins() {
+            self.ops.extend(system::access::change_logins(before.logins(), &self.logins));
+        }
+        let before = &before.rules().head;
         let RulesHead { version, recent, .. } = &mut self.rules.head;
         *version += 1;
         recent.push((*version, self.hash));
@@ -209,7 +227,7 @@ impl Next {
         self.conditions.push(head_is(before));
         self.ops.push(put_head(&self.rules.head));
         audit::write(this, system, (&this.caller_name(origin), &self.text), self.conditions, self.ops).await?;
-        this.access().adopt(Policy::with(self.rules, self.table));
+        this.access().adopt(Policy::with_logins(self.rules, self.table, self.logins));
         Ok(before.version + 1)
     }
 }
@@ -217,22 +235,26 @@ impl Next {
 /// Checks that requiring authentication locks out neither a member nor the caller.
 async fn check_closing(this: &ThisNode, origin: &Origin, map: &PartitionMap, force: bool) -> Result<(), Reject> {
     let refused = |why: String| Reject::invalid(format!("the cluster is not closed, because {why}"));
-    let members: Vec<_> = map.nodes.iter().filter(|node| node.state.is_member()).collect();
-    let statuses = join_all(members.iter().map(|node| changes::answer(this, node))).await;
-    for (node, status) in members.iter().map(|node| node.id).zip(statuses) {
-        match status.map(|status| (status.access.has_tls, status.access.distrusted)) {
-            None if !force => return Err(refused(format!("{node} does not answer; start it, or close with --force"))),
-            Some((false, _)) => {
-                return Err(refused(format!("{node} speaks no TLS; restart it with the secret or a certificate")));
-            }
-            Some((true, Some(why))) => return Err(refused(format!("{node} would be locked out; {why}"))),
-            None | Some((true, None)) => {}
-        }
-    }
+    check_members(this, map, force, "start it, or close with --force").await.map_err(refused)?;
     let lockout = |_| {
         refused("this caller would be locked out; call with the secret (--secret-file), the certificate of root, or as a user with admin".to_owned())
     };
     this.as_if_closed(origin, Need::Admin).map(drop).map_err(lockout)
+}
+
+/// Checks that every member can prove that it is a node. `if_silent` is the advice about a member that does not answer.
+async fn check_members(this: &ThisNode, map: &PartitionMap, force: bool, if_silent: &str) -> Result<(), String> {
+    let members: Vec<_> = map.nodes.iter().filter(|node| node.state.is_member()).collect();
+    let statuses = join_all(members.iter().map(|node| changes::answer(this, node))).await;
+    for (node, status) in members.iter().map(|node| node.id).zip(statuses) {
+        match status.map(|status| (status.access.has_tls, status.access.distrusted)) {
+            None if !force => return Err(format!("{node} does not answer; {if_silent}")),
+            Some((false, _)) => return Err(format!("{node} speaks no TLS; restart it with the secret or a certificate")),
+            Some((true, Some(why))) => return Err(format!("{node} would be locked out; {why}")),
+            None | Some((true, None)) => {}
+        }
+    }
+    Ok(())
 }
 
 /// Revokes the certificate keys that the previous cluster had revoked. Used by a node that is being restored and is the only

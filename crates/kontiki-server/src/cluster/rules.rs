@@ -132,11 +132,14 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
 async fn log_mode(this: &ThisNode, exposed: Option<String>) {
     let (mut adopted, mut logged) = (this.access().adopted.subscribe(), None);
     loop {
-        let is_closed = this.access().is_closed();
+        let (is_closed, is_protected) = (this.access().is_closed(), this.access().is_protected());
         let remedy = if this.access().guard.is_some() { "" } else { "give all nodes a secret or certificates, then " };
         match &exposed {
-            _ if logged == Some(is_closed) => {}
+            _ if logged == Some((is_closed, is_protected)) => {}
             _ if is_closed => tracing::info!("the node is closed: callers need a key"),
+            _ if is_protected => {
+                tracing::info!("etcd's authentication protects its keys and the administration; other namespaces are open")
+            }
             Some(addr) => tracing::warn!(
                 addr,
                 "the node is open to the network: every caller may do everything; {remedy}run `kontiki access close`"
@@ -146,7 +149,7 @@ async fn log_mode(this: &ThisNode, exposed: Option<String>) {
             }
             None => tracing::info!("the node is open: it has no secret or certificates, and every caller may do everything"),
         }
-        logged = Some(is_closed);
+        logged = Some((is_closed, is_protected));
         if adopted.changed().await.is_err() {
             return;
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki_client::Answers;
+use kontiki_client::{Answers, NodeRequest, NodeResponse};
 use kontiki_storage::system::access::read_audit;
 use kontiki_types::access::{AuditRow, Facts as _, Fingerprint, Need, Users};
 use kontiki_types::limits::USER_CLOCK_AHEAD_MS_MAX;
@@ -72,6 +72,19 @@ impl Local {
         access_change::newest(&self.this).await?;
         self.authorize("Access/RevokedKeys", Need::Admin)?;
         Ok(self.this.access().policy().rules().head.revoked.clone())
+    }
+
+    /// Serves a request about etcd's accounts and roles.
+    pub(super) async fn answer_logins(self, request: NodeRequest, within: Duration) -> Result<NodeResponse, CallError> {
+        let Self { this, origin, .. } = &self;
+        if let NodeRequest::ChangeLogins(change, after) = &request {
+            let changing = access_change::change_logins(this, origin, change, *after);
+            return self.bounded("change_access", within, changing, CallError::ambiguous).await.map(NodeResponse::ChangeLogins);
+        }
+        self.bounded("users", within, access_change::newest(this), CallError::unavailable).await?;
+        self.authorize("Access/Logins", Need::Known)?;
+        let shown = this.access().policy().logins().shown(this.may(origin, Need::Admin));
+        Ok(NodeResponse::Logins(Box::new(shown)))
     }
 
     pub(super) async fn rules_kept(&self, version: u64) -> Result<(), CallError> {

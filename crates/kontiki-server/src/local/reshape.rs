@@ -25,6 +25,15 @@ impl Local {
     pub(super) async fn reports_now(&self, settings: Option<PartitionSettings>) -> Result<Vec<ReplicaReport>, CallError> {
         self.authorize("Partitioning/Report", if settings.is_some() { Need::Node } else { Need::Observe })?;
         let mut own = reports::own(&self.this);
+        // An open cluster lets everyone observe it, but etcd's passwords also protect the names of keys.
+        if self.this.access().has_logins() && self.this.as_if_closed(&self.origin, Need::Observe).is_err() {
+            for figures in
+                own.iter_mut().filter(|report| report.descriptor.is_pinned()).filter_map(|report| report.figures.as_mut())
+            {
+                (figures.size_cut, figures.stored_cut, figures.calls_cut, figures.lease_cut) = (None, None, None, None);
+                figures.hot = None;
+            }
+        }
         match settings {
             Some(settings) => *self.this.reshaping().received_settings.lock() = settings,
             // Add the reasons for the split keys only if the caller sent no settings. The placement driver, which sends the

@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki_client::{Client, Endpoint as _};
+use kontiki_client::{Client, Endpoint as _, NodeRequest, NodeResponse};
 use kontiki_proto::v1;
 use kontiki_proto::v1::access_server::Access;
-use kontiki_types::limits;
+use kontiki_types::logins::LoginChange;
+use kontiki_types::{Reject, encoding, limits};
 use tonic::{Request, Response, Status};
 
 use super::{administering, client_failed, counted, failed, origin, space_of, time_for};
 use crate::local::Local;
+
+const MIXED_UP: &str = "the response type does not match the request";
 
 /// `kontiki.v1.Access`.
 pub(crate) struct AccessService {
@@ -91,6 +94,31 @@ impl Access for AccessService {
     async fn refusals(&self, request: Request<v1::RefusalsRequest>) -> Result<Response<v1::RefusalsResponse>, Status> {
         let (local, time, _) = self.open(request);
         counted(&self.local, "Access/Refusals", local.refusals(time).await.map(Into::into).map_err(failed))
+    }
+
+    async fn logins(&self, request: Request<v1::LoginsRequest>) -> Result<Response<v1::LoginsResponse>, Status> {
+        let (local, time, _) = self.open(request);
+        let logins = local.handle(NodeRequest::Logins, time).await.map_err(failed).and_then(|response| match response {
+            NodeResponse::Logins(logins) => Ok(v1::LoginsResponse { logins: encoding::encode(&logins).into() }),
+            _ => Err(Status::internal(MIXED_UP)),
+        });
+        counted(&self.local, "Access/Logins", logins)
+    }
+
+    async fn change_logins(
+        &self,
+        request: Request<v1::ChangeLoginsRequest>,
+    ) -> Result<Response<v1::ChangeAccessResponse>, Status> {
+        let (local, time, v1::ChangeLoginsRequest { change, after_version }) = self.open(request);
+        let changed = match encoding::decode::<LoginChange>(&change) {
+            Ok(change) => local.handle(NodeRequest::ChangeLogins(Box::new(change), after_version), time).await.map_err(failed),
+            Err(error) => Err(failed(Reject::invalid(format!("the change cannot be read: {error}; use etcd's Auth service")))),
+        };
+        let response = changed.and_then(|response| match response {
+            NodeResponse::ChangeLogins(version) => Ok(v1::ChangeAccessResponse { version, unconfirmed_node_ids: Vec::new() }),
+            _ => Err(Status::internal(MIXED_UP)),
+        });
+        counted(&self.local, "Access/ChangeLogins", response)
     }
 
     type AuditStream = BoxStream<'static, Result<v1::AuditResponse, Status>>;

@@ -1,21 +1,27 @@
 //! Adapts this node and its callers to the interfaces of the etcd front end.
 
+mod passwords;
+
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use kontiki_client::Client;
 use kontiki_etcd::{Caller, Host, Meter};
-use kontiki_types::access::Need;
+use kontiki_tls::{is_same_secret, login};
+use kontiki_types::access::{self, Need, Policy, Proof};
 use kontiki_types::{CallError, ClusterId, Descriptor, KeyRange, NamespaceId, NodeId, PartitionMap};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
+use self::passwords::{HashQueue, Tokens};
 use super::metered::{Download, Upload, WhenFull};
 use super::names_caller;
+use crate::base::etcd::EtcdOptions;
 use crate::state::buffers::{Account, Hold, Pool};
 use crate::state::metrics::Form;
-use crate::state::origin::Origin;
+use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 
 /// The memory that a list request reserves before it reads. Its actual size is not known until then.
@@ -38,6 +44,27 @@ impl Host for EtcdHost {
         self.map().lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned).then_some(id)
     }
 
+    fn has_auth(&self) -> bool {
+        self.0.access().has_logins()
+    }
+
+    fn until_auth(&self) -> BoxFuture<'static, ()> {
+        let access = self.0.access().clone();
+        Box::pin(async move {
+            // The sender lives as long as `access`.
+            let _ = access.adopted.subscribe().wait_for(|_| access.has_logins()).await.map(drop);
+        })
+    }
+
+    fn policy(&self) -> Arc<Policy> {
+        Arc::clone(&self.0.access().policy())
+    }
+
+    fn token_for(&self, policy: &Policy, user: &str) -> String {
+        let logins = policy.logins();
+        login::sign(logins.token_key(), user, logins.accounts.get(user).map_or(0, |account| account.stamp), self.0.wall_ms())
+    }
+
     fn count(&self, method: &'static str, result: &Result<(), Status>) {
         self.0.metrics().grpc(method, result);
     }
@@ -55,10 +82,39 @@ impl Host for EtcdHost {
     }
 }
 
-/// The caller on one connection.
+/// What the connections of the etcd port share in order to identify their callers.
+pub(crate) struct EtcdLogins {
+    hashes: HashQueue,
+    tokens: Tokens,
+    any_password: bool,
+    any_certificate: bool,
+}
+
+impl EtcdLogins {
+    pub(crate) fn new(options: &EtcdOptions) -> Self {
+        let EtcdOptions { token_ttl, any_password, any_certificate, .. } = *options;
+        Self { hashes: HashQueue::new(), tokens: Tokens::new(token_ttl), any_password, any_certificate }
+    }
+}
+
+/// The token that a connection has presented last, so that further calls with it need no signature check.
+struct Verified {
+    token: String,
+    rules_version: u64,
+    until: Instant,
+    caller: Arc<dyn Caller>,
+}
+
+/// The caller on one connection, or the user of a token that was sent on it.
 pub(crate) struct EtcdCaller {
     this: ThisNode,
+    /// The identity whose permissions apply.
     origin: Origin,
+    connection: Origin,
+    logins: Arc<EtcdLogins>,
+    verified: Mutex<Option<Verified>>,
+    /// The client that names this caller, and the version of the rules that it names.
+    named: Mutex<Option<(u64, Client)>>,
     /// Whether metrics are served without authentication.
     is_http_open: bool,
     /// Only a connection's oldest list request competes for memory, so that memory is shared fairly among connections.
@@ -66,12 +122,23 @@ pub(crate) struct EtcdCaller {
 }
 
 impl EtcdCaller {
-    pub(crate) fn new(this: ThisNode, origin: Origin, is_http_open: bool) -> Self {
-        Self { this, origin, is_http_open, lists: Arc::default() }
+    pub(crate) fn new(this: ThisNode, origin: Origin, is_http_open: bool, logins: Arc<EtcdLogins>) -> Self {
+        let (connection, verified, named) = (origin.clone(), Mutex::default(), Mutex::default());
+        Self { this, origin, connection, logins, verified, named, is_http_open, lists: Arc::default() }
+    }
+
+    /// Returns a caller on the same connection with the permissions of `origin`.
+    fn acting(&self, origin: Origin) -> Arc<dyn Caller> {
+        let own = Self::new(self.this.clone(), self.connection.clone(), self.is_http_open, self.logins.clone());
+        Arc::new(Self { origin, lists: self.lists.clone(), ..own })
+    }
+
+    fn host(&self) -> &str {
+        self.connection.link.as_ref().map_or("", |link| link.host.as_str())
     }
 
     fn meter_of(&self, is_stream: bool) -> Option<Arc<dyn Meter>> {
-        let (buffers, account) = (self.this.buffers()?, self.origin.account());
+        let (buffers, account) = (self.this.buffers()?, self.connection.account());
         let upload = Upload::new(if is_stream { &buffers.control } else { &buffers.requests }.clone(), account);
         let (responses, lists) = (buffers.responses.clone(), self.lists.clone());
         Some(Arc::new(CallMeter { upload, is_stream, responses, account, lists, reserved: Mutex::default() }))
@@ -80,12 +147,74 @@ impl EtcdCaller {
 
 impl Caller for EtcdCaller {
     fn client(&self, own: &Client) -> Client {
-        if names_caller(&self.this, &self.origin) { own.on_behalf(self.this.forwarded(&self.origin)) } else { own.clone() }
+        if self.origin.link.is_none() || !names_caller(&self.this, &self.origin) {
+            return own.clone();
+        }
+        let (version, mut named) = (self.this.access().version(), self.named.lock());
+        if let Some((_, client)) =
+            named.as_ref().filter(|(at, client)| *at == version && client.namespace_id() == own.namespace_id())
+        {
+            return client.clone();
+        }
+        named.insert((version, self.administrator(own))).1.clone()
+    }
+
+    fn administrator(&self, own: &Client) -> Client {
+        own.on_behalf(self.this.forwarded(&self.origin))
+    }
+
+    fn with_token(&self, token: &str) -> Option<Arc<dyn Caller>> {
+        let (policy, now, mut verified) = (self.this.access().policy(), Instant::now(), self.verified.lock());
+        let rules_version = policy.rules().head.version;
+        let is_current = |last: &&Verified| last.rules_version == rules_version && now < last.until;
+        if let Some(last) = verified.as_ref().filter(is_current).filter(|last| is_same_secret(token, &last.token)) {
+            return Some(last.caller.clone());
+        }
+        let user = self.logins.tokens.user_of(policy.logins(), token, self.this.wall_ms())?;
+        // This node vouches for the name, as an authority does for the name in a certificate.
+        let link = Link::new(&format!("{}:0", self.host()), Proof::of(access::Caller::Certified(vec![user])));
+        let (caller, until) = (self.acting(Origin::over(link)), now + self.logins.tokens.trusted_for());
+        *verified = Some(Verified { token: token.to_owned(), rules_version, until, caller: caller.clone() });
+        Some(caller)
+    }
+
+    fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
+        let Proof { caller, until_ms, .. } = &self.connection.link.as_ref().filter(|_| self.logins.any_certificate)?.proof;
+        // A node has all rights anyway, unless it was removed.
+        (until_ms.is_some() && !matches!(caller, access::Caller::Node { .. })).then(|| self.acting(Origin::EMBEDDED))
+    }
+
+    fn name(&self) -> Option<String> {
+        self.this.as_if_closed(&self.origin, Need::Known).ok()
+    }
+
+    fn is_encrypted(&self) -> bool {
+        self.connection.link.as_ref().is_some_and(|link| link.proof.is_encrypted)
+    }
+
+    fn may_use_any_password(&self) -> bool {
+        self.logins.any_password
+    }
+
+    fn run_hashing(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(turn) = self.logins.hashes.turn(self.host()).await else { return };
+            // The work holds the turn, because it continues if the caller leaves.
+            let hashing = move || {
+                let _turn = turn;
+                work();
+            };
+            let _ = self.this.blocking(hashing).await;
+        })
+    }
+
+    fn count_failed_login(&self, user: &str) {
+        self.this.count_failed_login(&self.connection, user);
     }
 
     fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
         self.this.authorize(&self.origin, method, need)?;
-        if let Some(link) = &self.origin.link {
+        if let Some(link) = &self.connection.link {
             link.admitted.get_or_init(|| ());
         }
         Ok(())

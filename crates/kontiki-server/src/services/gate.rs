@@ -87,6 +87,8 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Access/Refusals", Need::Admin),
     ("Access/RevokedKeys", Need::Admin),
     ("Access/Audit", Need::Admin),
+    ("Access/Logins", Need::Known),
+    ("Access/ChangeLogins", Need::Admin),
 ];
 
 /// The services that need no authorization.

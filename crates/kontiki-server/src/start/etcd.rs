@@ -13,7 +13,7 @@ use tonic::transport::server::Connected as _;
 use super::sockets::acceptor;
 use crate::base::env::{Env, Listener};
 use crate::base::options::NodeOptions;
-use crate::services::etcd::{EtcdCaller, EtcdHost};
+use crate::services::etcd::{EtcdCaller, EtcdHost, EtcdLogins};
 use crate::state::this_node::ThisNode;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::Incoming;
@@ -34,6 +34,7 @@ pub(super) fn start(
     client: &Client,
     (listener, addr, places): (Box<dyn Listener>, String, u64),
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
+    let logins = Arc::new(EtcdLogins::new(&options.etcd));
     let (etcd, own) = (options.etcd.clone(), this.info().addr);
     let reached_at = etcd.advertise.unwrap_or_else(|| advertised(&etcd.listen.unwrap_or_default(), &addr, &own));
     let guard = options.security.guard(env, this.identity().store, vec![own, reached_at.clone()], "h2,http/1.1")?;
@@ -51,7 +52,7 @@ pub(super) fn start(
         tasks.spawn(front.clone().run());
         let mut incoming = std::pin::pin!(incoming.into_stream().take_until(this.stopping().cancelled()));
         while let Some(Ok(connection)) = incoming.next().await {
-            let caller = Arc::new(EtcdCaller::new(this.clone(), connection.connect_info(), is_http_open));
+            let caller = Arc::new(EtcdCaller::new(this.clone(), connection.connect_info(), is_http_open, logins.clone()));
             tasks.spawn(front.clone().serve(connection, caller));
             while tasks.try_join_next().is_some() {}
         }

@@ -41,7 +41,7 @@ pub(crate) struct Access {
     /// Enforces the quotas of the namespaces in the rules.
     pub tenants: Arc<Tenants>,
     policy: ArcSwap<Policy>,
-    /// Whether the cluster is open (unauthenticated). In an open cluster, a call reads only this flag.
+    /// Whether the cluster is open (unauthenticated), with etcd's authentication disabled. A call then reads only this flag.
     is_open: AtomicBool,
     /// The latest time at which the rules were known to be current.
     confirmed: Mutex<Option<Instant>>,
@@ -64,7 +64,7 @@ impl Access {
             changing: tokio::sync::Mutex::default(),
             distrusted: Mutex::default(),
             refusals: Mutex::default(),
-            is_open: AtomicBool::new(rules.head.mode == Mode::Open),
+            is_open: AtomicBool::new(rules.head.mode == Mode::Open && !policy.logins().enabled),
             policy: ArcSwap::from_pointee(policy),
             confirmed: Mutex::default(),
             plaintext: Mutex::default(),
@@ -87,6 +87,16 @@ impl Access {
         !self.is_open() && self.policy().rules().head.mode == Mode::Closed
     }
 
+    /// Whether etcd's authentication is enabled.
+    pub(crate) fn has_logins(&self) -> bool {
+        !self.is_open() && self.policy().logins().enabled
+    }
+
+    /// Whether nodes and administrators must prove who they are.
+    pub(crate) fn is_protected(&self) -> bool {
+        self.is_closed() || self.has_logins()
+    }
+
     /// Whether the node has no TLS, and its cluster is open.
     pub(crate) fn is_unused(&self) -> bool {
         self.guard.is_none() && self.is_open()
@@ -99,19 +109,20 @@ impl Access {
 
     /// Enforces these rules from now on, if they are newer.
     pub(crate) fn adopt(&self, policy: Policy) {
-        let (version, mode) = (policy.rules().head.version, policy.rules().head.mode);
+        let (version, mode, has_logins) = (policy.rules().head.version, policy.rules().head.mode, policy.logins().enabled);
         self.adopted.send_if_modified(|adopted| {
             if version <= *adopted {
                 return false;
             }
             *adopted = version;
             self.tenants.adopt(policy.namespaces());
-            if self.policy.swap(Arc::new(policy)).rules().head.mode != mode {
-                self.is_open.store(mode == Mode::Open, Ordering::Release);
+            let before = self.policy.swap(Arc::new(policy));
+            self.is_open.store(mode == Mode::Open && !has_logins, Ordering::Release);
+            if before.rules().head.mode != mode {
                 self.refusals.lock().clear();
-                if mode == Mode::Closed {
-                    self.end_plaintext();
-                }
+            }
+            if self.is_protected() {
+                self.end_plaintext();
             }
             true
         });
@@ -139,7 +150,7 @@ impl Access {
     /// Returns the token that closes a plaintext connection made now, or `None` if the node must not make one.
     pub(crate) fn plaintext(&self) -> Option<CancellationToken> {
         let ending = self.plaintext.lock().clone();
-        (!self.is_closed()).then_some(ending)
+        (!self.is_protected()).then_some(ending)
     }
 
     /// Closes the plaintext connections. New connections try TLS again.

@@ -6,6 +6,8 @@
 //! | open (unauthenticated) | is allowed, unless its caller acts as a user |
 //! | rehearsing (dry run) | is treated as in open mode, and counted |
 //! | closed (authenticated) | is denied, or gets `Unavailable` if another node might decide differently |
+//!
+//! While etcd's authentication is enabled, the calls that it protects (`Policy::protects`) are treated as in closed mode.
 
 use std::time::Duration;
 
@@ -73,7 +75,7 @@ impl ThisNode {
 
     fn authorize_by_rules(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
         let policy = self.access().policy();
-        match self.decide(&policy, origin, enforced(&policy), need) {
+        match self.decide(&policy, origin, enforced(&policy, need), need) {
             Ok(subject) if subject.is_trusted() => {}
             Ok(_) => self.check_rules_age()?,
             Err(forbidden) => {
@@ -124,6 +126,18 @@ impl ThisNode {
             && (is_keyless || self.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN));
         if by_forwarder {
             CallError::unavailable(format!("{} does not accept the node that has forwarded the call: {denied}", self.node()))
+        } else if is_sure
+            && denied.reason == Denial::Unauthenticated
+            && policy.rules().head.mode != Mode::Closed
+            && policy.logins().enabled
+        {
+            let why = "etcd's authentication is enabled, so its keys and the cluster's administration need credentials on this port too";
+            let remedy = if self.access().guard.is_some() {
+                denied.message.as_str()
+            } else {
+                "restart the node with a secret, and call with it"
+            };
+            Denial::Unauthenticated.because(format!("{why}; {remedy}")).into()
         } else if is_sure {
             denied.into()
         } else {
@@ -158,10 +172,19 @@ impl ThisNode {
         }
     }
 
+    /// Counts and logs a wrong password for `user`.
+    #[cfg(feature = "etcd")]
+    pub(crate) fn count_failed_login(&self, origin: &Origin, user: &str) {
+        let denied = Denial::Unauthenticated.because("the user name or the password is wrong");
+        // A stranger chooses the name, so only that of an account may become a label.
+        let user = if self.access().policy().logins().accounts.contains_key(user) { user } else { ANONYMOUS };
+        self.count(origin, "etcdserverpb.Auth/Authenticate", &Forbidden { user, denied, by_forwarder: false }, true);
+    }
+
     /// Returns whether the call would be allowed, without counting anything.
     pub(crate) fn may(&self, origin: &Origin, need: Need<'_>) -> bool {
         let policy = self.access().policy();
-        self.decide(&policy, origin, enforced(&policy), need).is_ok()
+        self.decide(&policy, origin, enforced(&policy, need), need).is_ok()
     }
 
     /// Returns the caller's name if the call would be allowed with authentication required, and otherwise the refusal.
@@ -180,7 +203,7 @@ impl ThisNode {
     /// Checks that a Raft message comes from the node that it claims to. Every message is checked, because rules and
     /// members can change while a stream is open.
     pub(crate) fn check_sender(&self, origin: &Origin, node: NodeId, store: StoreId) -> Result<(), Denied> {
-        let Some(link) = origin.link.as_ref().filter(|_| self.access().is_closed()) else { return Ok(()) };
+        let Some(link) = origin.link.as_ref().filter(|_| self.access().is_protected()) else { return Ok(()) };
         self.access().policy().check_sender(&link.proof.caller, node, store, self).inspect_err(|denied| {
             let user = &self.caller_name(origin);
             self.count(origin, "Peer", &Forbidden { user, denied: denied.clone(), by_forwarder: false }, true);
@@ -252,8 +275,8 @@ impl ThisNode {
     }
 }
 
-fn enforced(policy: &Policy) -> Heed {
-    if policy.rules().head.mode == Mode::Closed { Heed::All } else { Heed::Acting }
+fn enforced(policy: &Policy, need: Need<'_>) -> Heed {
+    if policy.rules().head.mode == Mode::Closed || policy.protects(need) { Heed::All } else { Heed::Acting }
 }
 
 fn check<'p>(subject: Result<Subject<'p>, Denied>, need: Need<'_>) -> Result<Subject<'p>, Forbidden<'p>> {

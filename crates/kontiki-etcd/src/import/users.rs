@@ -1,0 +1,215 @@
+//! Imports etcd's users and roles. etcd does not reveal the hashes of passwords, so only the password with which the import has
+//! logged in comes along.
+//!
+//! **Invariant:** if etcd is protected, every member refuses strangers before the first key is copied.
+
+use kontiki_client::Client;
+use kontiki_types::access::{Mode, ROOT, Rules};
+use kontiki_types::logins::{LoginChange, Logins, Password};
+use kontiki_types::{Error, ErrorKind, Level};
+use tonic::{Code, Status};
+
+use super::{ALL, RANGE, Source, Target};
+use crate::convert;
+use crate::pb::etcdserverpb as pb;
+use crate::services::password;
+
+/// The users and roles of an etcd.
+pub struct Users {
+    logins: Logins,
+    /// Whether etcd has listed them. It does so only for a user with the role `root`.
+    is_listed: bool,
+    /// The name and password with which the import has logged in.
+    login: Option<(String, String)>,
+}
+
+fn is_denied(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument)
+}
+
+/// Returns etcd's cluster id and revision.
+async fn header(source: &mut Source) -> Result<pb::ResponseHeader, Error> {
+    let any = pb::RangeRequest { key: ALL, count_only: true, ..pb::RangeRequest::default() };
+    let found: pb::RangeResponse = source.call(RANGE, any).await.map_err(|status| source.failed(&status))?;
+    Ok(found.header.unwrap_or_default())
+}
+
+async fn has_auth(source: &mut Source) -> Result<bool, Status> {
+    match source.call::<_, pb::AuthStatusResponse>("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {}).await {
+        Ok(status) => Ok(status.enabled),
+        Err(status) if is_denied(&status) => Ok(true),
+        // etcd 3.4 has no `AuthStatus`, but tells by the way it refuses a login.
+        Err(status) if status.code() == Code::Unimplemented => {
+            let login = pb::AuthenticateRequest::default();
+            let answer = source.call::<_, pb::AuthenticateResponse>("/etcdserverpb.Auth/Authenticate", login).await;
+            Ok(!answer.is_err_and(|status| status.code() == Code::FailedPrecondition))
+        }
+        Err(status) => Err(status),
+    }
+}
+
+/// Reads all roles and users. One that is removed meanwhile is left out.
+async fn list(source: &mut Source, logins: &mut Logins) -> Result<(), Status> {
+    let listed: pb::AuthRoleListResponse = source.call("/etcdserverpb.Auth/RoleList", pb::AuthRoleListRequest {}).await?;
+    for role in listed.roles {
+        let asked = pb::AuthRoleGetRequest { role: role.clone() };
+        match source.call::<_, pb::AuthRoleGetResponse>("/etcdserverpb.Auth/RoleGet", asked).await {
+            // The role `root` allows everything whatever its permissions, and some versions list one with an empty key for it.
+            Ok(_) if role == ROOT => drop(logins.roles.insert(role, Vec::new())),
+            Ok(found) => drop(logins.roles.insert(role, found.perm.iter().filter_map(permission).collect())),
+            Err(gone) if gone.code() == Code::FailedPrecondition => {}
+            Err(status) => return Err(status),
+        }
+    }
+    let listed: pb::AuthUserListResponse = source.call("/etcdserverpb.Auth/UserList", pb::AuthUserListRequest {}).await?;
+    for user in listed.users {
+        let asked = pb::AuthUserGetRequest { name: user.clone() };
+        match source.call::<_, pb::AuthUserGetResponse>("/etcdserverpb.Auth/UserGet", asked).await {
+            Ok(found) => {
+                let roles = found.roles.into_iter().filter(|role| role == ROOT || logins.roles.contains_key(role)).collect();
+                logins.accounts.entry(user).or_default().roles = roles;
+            }
+            Err(gone) if gone.code() == Code::FailedPrecondition => {}
+            Err(status) => return Err(status),
+        }
+    }
+    Ok(())
+}
+
+/// Converts a stored permission, unless it covers no key. Older versions of etcd store empty keys and reversed ranges.
+fn permission(stored: &pb::Permission) -> Option<kontiki_types::logins::Permission> {
+    let key = if stored.key.is_empty() && !stored.range_end.is_empty() { ALL } else { stored.key.clone() };
+    let has_keys = !key.is_empty() && !convert::keys(key.clone(), stored.range_end.clone()).is_empty();
+    has_keys.then(|| convert::permission(&pb::Permission { key, ..stored.clone() }))
+}
+
+/// Makes a change. It fails if a member may not know yet that authentication is enabled.
+async fn change(client: &Client, change: LoginChange) -> Result<(), Error> {
+    let is_protection = change == LoginChange::Protect;
+    match client.change_logins(change).await?.unconfirmed.first() {
+        Some(node) if is_protection => Err(Error::new(
+            ErrorKind::Unavailable,
+            format!(
+                "{node} has not confirmed that etcd's authentication is enabled, so no key is copied; start it, and import again"
+            ),
+        )),
+        _ => Ok(()),
+    }
+}
+
+impl Users {
+    /// Reads the users and roles of an etcd, as far as it shows them.
+    pub async fn read(source: &mut Source) -> Result<Self, Error> {
+        // A wrong password must not be mistaken for a user who may not list the others.
+        header(source).await?;
+        let mut logins = Logins::default();
+        logins.enabled = has_auth(source).await.map_err(|status| source.failed(&status))?;
+        let is_listed = match list(source, &mut logins).await {
+            Ok(()) => true,
+            Err(status) if is_denied(&status) => false,
+            Err(status) => return Err(source.failed(&status)),
+        };
+        let login = source.login().filter(|_| logins.enabled);
+        Ok(Self { logins, is_listed, login })
+    }
+
+    /// Hashes the password with which the import has logged in, so that its user keeps it. Blocking.
+    pub fn keep_password(mut self) -> Result<Self, Error> {
+        if let Some((user, plain)) = self.login.take()
+            && let Some(account) = self.logins.accounts.get_mut(&user)
+        {
+            account.password =
+                password::hash(&plain).map_err(|status| Error::new(ErrorKind::Internal, status.message().to_owned()))?;
+        }
+        Ok(self)
+    }
+
+    /// Begins an import into the client's namespace, and copies the users and roles. If etcd requires a password, or
+    /// `has_certificate` says that it was called with one, the cluster is protected afterwards, or this fails.
+    pub async fn copy(&self, source: &mut Source, client: &Client, has_certificate: bool) -> Result<(), Error> {
+        let changes = if self.is_listed { self.logins.changes() } else { Vec::new() };
+        // Find names and sizes that are not allowed before anything is changed.
+        let (mut logins, mut rules) = (Logins::default(), Rules::default());
+        for one in &changes {
+            one.apply(&mut logins, &mut rules, [0; 32])
+                .map_err(|reject| Error::new(ErrorKind::Invalid, format!("cannot {one}: {reject}")))?;
+        }
+        if logins.enabled {
+            change(client, LoginChange::MayProtect).await?;
+        } else if self.logins.enabled || has_certificate {
+            self.check_protected(client).await?;
+        }
+        if changes.is_empty() {
+            return Ok(());
+        }
+        // A namespace that is in use refuses this, and its clients must not be locked out by an import that cannot succeed.
+        let pb::ResponseHeader { cluster_id, revision, .. } = header(source).await?;
+        Target::begin(client.clone(), cluster_id, revision).await?;
+        for one in changes {
+            change(client, one).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the cluster already refuses strangers.
+    async fn check_protected(&self, client: &Client) -> Result<(), Error> {
+        let has_logins = client.refresh_map().await?.level >= Level::LOGINS && client.logins().await?.enabled;
+        if has_logins || client.users().await?.mode == Mode::Closed {
+            return Ok(());
+        }
+        let or = if self.logins.enabled { ", or import as a user with the role root, which brings the users along" } else { "" };
+        let why = "etcd is protected, but this cluster is open, so every caller could read the keys";
+        Err(Error::new(ErrorKind::Invalid, format!("{why}; close it first (`kontiki access close`){or}")))
+    }
+
+    /// Copies what has changed in etcd's users and roles since they were read. It never disables authentication.
+    pub async fn catch_up(&mut self, source: &mut Source, client: &Client) -> Result<(), Error> {
+        let now = Self::read(source).await?;
+        if !self.is_listed || !now.is_listed {
+            return Ok(());
+        }
+        let (old, mut new) = (&self.logins, now.logins.clone());
+        new.roles.retain(|name, permissions| old.roles.get(name) != Some(&*permissions));
+        new.accounts.retain(|name, account| old.accounts.get(name).is_none_or(|known| known.roles != account.roles));
+        new.enabled &= !old.enabled;
+        let mut changes = new.changes();
+        let users = old.accounts.keys().filter(|user| *user != ROOT && !now.logins.accounts.contains_key(*user));
+        changes.extend(users.map(|user| LoginChange::RemoveUser { user: user.clone() }));
+        let roles = old.roles.keys().filter(|role| *role != ROOT && !now.logins.roles.contains_key(*role));
+        changes.extend(roles.map(|role| LoginChange::RemoveRole { role: role.clone() }));
+        for one in changes {
+            change(client, one).await?;
+        }
+        self.logins = now.logins;
+        Ok(())
+    }
+
+    /// Returns whether etcd has listed its users and roles.
+    pub fn is_listed(&self) -> bool {
+        self.is_listed
+    }
+
+    /// Returns whether etcd's authentication is enabled.
+    pub fn has_auth(&self) -> bool {
+        self.logins.enabled
+    }
+
+    /// Returns the numbers of users and of roles.
+    pub fn counts(&self) -> (usize, usize) {
+        (self.logins.accounts.len(), self.logins.roles.len())
+    }
+
+    /// Returns the users with the role `root`, who are administrators of the whole cluster.
+    pub fn administrators(&self) -> Vec<String> {
+        self.logins.accounts.iter().filter(|(_, account)| account.roles.contains(ROOT)).map(|(user, _)| user.clone()).collect()
+    }
+
+    /// Returns the imported users whose password must be set again in the cluster.
+    pub async fn without_password(&self, client: &Client) -> Result<Vec<String>, Error> {
+        if self.logins.accounts.is_empty() {
+            return Ok(Vec::new());
+        }
+        let unset = client.logins().await?.accounts.into_iter().filter(|(_, account)| account.password == Password::Unset);
+        Ok(unset.map(|(user, _)| user).filter(|user| self.logins.accounts.contains_key(user)).collect())
+    }
+}

@@ -1,0 +1,228 @@
+//! `etcdserverpb.Auth`. Accounts and roles are part of the cluster's access rules. A change goes to the leader of the system
+//! partition, and returns once the members enforce it, so the other calls read this node's copy.
+
+use std::collections::BTreeSet;
+use std::sync::Once;
+
+use kontiki_types::access::Need;
+use kontiki_types::logins::{LoginChange, Password, Permission};
+use kontiki_types::pinned::Query;
+use kontiki_types::{CallError, Reject, Retry};
+use tokio::sync::oneshot;
+use tonic::{Code, Status};
+
+use super::{Call, password};
+use crate::error::{etcd, failed, invalid, too_many_requests};
+use crate::pb::etcdserverpb::permission::Type;
+use crate::pb::etcdserverpb::{self as pb, ResponseHeader};
+
+/// The token that a login gets while authentication is disabled, if the node accepts any password.
+const MEANINGLESS_TOKEN: &str = "unchecked.0";
+
+/// Returns the header of a response. It needs no permission, because a user may have none on keys.
+async fn header(call: &Call) -> Result<Option<ResponseHeader>, Status> {
+    Ok(call.header(Box::pin(call.store.query_near(&call.store.client, Query::Members)).await?.0))
+}
+
+fn check_admin(call: &Call) -> Result<(), Status> {
+    call.caller.judge("etcdserverpb.Auth", Need::Admin).map_err(failed)
+}
+
+fn not_found(what: &str) -> Status {
+    etcd(Code::FailedPrecondition, &format!("{what} name not found"))
+}
+
+/// Converts the error of a change. Where etcd has a message for a rejection, the rejection already consists of it.
+fn rejected(error: CallError) -> Status {
+    match error {
+        CallError::Reject(Reject::Invalid { reason }) => match reason.strip_prefix("etcdserver: ") {
+            Some(text) if text.ends_with("name is empty") || text.starts_with("invalid") => invalid(text),
+            Some(text) => etcd(Code::FailedPrecondition, text),
+            None => Status::failed_precondition(format!("kontiki: {reason}")),
+        },
+        CallError::Retry(Retry::Unavailable { reason }) => Status::unavailable(format!("kontiki: {reason}")),
+        other => failed(other),
+    }
+}
+
+/// Makes a change, and returns the header of its response.
+async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeader>, Status> {
+    check_admin(call)?;
+    let (header, client) = (header(call).await?, call.caller.administrator(&call.store.client));
+    let changed = Box::pin(client.change_logins(change)).await.map_err(rejected)?;
+    for node in changed.unconfirmed {
+        tracing::warn!(%node, "a member has not confirmed a change of etcd's users; it enforces the previous ones until it reconnects");
+    }
+    Ok(header)
+}
+
+/// Runs the hashing of a password when it is the caller's turn.
+async fn hashing<T: Send + 'static>(call: &Call, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+    let (sender, result) = oneshot::channel();
+    call.caller.run_hashing(Box::new(move || drop(sender.send(work())))).await;
+    result.await.map_err(|_| too_many_requests())
+}
+
+/// Returns what to store for a new password, which a request gives in plain text or hashed.
+async fn new_password(call: &Call, plain: String, hashed: &str) -> Result<Password, Status> {
+    check_admin(call)?;
+    if plain.is_empty() && !hashed.is_empty() {
+        return password::supplied(hashed);
+    }
+    password::check(&plain)?;
+    hashing(call, move || password::hash(&plain)).await?
+}
+
+pub(super) async fn status(call: &Call, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
+    let policy = call.store.host.policy();
+    let (enabled, auth_revision) = (policy.logins().enabled, policy.logins().revision());
+    if enabled {
+        check_admin(call)?;
+    }
+    Ok(pb::AuthStatusResponse { header: header(call).await?, enabled, auth_revision })
+}
+
+/// Exchanges a password for a token. While authentication is disabled, it fails with etcd's exact error, after which most clients
+/// continue without a token.
+pub(super) async fn authenticate(call: &Call, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
+    static WARNED: Once = Once::new();
+    let (pb::AuthenticateRequest { name, password: given }, policy) = (request, call.store.host.policy());
+    if !policy.logins().enabled {
+        WARNED
+            .call_once(|| tracing::warn!("an etcd client has sent a password, which is not checked until `etcdctl auth enable`"));
+        if !call.caller.may_use_any_password() {
+            return Err(etcd(Code::FailedPrecondition, "authentication is not enabled"));
+        }
+        return Ok(pb::AuthenticateResponse { header: header(call).await?, token: MEANINGLESS_TOKEN.to_owned() });
+    }
+    let stored = policy.logins().accounts.get(&name).map(|account| account.password.clone()).unwrap_or_default();
+    if stored == Password::Never {
+        call.caller.count_failed_login(&name);
+        return Err(Status::unknown("auth: authentication failed, password was given for no password user"));
+    }
+    if !hashing(call, move || password::matches(&stored, &given)).await? {
+        call.caller.count_failed_login(&name);
+        return Err(invalid("authentication failed, invalid user ID or password"));
+    }
+    // The token is bound to the password that was checked, so it is void if that has been replaced meanwhile.
+    Ok(pb::AuthenticateResponse { header: header(call).await?, token: call.store.host.token_for(&policy, &name) })
+}
+
+pub(super) async fn enable(call: &Call, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
+    Ok(pb::AuthEnableResponse { header: change(call, LoginChange::Enable).await? })
+}
+
+pub(super) async fn disable(call: &Call, _: pb::AuthDisableRequest) -> Result<pb::AuthDisableResponse, Status> {
+    Ok(pb::AuthDisableResponse { header: change(call, LoginChange::Disable).await? })
+}
+
+pub(super) async fn user_add(call: &Call, request: pb::AuthUserAddRequest) -> Result<pb::AuthUserAddResponse, Status> {
+    let password = if request.options.is_some_and(|options| options.no_password) {
+        Password::Never
+    } else {
+        new_password(call, request.password, &request.hashed_password).await?
+    };
+    Ok(pb::AuthUserAddResponse { header: change(call, LoginChange::AddUser { user: request.name, password }).await? })
+}
+
+/// Returns a user's roles. Every user may ask for its own.
+pub(super) async fn user_get(call: &Call, request: pb::AuthUserGetRequest) -> Result<pb::AuthUserGetResponse, Status> {
+    if call.caller.name().as_ref() != Some(&request.name) {
+        check_admin(call)?;
+    }
+    let policy = call.store.host.policy();
+    let roles = match policy.logins().accounts.get(&request.name) {
+        Some(account) => account.roles.iter().cloned().collect(),
+        None if policy.rules().users.contains_key(&request.name) => Vec::new(),
+        None => return Err(not_found("user")),
+    };
+    Ok(pb::AuthUserGetResponse { header: header(call).await?, roles })
+}
+
+pub(super) async fn user_list(call: &Call, _: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Status> {
+    check_admin(call)?;
+    let policy = call.store.host.policy();
+    let users: BTreeSet<String> = policy.rules().users.keys().chain(policy.logins().accounts.keys()).cloned().collect();
+    Ok(pb::AuthUserListResponse { header: header(call).await?, users: users.into_iter().collect() })
+}
+
+pub(super) async fn user_delete(call: &Call, request: pb::AuthUserDeleteRequest) -> Result<pb::AuthUserDeleteResponse, Status> {
+    Ok(pb::AuthUserDeleteResponse { header: change(call, LoginChange::RemoveUser { user: request.name }).await? })
+}
+
+/// Replaces a password. As in etcd, an empty one leaves the user unable to log in.
+pub(super) async fn user_change_password(
+    call: &Call,
+    request: pb::AuthUserChangePasswordRequest,
+) -> Result<pb::AuthUserChangePasswordResponse, Status> {
+    let pb::AuthUserChangePasswordRequest { name: user, password: plain, hashed_password: hashed } = request;
+    let password =
+        if plain.is_empty() && hashed.is_empty() { Password::Unset } else { new_password(call, plain, &hashed).await? };
+    Ok(pb::AuthUserChangePasswordResponse { header: change(call, LoginChange::SetPassword { user, password }).await? })
+}
+
+pub(super) async fn user_grant_role(
+    call: &Call,
+    request: pb::AuthUserGrantRoleRequest,
+) -> Result<pb::AuthUserGrantRoleResponse, Status> {
+    let grant = LoginChange::GrantRole { user: request.user, role: request.role };
+    Ok(pb::AuthUserGrantRoleResponse { header: change(call, grant).await? })
+}
+
+pub(super) async fn user_revoke_role(
+    call: &Call,
+    request: pb::AuthUserRevokeRoleRequest,
+) -> Result<pb::AuthUserRevokeRoleResponse, Status> {
+    let revoke = LoginChange::RevokeRole { user: request.name, role: request.role };
+    Ok(pb::AuthUserRevokeRoleResponse { header: change(call, revoke).await? })
+}
+
+pub(super) async fn role_add(call: &Call, request: pb::AuthRoleAddRequest) -> Result<pb::AuthRoleAddResponse, Status> {
+    Ok(pb::AuthRoleAddResponse { header: change(call, LoginChange::AddRole { role: request.name }).await? })
+}
+
+/// Returns a role's permissions. Every user may ask for those of its own roles.
+pub(super) async fn role_get(call: &Call, request: pb::AuthRoleGetRequest) -> Result<pb::AuthRoleGetResponse, Status> {
+    let policy = call.store.host.policy();
+    let own = call.caller.name().and_then(|name| policy.logins().accounts.get(&name));
+    if !own.is_some_and(|account| account.roles.contains(&request.role)) {
+        check_admin(call)?;
+    }
+    let to_wire = |one: &Permission| {
+        let kind = match (one.reads, one.writes) {
+            (true, true) => Type::Readwrite,
+            (true, false) => Type::Read,
+            (false, _) => Type::Write,
+        };
+        pb::Permission { perm_type: kind.into(), key: one.key.clone(), range_end: one.end.clone() }
+    };
+    let perm = policy.logins().roles.get(&request.role).ok_or_else(|| not_found("role"))?.iter().map(to_wire).collect();
+    Ok(pb::AuthRoleGetResponse { header: header(call).await?, perm })
+}
+
+pub(super) async fn role_list(call: &Call, _: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Status> {
+    check_admin(call)?;
+    let roles = call.store.host.policy().logins().roles.keys().cloned().collect();
+    Ok(pb::AuthRoleListResponse { header: header(call).await?, roles })
+}
+
+pub(super) async fn role_delete(call: &Call, request: pb::AuthRoleDeleteRequest) -> Result<pb::AuthRoleDeleteResponse, Status> {
+    Ok(pb::AuthRoleDeleteResponse { header: change(call, LoginChange::RemoveRole { role: request.role }).await? })
+}
+
+pub(super) async fn role_grant_permission(
+    call: &Call,
+    request: pb::AuthRoleGrantPermissionRequest,
+) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
+    let permission = crate::convert::permission(&request.perm.ok_or_else(|| invalid("permission not given"))?);
+    let grant = LoginChange::GrantPermission { role: request.name, permission };
+    Ok(pb::AuthRoleGrantPermissionResponse { header: change(call, grant).await? })
+}
+
+pub(super) async fn role_revoke_permission(
+    call: &Call,
+    request: pb::AuthRoleRevokePermissionRequest,
+) -> Result<pb::AuthRoleRevokePermissionResponse, Status> {
+    let revoke = LoginChange::RevokePermission { role: request.role, key: request.key, end: request.range_end };
+    Ok(pb::AuthRoleRevokePermissionResponse { header: change(call, revoke).await? })
+}
