@@ -26,6 +26,7 @@ use kontiki::{
     Client, ClusterId, Error, ErrorKind, Level, Node, NodeOptions, PartitionId, Secret, SecurityOptions, SettingsChange, Version,
     key,
 };
+use kontiki_types::logins::Logins;
 use kontiki_types::{CallError, Read, ReadLevel};
 use tokio::time::{Instant, sleep};
 
@@ -66,6 +67,8 @@ pub struct Plan {
     pub above: Version,
     /// The users, and whether authentication is required.
     pub rules: Rules,
+    /// etcd's accounts and roles, and whether its authentication is enabled.
+    pub logins: Logins,
     /// The namespaces, with the old ids that rows, grants and split keys refer to.
     pub namespaces: Vec<Namespace>,
     /// The namespaces that are pinned (etcd-compatible), with their revisions.
@@ -88,6 +91,7 @@ impl Plan {
             level_max: None,
             above,
             rules: Rules::default(),
+            logins: Logins::default(),
             namespaces: Vec::new(),
             pinned: Pinned::new(),
             partitioning: Partitioning::default(),
@@ -200,6 +204,9 @@ impl<'a> Rebuild<'a> {
             if !grants.is_empty() {
                 self.client.grant(name.clone(), grants).await?;
             }
+        }
+        for change in self.plan.logins.changes() {
+            self.client.change_logins(change).await?;
         }
         Ok(())
     }

@@ -279,6 +279,12 @@ fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> R
     let progress_every = one("etcd_progress_every", &args.etcd_progress_every, &file.etcd_progress_every);
     etcd.progress_every = read(progress_every, amounts::duration)?.unwrap_or(etcd.progress_every);
     etcd.compact_after = read(one("etcd_compact_after", &args.etcd_compact_after, &file.etcd_compact_after), amounts::duration)?;
+    let token_ttl = one("etcd_token_ttl", &args.etcd_token_ttl, &file.etcd_token_ttl);
+    etcd.token_ttl = read(token_ttl, amounts::duration)?.unwrap_or(etcd.token_ttl);
+    let any_password = one("etcd_any_password", &args.etcd_any_password, &file.etcd_any_password);
+    etcd.any_password = read(any_password, amounts::switch)?.unwrap_or(false);
+    let any_certificate = one("etcd_any_certificate", &args.etcd_any_certificate, &file.etcd_any_certificate);
+    etcd.any_certificate = read(any_certificate, amounts::switch)?.unwrap_or(false);
     Ok(etcd)
 }
 

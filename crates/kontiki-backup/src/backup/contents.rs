@@ -7,6 +7,7 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki_client::{Client, ScanOptions};
 use kontiki_types::access::{Fingerprint, Mode, Users};
+use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{DEFAULT_NAME, Namespace, Quotas, Selection};
 use kontiki_types::partitioning::SplitLimit;
 use kontiki_types::pinned::{Call, Freshness, Query};
@@ -34,7 +35,7 @@ pub(super) async fn manifest(
 ) -> Result<Manifest, Error> {
     // Request the cluster status first, as a permission check: a caller that may not see the status would not get the full list
     // of namespaces.
-    let (name, users) = match only {
+    let (name, mut users) = match only {
         Some(_) => (String::new(), mode_of(client).await?),
         None => (name_of(client).await?, users_of(client, reporter).await?),
     };
@@ -66,13 +67,15 @@ pub(super) async fn manifest(
     if only.is_none() {
         mention_settings(client, reporter).await;
     }
+    let logins =
+        if only.is_none() || !pinned.is_empty() { logins_of(client, &mut users, reporter).await? } else { Logins::default() };
     let map = client.map();
     let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
     let has_default = only.is_none_or(|name| name == DEFAULT_NAME);
     let cuts = starts.filter(|(id, user)| has_default && *id == NamespaceId::DEFAULT && !user.is_empty());
     let manifest = Manifest::new(cluster, version, base, cuts.map(|(_, user)| Bytes::copy_from_slice(user)).collect());
     let manifest = manifest.of_cluster_called(name).of_namespaces(&namespaces, only.is_some()).with_pinned(&pinned);
-    Ok(manifest.with_users(users).with_revoked(&revoked))
+    Ok(manifest.with_users(users).with_revoked(&revoked).with_logins(&logins))
 }
 
 /// Returns a snapshot version for the namespace, after trying to advance its clock to `least`.
@@ -92,6 +95,21 @@ async fn version_from(client: Client, least: Version, reporter: Reporter) -> Res
         Err(error) if error.kind() == ErrorKind::NoNamespace => Ok(Version::ZERO),
         version => version,
     }
+}
+
+/// Returns etcd's accounts and roles. If etcd's authentication is enabled and the caller may not see them, records the cluster as
+/// closed in `users` instead, so that a restore does not expose the keys.
+async fn logins_of(client: &Client, users: &mut Option<Users>, reporter: &Reporter) -> Result<Logins, Error> {
+    if client.map().level < Level::LOGINS {
+        return Ok(Logins::default());
+    }
+    let logins = client.logins().await?;
+    if logins.enabled && logins.accounts.is_empty() {
+        reporter.note("the backup holds no users of etcd, and restores as a closed cluster: they need admin on the whole store");
+        users.get_or_insert_default().mode = Mode::Closed;
+        return Ok(Logins::default());
+    }
+    Ok(logins)
 }
 
 /// Returns the revoked public keys of removed nodes, if the caller may see them.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kontiki_types::access::{Fingerprint, Mode, Rules, Users};
+use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{self, Namespace};
 use kontiki_types::{ClusterId, Error, NamespaceId, NodeId, Version, key};
 use serde::de::DeserializeOwned;
@@ -13,15 +14,19 @@ use serde::{Deserialize, Serialize};
 
 use super::part::{Header, Part};
 use super::row::Pinned;
-use super::tenancy::{SavedNamespace, SavedRules};
+use super::tenancy::{SavedLogins, SavedNamespace, SavedRules};
 use super::{MANIFEST, PROGRESS, WRITER};
 use crate::error::{bad_file, internal};
 use crate::store::{Location, local};
 
 /// The name of a cluster that was not given one.
 const DEFAULT_NAME: &str = "kontiki";
-/// The newest supported backup format. It is written only if the backup lists the revoked public keys of removed nodes.
-const FORMAT: u32 = 6;
+/// The newest supported backup format.
+const FORMAT: u32 = FORMAT_WITH_LOGINS;
+/// The format of a backup with etcd's accounts and roles.
+const FORMAT_WITH_LOGINS: u32 = 7;
+/// The format of a backup that lists the revoked public keys of removed nodes.
+const FORMAT_WITH_REVOKED: u32 = 6;
 /// The format version of a backup that contains a pinned (etcd-compatible) namespace.
 const FORMAT_WITH_PINNED: u32 = 5;
 /// The format of a backup with namespaces or users.
@@ -81,6 +86,9 @@ pub(crate) struct Manifest {
     /// The users, if the cluster had any or required authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rules: Option<SavedRules>,
+    /// etcd's accounts and roles, if the cluster had any or etcd's authentication was enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    logins: Option<SavedLogins>,
     /// The split keys of the namespace `default`, in hex.
     #[serde(with = "as_hex")]
     pub boundaries: Vec<Bytes>,
@@ -102,6 +110,7 @@ impl Manifest {
             namespaces: None,
             of_one: false,
             rules: None,
+            logins: None,
             boundaries,
             parts: Vec::new(),
         }
@@ -167,10 +176,25 @@ impl Manifest {
     #[must_use]
     pub(crate) fn with_revoked(mut self, revoked: &BTreeMap<Fingerprint, NodeId>) -> Self {
         if !revoked.is_empty() {
-            self.format = FORMAT;
+            self.format = self.format.max(FORMAT_WITH_REVOKED);
             self.rules.get_or_insert_default().revoke(revoked);
         }
         self
+    }
+
+    /// Records etcd's accounts and roles, which a restored cluster inherits.
+    #[must_use]
+    pub(crate) fn with_logins(mut self, logins: &Logins) -> Self {
+        if logins.is_used() {
+            (self.format, self.logins) = (self.format.max(FORMAT_WITH_LOGINS), Some(logins.into()));
+        }
+        self
+    }
+
+    /// Returns etcd's accounts and roles.
+    #[cfg_attr(not(any(test, feature = "rocksdb")), expect(dead_code, reason = "only a new cluster gets the users"))]
+    pub(crate) fn logins(&self) -> Logins {
+        self.logins.as_ref().map(Logins::from).unwrap_or_default()
     }
 
     /// Returns the namespaces in the backup, ordered by id.

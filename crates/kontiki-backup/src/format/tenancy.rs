@@ -1,9 +1,10 @@
-//! The representation of namespaces, users and grants in a manifest.
+//! The representation of namespaces, users, grants and roles in a manifest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kontiki_types::access::{Fingerprint, Grant, Mode, Right, Rules, User, UserKey, Users};
+use kontiki_types::logins::{Account, Logins, Password, Permission};
 use kontiki_types::namespace::{Namespace, Quotas};
 use kontiki_types::{NamespaceId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -133,6 +134,64 @@ impl From<&SavedRules> for Rules {
         let mut rules = Self { users, ..Self::empty(Self::ASSUMED, if saved.closed { Mode::Closed } else { Mode::Open }) };
         rules.head.revoked = saved.revoked.iter().map(|key| (Fingerprint(key.sha256), NodeId(key.node))).collect();
         rules
+    }
+}
+
+/// etcd's accounts and roles, and whether its authentication was enabled. Contains hashes of passwords, but not the key of tokens.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SavedLogins {
+    enabled: bool,
+    accounts: BTreeMap<String, SavedAccount>,
+    roles: BTreeMap<String, Vec<SavedPermission>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedAccount {
+    password: Password,
+    roles: BTreeSet<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedPermission {
+    #[serde(with = "as_hex")]
+    key: Vec<u8>,
+    #[serde(with = "as_hex")]
+    end: Vec<u8>,
+    reads: bool,
+    writes: bool,
+}
+
+impl From<&Logins> for SavedLogins {
+    fn from(logins: &Logins) -> Self {
+        let account = |one: &Account| SavedAccount { password: one.password.clone(), roles: one.roles.clone() };
+        let permission = |one: &Permission| SavedPermission {
+            key: one.key.to_vec(),
+            end: one.end.to_vec(),
+            reads: one.reads,
+            writes: one.writes,
+        };
+        Self {
+            enabled: logins.enabled,
+            accounts: logins.accounts.iter().map(|(name, one)| (name.clone(), account(one))).collect(),
+            roles: logins.roles.iter().map(|(name, all)| (name.clone(), all.iter().map(permission).collect())).collect(),
+        }
+    }
+}
+
+impl From<&SavedLogins> for Logins {
+    fn from(saved: &SavedLogins) -> Self {
+        let permission = |one: &SavedPermission| Permission::new(&one.key, &one.end, one.reads, one.writes);
+        let mut logins = Self::default();
+        logins.enabled = saved.enabled;
+        logins.roles = saved.roles.iter().map(|(name, all)| (name.clone(), all.iter().map(permission).collect())).collect();
+        for (name, one) in &saved.accounts {
+            let account = logins.accounts.entry(name.clone()).or_default();
+            (account.password, account.roles) = (one.password.clone(), one.roles.clone());
+        }
+        logins
     }
 }
 

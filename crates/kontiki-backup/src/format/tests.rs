@@ -152,15 +152,33 @@ fn a_chain_gives_the_newest_of_each_key() {
 }
 
 #[test]
+fn accounts_and_roles_raise_the_format_and_keep_their_text() {
+    use kontiki_types::logins::{Logins, Password, Permission};
+    let text_of = |manifest: &Manifest| serde_json::to_string(manifest).expect("JSON");
+    let (plain, mut logins) = (Manifest::new(CLUSTER, Version(1), None, vec![]), Logins::default());
+    assert_eq!(plain.clone().with_logins(&logins), plain);
+    logins.enabled = true;
+    logins.roles.insert("r".to_owned(), vec![Permission::new(b"a", b"b", true, false)]);
+    let account = logins.accounts.entry("ann".to_owned()).or_default();
+    (account.password, account.roles) = (Password::Bcrypt("$2b".to_owned()), ["r".to_owned()].into());
+    let text = text_of(&plain.with_logins(&logins));
+    let accounts = r#""accounts":{"ann":{"password":{"Bcrypt":"$2b"},"roles":["r"]}}"#;
+    let roles = r#""roles":{"r":[{"key":"61","end":"62","reads":true,"writes":false}]}"#;
+    assert!(text.starts_with(r#"{"format":7,"#), "{text}");
+    assert!(text.contains(&format!(r#""logins":{{"enabled":true,{accounts},{roles}}}"#)), "{text}");
+    assert_eq!(serde_json::from_str::<Manifest>(&text).expect("parses").logins(), logins);
+}
+
+#[test]
 fn what_is_no_backup_or_newer_is_named() {
     let folder = tempfile::tempdir().expect("a folder");
     assert!(open(folder.path()).expect_err("empty").message().contains("is not a backup"));
     Progress::start(Manifest::new(CLUSTER, Version(1), None, vec![])).save(folder.path()).expect("saves");
     assert!(open(folder.path()).expect_err("begun").message().contains("was interrupted"));
-    let json = "{ \"format\": 7, \"what\": \"of later\" }\n";
+    let json = "{ \"format\": 8, \"what\": \"of later\" }\n";
     let sealed = format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()));
     std::fs::write(folder.path().join("MANIFEST"), sealed).expect("writable");
-    assert!(open(folder.path()).expect_err("newer").message().contains("has format 7, this program knows 6"));
+    assert!(open(folder.path()).expect_err("newer").message().contains("has format 8, this program knows 7"));
 }
 
 #[test]

@@ -131,6 +131,7 @@ impl DirectoryRestore {
             replicas: self.replicas,
             level_max: self.level_max,
             rules,
+            logins: manifest.logins(),
             namespaces: manifest.namespaces(),
             pinned: manifest.pinned(),
             reporter: self.restore.reporter.clone(),

@@ -9,7 +9,7 @@ use crate::paths;
 /// What to do with an etcd.
 #[derive(Debug, Subcommand)]
 pub enum EtcdCommand {
-    /// Import the keys and leases of a running etcd with their revisions, follow its changes, and report when to switch
+    /// Import the keys, leases, users and roles of a running etcd, follow its changes, and report when to switch
     ///
     /// The target is the namespace of --namespace [default: etcd], which must never have been written to. It refuses client
     /// writes until Ctrl-C or SIGTERM finishes the import. If an import is interrupted, run it again.
@@ -34,7 +34,10 @@ pub struct EtcdImport {
     /// Private key of --from-cert
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = paths::parser(), requires = "from_cert")]
     pub from_key: Option<PathBuf>,
-    /// An etcd user that may read all keys; the environment variable keeps the password out of the process list
+    /// An etcd user with the role root, or at least one that may read all keys; the environment variable keeps the password out of the process list
     #[arg(long, env = "KONTIKI_FROM_USER", hide_env_values = true, value_name = "NAME:PASSWORD")]
     pub from_user: Option<String>,
+    /// Import no users and roles, and copy the keys of a protected etcd even into a cluster that every caller may read
+    #[arg(long)]
+    pub keys_only: bool,
 }

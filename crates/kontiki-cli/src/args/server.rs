@@ -51,6 +51,15 @@ pub struct ServerArgs {
     /// Automatically compact etcd history older than this [default: only clients compact it, as in etcd]
     #[arg(long, env = "KONTIKI_ETCD_COMPACT_AFTER", hide_env_values = true, value_name = "TIME")]
     pub etcd_compact_after: Option<String>,
+    /// Time after which the unused token of an etcd client expires [default: 5m]
+    #[arg(long, env = "KONTIKI_ETCD_TOKEN_TTL", hide_env_values = true, value_name = "TIME")]
+    pub etcd_token_ttl: Option<String>,
+    /// Until `etcdctl auth enable`, give a token to every etcd client that sends a password, without checking it
+    #[arg(long, env = "KONTIKI_ETCD_ANY_PASSWORD", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub etcd_any_password: Option<String>,
+    /// Until `etcdctl auth enable`, let every client certificate of --tls-ca read and write all keys at --etcd, whatever its name
+    #[arg(long, env = "KONTIKI_ETCD_ANY_CERTIFICATE", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub etcd_any_certificate: Option<String>,
     /// The nodes that create the cluster: HOST:PORT,... or 1=HOST:PORT,2=HOST:PORT,... The same on every node; one that is not
     /// listed joins them [default: this node alone]
     #[arg(long, env = "KONTIKI_MEMBERS", hide_env_values = true, value_name = "ADDRS")]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kontiki::access::Mode;
 use kontiki::{Certificates, Client, Dial, EtcdOptions, Pem, TcpDial};
-use kontiki_etcd::import::{self, Imported, Progress, Source, SourceOptions};
+use kontiki_etcd::import::{self, Imported, Progress, Source, SourceOptions, Users};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use tokio::time::Instant;
@@ -49,9 +49,9 @@ fn source(asked: &EtcdImport) -> Result<Source, Failure> {
     Ok(Source::new(&(Arc::new(TcpDial) as Arc<dyn Dial>), options)?)
 }
 
-/// Returns a warning that access control is not imported, if etcd is accessed with a password or a certificate.
+/// Returns a warning that `--keys-only` imports no access control, if etcd is accessed with a password or a certificate.
 async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'static str> {
-    if asked.from_cert.is_none() && asked.from_user.as_ref().is_none_or(String::is_empty) {
+    if !asked.keys_only || (asked.from_cert.is_none() && asked.from_user.as_ref().is_none_or(String::is_empty)) {
         return None;
     }
     // A node's status shows whether it requires authentication. A node that denies the request requires it too.
@@ -64,6 +64,44 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
         "etcd's users, roles and passwords are not imported; give each client a certificate (`kontiki cert user`) and its \
          rights (`kontiki user grant`) before you switch"
     })
+}
+
+/// Copies etcd's users and roles, and protects the cluster if etcd is protected.
+async fn import_users(source: &mut Source, client: &Client, asked: &EtcdImport) -> Result<Users, Failure> {
+    let users = Users::read(source).await?;
+    let hashed = tokio::task::spawn_blocking(move || users.keep_password()).await;
+    let users = hashed.map_err(|error| Failure::internal(format!("hashing the password: {error}")))??;
+    let copied = users.copy(source, client, asked.from_cert.is_some()).await;
+    copied.map_err(|error| Failure::from(error).with_advice("to import without users and protection, give --keys-only"))?;
+    Ok(users)
+}
+
+/// Returns what the operator must know about the imported users before clients switch. `unset` are those without a password.
+fn notes_on(users: &Users, unset: &[String], asked: &EtcdImport) -> Vec<String> {
+    let ((user_count, role_count), administrators, mut notes) = (users.counts(), users.administrators(), Vec::new());
+    if !users.is_listed() {
+        notes.push(
+            "etcd's users and roles are not imported, because etcd lists them only for a user with the role root".to_owned(),
+        );
+    } else if user_count + role_count > 0 {
+        let state = if users.has_auth() { ", and enabled authentication" } else { "" };
+        notes.push(format!("imported {user_count} users and {role_count} roles{state}"));
+    }
+    if !administrators.is_empty() {
+        notes.push(format!("through the role root, these users administer the whole cluster: {}", administrators.join(", ")));
+    }
+    if !unset.is_empty() {
+        notes.push(format!(
+            "etcd does not reveal passwords; set these again with `etcdctl user passwd NAME`, except for users with a certificate: {}",
+            unset.join(", ")
+        ));
+    }
+    if asked.from_cert.is_some() && !users.has_auth() {
+        notes.push(
+            "to admit every certificate of etcd's authority, give the nodes --tls-ca and --etcd-any-certificate".to_owned(),
+        );
+    }
+    notes
 }
 
 /// Returns the kind of a progress line, its text, and the minimum interval before another line of that kind.
@@ -87,6 +125,12 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
     let warning = protection_warning(client, &asked).await;
     warning.iter().for_each(|warning| say(&format!("kontiki: {warning}")));
     let client = client.pin_namespace(&name).await?;
+    let mut users = if asked.keys_only { None } else { Some(import_users(&mut source, &client, &asked).await?) };
+    let mut unset = Vec::new();
+    if let Some(users) = &users {
+        unset = users.without_password(&client).await?;
+        notes_on(users, &unset, &asked).iter().for_each(|note| say(&format!("kontiki: {note}")));
+    }
     // SIGHUP keeps its default effect: a terminal that closes must not finish the import.
     let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);
     let (finish, is_following, mut last_report) = (CancellationToken::new(), AtomicBool::new(false), None::<(u8, Instant)>);
@@ -116,6 +160,17 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
         imported = import::import(&mut source, &client, &finish, &mut tell) => imported?,
         failure = interrupted => return Err(failure.into()),
     };
+    let mut notes = Vec::from_iter(warning.map(str::to_owned));
+    if let Some(users) = &mut users {
+        // The keys are imported, so a failure here is only reported.
+        if source_revision.is_some()
+            && let Err(error) = users.catch_up(&mut source, &client).await
+        {
+            notes.push(format!("changes of etcd's users and roles during the import may be missing: {error}"));
+        }
+        unset = users.without_password(&client).await.unwrap_or(unset);
+        notes.extend(notes_on(users, &unset, &asked));
+    }
     let verdict = match source_revision {
         Some(newer) if newer > revision => format!(
             "etcd is still being written to, and is at revision {newer}: changes after {revision} were not imported. To import \
@@ -126,8 +181,9 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
             "etcd no longer answers, and has reported nothing newer: switch its clients to the nodes' --etcd addresses".to_owned()
         }
     };
-    // An import may run for hours, so the warning is repeated.
-    let repeated = warning.map(|warning| format!("{warning}\n")).unwrap_or_default();
+    // An import may run for hours, so the notes are repeated.
+    let repeated: String = notes.iter().map(|note| format!("{note}\n")).collect();
+    let (user_count, role_count) = users.as_ref().map_or((0, 0), Users::counts);
     output.confirm(
         || format!("imported into the namespace {name} up to revision {revision}, with {leases} leases\n{repeated}{verdict}"),
         || {
@@ -138,6 +194,10 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
                 "leases": leases,
                 "source_revision": source_revision,
                 "warning": warning,
+                "users": user_count,
+                "roles": role_count,
+                "passwords_to_set": unset,
+                "notes": notes,
             })
         },
     )

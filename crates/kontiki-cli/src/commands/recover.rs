@@ -53,6 +53,7 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let (table, mut plan) = (policy.namespaces(), Plan::new(cluster_name, survey.clock()));
     plan.namespaces = table.all().filter(|namespace| !namespace.is_reserved()).cloned().collect();
     (plan.rules, plan.pinned) = (policy.rules().clone(), survey.pinned());
+    plan.logins = policy.logins().shown(true);
     plan.pinned.retain(|id, _| !table.is_gone(*id) && table.get(*id).is_none_or(|namespace| !namespace.is_reserved()));
     (plan.boundaries, plan.inherits_cut, plan.partitioning) = (boundaries(&survey.pieces), true, survey.partitioning.clone());
     (plan.replicas, plan.level_max) = (asked.replicas, asked.level_max);

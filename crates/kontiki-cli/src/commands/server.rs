@@ -83,7 +83,8 @@ fn announce_traces(diagnostics: &Diagnostics) {
 
 /// Rewrites an error from the node to name command-line flags instead of the library's option names.
 fn by_flags(error: Error) -> Failure {
-    const ETCD_FLAGS: [&str; 5] = ["advertise", "namespace", "version", "progress_every", "compact_after"];
+    const ETCD_FLAGS: [&str; 7] =
+        ["advertise", "namespace", "version", "progress_every", "compact_after", "token_ttl", "any_certificate"];
     let by_flag =
         |text: String, name: &&str| text.replace(&format!("etcd.{name}"), &format!("--etcd-{}", name.replace('_', "-")));
     let mut failure = Failure::from(error);

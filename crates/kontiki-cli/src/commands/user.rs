@@ -1,5 +1,7 @@
 //! `user`: lists, adds and removes users, grants and revokes rights.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use kontiki::access::{AccessChange, Fingerprint, Grant, Mode, User, UserKey, Users, relative_time};
 use kontiki::namespace::{Namespaces, Selection};
 use kontiki::{AccessChanged, Client, Level, NamespaceId};
@@ -15,8 +17,15 @@ use crate::output::{self, Output, Stop};
 pub async fn run(client: &Client, namespace: Option<&str>, output: Output, command: UserCommand) -> Result<(), Stop> {
     let change = match command {
         UserCommand::List => {
-            let all = client.users().await?;
-            return list(&all, &names_for(client, all.users.values().flat_map(|user| &user.grants)).await?, output);
+            let mut all = client.users().await?;
+            let (roles, has_auth) = roles_of(client).await?;
+            for name in roles.keys() {
+                all.users.entry(name.clone()).or_default();
+            }
+            if all.mode != Mode::Closed && !has_auth {
+                say("kontiki: the cluster is open: every caller may do everything until `kontiki access close`");
+            }
+            return list(&all, &roles, &names_for(client, all.users.values().flat_map(|user| &user.grants)).await?, output);
         }
         UserCommand::Add { name, no_token: false, valid } => {
             let (token, changed) = client.add_user(&name, valid).await?;
@@ -85,16 +94,25 @@ async fn names_for<'a>(client: &Client, grants: impl IntoIterator<Item = &'a Gra
     Ok(Namespaces::of(NamespaceId::default(), client.list_namespaces(Selection::All).await?.namespaces))
 }
 
+/// The roles of each user that has an account in etcd's `Auth` service.
+type Roles = BTreeMap<String, BTreeSet<String>>;
+
+/// Returns the users' roles, and whether etcd's authentication is enabled.
+async fn roles_of(client: &Client) -> Result<(Roles, bool), Failure> {
+    if client.map().level < Level::LOGINS {
+        return Ok((Roles::new(), false));
+    }
+    let logins = client.logins().await?;
+    Ok((logins.accounts.into_iter().map(|(name, account)| (name, account.roles)).collect(), logins.enabled))
+}
+
 fn find_key(all: &Users, name: &str, typed: &str) -> Result<Fingerprint, Failure> {
     let mut keys = all.users.get(name).into_iter().flat_map(|user| &user.keys).map(|key| key.fingerprint);
     let missing = || Failure::usage(format!("{name} has no such key; give the 16 digits that `kontiki user list` shows"));
     keys.find(|key| key.to_string().eq_ignore_ascii_case(typed.trim())).ok_or_else(missing)
 }
 
-fn list(all: &Users, names: &Namespaces, output: Output) -> Result<(), Stop> {
-    if all.mode != Mode::Closed {
-        say("kontiki: the cluster is open: every caller may do everything until `kontiki access close`");
-    }
+fn list(all: &Users, roles: &Roles, names: &Namespaces, output: Output) -> Result<(), Stop> {
     let key = |key: &UserKey| match key.expires_ms {
         Some(end) if end <= all.now_ms => format!("{} (expired)", key.fingerprint),
         Some(end) => format!("{} (expires {})", key.fingerprint, relative_time(end, all.now_ms)),
@@ -102,13 +120,20 @@ fn list(all: &Users, names: &Namespaces, output: Output) -> Result<(), Stop> {
     };
     let cell = |items: Vec<String>| if items.is_empty() { "-".to_owned() } else { items.join(", ") };
     let rows = all.users.iter().map(|(name, user)| {
+        let own_roles = roles.get(name).into_iter().flatten().map(|role| format!("role {role}"));
         vec![
             name.clone(),
-            cell(user.grants.iter().map(|grant| grant.described(names)).collect()),
+            cell(user.grants.iter().map(|grant| grant.described(names)).chain(own_roles).collect()),
             cell(user.keys.iter().map(key).collect()),
         ]
     });
-    let users = all.users.iter().map(|(name, user)| user_json(name, user, names, output.encoding));
+    let users = all.users.iter().map(|(name, user)| {
+        let mut object = user_json(name, user, names, output.encoding);
+        if let Some(own_roles) = roles.get(name) {
+            object["roles"] = json!(own_roles);
+        }
+        object
+    });
     output.print(
         || output::table(Some(&["USER", "GRANTS", "KEYS"]), rows),
         || json!({ "mode": all.mode.to_string(), "rules_version": all.version, "users": users.collect::<Value>() }),

@@ -34,6 +34,12 @@ pub struct SettingsFile {
     pub etcd_progress_every: Option<SettingValue>,
     #[serde(alias = "etcd-compact-after")]
     pub etcd_compact_after: Option<SettingValue>,
+    #[serde(alias = "etcd-token-ttl")]
+    pub etcd_token_ttl: Option<SettingValue>,
+    #[serde(alias = "etcd-any-password")]
+    pub etcd_any_password: Option<SettingValue>,
+    #[serde(alias = "etcd-any-certificate")]
+    pub etcd_any_certificate: Option<SettingValue>,
     pub members: Option<SettingList>,
     pub join: Option<SettingList>,
     pub zone: Option<SettingValue>,
