@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all alerts alerts-drill backup-drill chart chart-drill trace-drill slow-disk-drill demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-growth bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all alerts alerts-drill backup-drill chart chart-drill trace-drill token-cost slow-disk-drill demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-growth bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -129,6 +129,10 @@ chart-drill: setup ## The chart's pods as processes, under load: start, rolling 
 backup-drill: setup ## Three nodes take scheduled backups to SeaweedFS under faults, and every backup that is kept is restored (needs weed and curl)
 	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
 	scripts/backup_drill.py
+
+token-cost: setup ## Compare the processor time of etcd calls with a token and without one (needs an idle machine)
+	$(CARGO) build $(LOCKED) --workspace --all-targets
+	$(CARGO) test $(LOCKED) --workspace --test integration -- --ignored --nocapture etcd::token_cost
 
 trace-drill: setup ## An OTLP receiver gets the spans of three nodes: a forwarded transaction is one tree, without keys or values
 	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests

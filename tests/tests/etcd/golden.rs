@@ -1,11 +1,13 @@
 //! Replays calls and responses recorded from etcd 3.5.1 on an empty store (`golden/`). `newer.jsonl` holds behaviour that
-//! later versions fixed.
+//! later versions fixed. `auth.jsonl` is from etcd 3.5.16, and `scripts/record_etcd_auth.py` records it again.
 
 use std::collections::BTreeMap;
 
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper_util::rt::TokioIo;
+use kontiki::Secret;
+use kontiki_tests::program;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
@@ -26,11 +28,18 @@ fn loosen(value: &mut Value, loose: &[&str]) {
 }
 
 async fn request(addr: &str, method: &str, path: &str, body: String) -> http::Response<Incoming> {
+    request_as(None, addr, method, path, body).await
+}
+
+async fn request_as(token: Option<&str>, addr: &str, method: &str, path: &str, body: String) -> http::Response<Incoming> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(TcpStream::connect(addr).await.unwrap())).await.unwrap();
     tokio::spawn(connection);
-    let request = http::Request::builder().method(method).uri(path).header("host", addr).body(Full::new(Bytes::from(body)));
-    sender.send_request(request.unwrap()).await.unwrap()
+    let mut request = http::Request::builder().method(method).uri(path).header("host", addr);
+    if let Some(token) = token {
+        request = request.header("authorization", token);
+    }
+    sender.send_request(request.body(Full::new(Bytes::from(body))).unwrap()).await.unwrap()
 }
 
 /// Reads the first `count` lines of a response body, which may be an endless stream.
@@ -48,9 +57,16 @@ async fn by_gateway(etcd: &Etcd, name: &str, asked: Value) -> Result<Value, Valu
     let path = match name {
         "KV.Compact" => "kv/compaction".to_owned(),
         "Maintenance.MoveLeader" => "maintenance/transfer-leadership".to_owned(),
-        _ => name.replace(".Lease", ".").replace(".Member", ".member.").replace(".AuthS", ".s").replace('.', "/").to_lowercase(),
+        "Watch.Watch" => "watch".to_owned(),
+        "Auth.UserChangePassword" => "auth/user/changepw".to_owned(),
+        _ if name.starts_with("Auth.") && name != "Auth.Authenticate" => {
+            let short = name.replace("GrantRole", "Grant").replace("RevokeRole", "Revoke").replace("Permission", "");
+            short.replace(".Auth", "/").replace(".User", "/user/").replace(".Role", "/role/").to_lowercase()
+        }
+        _ => name.replace(".Lease", ".").replace(".Member", ".member.").replace('.', "/").to_lowercase(),
     };
-    let response = request(&etcd.addr, "POST", &format!("/v3/{path}"), to_wire(name, asked).to_string()).await;
+    let response =
+        request_as(etcd.token.as_deref(), &etcd.addr, "POST", &format!("/v3/{path}"), to_wire(name, asked).to_string()).await;
     let is_ok = response.status().is_success();
     let answer: Value = serde_json::from_str(&lines(response.into_body(), 1).await[0]).unwrap();
     if is_ok {
@@ -63,11 +79,13 @@ async fn by_gateway(etcd: &Etcd, name: &str, asked: Value) -> Result<Value, Valu
 /// Replays a recording, and returns how many responses were compared. An unexpected extra response on a stream is detected when
 /// the recording next reads from that stream.
 async fn replay(etcd: &Etcd, file: &str, is_gateway: bool, skipped: &[&str]) -> usize {
-    let (mut streams, mut count) = (BTreeMap::new(), 0);
+    let (mut streams, mut tokens, mut count) = (BTreeMap::new(), BTreeMap::<String, String>::new(), 0);
     for line in file.lines().filter(|line| line.starts_with('{')) {
         let case: Value = serde_json::from_str(line).unwrap();
         let (name, on, asked) =
             (case["do"].as_str().unwrap(), case["on"].to_string(), case.get("req").cloned().unwrap_or(json!({})));
+        let token = case["as"].as_str().map(|name| tokens.get(name).map_or(name, String::as_str).to_owned());
+        let etcd = &Etcd { token, ..etcd.clone() };
         let (field, mut got) = match name {
             "watch.open" => ("", json!(streams.insert(on, etcd.open("Watch.Watch", None).await.unwrap()).is_none())),
             "watch.send" => ("", json!(streams[&on].send(asked))),
@@ -88,6 +106,10 @@ async fn replay(etcd: &Etcd, file: &str, is_gateway: bool, skipped: &[&str]) -> 
         };
         let mut loose: Vec<_> = case["loose"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         loose.extend(LOOSE.into_iter().filter(|_| name.starts_with("Maintenance")));
+        if let Some((name, token)) = case["keep"].as_str().zip(got["token"].as_str()) {
+            tokens.insert(name.to_owned(), token.to_owned());
+        }
+        loose.push("token");
         loosen(&mut got, &loose);
         assert!(field.is_empty() || case[field] == got, "{line}\n{field}: {got}");
         count += usize::from(!field.is_empty());
@@ -108,6 +130,25 @@ async fn a_follower_answers_alike() {
     let follower = &fronts.at[(fronts.leader(0).await + 1) % 3];
     let of_one_node = ["Cluster.MemberList", "Maintenance.MoveLeader"];
     assert_eq!(replay(follower, include_str!("golden/api.jsonl"), false, &of_one_node).await, 193);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_roles_and_tokens_are_those_of_etcd_over_grpc_and_over_the_gateway() {
+    let of =
+        async |is_gateway| replay(&Fronts::start(1, &[]).await.at[0], include_str!("golden/auth.jsonl"), is_gateway, &[]).await;
+    assert_eq!(tokio::join!(of(false), of(true)), (162, 162));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_authenticates_alike() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), Secret::generate().unwrap().expose()).unwrap();
+    let secret: &'static str = file.path().to_string_lossy().into_owned().leak();
+    let fronts = Fronts::start(3, &[("--secret-file", secret)]).await;
+    program::run_at(&fronts.cluster.addrs(), &["--secret-file", secret, "access", "open"]).await.expect_ok();
+    let status = fronts.at[0].ok("Maintenance.Status", json!({})).await;
+    let follower = &fronts.at[usize::from(status["leader"] == status["header"]["member_id"])];
+    assert_eq!(replay(follower, include_str!("golden/auth.jsonl"), false, &[]).await, 162);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,8 @@
 //! ```text
 //!   wire      a gRPC client that takes and returns JSON
 //!   golden    responses recorded from a real etcd, over gRPC and over HTTP
+//!   auth      passwords in clusters without TLS
+//!   token_cost  what a token adds to a call; `make token-cost`
 //!   rules     behaviour that other stores have got wrong; limits; lost leaders
 //!   memory    large calls under a memory budget
 //!   copies    the import, backups, and the namespace as Kontiki's own clients see it
@@ -10,11 +12,13 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail as these do")]
 
+mod auth;
 mod copies;
 mod golden;
 mod memory;
 mod rules;
-mod wire;
+mod token_cost;
+pub(crate) mod wire;
 
 use std::time::Duration;
 

@@ -140,12 +140,14 @@ pub(crate) struct Etcd {
     pub channel: Channel,
     /// Whether calls have the metadata `hasleader`.
     pub needs_leader: bool,
+    /// The token that calls carry.
+    pub token: Option<String>,
 }
 
 impl Etcd {
     pub(crate) fn new(addr: &str) -> Self {
         let channel = Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy();
-        Self { addr: addr.to_owned(), channel, needs_leader: false }
+        Self { addr: addr.to_owned(), channel, needs_leader: false, token: None }
     }
 
     /// Opens a call and sends its first request. The request stream stays open only for client-streaming methods.
@@ -160,6 +162,9 @@ impl Etcd {
         if self.needs_leader {
             request.metadata_mut().insert("hasleader", "true".parse().unwrap());
         }
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.parse().unwrap());
+        }
         grpc.ready().await.unwrap();
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name()).parse().unwrap();
         let responses = grpc.streaming(request, path, Dynamic(method.output())).await.map_err(failure)?.into_inner();
@@ -172,6 +177,23 @@ impl Etcd {
 
     pub(crate) async fn ok(&self, name: &str, request: Value) -> Value {
         self.call(name, request).await.unwrap_or_else(|error| panic!("{name}: {error}"))
+    }
+
+    /// Logs in, and returns a client that sends the token on the same connection.
+    pub(crate) async fn login(&self, name: &str, password: &str) -> Self {
+        let answer = self.ok("Auth.Authenticate", json!({ "name": name, "password": password })).await;
+        Self { token: Some(answer["token"].as_str().unwrap().to_owned()), ..self.clone() }
+    }
+
+    /// Adds `root` with the password `rootpw`, and `app` with `apppw` and a role `app` for the keys under `app/`.
+    pub(crate) async fn add_root_and_app(&self) {
+        let perm = json!({ "permType": "READWRITE", "key": "app/", "range_end": "app0" });
+        self.ok("Auth.RoleAdd", json!({ "name": "app" })).await;
+        self.ok("Auth.RoleGrantPermission", json!({ "name": "app", "perm": perm })).await;
+        for name in ["root", "app"] {
+            self.ok("Auth.UserAdd", json!({ "name": name, "password": format!("{name}pw") })).await;
+            self.ok("Auth.UserGrantRole", json!({ "user": name, "role": name })).await;
+        }
     }
 
     /// Puts a key, and returns the revision.

@@ -10,6 +10,7 @@
 //!   checks       who may compare the replicas
 //!   readmission  a removed node returns to a closed cluster
 //!   etcd         the etcd front end
+//!   passwords    etcd's passwords and roles; any certificate of an authority
 //!   files        the program, with certificates from openssl; a change of secret; a connection flood
 //!   settings     a setting that requests protection gets it, or is refused or reported
 //! ```
@@ -24,6 +25,7 @@ mod matrix;
 mod methods;
 mod namespaces;
 mod partitions;
+mod passwords;
 mod readmission;
 mod rules;
 mod settings;
