@@ -82,8 +82,10 @@ impl Level {
     /// Limits of pinned (etcd-compatible) namespaces: transactions and import steps beyond the default limits, the larger log
     /// entries and messages that carry them, and the quota `total_bytes`.
     pub const ETCD_LIMITS: Self = Self(16);
+    /// etcd's passwords and roles: their gRPC calls, their system keys, and their part of the file `ACCESS`.
+    pub const LOGINS: Self = Self(16);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self::ETCD_LIMITS;
+    pub const NEWEST: Self = Self::LOGINS;
 }
 
 /// A node that announces no level supports only the first level.

@@ -42,6 +42,12 @@ pub struct SettingsFile {
     pub etcd_max_request_bytes: Option<SettingValue>,
     #[serde(alias = "etcd-tls-min-version")]
     pub etcd_tls_min_version: Option<SettingValue>,
+    #[serde(alias = "etcd-token-ttl")]
+    pub etcd_token_ttl: Option<SettingValue>,
+    #[serde(alias = "etcd-any-password")]
+    pub etcd_any_password: Option<SettingValue>,
+    #[serde(alias = "etcd-any-certificate")]
+    pub etcd_any_certificate: Option<SettingValue>,
     pub members: Option<SettingList>,
     pub join: Option<SettingList>,
     pub zone: Option<SettingValue>,

@@ -15,7 +15,7 @@ use super::sockets::acceptor;
 use crate::base::env::{Env, Listener};
 use crate::base::etcd::EtcdOptions;
 use crate::base::options::NodeOptions;
-use crate::services::etcd::{EtcdCaller, EtcdHost};
+use crate::services::etcd::{EtcdCaller, EtcdHost, EtcdLogins};
 use crate::state::this_node::ThisNode;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::Incoming;
@@ -61,6 +61,7 @@ pub(super) fn start(
     client: &Client,
     (listeners, places): (Listeners, u64),
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
+    let logins = Arc::new(EtcdLogins::new(&options.etcd));
     let (etcd, own) = (options.etcd.clone(), this.info().addr);
     let listens = options.etcd.listens();
     let reached: Vec<_> = listens.iter().zip(&listeners).map(|((told, _), (_, addr))| advertised(told, addr, &own)).collect();
@@ -86,7 +87,7 @@ pub(super) fn start(
         tasks.spawn(front.clone().run());
         let mut incoming = std::pin::pin!(incoming.take_until(this.stopping().cancelled()));
         while let Some(Ok(connection)) = incoming.next().await {
-            let caller = Arc::new(EtcdCaller::new(this.clone(), connection.connect_info(), is_http_open));
+            let caller = Arc::new(EtcdCaller::new(this.clone(), connection.connect_info(), is_http_open, logins.clone()));
             tasks.spawn(front.clone().serve(connection, caller));
             while tasks.try_join_next().is_some() {}
         }
