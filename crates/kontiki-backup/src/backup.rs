@@ -12,6 +12,7 @@
 pub(crate) mod contents;
 mod job;
 pub(crate) mod pages;
+pub(crate) mod snapshot;
 
 use std::fmt;
 use std::sync::Arc;

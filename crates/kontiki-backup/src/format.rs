@@ -11,13 +11,15 @@
 //! A full backup holds every key at one version. An incremental one holds what was written since its base, deletions
 //! included. A base and its increments form a chain, in which each backup identifies its predecessor by checksum.
 //!
-//! **Invariant:** files are only read and written sequentially.
+//! **Invariant:** files are only read and written sequentially. The exception is a snapshot, a backup in one local file, whose
+//! manifest is read first although it comes last.
 
 pub(crate) mod chain;
 pub(crate) mod manifest;
 pub(crate) mod merge;
 pub(crate) mod part;
 pub(crate) mod row;
+pub(crate) mod snapshot;
 pub(crate) mod spool;
 mod tenancy;
 

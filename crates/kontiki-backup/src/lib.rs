@@ -30,6 +30,7 @@
 //! | make a full or an incremental backup | [`Backup`] |
 //! | let the cluster back itself up at intervals | [`Schedule`] |
 //! | keep backups in a bucket | `S3`, with the feature `s3` |
+//! | let an embedded node answer `etcdctl snapshot save` | [`etcd_snapshot`] |
 //! | find the backups in a location | [`list`] |
 //! | check every byte of a backup | [`Restore::verify`] |
 //! | restore as a new cluster | `Restore::into_directory`, with the default feature `rocksdb` |
@@ -51,7 +52,7 @@
 //!   catalog     finds the backups in a location
 //!   target      reserves a location for one backup
 //!   summary     describes a backup
-//!   format      manifests, parts and chains
+//!   format      manifests, parts, chains, and snapshots in one file
 //!   store       local directories and S3
 //!   pace  report  blocking  error
 //! ```
@@ -73,6 +74,7 @@ mod summary;
 mod target;
 
 pub use backup::Backup;
+pub use backup::snapshot::etcd_snapshot;
 pub use catalog::{Listed, list};
 pub use error::Cause;
 pub use report::Copied;

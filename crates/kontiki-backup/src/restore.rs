@@ -13,6 +13,7 @@ use kontiki_types::{Error, NamespaceId};
 
 use crate::blocking::blocking;
 use crate::catalog::choice::{LATEST, choose};
+use crate::error::usage;
 use crate::format::chain::Chain;
 use crate::format::merge;
 use crate::load::rows::Feed;
@@ -32,7 +33,7 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Selects the backup in a location.
+    /// Selects the backup in a location, or in a local file that `etcdctl snapshot save` has received from a node.
     pub fn new(from: impl Into<Location>) -> Self {
         Self { from: from.into(), bases: Vec::new(), at_ms: None, reporter: Reporter::default() }
     }
@@ -77,6 +78,13 @@ impl Restore {
 
     async fn open(&self) -> Result<Chain, Error> {
         self.bases.iter().chain([&self.from]).try_for_each(Location::check)?;
+        let file = self.from.clone();
+        if let Some(snapshot) = blocking(move || Chain::of_file(&file)).await? {
+            return match self.at_ms {
+                None => Ok(snapshot),
+                Some(_) => Err(usage(format!("{} is a single snapshot, which has no time; leave out --at", self.from))),
+            };
+        }
         let from = match self.at_ms {
             Some(at_ms) => choose(&self.from, &self.bases, at_ms, &self.reporter).await?,
             None => self.from.clone(),

@@ -75,6 +75,12 @@ pub(super) async fn manifest(
     Ok(manifest.with_users(users).with_revoked(&revoked))
 }
 
+/// Adds the users and the revoked keys to the manifest of a backup of one namespace, if the caller may see them.
+pub(super) async fn with_rules(manifest: Manifest, client: &Client, reporter: &Reporter) -> Result<Manifest, Error> {
+    let (users, revoked) = (users_of(client, reporter).await?, revoked_keys(client, reporter).await?);
+    Ok(manifest.with_users(users).with_revoked(&revoked))
+}
+
 /// Returns a snapshot version for the namespace, after trying to advance its clock to `least`.
 ///
 /// The clock of an idle partition stays at the time of its last write. Retention is measured from a version's timestamp, so such

@@ -164,7 +164,7 @@ impl Job {
             let chain = blocking(move || Chain::to_continue(&dir)).await.map_err(broken_chain)?;
             chain.verify().await.map_err(broken_chain)?;
         }
-        let new = Arc::new(Stored { dir: self.target.dir.clone(), manifest, manifest_crc32: 0 });
+        let new = Arc::new(Stored { dir: self.target.dir.clone(), manifest, manifest_crc32: 0, is_one_file: false });
         new.verify(self.pace).await?;
         Ok(new.manifest.clone())
     }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kontiki_types::Error;
 
-use super::PARTS;
 use super::manifest::{Base, Manifest};
 use super::part::{Entry, PartReader};
+use super::{PARTS, snapshot};
 use crate::blocking::blocking;
 use crate::error::bad_file;
 use crate::pace::Pace;
@@ -23,19 +23,21 @@ pub(super) const RANGE_BYTES: u64 = 4 * 1024 * 1024;
 /// One complete backup.
 #[derive(Debug)]
 pub(crate) struct Stored {
-    /// The backup's directory.
+    /// The backup's directory, or its file.
     pub dir: Location,
     /// The backup's manifest.
     pub manifest: Manifest,
     /// The checksum of the manifest, which identifies the backup.
     pub manifest_crc32: u32,
+    /// Whether the backup is a snapshot in one file.
+    pub is_one_file: bool,
 }
 
 impl Stored {
     /// Opens the backup in a directory. Its parts are checked when they are read.
     pub(crate) fn open(dir: &Location) -> Result<Arc<Self>, Error> {
         let (manifest, manifest_crc32) = Manifest::load(dir)?;
-        Ok(Arc::new(Self { dir: dir.clone(), manifest, manifest_crc32 }))
+        Ok(Arc::new(Self { dir: dir.clone(), manifest, manifest_crc32, is_one_file: false }))
     }
 
     /// Describes this backup as the base of a new backup in the directory `to`, which must exist.
@@ -115,7 +117,7 @@ pub(super) struct Entries<'a> {
 
 impl Entries<'_> {
     fn step(&mut self) -> Result<Option<Entry>, Error> {
-        let Stored { dir, manifest, .. } = self.backup;
+        let Stored { dir, manifest, is_one_file, .. } = self.backup;
         loop {
             if let Some(change) = self.part.as_mut().and_then(Iterator::next) {
                 let change = change?;
@@ -128,7 +130,12 @@ impl Entries<'_> {
             self.part = None;
             let Some(part) = manifest.parts[..self.end].get(self.number) else { return Ok(None) };
             self.number += 1;
-            self.part = Some(PartReader::open(&dir.join(PARTS), part, manifest.header(self.number as u32), self.range_bytes)?);
+            let header = manifest.header(self.number as u32);
+            self.part = Some(if *is_one_file {
+                snapshot::open_part(dir, part, header)?
+            } else {
+                PartReader::open(&dir.join(PARTS), part, header, self.range_bytes)?
+            });
         }
     }
 }
@@ -157,6 +164,13 @@ impl Chain {
     /// recorded location.
     pub(crate) fn open(dir: &Location, bases: &[Location]) -> Result<Self, Error> {
         Self::open_advising(dir, bases, "; say where it is with --base DIR")
+    }
+
+    /// Opens and checks a snapshot. Returns `None` unless the location is a local file.
+    pub(crate) fn of_file(file: &Location) -> Result<Option<Self>, Error> {
+        let Some(length) = file.local().and_then(local::file_bytes) else { return Ok(None) };
+        let (manifest, manifest_crc32) = snapshot::load(file, length)?;
+        Ok(Some(Self { links: vec![Arc::new(Stored { dir: file.clone(), manifest, manifest_crc32, is_one_file: true })] }))
     }
 
     /// Opens the chain that a new incremental backup is to continue.

@@ -241,6 +241,16 @@ impl Manifest {
         }
     }
 
+    /// Returns the text of the manifest's file.
+    pub(super) fn sealed(&self) -> Result<String, Error> {
+        seal(self)
+    }
+
+    /// Parses the text of a manifest that was found in `file`, and also returns its checksum.
+    pub(super) fn unseal(file: &Location, bytes: Vec<u8>) -> Result<(Self, u32), Error> {
+        unseal(file, bytes)
+    }
+
     /// Writes the manifest unless the directory has one, which marks the backup as complete.
     pub(crate) fn save(&self, dir: &Location) -> Result<(), Error> {
         if create_once(&dir.join(MANIFEST), seal(self)?.as_bytes())? { Ok(()) } else { Err(complete_already(dir)) }
@@ -328,7 +338,10 @@ fn checksum_line(json: &str) -> String {
 
 /// Reads a document written by `seal`, and its checksum. Returns `None` if the file does not exist.
 fn load<T: DeserializeOwned>(path: &Location) -> Result<Option<(T, u32)>, Error> {
-    let Some(bytes) = path.read()? else { return Ok(None) };
+    path.read()?.map(|bytes| unseal(path, bytes)).transpose()
+}
+
+fn unseal<T: DeserializeOwned>(path: &Location, bytes: Vec<u8>) -> Result<(T, u32), Error> {
     let damaged = |why: &str| bad_file(format!("{path} is damaged: {why}; use another copy of this backup"));
     let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
     let Some(cut) = text.rfind("crc32 ") else { return Err(damaged("it has no checksum: it is truncated")) };
@@ -342,7 +355,7 @@ fn load<T: DeserializeOwned>(path: &Location) -> Result<Option<(T, u32)>, Error>
         return Err(bad_file(format!("{path} has format {format}, this program knows {FORMAT}; use a newer one")));
     }
     let document = serde_json::from_str(json).map_err(|error| damaged(&error.to_string()))?;
-    Ok(Some((document, crc32fast::hash(json.as_bytes()))))
+    Ok((document, crc32fast::hash(json.as_bytes())))
 }
 
 #[derive(Deserialize)]

@@ -50,7 +50,7 @@ pub enum BackupCommand {
 /// Arguments of `backup verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// The backup: a directory, or s3://BUCKET/PREFIX
+    /// The backup: a directory, s3://BUCKET/PREFIX, or a file of `etcdctl snapshot save`
     #[arg(value_parser = Place::parser())]
     pub dir: Place,
     /// New location of a base backup that was moved; may be given several times

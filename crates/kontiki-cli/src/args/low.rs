@@ -410,7 +410,7 @@ pub struct ExportArgs {
 The new cluster has one node, number 1, and an id of its own: clients and tokens of the old cluster are refused. Restore on one machine only, and start \
 that node first. With their usual --members or --join, the other nodes then join it with empty directories. No node starts on the directory of an interrupted restore; the same command starts over.")]
 pub struct RestoreArgs {
-    /// The backup: a directory, or s3://BUCKET/PREFIX
+    /// The backup: a directory, s3://BUCKET/PREFIX, or a file of `etcdctl snapshot save`
     #[arg(long, value_name = "DIR", value_parser = Place::parser())]
     pub from: Place,
     /// Restore the newest backup at or before this time, among the backups below --from or in its chain: 2026-01-05T02:30:00Z,

@@ -1,0 +1,47 @@
+//! Streams a backup of one namespace as a single file, for the clients of etcd.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
+use kontiki_client::Client;
+use kontiki_types::Error;
+
+use super::contents;
+use super::pages::{Pages, pages};
+use crate::blocking::blocking;
+use crate::error::internal;
+use crate::format::snapshot::SnapshotWriter;
+use crate::report::Reporter;
+
+/// Streams a full backup of a namespace as one file, which [`Restore`](crate::Restore) takes like a directory. Pass this function
+/// to `NodeBuilder::etcd_snapshots`, so that the node answers `etcdctl snapshot save`.
+///
+/// It needs the right to read the whole namespace. With the right `admin`, the file also holds the cluster's users. The rows are
+/// read a page at a time, when the stream is polled, and nothing is written to a disk.
+pub fn etcd_snapshot(client: Client, namespace: String) -> BoxStream<'static, Result<Bytes, Error>> {
+    begin(client, namespace).map_ok(|started| stream::try_unfold(Some(started), next)).try_flatten_stream().boxed()
+}
+
+async fn begin(client: Client, namespace: String) -> Result<(SnapshotWriter, Pages), Error> {
+    let reporter = Reporter { on_note: Arc::new(|note: &str| tracing::info!("etcd snapshot: {note}")), ..Reporter::default() };
+    client.refresh_map().await?;
+    let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
+    let manifest = contents::manifest(&client, Some(&namespace), cluster, None, &reporter).await?;
+    // Unlike other backups of one namespace, a snapshot stands for the whole store, as it does in etcd.
+    let manifest = contents::with_rules(manifest, &client, &reporter).await?;
+    let pages = pages(&client, &manifest, None, Bytes::new(), reporter);
+    Ok((SnapshotWriter::new(manifest)?, pages))
+}
+
+/// The writer and the remaining pages, or `None` at the end of the file.
+type State = Option<(SnapshotWriter, Pages)>;
+
+/// Returns the next bytes of the file. Their checksums are computed off the runtime's threads.
+async fn next(state: State) -> Result<Option<(Bytes, State)>, Error> {
+    let Some((mut writer, mut pages)) = state else { return Ok(None) };
+    let Some(page) = pages.try_next().await? else { return Ok(Some((blocking(move || writer.finish()).await?, None))) };
+    let (bytes, writer) = blocking(move || Ok((writer.push(&page.changes)?, writer))).await?;
+    Ok(Some((bytes, Some((writer, pages)))))
+}
