@@ -83,7 +83,7 @@ pub(crate) fn stream_failed(error: CallError) -> Status {
     Status::unavailable(failed(error).message())
 }
 
-/// Converts the error of a membership change or leader transfer, for which etcd has no matching message.
+/// Converts the error of a membership change, a leader transfer or a snapshot, for which etcd has no matching message.
 pub(crate) fn not_changed(error: Error) -> Status {
     match error.kind() {
         ErrorKind::Denied => etcd(Code::PermissionDenied, "permission denied"),

@@ -40,7 +40,7 @@ impl Front {
     /// Serves the configured namespace until the node stops. While no namespace has that name, requests are rejected, because
     /// clients would mistake an empty store for the loss of all keys.
     pub async fn run(self) {
-        let Current { host, settings, stopping, opened } = &*self.current;
+        let Current { host, settings, stopping, opened, .. } = &*self.current;
         let run = async {
             for served in 0_u64.. {
                 let client = self.find(served > 0).await;

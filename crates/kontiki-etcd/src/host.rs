@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use kontiki_client::Client;
 use kontiki_types::access::Need;
-use kontiki_types::{CallError, ClusterId, NamespaceId, NodeId, PartitionMap};
+use kontiki_types::{CallError, ClusterId, Error, NamespaceId, NodeId, PartitionMap};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -56,6 +58,21 @@ pub trait Host: Send + Sync + 'static {
     fn disk_hangs(&self) -> bool {
         false
     }
+
+    /// Returns whether the node holds data that was found to be damaged.
+    fn is_corrupt(&self) -> bool {
+        false
+    }
+
+    /// Returns etcd's series for the node's disk, peers and process, and for the namespace's quota, in the Prometheus format.
+    fn metrics(&self, _namespace: &str) -> String {
+        String::new()
+    }
+
+    /// Streams a backup of the namespace as one file, read through `client`. Returns `None` if the node cannot write backups.
+    fn snapshot(&self, _client: Client, _namespace: &str) -> Option<BoxStream<'static, Result<Bytes, Error>>> {
+        None
+    }
 }
 
 /// The client at the other end of one connection.
@@ -68,6 +85,11 @@ pub trait Caller: Send + Sync + 'static {
 
     /// Returns the node's metrics in the Prometheus format, if the caller may see them.
     fn metrics(&self) -> Result<String, CallError>;
+
+    /// Returns whether the caller has presented a certificate.
+    fn has_certificate(&self) -> bool {
+        false
+    }
 
     /// Returns a `Meter` that charges one unary call to the node's memory budget, or `None` if the node has no budget.
     fn meter(&self) -> Option<Arc<dyn Meter>> {

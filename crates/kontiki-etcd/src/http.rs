@@ -3,16 +3,20 @@
 mod authority;
 mod gateway;
 mod grpc;
+mod health;
 mod json;
+mod lenient;
 mod pages;
+mod websocket;
 
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use http::{Request, Response, Version};
+use http::{Method, Request, Response, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -48,7 +52,11 @@ struct Connection {
 
 impl Connection {
     /// Returns the body of a request, and the meter that charges it to the memory budget.
-    fn metered(&self, is_stream: bool, body: Incoming, is_grpc: bool) -> (Body, Option<Arc<dyn Meter>>) {
+    fn metered<B>(&self, is_stream: bool, body: B, is_grpc: bool) -> (Body, Option<Arc<dyn Meter>>)
+    where
+        B: http_body::Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
         let meter = if is_stream { self.caller.stream_meter() } else { self.caller.meter() };
         let status: fn(CallError) -> Status = if is_stream && is_grpc { stream_failed } else { failed };
         match &meter {
@@ -57,15 +65,21 @@ impl Connection {
         }
     }
 
-    async fn answer(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+    async fn answer(self, request: Request<Incoming>, accepted: websocket::Accepted) -> Result<Response<Body>, Infallible> {
         let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        Ok(if is_grpc && request.version() == Version::HTTP_2 {
-            grpc::answer(self, request).await
-        } else if gateway::path_of(request.uri().path()).is_some() {
-            Box::pin(gateway::answer(self, request)).await
-        } else {
+        if is_grpc && request.version() == Version::HTTP_2 {
+            return Ok(grpc::answer(self, request).await);
+        }
+        let response = if request.method() == Method::OPTIONS {
+            Response::new(Body::empty())
+        } else if gateway::path_of(request.uri().path()).is_none() {
             Box::pin(pages::answer(self, request)).await
-        })
+        } else if websocket::is_requested(&request) {
+            websocket::accept(&self, request, &accepted)
+        } else {
+            Box::pin(gateway::answer(self, request.map(Body::new))).await
+        };
+        Ok(pages::for_any_origin(response))
     }
 }
 
@@ -83,16 +97,24 @@ pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Ca
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     let (stopping, connection) = (current.stopping.clone(), Connection { current, caller });
-    let service = service_fn(move |request| connection.clone().answer(request));
+    let accepted = websocket::Accepted::default();
+    let (own, slot) = (connection.clone(), accepted.clone());
+    let service = service_fn(move |request| own.clone().answer(request, slot.clone()));
     let io = Monitored::server_without_reports(Box::new(io), KeepAlive::new(PING_EVERY, PING_TIMEOUT));
-    let mut serving = pin!(builder.serve_connection(TokioIo::new(AnyAuthority::new(io)), service));
-    let ended = match stopping.run_until_cancelled(serving.as_mut()).await {
-        Some(ended) => ended,
-        None => {
-            serving.as_mut().graceful_shutdown();
-            serving.await
+    let mut ended = {
+        let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(AnyAuthority::new(io)), service));
+        match stopping.run_until_cancelled(serving.as_mut()).await {
+            Some(ended) => ended,
+            None => {
+                serving.as_mut().graceful_shutdown();
+                serving.await
+            }
         }
     };
+    let handshake = accepted.lock().take();
+    if let Some(handshake) = handshake {
+        ended = Box::pin(websocket::serve(connection, handshake)).await;
+    }
     if let Err(error) = ended {
         tracing::debug!(%error, "an etcd client connection failed");
     }

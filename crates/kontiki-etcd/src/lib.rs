@@ -5,7 +5,7 @@
 //! ```text
 //!   import    copies a running etcd, and replays its changes
 //!   front     finds the namespace, and serves connections
-//!   http      gRPC, the JSON gateway and the plain HTTP endpoints, on one port
+//!   http      gRPC, the JSON gateway with its WebSockets, and the plain HTTP endpoints, on one port
 //!   services  etcd's methods, on encoded messages
 //!   store     this node's view of the namespace, and the event feed that its watchers share
 //!   convert   converts between etcd's messages and the calls of a pinned partition

@@ -5,6 +5,8 @@ mod cluster;
 mod kv;
 mod lease;
 mod maintenance;
+mod metrics;
+mod snapshot;
 mod wait_queue;
 mod watch;
 
@@ -17,6 +19,7 @@ use tonic::Status;
 
 pub(crate) use self::call::{Call, Current, Opened, stated_timeout};
 pub(crate) use self::maintenance::check_health;
+pub(crate) use self::metrics::{Handling, metrics_text};
 
 /// Encoded messages, in either direction.
 pub(crate) type Messages = BoxStream<'static, Result<Bytes, Status>>;
@@ -103,6 +106,7 @@ pub(crate) const METHODS: &[Method] = &[
     unary!("etcdserverpb.Maintenance/Status", ["maintenance/status"], maintenance::status),
     unary!("etcdserverpb.Maintenance/Alarm", ["maintenance/alarm"], maintenance::alarm),
     unary!("etcdserverpb.Maintenance/Defragment", ["maintenance/defragment"], maintenance::defragment),
+    stream!("etcdserverpb.Maintenance/Snapshot", ["maintenance/snapshot"], snapshot::snapshot),
     unary!("etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"], maintenance::hash_kv),
     unary!("etcdserverpb.Maintenance/MoveLeader", ["maintenance/transfer-leadership"], maintenance::move_leader),
     unary!("etcdserverpb.Auth/AuthStatus", ["auth/status"], maintenance::auth_status),

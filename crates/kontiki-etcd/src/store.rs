@@ -2,6 +2,7 @@
 //! node can keep a response from showing an older revision than an earlier response did.
 
 mod feed;
+mod figures;
 pub(crate) mod hub;
 mod members;
 mod upkeep;
@@ -19,6 +20,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use self::figures::Figures;
 use self::hub::Hub;
 pub(crate) use self::members::{Listed, host_and_port};
 use crate::error::{failed, refused, timed_out};
@@ -39,6 +41,7 @@ pub(crate) struct Store {
     /// The node's embedded client for the namespace, which has all permissions.
     pub(crate) client: Client,
     pub(crate) hub: Hub,
+    pub(crate) figures: Figures,
     /// The leader, as last reported by the nearest replica.
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     /// Cancelled when the node stops or the namespace is deleted.
@@ -69,6 +72,7 @@ impl Store {
             settings,
             client,
             hub: Hub::default(),
+            figures: Figures::default(),
             leader: watch::Sender::new(None),
             ended,
             cluster_id,
@@ -102,7 +106,12 @@ impl Store {
     /// Makes a call with the permissions of `client`. The timeout is `within`, or the default for that kind of call.
     pub(crate) async fn ask(&self, client: &Client, call: pinned::Call, within: Option<Duration>) -> Result<Answer, CallError> {
         let within = within.unwrap_or_else(|| default_timeout(&call));
-        let answer = client.with_timeout(within).pinned(call).await?;
+        let proposal = self.figures.propose(&call);
+        let result = client.with_timeout(within).pinned(call).await;
+        if let Some(proposal) = proposal {
+            proposal.end(&result);
+        }
+        let answer = result?;
         self.revision.fetch_max(answer.revision, Relaxed);
         self.compacted.fetch_max(answer.compacted, Relaxed);
         self.term.fetch_max(answer.term, Relaxed);
@@ -139,6 +148,15 @@ impl Store {
 
     pub(crate) async fn change(&self, client: &Client, change: Change) -> Result<(Revision, Body), Status> {
         self.call(client, pinned::Call::Change(PinnedStep { request: None, change })).await
+    }
+
+    /// Asks the nearest replica for its status, and records it in the figures. Returns the leader.
+    pub(crate) async fn poll_status(&self) -> Result<Option<NodeId>, CallError> {
+        let call = pinned::Call::Query(Query::Status, Freshness::AtLeast(0));
+        let Answer { term, body, .. } = self.ask(&self.client, call, Some(CATCH_UP_TIMEOUT)).await?;
+        let Ok(Body::Status(status)) = body else { return Ok(None) };
+        self.figures.note(&status, term);
+        Ok(status.leader)
     }
 
     /// Runs a linearizable query on the leader.

@@ -17,7 +17,7 @@
 //!
 //! **Invariant:** a module uses only the modules listed below it, and files have no cyclic dependencies.
 //!
-//! **Invariant:** only `base/env.rs` touches the standard library's clock, threads, files and network.
+//! **Invariant:** only `base::env` touches the standard library's clock, threads, files and network.
 //!
 //! **Invariant:** the host process is never terminated, and no error is swallowed that a caller could act on.
 

@@ -35,12 +35,13 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, timeout};
-use tokio_util::io::InspectReader;
+use tokio_util::io::{InspectReader, InspectWriter};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::directory::identity::Identity;
 use crate::state::map::MapCopy;
+use crate::state::origin::Traffic;
 use crate::state::paused::PausedStreams;
 
 mod connection;
@@ -89,6 +90,7 @@ pub(crate) struct Peers {
     paused_relays: Arc<PausedStreams>,
     /// Receives the peer's id whenever a connection closes.
     ended: Sender<NodeId>,
+    traffic: Arc<Traffic>,
 }
 
 /// What a connection carries.
@@ -131,7 +133,13 @@ impl Peers {
     pub(crate) fn new(map: Arc<MapCopy>, dial: Arc<dyn Dial>, ended: Sender<NodeId>) -> Self {
         let (channels, lines, runtime) = (Mutex::default(), Mutex::default(), Handle::current());
         let (unreachable, paused_relays) = (Unreachable::default(), Arc::new(PausedStreams::new(PAUSED_RELAYS_MAX)));
-        Self { map, dial, channels, snapshots_from: Mutex::default(), lines, runtime, unreachable, paused_relays, ended }
+        let (snapshots_from, traffic) = (Mutex::default(), Arc::default());
+        Self { map, dial, channels, snapshots_from, lines, runtime, unreachable, paused_relays, ended, traffic }
+    }
+
+    /// The bytes of Raft traffic, on connections in both directions.
+    pub(crate) fn traffic(&self) -> Arc<Traffic> {
+        self.traffic.clone()
     }
 
     /// The forwarded calls whose callers have stopped reading.
@@ -178,7 +186,9 @@ impl Peers {
         }
         let activity = Arc::<Activity>::default();
         activity.enable_reports();
-        let channel = channel(&addr, lane, self.dial.clone(), activity.clone(), (to, self.ended.clone()))
+        // Forwarded calls are no Raft traffic.
+        let traffic = if lane == Lane::Calls { Arc::default() } else { self.traffic() };
+        let channel = channel(&addr, lane, self.dial.clone(), (activity.clone(), traffic), (to, self.ended.clone()))
             .map_err(|error| unreachable(format!("address {addr}: {error}")))?;
         channels.insert((to, lane), (addr, channel.clone(), activity));
         Ok(channel)
@@ -301,7 +311,7 @@ fn channel(
     addr: &str,
     lane: Lane,
     dial: Arc<dyn Dial>,
-    activity: Arc<Activity>,
+    (activity, traffic): (Arc<Activity>, Arc<Traffic>),
     (to, ended): (NodeId, Sender<NodeId>),
 ) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
@@ -313,11 +323,14 @@ fn channel(
     let connector = Connector::new(dial, addr, CONNECT_TIMEOUT);
     let connector = tower::service_fn(move |_: http::Uri| {
         let (connector, activity, ended) = (connector.clone(), activity.clone(), ended.clone());
+        let (sent, received) = (traffic.clone(), traffic.clone());
         async move {
             let connection = Monitored::client(connector.connect().await?, activity, KEEP_ALIVE);
             let connected = Connected { to, ended };
-            // The adapter does not read the data: it only keeps a value alive as long as the connection.
-            Ok::<_, std::io::Error>(TokioIo::new(InspectReader::new(connection, move |_: &[u8]| {
+            let connection = InspectWriter::new(connection, move |bytes: &[u8]| sent.note_sent(bytes.len()));
+            Ok::<_, std::io::Error>(TokioIo::new(InspectReader::new(connection, move |bytes: &[u8]| {
+                received.note_received(bytes.len());
+                // This keeps the value alive as long as the connection.
                 let _ = &connected;
             })))
         }

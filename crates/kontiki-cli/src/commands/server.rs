@@ -154,7 +154,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     };
     let console_hosts = settings.console_hosts.clone();
     let (backups, retention) = (settings.backups.clone(), settings.retention);
-    let mut builder = budgeted(&settings);
+    let mut builder = budgeted(&settings).etcd_snapshots(kontiki_backup::etcd_snapshot);
     if let Some(threshold) = settings.diagnostics.slow_call {
         builder = builder.slow_call(threshold);
     }

@@ -9,7 +9,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::Incoming;
+use percent_encoding::percent_decode_str;
 use prost_reflect::MessageDescriptor;
 use serde_json::Value;
 use tonic::body::Body;
@@ -19,18 +19,15 @@ use super::json::{self, Requests};
 use super::{Connection, pages};
 use crate::error::{failed, mixed_up};
 use crate::host::Meter;
-use crate::services::{self, Handler, METHODS, Messages};
+use crate::services::{self, Handler, Handling, METHODS, Messages};
 
 /// The prefixes of paths that etcd serves but this gateway does not implement.
-const UNANSWERED: [&str; 7] = [
-    "auth/enable",
-    "auth/disable",
-    "auth/user/",
-    "auth/role/",
-    "maintenance/hash",
-    "maintenance/snapshot",
-    "maintenance/downgrade",
-];
+const UNANSWERED: [&str; 6] =
+    ["auth/enable", "auth/disable", "auth/user/", "auth/role/", "maintenance/hash", "maintenance/downgrade"];
+
+/// Marks a request whose body ends only with its connection.
+#[derive(Clone, Copy)]
+pub(super) struct EndlessBody;
 
 /// Returns the part of a gateway path after the API version.
 pub(super) fn path_of(path: &str) -> Option<&str> {
@@ -61,9 +58,9 @@ fn failure(status: &Status) -> Response<Body> {
     pages::page(http_status(status.code()), "application/json", format!(r#"{{"error":{text},"code":{code},"message":{text}}}"#))
 }
 
-pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -> Response<Body> {
-    let path = path_of(request.uri().path()).unwrap_or_default();
-    let method = METHODS.iter().find(|method| method.paths.contains(&path));
+pub(super) async fn answer(connection: Connection, request: Request<Body>) -> Response<Body> {
+    let path = percent_decode_str(path_of(request.uri().path()).unwrap_or_default()).decode_utf8_lossy().into_owned();
+    let method = METHODS.iter().find(|method| method.paths.contains(&path.as_str()));
     if method.is_none() && !UNANSWERED.iter().any(|start| path.starts_with(start)) {
         return pages::refusal(StatusCode::NOT_FOUND, "Not Found");
     }
@@ -73,7 +70,9 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
     let Some(method) = method else {
         return failure(&Status::unimplemented(format!("kontiki: {path} is not supported (docs/etcd.md)")));
     };
-    let answered = call(&connection, method, request).await;
+    let mut handling = connection.current.calls.start(method);
+    let answered = call(&connection, method, request, &mut handling).await;
+    handling.end(answered.as_ref().err());
     connection.current.host.count(method.name, &answered.as_ref().map(drop).map_err(Status::clone));
     let mut response = match answered {
         Ok(body) => Response::new(body),
@@ -84,7 +83,13 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
     response
 }
 
-async fn call(connection: &Connection, method: &services::Method, request: Request<Incoming>) -> Result<Body, Status> {
+async fn call(
+    connection: &Connection,
+    method: &services::Method,
+    request: Request<Body>,
+    handling: &mut Handling,
+) -> Result<Body, Status> {
+    let is_endless = request.extensions().get::<EndlessBody>().is_some();
     let needs_leader = request.headers().get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
     let timeout = services::stated_timeout(request.headers());
     let call = connection.current.begin(connection.caller.clone(), method.name, needs_leader).await?.with_timeout(timeout);
@@ -97,15 +102,18 @@ async fn call(connection: &Connection, method: &services::Method, request: Reque
     match method.handler {
         Handler::Unary(answer) => {
             // hyper closes a connection whose body was not read to its end.
-            while let Some(Ok(_)) = requests.next().await {}
-            let body = pages::whole(json::text(kinds.output(), answer(call.metered(meter.clone()), first).await?)?);
+            while !is_endless && requests.next().await.is_some_and(|request| request.is_ok()) {}
+            drop(requests);
+            let response = answer(call.metered(meter.clone()), handling.received(first)).await?;
+            let body = pages::whole(json::text(kinds.output(), handling.sent(response))?);
             Ok(match meter {
                 Some(meter) => meter.response(body),
                 None => body,
             })
         }
         Handler::Stream(answer) => {
-            let (kind, answers) = (kinds.output(), answer(call, stream::iter([Ok(first)]).chain(requests).boxed()));
+            let requests = stream::iter([Ok(first)]).chain(until_malformed(requests)).boxed();
+            let (kind, answers) = (kinds.output(), handling.stream(requests, |requests| answer(call, requests)));
             let lines = answers.map(move |answer| line(answer.and_then(|message| json::text(kind.clone(), message))));
             let until_error = lines.scan(false, |is_over, (line, is_error)| {
                 std::future::ready((!std::mem::replace(is_over, is_error)).then_some(Ok::<_, Infallible>(Frame::data(line))))
@@ -113,6 +121,18 @@ async fn call(connection: &Connection, method: &services::Method, request: Reque
             Ok(Body::new(StreamBody::new(until_error)))
         }
     }
+}
+
+/// Ends the requests of a stream at the first malformed one. As in etcd, the earlier requests are still served.
+fn until_malformed(requests: Messages) -> Messages {
+    let goes_on = |request: &Result<Bytes, Status>| {
+        let malformed = request.as_ref().err().filter(|status| status.code() == Code::InvalidArgument);
+        if let Some(status) = malformed {
+            tracing::debug!(%status, "the rest of a gateway stream's requests is ignored");
+        }
+        std::future::ready(malformed.is_none())
+    };
+    requests.take_while(goes_on).boxed()
 }
 
 /// Converts the error of a body that did not arrive completely. A rejection by the memory budget is passed on unchanged.
@@ -149,8 +169,10 @@ fn line(answer: Result<Vec<u8>, Status>) -> (Bytes, bool) {
     match answer {
         Ok(text) => ([&br#"{"result":"#[..], &text, b"}\n"].concat().into(), false),
         Err(status) => {
-            let (code, http, text) = (status.code() as i32, http_status(status.code()).as_u16(), Value::from(status.message()));
-            let error = format!(r#"{{"grpc_code":{code},"http_code":{http},"code":{code},"message":{text}}}"#);
+            let (code, http, text) = (status.code() as i32, http_status(status.code()), Value::from(status.message()));
+            let of_http =
+                format!(r#""http_code":{},"http_status":"{}""#, http.as_u16(), http.canonical_reason().unwrap_or_default());
+            let error = format!(r#"{{"grpc_code":{code},{of_http},"code":{code},"message":{text}}}"#);
             (format!("{{\"error\":{error}}}\n").into(), true)
         }
     }

@@ -71,6 +71,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
     let mut requests = messages(body);
     let needs_leader = head.headers.get("hasleader").is_some_and(|value| value == "true");
     let Connection { current, caller } = connection;
+    let mut handling = current.calls.start(method);
     let answered = async {
         if head.headers.get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
             return Err(Status::unimplemented("kontiki: compressed requests are not supported; send them uncompressed"));
@@ -82,12 +83,16 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
                 let request = only(&mut requests).await?;
                 // Free the decoder's buffer before handling the call, because it is as large as the request.
                 drop(requests);
-                Answers::one(&answer(call.metered(meter.clone()), request).await?)
+                let response = answer(call.metered(meter.clone()), handling.received(request)).await?;
+                Answers::one(&handling.sent(response))
             }
-            Handler::Stream(answer) => Answers::many(answer(call, requests.map_err(as_in_go).boxed())),
+            Handler::Stream(answer) => {
+                Answers::many(handling.stream(requests.map_err(as_in_go).boxed(), |requests| answer(call, requests)))
+            }
         })
     };
     let answered = answered.await;
+    handling.end(answered.as_ref().err());
     current.host.count(method.name, &answered.as_ref().map(drop).map_err(Status::clone));
     response(answered).map(|body| match meter.filter(|_| !is_stream) {
         Some(meter) => meter.response(body),

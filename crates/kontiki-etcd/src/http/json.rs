@@ -6,11 +6,11 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use kontiki_types::limits::PINNED_ITEMS_MAX;
 use kontiki_types::pinned::Refusal;
 use prost::Message as _;
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
-use serde_json::Value;
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
+use serde::de::IgnoredAny;
 use tonic::Status;
 
-use super::MESSAGE_BYTES_MAX;
+use super::{MESSAGE_BYTES_MAX, lenient};
 use crate::error::refused;
 use crate::pb::FILE_DESCRIPTOR_SET;
 
@@ -98,6 +98,10 @@ impl Requests {
     pub(super) fn next(&mut self, is_over: bool) -> Result<Option<Bytes>, Status> {
         let unmarked = self.text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&self.text);
         self.text.advance(self.text.len() - unmarked.trim_ascii_start().len());
+        // A request begins as an object, as `null`, or with a byte order mark that has not fully arrived.
+        if let Some(first) = self.text.first().filter(|first| !b"{n\xef".contains(first)) {
+            return Err(no_object(*first));
+        }
         // Only a closing brace can complete an object. A long text that arrives in small chunks is parsed again only when
         // its size has doubled.
         let is_worth_it = self.tried < EAGER_BYTES_MAX || self.text.len() >= 2 * self.tried;
@@ -108,15 +112,21 @@ impl Requests {
                 return Err(refused(Refusal::RequestTooLarge));
             }
         }
-        let mut values = serde_json::Deserializer::from_slice(&self.text).into_iter::<Value>();
+        // Stop at the last closing brace, because the parser would take a number that is cut off for a mistake.
+        let brace = if may_be_whole && !is_over { self.text.iter().rposition(|byte| *byte == b'}') } else { None };
+        let closed = brace.map_or(self.text.len(), |at| at + 1);
+        let mut values = serde_json::Deserializer::from_slice(&self.text[..closed]).into_iter::<IgnoredAny>();
         match may_be_whole.then(|| values.next()).flatten() {
-            Some(Ok(value)) => {
+            Some(Ok(_)) => {
                 let used = values.byte_offset();
+                let request = self.encoded(&self.text[..used]);
                 self.text.advance(used);
                 self.tried = 0;
-                self.encoded(value).map(Some)
+                request.map(Some)
             }
-            Some(Err(error)) if is_over || !error.is_eof() => Err(not_json(&error, &self.text)),
+            Some(Err(error)) if is_over || !error.is_eof() => {
+                Err(Status::invalid_argument(format!("the body is not valid JSON: {error}")))
+            }
             _ if self.text.len() > TEXT_BYTES_MAX => Err(too_large()),
             tried => {
                 self.tried = if tried.is_some() { self.text.len() } else { self.tried };
@@ -125,10 +135,8 @@ impl Requests {
         }
     }
 
-    fn encoded(&self, value: Value) -> Result<Bytes, Status> {
-        let options = DeserializeOptions::new().deny_unknown_fields(false);
-        let message =
-            DynamicMessage::deserialize_with_options(self.kind.clone(), value, &options).map_err(|error| no_message(&error))?;
+    fn encoded(&self, text: &[u8]) -> Result<Bytes, Status> {
+        let message = lenient::message(&self.kind, text).map_err(Status::invalid_argument)?;
         if message.encoded_len() > MESSAGE_BYTES_MAX { Err(too_large()) } else { Ok(message.encode_to_vec().into()) }
     }
 }
@@ -137,25 +145,20 @@ fn too_large() -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({MESSAGE_BYTES_MAX})"))
 }
 
-/// Converts a JSON syntax error. The two most common mistakes, here and in `no_message`, get Go's error messages, because
-/// those are what people search for.
-fn not_json(error: &serde_json::Error, text: &[u8]) -> Status {
-    Status::invalid_argument(match text.first().filter(|first| !b"{[\"".contains(first)) {
-        Some(first) => format!("invalid character '{}' looking for beginning of value", first.escape_ascii()),
-        None => format!("the body is not valid JSON: {error}"),
+/// Returns the error for a request that begins with this byte. A body that is not JSON at all gets Go's error message, because
+/// that is what people search for.
+fn no_object(first: u8) -> Status {
+    Status::invalid_argument(match first {
+        b'[' | b'"' => "a request must be a JSON object".to_owned(),
+        _ => format!("invalid character '{}' looking for beginning of value", first.escape_ascii()),
     })
-}
-
-fn no_message(error: &serde_json::Error) -> Status {
-    let why = error.to_string();
-    let offset = why.rsplit_once("offset ").map(|(_, rest)| rest.trim_end_matches('.')).filter(|_| why.contains("base64"));
-    Status::invalid_argument(offset.map_or(why.clone(), |offset| format!("illegal base64 data at input byte {offset}")))
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
+    use serde_json::Value;
 
     use super::*;
 
@@ -176,6 +179,14 @@ mod tests {
         let body = br#"{"compare":[{"key":"YQ==","target":"MOD","modRevision":7}]} {"x":"}","compare":[{"key":"YQ","target":2,"mod_revision":"7"}]}"#;
         let found = all(&[BYTE_ORDER_MARK, body, b"\r\n"].concat(), 1000).unwrap();
         assert!(found.len() == 2 && found[0] == found[1] && found[0].len() > 5, "{found:?}");
+    }
+
+    #[test]
+    fn a_piece_may_end_inside_a_number() {
+        let body = br#"{"success":[{}],"x":[-1.5e+3,{}],"y":-2}"#;
+        for piece in 1..=body.len() {
+            assert_eq!(all(body, piece).map(|found| found.len()), Ok(1), "pieces of {piece} bytes");
+        }
     }
 
     #[test]

@@ -1,16 +1,20 @@
 //! The plain HTTP endpoints: version, health and metrics.
 
 use bytes::Bytes;
-use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE,
+    X_CONTENT_TYPE_OPTIONS,
+};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use tonic::body::Body;
 
 use super::Connection;
-use crate::services::check_health;
+use super::health::{Checks, health};
+use crate::services::metrics_text;
 
-const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 pub(super) fn whole(text: impl Into<Bytes>) -> Body {
@@ -30,15 +34,29 @@ pub(super) fn refusal(status: StatusCode, text: &str) -> Response<Body> {
     response
 }
 
+/// Lets pages of any origin read a response, as etcd does by default. A browser then still withholds the responses to requests
+/// that it has made with its user's certificate.
+pub(super) fn for_any_origin(mut response: Response<Body>) -> Response<Body> {
+    let headers = response.headers_mut();
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
+    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
+    headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("accept, content-type, authorization"));
+    response
+}
+
 pub(super) async fn answer(Connection { current, caller }: Connection, request: Request<Incoming>) -> Response<Body> {
-    let path = request.uri().path();
-    if !["/version", "/health", "/livez", "/readyz", "/metrics"].contains(&path) {
+    let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+    let checks = Checks::of(path, query);
+    if checks.is_none() && !["/version", "/health", "/metrics"].contains(&path) {
         return refusal(StatusCode::NOT_FOUND, "404 page not found");
     }
-    if request.method() != Method::GET {
+    if request.method() != Method::GET && path != "/metrics" {
         let mut response = refusal(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
         return response;
+    }
+    if let Some(checks) = checks {
+        return checks.answer(&current, query).await;
     }
     match path {
         "/version" => {
@@ -47,35 +65,9 @@ pub(super) async fn answer(Connection { current, caller }: Connection, request: 
             page(StatusCode::OK, "application/json", format!(r#"{{"etcdserver":"{version}","etcdcluster":"{minor}.0"}}"#))
         }
         "/metrics" => match caller.metrics() {
-            Ok(text) => page(StatusCode::OK, METRICS, text),
+            Ok(text) => page(StatusCode::OK, METRICS, [text, metrics_text(&current)].concat()),
             Err(error) => refusal(StatusCode::FORBIDDEN, &error.to_string()),
         },
-        // A node that is waiting for its cluster still counts as live.
-        "/livez" if current.host.is_live() => page(StatusCode::OK, TEXT, "ok\n"),
-        "/livez" => refusal(StatusCode::SERVICE_UNAVAILABLE, "the node has failed; its log says why"),
-        "/readyz" if current.host.disk_hangs() => refusal(StatusCode::SERVICE_UNAVAILABLE, "the node's disk is stalled"),
-        // Only `/readyz` checks readiness. `/health` is also used as a liveness probe, where a failure would kill a node that is
-        // catching up.
-        "/readyz" if !current.host.is_ready() => {
-            refusal(StatusCode::SERVICE_UNAVAILABLE, "the node is not ready; `kontiki status` says why")
-        }
-        "/health" if current.host.disk_hangs() => {
-            page(StatusCode::SERVICE_UNAVAILABLE, TEXT, r#"{"health":"false","reason":"DISK HANGS"}"#)
-        }
-        _ => {
-            let is_serializable =
-                request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "serializable=true"));
-            match (check_health(&current, is_serializable).await.is_ok(), path) {
-                (true, "/health") => page(StatusCode::OK, TEXT, r#"{"health":"true","reason":""}"#),
-                (false, "/health") => {
-                    page(StatusCode::SERVICE_UNAVAILABLE, TEXT, r#"{"health":"false","reason":"RAFT NO LEADER"}"#)
-                }
-                (true, _) => page(StatusCode::OK, TEXT, "ok\n"),
-                (false, _) => refusal(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "the etcd namespace does not respond to reads; the node's log says why",
-                ),
-            }
-        }
+        _ => health(&current, query).await,
     }
 }

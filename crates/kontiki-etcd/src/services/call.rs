@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::Messages;
+use super::metrics::Calls;
 use crate::error::{failed, no_leader, refused, stopped, too_many_requests};
 use crate::host::{Caller, Host, Meter, Settings};
 use crate::pb::FILE_DESCRIPTOR_SET;
@@ -53,11 +54,13 @@ pub(crate) struct Current {
     pub(crate) settings: Settings,
     pub(crate) stopping: CancellationToken,
     pub(crate) opened: watch::Sender<Opened>,
+    pub(crate) calls: Calls,
 }
 
 impl Current {
     pub(crate) fn new(host: Arc<dyn Host>, settings: Settings, stopping: CancellationToken) -> Self {
-        Self { host, settings, stopping, opened: watch::Sender::new(Opened::NotYet("the node is starting".to_owned())) }
+        let opened = watch::Sender::new(Opened::NotYet("the node is starting".to_owned()));
+        Self { host, settings, stopping, opened, calls: Calls::default() }
     }
 
     /// Returns the store of the namespace. If the node is still starting, waits for the namespace to open.

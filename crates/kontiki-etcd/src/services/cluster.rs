@@ -78,11 +78,18 @@ pub(super) async fn update(call: &Call, request: pb::MemberUpdateRequest) -> Res
     Ok(pb::MemberUpdateResponse { header: call.header(0), members: members(call).await? })
 }
 
-/// Clears the learner flag of a node that has joined. The cluster promotes its replicas to voters automatically.
+/// Clears the learner flag of a node that has joined. The replication factor decides whether the node gets a vote.
 pub(super) async fn promote(call: &Call, request: pb::MemberPromoteRequest) -> Result<pb::MemberPromoteResponse, Status> {
     let Listed { record, node } = find(call, request.id).await?;
     if !record.is_learner {
-        return Err(etcd(Code::FailedPrecondition, "can only promote a learner member"));
+        let Some(node) = node.filter(|node| call.store.lacks_vote(node.id)) else {
+            return Err(etcd(Code::FailedPrecondition, "can only promote a learner member"));
+        };
+        let (id, name) = (node.id, &call.store.settings.namespace);
+        return Err(Status::failed_precondition(format!(
+            "kontiki: {id} is listed as a learner because it has no voting replica of the namespace; to give five members a vote, \
+             run `kontiki replicas set 5 -n {name}`"
+        )));
     }
     let is_joining =
         |id| call.store.host.map().partitions.iter().filter_map(|of| of.replica_on(id)).any(|replica| !replica.votes());

@@ -15,7 +15,7 @@ use crate::pb::etcdserverpb::{self as pb, AlarmType};
 use crate::store::Listed;
 
 /// The database size that an empty etcd reports. It must not be zero, because tools divide by it.
-const BYTES_MIN: u64 = 20 * 1024;
+pub(super) const BYTES_MIN: u64 = 20 * 1024;
 /// The timeout of a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -35,7 +35,7 @@ pub(super) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::Stat
     let (members, (revision, status)) = (call.store.members(&call.client).await?, own_status(call).await?);
     let record_of = |node| members.iter().find(|listed| is_on(listed, node)).map(|listed| &listed.record);
     let (header, db_size) = (call.header(revision), status.bytes.max(BYTES_MIN).cast_signed());
-    let own = header.unwrap_or_default();
+    let (own, node) = (header.unwrap_or_default(), call.store.host.identity().1);
     let mut errors = Vec::from_iter(status.leader.is_none().then(|| "etcdserver: no leader".to_owned()));
     errors.extend(status.is_full.then(|| format!("memberID:{} alarm:NOSPACE", own.member_id)));
     Ok(pb::StatusResponse {
@@ -47,7 +47,7 @@ pub(super) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::Stat
         raft_index: status.committed_index,
         raft_term: own.raft_term,
         raft_applied_index: status.applied_index,
-        is_learner: record_of(Some(call.store.host.identity().1)).is_some_and(|record| record.is_learner),
+        is_learner: call.store.lacks_vote(node) || record_of(Some(node)).is_some_and(|record| record.is_learner),
         errors,
         ..pb::StatusResponse::default()
     })

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use kontiki_client::Client;
 use kontiki_types::pinned::{Body, Change, Member, Query};
-use kontiki_types::{NodeId, NodeInfo};
+use kontiki_types::{KeyRange, NodeId, NodeInfo};
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -64,10 +64,18 @@ impl Store {
         all
     }
 
+    /// Returns whether a node has no voting replica of the namespace. Clients see such a node as a learner, because they derive
+    /// from the other members how many failures the cluster survives.
+    pub(crate) fn lacks_vote(&self, node: NodeId) -> bool {
+        let (map, keys) = (self.host.map(), KeyRange::namespace(self.client.namespace_id()));
+        map.lookup(&keys.start).is_some_and(|partition| partition.replica_on(node).is_none_or(|replica| !replica.votes()))
+    }
+
     /// Converts a member to the form that etcd clients see. The only node of a cluster is named `default`, like an etcd
     /// without a configured name.
     pub(crate) fn member(&self, Listed { record, node }: Listed) -> pb::Member {
         let scheme = if self.settings.url.starts_with("https:") { "https" } else { "http" };
+        let is_learner = record.is_learner || node.as_ref().is_some_and(|node| self.lacks_vote(node.id));
         let (name, peer_ur_ls) = match node {
             Some(node) => {
                 let name = if self.host.map().nodes.len() == 1 { "default".to_owned() } else { node.id.to_string() };
@@ -75,7 +83,7 @@ impl Store {
             }
             None => (String::new(), record.peer_urls),
         };
-        pb::Member { id: record.id, name, peer_ur_ls, client_ur_ls: record.client_urls, is_learner: record.is_learner }
+        pb::Member { id: record.id, name, peer_ur_ls, client_ur_ls: record.client_urls, is_learner }
     }
 
     /// Stores the client URL of this node's front end, and removes the records of nodes that have left.

@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use kontiki_types::pinned::{Answer, Body, Call, Change, Freshness, Query};
+use kontiki_types::pinned::Change;
 use kontiki_types::{CallError, Denial, Denied};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CATCH_UP_TIMEOUT, Store};
+use super::Store;
 
 /// The interval at which the leader is polled.
 const POLL_EVERY: Duration = Duration::from_millis(250);
@@ -60,12 +60,10 @@ impl Store {
             if std::mem::replace(&mut was_known, is_known) && !is_known {
                 return Denied { reason: Denial::NoNamespace, message: format!("the namespace {name} is renamed or deleted") };
             }
-            let leader =
-                match self.ask(&self.client, Call::Query(Query::Status, Freshness::AtLeast(0)), Some(CATCH_UP_TIMEOUT)).await {
-                    Ok(Answer { body: Ok(Body::Status(status)), .. }) => status.leader,
-                    Err(CallError::Denied(denied)) if denied.reason == Denial::NoNamespace => return denied,
-                    _ => None,
-                };
+            let leader = match self.poll_status().await {
+                Err(CallError::Denied(denied)) if denied.reason == Denial::NoNamespace => return denied,
+                polled => polled.unwrap_or_default(),
+            };
             self.leader.send_if_modified(|known| std::mem::replace(known, leader) != leader);
             sleep(if leader.is_some() { POLL_EVERY } else { LEADERLESS_POLL_EVERY }).await;
         }

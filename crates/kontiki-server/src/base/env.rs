@@ -10,12 +10,14 @@
 //!   Exec ───────┘
 //! ```
 //!
-//! **Invariant:** this is the only file of the crate that touches the standard library's clock, threads, files or network.
+//! **Invariant:** this is the only module of the crate that touches the standard library's clock, threads, files or network.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "this is the seam: the production half of the environment"
 )]
+
+pub(crate) mod process;
 
 use std::fs::{self, File, TryLockError};
 use std::io;

@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
+use futures::stream::BoxStream;
+use kontiki_client::Client;
 use kontiki_types::namespace::{DEFAULT_NAME, check_name};
-use kontiki_types::{Error, ErrorKind};
+use kontiki_types::{Bytes, Error, ErrorKind};
 
 /// The allowed range of `progress_every` and `compact_after`.
 const PERIODS: std::ops::RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(366 * 24 * 3600);
+
+/// Streams a backup of the named namespace as one file.
+pub(crate) type WriteSnapshot = fn(Client, String) -> BoxStream<'static, Result<Bytes, Error>>;
 
 /// Options of the etcd front end (`docs/etcd.md`), which needs the cargo feature `etcd`. It is disabled by default.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -35,6 +35,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
         let trips = this.round_trips();
         trips.keep_only(&others);
+        this.metrics().etcd().follow(&others, peers.traffic());
         this.access().distrusted.lock().retain(|node, _| others.contains(node));
         let asked = join_all(others.iter().map(|node| async {
             let since = Instant::now();
@@ -44,6 +45,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
                 rules::hear(&this, *node, answer, since);
             }
             let fsync_us = answered.as_ref().map_or(0, |answer| answer.fsync_us);
+            this.metrics().etcd().ping(*node, answered.is_ok().then(|| since.elapsed()));
             trips.note(*node, answered.map(drop), since.elapsed());
             (*node, fsync_us)
         }));

@@ -3,16 +3,19 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use kontiki_client::Client;
 use kontiki_etcd::{Caller, Host, Meter};
-use kontiki_types::access::Need;
-use kontiki_types::{CallError, ClusterId, Descriptor, KeyRange, NamespaceId, NodeId, PartitionMap};
+use kontiki_types::access::{self, Need};
+use kontiki_types::namespace::Quotas;
+use kontiki_types::{Bytes, CallError, ClusterId, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionMap};
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::metered::{Download, Upload, WhenFull};
 use super::names_caller;
+use crate::base::etcd::WriteSnapshot;
 use crate::state::buffers::{Account, Hold, Pool};
 use crate::state::metrics::Form;
 use crate::state::origin::Origin;
@@ -22,7 +25,7 @@ use crate::state::this_node::ThisNode;
 const LIST_BYTES: usize = 4 * 1024 * 1024;
 
 /// This node, as the front end's `Host`.
-pub(crate) struct EtcdHost(pub ThisNode);
+pub(crate) struct EtcdHost(pub ThisNode, pub Option<WriteSnapshot>);
 
 impl Host for EtcdHost {
     fn identity(&self) -> (ClusterId, NodeId) {
@@ -52,6 +55,20 @@ impl Host for EtcdHost {
 
     fn disk_hangs(&self) -> bool {
         self.0.disk_hang().is_some()
+    }
+
+    fn is_corrupt(&self) -> bool {
+        self.0.is_corrupt()
+    }
+
+    fn metrics(&self, namespace: &str) -> String {
+        let quota = self.0.access().policy().namespaces().named(namespace).map(|found| found.quotas.bytes);
+        let fsyncs = self.0.groups().map(|groups| groups.fsync_histogram());
+        self.0.metrics().etcd().text(fsyncs, quota.filter(|bytes| *bytes != Quotas::UNLIMITED))
+    }
+
+    fn snapshot(&self, client: Client, namespace: &str) -> Option<BoxStream<'static, Result<Bytes, Error>>> {
+        self.1.map(|write| write(client, namespace.to_owned()))
     }
 }
 
@@ -89,6 +106,10 @@ impl Caller for EtcdCaller {
             link.admitted.get_or_init(|| ());
         }
         Ok(())
+    }
+
+    fn has_certificate(&self) -> bool {
+        self.origin.link.as_ref().is_some_and(|link| !matches!(link.proof.caller, access::Caller::Anonymous))
     }
 
     fn meter(&self) -> Option<Arc<dyn Meter>> {

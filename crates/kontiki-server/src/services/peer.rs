@@ -35,7 +35,11 @@ impl PeerService {
     }
 
     fn sender<T>(&self, request: &Request<T>) -> Sender {
-        Sender { this: self.this.clone(), origin: origin(request.extensions()) }
+        let origin = origin(request.extensions());
+        if let Some(link) = &origin.link {
+            link.traffic.get_or_init(|| self.peers.traffic());
+        }
+        Sender { this: self.this.clone(), origin }
     }
 
     fn check_cluster(&self, asked: &[u8]) -> Result<(), Status> {

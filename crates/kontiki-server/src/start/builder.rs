@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::stream::BoxStream;
 use kontiki_raft::RaftOptions;
 use kontiki_storage::engine::RocksOptions;
 use kontiki_tls::{Certificates, Secret};
@@ -77,6 +78,16 @@ impl NodeBuilder {
     /// Where to serve etcd clients, `host:port`. Needs the cargo feature `etcd`.
     pub fn etcd(mut self, addr: impl Into<String>) -> Self {
         self.options.etcd.listen = Some(addr.into());
+        self
+    }
+
+    /// Lets etcd clients save snapshots. Pass `kontiki_backup::etcd_snapshot`, which streams a backup of the named namespace as
+    /// one file. Without it, the node answers `Snapshot` with `UNIMPLEMENTED`.
+    pub fn etcd_snapshots(
+        mut self,
+        write: fn(kontiki_client::Client, String) -> BoxStream<'static, Result<Bytes, Error>>,
+    ) -> Self {
+        self.more.etcd_snapshots = Some(write);
         self
     }
 

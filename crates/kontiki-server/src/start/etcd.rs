@@ -12,6 +12,7 @@ use tonic::transport::server::Connected as _;
 
 use super::sockets::acceptor;
 use crate::base::env::{Env, Listener};
+use crate::base::etcd::WriteSnapshot;
 use crate::base::options::NodeOptions;
 use crate::services::etcd::{EtcdCaller, EtcdHost};
 use crate::state::this_node::ThisNode;
@@ -32,6 +33,7 @@ pub(super) fn start(
     options: &NodeOptions,
     this: &ThisNode,
     client: &Client,
+    snapshots: Option<WriteSnapshot>,
     (listener, addr, places): (Box<dyn Listener>, String, u64),
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
     let (etcd, own) = (options.etcd.clone(), this.info().addr);
@@ -42,7 +44,7 @@ pub(super) fn start(
     let (namespace, version, seed) = (etcd.namespace, etcd.version, env.seed.wrapping_add(this.incarnation().nonce));
     let settings =
         Settings { namespace, url, version, progress_every: etcd.progress_every, compact_after: etcd.compact_after, seed };
-    let front = Front::new(Arc::new(EtcdHost(this.clone())), client.clone(), settings, this.stopping().clone());
+    let front = Front::new(Arc::new(EtcdHost(this.clone(), snapshots)), client.clone(), settings, this.stopping().clone());
     let acceptor = acceptor(guard, this, options).map(|acceptor| Acceptor { is_tls_only: etcd.is_tls_only, ..acceptor });
     let incoming = Incoming::new(listener, acceptor, places, this.cut().clone());
     let (this, is_http_open) = (this.clone(), options.security.http_open);

@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::env::{DataDir, Env};
+use crate::base::etcd::WriteSnapshot;
 use crate::base::memory::MemorySettings;
 use crate::base::options::NodeOptions;
 use crate::cluster::{
@@ -70,6 +71,7 @@ pub(super) struct BuilderOptions {
     pub(super) slow_call: Option<Duration>,
     pub(super) check_period: Option<Duration>,
     pub(super) naming: Naming,
+    pub(super) etcd_snapshots: Option<WriteSnapshot>,
 }
 
 /// A running node. Dropping it stops it immediately, without transferring its leaderships. [`Node::stop`] stops it
@@ -262,7 +264,9 @@ impl Node {
         let etcd_addr = sockets.etcd.as_ref().map(|(_, addr)| addr.clone());
         let (cuts, inherits_cuts) = (options.cuts(), more.inherits_cuts);
         let plan = bootstrap::Plan { members, cuts, inherits_cuts, replicas: options.replicas, is_list_plain };
-        let starting = Starting { env: &env, this: &this, client: &client, metrics, peers, options: &options, plan, dir };
+        let snapshots = more.etcd_snapshots;
+        let starting =
+            Starting { env: &env, this: &this, client: &client, metrics, peers, options: &options, plan, dir, snapshots };
         match starting.run(sockets, changes, &mut running).await {
             Ok(addr) => {
                 tracing::info!(node = %this.node(), cluster = %this.identity().cluster, %addr, "the node has started");
@@ -457,6 +461,8 @@ struct Starting<'a> {
     options: &'a NodeOptions,
     plan: bootstrap::Plan,
     dir: Arc<dyn DataDir>,
+    #[cfg_attr(not(feature = "etcd"), expect(dead_code, reason = "only the port of etcd serves snapshots"))]
+    snapshots: Option<WriteSnapshot>,
 }
 
 impl Starting<'_> {
@@ -505,7 +511,7 @@ impl Starting<'_> {
         #[cfg(feature = "etcd")]
         if let Some((listener, addr)) = sockets.etcd {
             let port = (listener, addr, places);
-            tasks.push(tokio::spawn(super::etcd::start(self.env, options, this, client, port)?));
+            tasks.push(tokio::spawn(super::etcd::start(self.env, options, this, client, self.snapshots, port)?));
         }
         let acceptor = acceptor(this.access().guard.clone(), this, options);
         let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });

@@ -19,6 +19,7 @@ use prometheus_client::registry::{Registry, Unit};
 use self::access::AccessMetrics;
 use self::backups::BackupMetrics;
 use self::checks::CheckMetrics;
+use self::etcd::EtcdMetrics;
 pub(crate) use self::health::HealthMetrics;
 use self::leases::LeaseMetrics;
 use self::namespaces::NamespaceMetrics;
@@ -32,6 +33,7 @@ use crate::state::tenants::Tenants;
 mod access;
 mod backups;
 mod checks;
+mod etcd;
 mod health;
 mod leases;
 mod namespaces;
@@ -95,6 +97,7 @@ struct Inner {
     watch: WatchMetrics,
     leases: LeaseMetrics,
     backups: BackupMetrics,
+    etcd: EtcdMetrics,
 }
 
 #[derive(Default)]
@@ -168,6 +171,7 @@ impl Metrics {
             watch,
             leases,
             backups,
+            etcd: EtcdMetrics::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -237,6 +241,11 @@ impl Metrics {
     /// The metrics of scheduled backups.
     pub(crate) fn backups(&self) -> &BackupMetrics {
         &self.inner.backups
+    }
+
+    /// The metrics that have etcd's names.
+    pub(crate) fn etcd(&self) -> &EtcdMetrics {
+        &self.inner.etcd
     }
 
     /// Counts one operation on this node's replicas.

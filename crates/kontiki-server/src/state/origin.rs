@@ -1,5 +1,7 @@
 //! The origin of a call: its connection, and the callers on whose behalf it is made.
 
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use kontiki_client::Activity;
@@ -9,6 +11,23 @@ use tokio::sync::{Notify, Semaphore};
 /// The maximum number of concurrent health and reflection calls on one unauthenticated connection, if the cluster requires
 /// authentication. Each call holds buffers.
 const PUBLIC_CALLS_MAX: usize = 16;
+
+/// The bytes on the connections that carry Raft messages between this node and its peers.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    pub sent_bytes: AtomicU64,
+    pub received_bytes: AtomicU64,
+}
+
+impl Traffic {
+    pub(crate) fn note_sent(&self, bytes: usize) {
+        self.sent_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    pub(crate) fn note_received(&self, bytes: usize) {
+        self.received_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+}
 
 /// The other end of an incoming connection.
 pub(crate) struct Link {
@@ -27,6 +46,8 @@ pub(crate) struct Link {
     pub public_calls: Arc<Semaphore>,
     /// Tracks the connection's traffic, and holds the ping timeout after which a silent peer is disconnected.
     pub activity: Arc<Activity>,
+    /// Set once the connection carries Raft messages. Its bytes are counted there from then on.
+    pub traffic: OnceLock<Arc<Traffic>>,
 }
 
 impl Link {
@@ -40,6 +61,7 @@ impl Link {
             refused: Notify::new(),
             public_calls: Arc::new(Semaphore::new(PUBLIC_CALLS_MAX)),
             activity: Arc::default(),
+            traffic: OnceLock::new(),
         })
     }
 }

@@ -41,6 +41,13 @@ impl Connection {
         Self { io: Box::new(Monitored::server(self.io, self.link.activity.clone(), keep_alive)), ..self }
     }
 
+    fn counted(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let (Poll::Ready(Ok(bytes)), Some(traffic)) = (&written, self.link.traffic.get()) {
+            traffic.note_sent(*bytes);
+        }
+        written
+    }
+
     fn poll_cut(&mut self, cx: &mut Context<'_>) -> bool {
         self.is_cut = self.is_cut || self.cut.as_mut().poll(cx).is_ready();
         self.is_cut
@@ -62,7 +69,12 @@ impl AsyncRead for Connection {
         if self.poll_cut(cx) {
             return Poll::Ready(Ok(()));
         }
-        Pin::new(&mut self.io).poll_read(cx, buf)
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.io).poll_read(cx, buf);
+        if let (Poll::Ready(_), Some(traffic)) = (&read, self.link.traffic.get()) {
+            traffic.note_received(buf.filled().len() - before);
+        }
+        read
     }
 }
 
@@ -71,14 +83,16 @@ impl AsyncWrite for Connection {
         if self.is_cut {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        Pin::new(&mut self.io).poll_write(cx, buf)
+        let written = Pin::new(&mut self.io).poll_write(cx, buf);
+        self.counted(written)
     }
 
     fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
         if self.is_cut {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
+        let written = Pin::new(&mut self.io).poll_write_vectored(cx, bufs);
+        self.counted(written)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -15,6 +15,18 @@ use prometheus_client::registry::Unit;
 
 use crate::state::redundancy::Redundancy;
 
+/// The total duration of all fsyncs, and their histogram.
+pub(crate) type Fsyncs = (Duration, Vec<(Duration, u64)>);
+
+pub(super) fn encode_fsyncs(encoder: &mut DescriptorEncoder<'_>, name: &str, (total, buckets): &Fsyncs) -> fmt::Result {
+    let seconds = |bound: Duration| if bound == Duration::MAX { f64::INFINITY } else { bound.as_secs_f64() };
+    let buckets: Vec<_> = buckets.iter().map(|(bound, count)| (seconds(*bound), *count)).collect();
+    let count = buckets.iter().map(|(_, count)| count).sum();
+    let help = "Duration of an fsync of the raft log";
+    let mut histogram = encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?;
+    histogram.encode_histogram::<NoLabelSet>(total.as_secs_f64(), count, &buckets, None)
+}
+
 /// The values of one scrape.
 #[derive(Debug)]
 pub(crate) struct HealthMetrics {
@@ -22,8 +34,8 @@ pub(crate) struct HealthMetrics {
     pub peers_up: BTreeMap<NodeId, bool>,
     pub redundancy: Redundancy,
     pub capacity: Capacity,
-    /// The total duration of all fsyncs, and their histogram. `None` once the node has stopped.
-    pub fsyncs: Option<(Duration, Vec<(Duration, u64)>)>,
+    /// `None` once the node has stopped.
+    pub fsyncs: Option<Fsyncs>,
 }
 
 impl HealthMetrics {
@@ -78,13 +90,7 @@ impl HealthMetrics {
             let mut gauge = encoder.encode_descriptor(name, help, Some(&Unit::Bytes), MetricType::Gauge)?;
             gauge.encode_gauge(&i64::try_from(bytes).unwrap_or(i64::MAX))?;
         }
-        let Some((total, buckets)) = &self.fsyncs else { return Ok(()) };
-        let seconds = |bound: Duration| if bound == Duration::MAX { f64::INFINITY } else { bound.as_secs_f64() };
-        let buckets: Vec<_> = buckets.iter().map(|(bound, count)| (seconds(*bound), *count)).collect();
-        let count = buckets.iter().map(|(_, count)| count).sum();
-        let help = "Duration of an fsync of the raft log";
-        let mut histogram = encoder.encode_descriptor("log_fsync", help, Some(&Unit::Seconds), MetricType::Histogram)?;
-        histogram.encode_histogram::<NoLabelSet>(total.as_secs_f64(), count, &buckets, None)
+        self.fsyncs.as_ref().map_or(Ok(()), |fsyncs| encode_fsyncs(encoder, "log_fsync", fsyncs))
     }
 }
 

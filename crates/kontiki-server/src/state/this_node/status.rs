@@ -34,6 +34,16 @@ impl ThisNode {
         self.log_fault().map(|fault| fault.to_string()).or_else(|| self.lost().now_or_never()).or_else(stuck)
     }
 
+    /// Whether the engine's files are damaged, or a replica check has stopped one of the node's current replicas.
+    #[cfg(feature = "etcd")]
+    pub(crate) fn is_corrupt(&self) -> bool {
+        let is_blamed = |group: &Group| {
+            let state = group.reader().check_state();
+            state.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|found| found.id == group.replica()))
+        };
+        self.groups().is_some_and(|groups| groups.damage().is_some()) || self.replicas().iter().any(is_blamed)
+    }
+
     /// Records what the node is still waiting for after its start, or `None` if nothing.
     pub(crate) fn note_catching_up(&self, missing: Option<String>) {
         *self.inner.catching_up.lock() = missing;

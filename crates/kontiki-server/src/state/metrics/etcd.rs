@@ -1,0 +1,124 @@
+//! The node's share of the series that etcd's alerting rules and dashboard read: its peers, its disk and its process. They have
+//! etcd's names, and appear only on the port for etcd's clients.
+#![cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the port for etcd's clients reports these series"))]
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use kontiki_types::NodeId;
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::text::encode_registry;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::Registry;
+
+use super::Form;
+use super::health::{Fsyncs, encode_fsyncs};
+use crate::base::env::process::Process;
+use crate::state::origin::Traffic;
+
+/// The pings of one peer.
+#[derive(Clone, Debug)]
+struct Pings {
+    failures: u64,
+    round_trips: Histogram,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Peers {
+    pings: BTreeMap<NodeId, Pings>,
+    traffic: Arc<Traffic>,
+}
+
+/// What the node has measured of its peers.
+#[derive(Default)]
+pub(crate) struct EtcdMetrics(Mutex<Peers>);
+
+impl EtcdMetrics {
+    /// Names the current peers and the counters of their traffic. A former member leaves no series behind.
+    pub(crate) fn follow(&self, others: &[NodeId], traffic: Arc<Traffic>) {
+        let mut peers = self.0.lock();
+        peers.pings.retain(|node, _| others.contains(node));
+        peers.traffic = traffic;
+    }
+
+    /// Records the round-trip time of a ping, or `None` if it has failed.
+    pub(crate) fn ping(&self, node: NodeId, took: Option<Duration>) {
+        let mut peers = self.0.lock();
+        // As in etcd, the buckets span 0.1 ms to 3 s.
+        let first = || Pings { failures: 0, round_trips: Histogram::new(exponential_buckets(0.0001, 2.0, 16)) };
+        let pings = peers.pings.entry(node).or_insert_with(first);
+        match took {
+            Some(took) => pings.round_trips.observe(took.as_secs_f64()),
+            None => pings.failures += 1,
+        }
+    }
+
+    /// Renders the series in the Prometheus text format.
+    pub(crate) fn text(&self, fsyncs: Option<Fsyncs>, quota_bytes: Option<u64>) -> String {
+        let (peers, mut registry, mut text) = (self.0.lock().clone(), Registry::default(), String::new());
+        registry.register_collector(Box::new(Scrape { peers, fsyncs, quota_bytes, process: Process::now() }));
+        encode_registry(&mut text, &registry).expect("invariant: writing to a String does not fail");
+        Form::Text.write(text)
+    }
+}
+
+/// The values of one scrape.
+#[derive(Debug)]
+struct Scrape {
+    peers: Peers,
+    fsyncs: Option<Fsyncs>,
+    quota_bytes: Option<u64>,
+    process: Option<Process>,
+}
+
+fn gauge(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: u64) -> fmt::Result {
+    encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+fn counter(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: f64) -> fmt::Result {
+    encoder.encode_descriptor(name, help, None, MetricType::Counter)?.encode_counter::<NoLabelSet, _, u64>(&value, None)
+}
+
+impl Peers {
+    fn encode_all(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "Pings that another member did not answer";
+        let mut failures = encoder.encode_descriptor("etcd_network_peer_sent_failures", help, None, MetricType::Counter)?;
+        for (node, pings) in &self.pings {
+            let labels = [("To", node.to_string())];
+            failures.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&pings.failures, None)?;
+        }
+        let (name, help) = ("etcd_network_peer_round_trip_time_seconds", "Round-trip time of pings to another member");
+        let mut round_trips = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        for (node, pings) in &self.pings {
+            let labels = [("To", node.to_string())];
+            pings.round_trips.encode(round_trips.encode_family(&labels)?)?;
+        }
+        let (sent, received) = (self.traffic.sent_bytes.load(Relaxed), self.traffic.received_bytes.load(Relaxed));
+        counter(encoder, "etcd_network_peer_sent_bytes", "Bytes of Raft traffic sent to other members", sent as f64)?;
+        counter(encoder, "etcd_network_peer_received_bytes", "Bytes of Raft traffic from other members", received as f64)
+    }
+}
+
+impl Collector for Scrape {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let encoder = &mut encoder;
+        self.peers.encode_all(encoder)?;
+        if let Some(fsyncs) = &self.fsyncs {
+            encode_fsyncs(encoder, "etcd_disk_wal_fsync_duration", fsyncs)?;
+        }
+        if let Some(bytes) = self.quota_bytes {
+            gauge(encoder, "etcd_server_quota_backend_bytes", "The quota of the namespace", bytes)?;
+        }
+        let Some(process) = &self.process else { return Ok(()) };
+        gauge(encoder, "process_resident_memory_bytes", "Resident memory of the process", process.resident_bytes)?;
+        counter(encoder, "process_cpu_seconds", "Processor time of the process", process.cpu_seconds)?;
+        gauge(encoder, "process_open_fds", "Open files and connections of the process", process.open_files)?;
+        gauge(encoder, "process_max_fds", "The limit of open files and connections", process.open_files_max)
+    }
+}
