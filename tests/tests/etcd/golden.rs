@@ -16,7 +16,7 @@ use super::wire::{Etcd, from_wire, to_wire};
 const LOOSE: [&str; 8] = ["raftIndex", "raftTerm", "raftAppliedIndex", "dbSize", "dbSizeInUse", "leader", "version", "hash"];
 
 /// Removes the fields that identify the server, and replaces the `loose` fields with `~`.
-fn loosen(value: &mut Value, loose: &[&str]) {
+pub(super) fn loosen(value: &mut Value, loose: &[&str]) {
     if let Value::Object(fields) = value {
         fields.retain(|name, _| !["cluster_id", "member_id", "raft_term"].contains(&name.as_str()));
         fields.iter_mut().filter(|(name, _)| loose.contains(&name.as_str())).for_each(|(_, field)| *field = "~".into());
@@ -34,7 +34,7 @@ async fn request(addr: &str, method: &str, path: &str, body: String) -> http::Re
 }
 
 /// Reads the first `count` lines of a response body, which may be an endless stream.
-async fn lines(mut body: Incoming, count: usize) -> Vec<String> {
+pub(super) async fn lines(mut body: Incoming, count: usize) -> Vec<String> {
     let mut text = Vec::new();
     while text.iter().filter(|byte| **byte == b'\n').count() < count
         && let Some(frame) = body.frame().await

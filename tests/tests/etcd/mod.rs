@@ -1,19 +1,25 @@
 //! Tests the etcd front end through the real program. The simulator tests the watch guarantees under faults.
 //!
 //! ```text
-//!   wire      a gRPC client that takes and returns JSON
-//!   golden    responses recorded from a real etcd, over gRPC and over HTTP
-//!   rules     behaviour that other stores have got wrong; limits; lost leaders
-//!   memory    large calls under a memory budget
-//!   copies    the import, backups, and the namespace as Kontiki's own clients see it
+//!   wire        a gRPC client that takes and returns JSON
+//!   golden      responses recorded from a real etcd, over gRPC and over HTTP
+//!   gateway     generated requests in every spelling of JSON, and WebSockets
+//!   monitoring  etcd's series, the health checks, and who votes
+//!   snapshots   `etcdctl snapshot save`, and the restore of its file
+//!   rules       behaviour that other stores have got wrong; limits; lost leaders
+//!   memory      large calls under a memory budget
+//!   copies      the import, backups, and the namespace as Kontiki's own clients see it
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail as these do")]
 
 mod copies;
+mod gateway;
 mod golden;
 mod memory;
+mod monitoring;
 mod rules;
+mod snapshots;
 mod wire;
 
 use std::time::Duration;

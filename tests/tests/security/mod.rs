@@ -10,6 +10,7 @@
 //!   checks       who may compare the replicas
 //!   readmission  a removed node returns to a closed cluster
 //!   etcd         the etcd front end
+//!   etcd_front   its snapshots and WebSockets
 //!   files        the program, with certificates from openssl; a change of secret; a connection flood
 //!   settings     a setting that requests protection gets it, or is refused or reported
 //! ```
@@ -18,6 +19,7 @@
 
 mod checks;
 mod etcd;
+mod etcd_front;
 mod explanations;
 mod files;
 mod matrix;
