@@ -136,12 +136,16 @@ class Drill(ExitStack):
         rules = (ROOT / "deploy/prometheus/alerts.yml").read_text()
         rules = re.sub(r"\[\d+[mh]\]", f"[{RANGE}]", re.sub(r"for: \d+[mh]", "for: 4s", rules))
         (self.folder / "alerts.yml").write_text(rules)
-        job = {
+        job: dict[str, Any] = {
             "job_name": "kontiki",
             "static_configs": [{"targets": list(self.http.values())}],
             "scheme": "https",
             "tls_config": {"ca_file": "ca.crt", "cert_file": "prometheus.crt", "key_file": "prometheus.key"},
         }
+        self.scrape(job)
+
+    def scrape(self, job: dict[str, Any]) -> None:
+        """Starts Prometheus with one job, and with the rules in alerts.yml."""
         intervals = {"scrape_interval": "1s", "evaluation_interval": "1s"}
         config = {"global": intervals, "rule_files": ["alerts.yml"], "scrape_configs": [job]}
         (self.folder / "prometheus.yml").write_text(json.dumps(config))
