@@ -11,6 +11,7 @@
 //!   readmission  a removed node returns to a closed cluster
 //!   etcd         the etcd front end
 //!   passwords    etcd's passwords and roles; any certificate of an authority
+//!   etcd_front   its snapshots and WebSockets
 //!   files        the program, with certificates from openssl; a change of secret; a connection flood
 //!   settings     a setting that requests protection gets it, or is refused or reported
 //! ```
@@ -19,6 +20,7 @@
 
 mod checks;
 mod etcd;
+mod etcd_front;
 mod explanations;
 mod files;
 mod matrix;

@@ -83,8 +83,17 @@ fn announce_traces(diagnostics: &Diagnostics) {
 
 /// Rewrites an error from the node to name command-line flags instead of the library's option names.
 fn by_flags(error: Error) -> Failure {
-    const ETCD_FLAGS: &[&str] =
-        &["advertise", "namespace", "version", "progress_every", "compact_after", "max_txn_ops", "max_request_bytes", "token_ttl", "any_certificate"];
+    const ETCD_FLAGS: &[&str] = &[
+        "advertise",
+        "namespace",
+        "version",
+        "progress_every",
+        "compact_after",
+        "max_txn_ops",
+        "max_request_bytes",
+        "token_ttl",
+        "any_certificate",
+    ];
     let by_flag =
         |text: String, name: &&str| text.replace(&format!("etcd.{name}"), &format!("--etcd-{}", name.replace('_', "-")));
     let mut failure = Failure::from(error);
@@ -155,7 +164,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     };
     let console_hosts = settings.console_hosts.clone();
     let (backups, retention) = (settings.backups.clone(), settings.retention);
-    let mut builder = budgeted(&settings);
+    let mut builder = budgeted(&settings).etcd_snapshots(kontiki_backup::etcd_snapshot);
     if let Some(threshold) = settings.diagnostics.slow_call {
         builder = builder.slow_call(threshold);
     }

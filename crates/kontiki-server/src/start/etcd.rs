@@ -13,7 +13,7 @@ use tonic::transport::server::Connected as _;
 
 use super::sockets::acceptor;
 use crate::base::env::{Env, Listener};
-use crate::base::etcd::EtcdOptions;
+use crate::base::etcd::{EtcdOptions, WriteSnapshot};
 use crate::base::options::NodeOptions;
 use crate::services::etcd::{EtcdCaller, EtcdHost, EtcdLogins};
 use crate::state::this_node::ThisNode;
@@ -59,6 +59,7 @@ pub(super) fn start(
     options: &NodeOptions,
     this: &ThisNode,
     client: &Client,
+    snapshots: Option<WriteSnapshot>,
     (listeners, places): (Listeners, u64),
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
     let logins = Arc::new(EtcdLogins::new(&options.etcd));
@@ -70,7 +71,7 @@ pub(super) fn start(
     let guard = options.security.guard(env, this.identity().store, named, "h2,http/1.1")?;
     guard.iter().filter(|_| !etcd.is_tls13_only).for_each(|guard| guard.allow_tls12());
     let scheme = if guard.is_some() { "https" } else { "http" };
-    let (url, host) = (format!("{scheme}://{reached_at}"), EtcdHost(this.clone(), tuning(&etcd, scheme)));
+    let (url, host) = (format!("{scheme}://{reached_at}"), EtcdHost(this.clone(), tuning(&etcd, scheme), snapshots));
     tracing::info!(%url, namespace = etcd.namespace, "the node answers the clients of etcd");
     let (namespace, version, seed) = (etcd.namespace, etcd.version, env.seed.wrapping_add(this.incarnation().nonce));
     let settings =
