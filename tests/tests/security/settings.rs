@@ -37,7 +37,7 @@ async fn an_https_address_for_etcd_never_serves_plaintext() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_of_only_the_keys_says_that_the_protection_of_etcd_is_not_imported() {
+async fn an_import_says_that_the_protection_of_etcd_is_not_imported() {
     let (mut from, mut to, etcd) = (Cluster::prepare(1, Cuts::Even(1)), Cluster::prepare(1, Cuts::Even(1)), free_addr());
     let secret = shell(&to, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt").await.expect_ok();
     from.node(1).add("--etcd", &etcd);
@@ -51,11 +51,11 @@ async fn an_import_of_only_the_keys_says_that_the_protection_of_etcd_is_not_impo
         shell(&to, &format!("kontiki --secret-file secret -n {into} etcd import --once --from http://{etcd} {options}")).await
     };
     import("a", "--from-ca ca.crt").await.expect_failure(2, &["without TLS although --from-ca is given"]);
-    import("a", "--from-user root:pw --keys-only").await.expect_failure(0, &["passwords are not imported", "kontiki user grant"]);
+    import("a", "--from-user root:pw").await.expect_failure(0, &["passwords are not imported", "kontiki user grant"]);
     from.nodes()[0].says_often("has sent a password, which is not checked", 1).await;
 
     shell(&to, "kontiki --secret-file secret access open").await.expect_ok();
-    let said = import("b", "--from-user root:pw --keys-only").await;
+    let said = import("b", "--from-user root:pw").await;
     said.expect_failure(0, &["this cluster is open"]);
     let (warning, advice) = (said.out.find("this cluster is open"), said.out.find("switch its clients"));
     assert!(warning.is_some() && warning < advice, "{said:?}");

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki::access::Mode;
-use kontiki::{Certificates, Client, Dial, EtcdOptions, Pem, TcpDial};
+use kontiki::{Certificates, Client, Dial, ErrorKind, EtcdOptions, Pem, TcpDial};
 use kontiki_etcd::import::{self, Imported, Progress, Source, SourceOptions, Users};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -49,9 +49,9 @@ fn source(asked: &EtcdImport) -> Result<Source, Failure> {
     Ok(Source::new(&(Arc::new(TcpDial) as Arc<dyn Dial>), options)?)
 }
 
-/// Returns a warning that `--keys-only` imports no access control, if etcd is accessed with a password or a certificate.
+/// Returns a warning that access control is not imported, if etcd is accessed with a password or a certificate.
 async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'static str> {
-    if !asked.keys_only || (asked.from_cert.is_none() && asked.from_user.as_ref().is_none_or(String::is_empty)) {
+    if asked.from_cert.is_none() && asked.from_user.as_ref().is_none_or(String::is_empty) {
         return None;
     }
     // A node's status shows whether it requires authentication. A node that denies the request requires it too.
@@ -66,14 +66,20 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
     })
 }
 
-/// Copies etcd's users and roles, and protects the cluster if etcd is protected.
-async fn import_users(source: &mut Source, client: &Client, asked: &EtcdImport) -> Result<Users, Failure> {
+/// Copies etcd's users and roles, and protects the cluster if etcd requires passwords. Returns `None` if the caller may not
+/// change users, in which case the cluster is protected already.
+async fn import_users(source: &mut Source, client: &Client) -> Result<Option<Users>, Failure> {
     let users = Users::read(source).await?;
     let hashed = tokio::task::spawn_blocking(move || users.keep_password()).await;
     let users = hashed.map_err(|error| Failure::internal(format!("hashing the password: {error}")))??;
-    let copied = users.copy(source, client, asked.from_cert.is_some()).await;
-    copied.map_err(|error| Failure::from(error).with_advice("to import without users and protection, give --keys-only"))?;
-    Ok(users)
+    match users.copy(source, client).await {
+        Ok(()) => Ok(Some(users)),
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            say(&format!("kontiki: etcd's users and roles are not imported: {error}"));
+            Ok(None)
+        }
+        Err(error) => Err(Failure::from(error).with_advice("to import without users and protection, give --keys-only")),
+    }
 }
 
 /// Returns what the operator must know about the imported users before clients switch. `unset` are those without a password.
@@ -122,10 +128,10 @@ fn line(progress: &Progress, once: bool) -> (u8, String, Duration) {
 /// caught up.
 pub async fn import(client: &Client, namespace: Option<&str>, output: Output, asked: EtcdImport) -> Result<(), Stop> {
     let (mut source, name) = (source(&asked)?, namespace.map_or_else(|| EtcdOptions::default().namespace, str::to_owned));
-    let warning = protection_warning(client, &asked).await;
-    warning.iter().for_each(|warning| say(&format!("kontiki: {warning}")));
     let client = client.pin_namespace(&name).await?;
-    let mut users = if asked.keys_only { None } else { Some(import_users(&mut source, &client, &asked).await?) };
+    let mut users = if asked.keys_only { None } else { import_users(&mut source, &client).await? };
+    let warning = if users.as_ref().is_some_and(Users::has_auth) { None } else { protection_warning(&client, &asked).await };
+    warning.iter().for_each(|warning| say(&format!("kontiki: {warning}")));
     let mut unset = Vec::new();
     if let Some(users) = &users {
         unset = users.without_password(&client).await?;

@@ -1,7 +1,7 @@
 //! Imports etcd's users and roles. etcd does not reveal the hashes of passwords, so only the password with which the import has
 //! logged in comes along.
 //!
-//! **Invariant:** if etcd is protected, every member refuses strangers before the first key is copied.
+//! **Invariant:** if etcd's authentication is enabled, every member refuses strangers before the first key is copied.
 
 use kontiki_client::Client;
 use kontiki_types::access::{Mode, ROOT, Rules};
@@ -124,9 +124,9 @@ impl Users {
         Ok(self)
     }
 
-    /// Begins an import into the client's namespace, and copies the users and roles. If etcd requires a password, or
-    /// `has_certificate` says that it was called with one, the cluster is protected afterwards, or this fails.
-    pub async fn copy(&self, source: &mut Source, client: &Client, has_certificate: bool) -> Result<(), Error> {
+    /// Begins an import into the client's namespace, and copies the users and roles. If etcd requires a password, the cluster
+    /// is protected afterwards, or this fails.
+    pub async fn copy(&self, source: &mut Source, client: &Client) -> Result<(), Error> {
         let changes = if self.is_listed { self.logins.changes() } else { Vec::new() };
         // Find names and sizes that are not allowed before anything is changed.
         let (mut logins, mut rules) = (Logins::default(), Rules::default());
@@ -136,7 +136,7 @@ impl Users {
         }
         if logins.enabled {
             change(client, LoginChange::MayProtect).await?;
-        } else if self.logins.enabled || has_certificate {
+        } else if self.logins.enabled {
             self.check_protected(client).await?;
         }
         if changes.is_empty() {
@@ -157,7 +157,7 @@ impl Users {
         if has_logins || client.users().await?.mode == Mode::Closed {
             return Ok(());
         }
-        let or = if self.logins.enabled { ", or import as a user with the role root, which brings the users along" } else { "" };
+        let or = ", or import as a user with the role root, which brings the users along";
         let why = "etcd is protected, but this cluster is open, so every caller could read the keys";
         Err(Error::new(ErrorKind::Invalid, format!("{why}; close it first (`kontiki access close`){or}")))
     }
