@@ -42,11 +42,18 @@ pub struct Tuning {
     pub kept_revisions: Option<u64>,
     /// The URLs at which clients reach this front end besides [`Settings::url`].
     pub more_urls: Vec<String>,
+    /// If set, only the web pages of these origins may call this front end.
+    pub origins: Option<Vec<String>>,
 }
 
 /// etcd's defaults.
-static USUAL: Tuning =
-    Tuning { txn_ops_max: PINNED_OPS_MAX, request_bytes_max: 1536 * 1024, kept_revisions: None, more_urls: Vec::new() };
+static USUAL: Tuning = Tuning {
+    txn_ops_max: PINNED_OPS_MAX,
+    request_bytes_max: 1536 * 1024,
+    kept_revisions: None,
+    more_urls: Vec::new(),
+    origins: None,
+};
 
 impl Default for Tuning {
     fn default() -> Self {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use http::{Method, Request, Response, Version};
+use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -67,6 +67,9 @@ impl Connection {
         let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         if is_grpc && request.version() == Version::HTTP_2 {
             return Ok(grpc::answer(self, request).await);
+        }
+        if pages::is_from_foreign_page(request.headers(), self.current.host.tuning().origins.as_deref()) {
+            return Ok(pages::refusal(StatusCode::FORBIDDEN, "the origin of this web page is not listed in --etcd-cors"));
         }
         let response = if request.method() == Method::OPTIONS {
             Response::new(Body::empty())

@@ -139,6 +139,21 @@ async fn generated_requests_are_answered_as_by_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_the_pages_of_listed_origins_may_call() {
+    let fronts = Fronts::start(1, &[("--etcd-cors", "https://a.example/, HTTP://B.example:8080")]).await;
+    let status = async |method: &str, headers: Value| {
+        let case = json!({"method": method, "path": "/v3/kv/range", "headers": headers, "body": r#"{"key":"YQ=="}"#});
+        send(&fronts.at[0].addr, &case).await.status().as_u16()
+    };
+    assert_eq!(status("POST", json!({})).await, 200);
+    for (origin, expected) in [("https://a.example", 200), ("http://b.example:8080", 200), ("http://a.example", 403)] {
+        assert_eq!(status("POST", json!({"origin": origin})).await, expected, "{origin}");
+        assert_eq!(status("OPTIONS", json!({"origin": origin})).await, expected, "{origin}");
+    }
+    assert_eq!(status("GET", json!({"origin": "null", "connection": "upgrade", "upgrade": "websocket"})).await, 403);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_websocket_delivers_large_responses_whole_and_reports_that_its_node_stops() {
     let mut fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
     let etcd = fronts.at[0].clone();

@@ -64,6 +64,9 @@ pub struct ServerArgs {
     /// Oldest TLS version that etcd clients may use, 1.2 or 1.3; all other ports require 1.3 [default: 1.2]
     #[arg(long, env = "KONTIKI_ETCD_TLS_MIN_VERSION", hide_env_values = true, value_name = "VERSION")]
     pub etcd_tls_min_version: Option<String>,
+    /// Origins of the web pages that may call --etcd from a browser: URL,... or none [default: *, as in etcd]
+    #[arg(long, env = "KONTIKI_ETCD_CORS", hide_env_values = true, value_name = "ORIGINS")]
+    pub etcd_cors: Option<String>,
     /// Time after which the unused token of an etcd client expires [default: 5m]
     #[arg(long, env = "KONTIKI_ETCD_TOKEN_TTL", hide_env_values = true, value_name = "TIME")]
     pub etcd_token_ttl: Option<String>,

@@ -93,6 +93,7 @@ fn by_flags(error: Error) -> Failure {
         "max_request_bytes",
         "token_ttl",
         "any_certificate",
+        "cors",
     ];
     let by_flag =
         |text: String, name: &&str| text.replace(&format!("etcd.{name}"), &format!("--etcd-{}", name.replace('_', "-")));

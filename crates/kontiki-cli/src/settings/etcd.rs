@@ -45,7 +45,7 @@ fn listened(typed: &str, asks_for_tls: bool) -> Result<Vec<(String, bool)>, Stri
     items.iter().map(|item| Ok((addresses::listened(item, Some(PORT))?, asks_for_tls && !is_plain(item)))).collect()
 }
 
-/// Adds the limits on requests, history and TLS versions to the options.
+/// Adds the limits on requests, history, web pages and TLS versions to the options.
 pub(super) fn limits(
     mut etcd: EtcdOptions,
     args: &ServerArgs,
@@ -62,6 +62,11 @@ pub(super) fn limits(
     let request = one("etcd_max_request_bytes", &args.etcd_max_request_bytes, &file.etcd_max_request_bytes);
     if let Some(bytes) = read(request, amounts::bytes)? {
         etcd = etcd.max_request_bytes(usize::try_from(bytes).unwrap_or(usize::MAX));
+    }
+    let origins = from.several("etcd_cors", Vec::from_iter(args.etcd_cors.clone()), file.etcd_cors.clone());
+    let listed = |typed: &str| Ok(addresses::items(typed).filter(|item| *item != "none").map(str::to_owned).collect::<Vec<_>>());
+    if let Some(origins) = read(origins, listed)? {
+        etcd = etcd.allow_origins(origins);
     }
     let version = one("etcd_tls_min_version", &args.etcd_tls_min_version, &file.etcd_tls_min_version);
     Ok(if read(version, is_tls13)? == Some(true) { etcd.tls13_only() } else { etcd })

@@ -42,6 +42,8 @@ pub struct SettingsFile {
     pub etcd_max_request_bytes: Option<SettingValue>,
     #[serde(alias = "etcd-tls-min-version")]
     pub etcd_tls_min_version: Option<SettingValue>,
+    #[serde(alias = "etcd-cors")]
+    pub etcd_cors: Option<SettingList>,
     #[serde(alias = "etcd-token-ttl")]
     pub etcd_token_ttl: Option<SettingValue>,
     #[serde(alias = "etcd-any-password")]

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE,
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, ORIGIN,
     X_CONTENT_TYPE_OPTIONS,
 };
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use tonic::body::Body;
@@ -34,8 +34,14 @@ pub(super) fn refusal(status: StatusCode, text: &str) -> Response<Body> {
     response
 }
 
-/// Lets pages of any origin read a response, as etcd does by default. A browser then still withholds the responses to requests
-/// that it has made with its user's certificate.
+/// Returns whether the request comes from a web page whose origin is not among the allowed ones.
+pub(super) fn is_from_foreign_page(headers: &HeaderMap, allowed: Option<&[String]>) -> bool {
+    let (Some(allowed), Some(origin)) = (allowed, headers.get(ORIGIN)) else { return false };
+    !allowed.iter().any(|one| one.as_bytes().eq_ignore_ascii_case(origin.as_bytes()))
+}
+
+/// Lets the calling web page read a response. A browser then still withholds the responses to requests that it has made with its
+/// user's certificate.
 pub(super) fn for_any_origin(mut response: Response<Body>) -> Response<Body> {
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));

@@ -49,6 +49,7 @@ pub struct EtcdOptions {
     pub(crate) txn_ops_max: usize,
     pub(crate) request_bytes_max: usize,
     pub(crate) kept_revisions: Option<u64>,
+    pub(crate) origins: Option<Vec<String>>,
 }
 
 impl Default for EtcdOptions {
@@ -70,6 +71,7 @@ impl Default for EtcdOptions {
             txn_ops_max: PINNED_OPS_MAX,
             request_bytes_max: 1536 * 1024,
             kept_revisions: None,
+            origins: None,
         }
     }
 }
@@ -125,6 +127,14 @@ impl EtcdOptions {
         Self { kept_revisions: (count > 0).then_some(count), ..self }
     }
 
+    /// Refuses the requests that a browser makes for a web page, unless the page has one of these origins, such as
+    /// `https://admin.example.com`. The origin `*` stands for all, which is the default, as in etcd.
+    #[must_use]
+    pub fn allow_origins(self, origins: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let plain = origins.into_iter().map(|origin| origin.into().trim_end_matches('/').to_lowercase());
+        Self { origins: Some(plain.collect()), ..self }
+    }
+
     /// Returns each `host:port` to listen on, and whether it refuses plaintext.
     pub(crate) fn listens(&self) -> Vec<(&str, bool)> {
         let more = self.more_listen.iter().map(|addr| match of_https(addr) {
@@ -142,11 +152,14 @@ impl EtcdOptions {
         ];
         let numbers: Vec<_> = self.version.split('.').collect();
         let is_number = |number: &&str| (1..=4).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit());
+        let is_origin = |origin: &str| origin.split_once("://").is_some_and(|(_, host)| !host.is_empty() && !host.contains('/'));
         let wrong = if self.listen.is_some() && !cfg!(feature = "etcd") {
             "etcd.listen is set, and this program has no front end for etcd; build it with the feature `etcd` of kontiki"
                 .to_owned()
         } else if self.listen.is_none() && !self.more_listen.is_empty() {
             "etcd.listen is not set, but further addresses are; give it the first of them".to_owned()
+        } else if let Some(origin) = self.origins.iter().flatten().find(|origin| *origin != "*" && !is_origin(origin)) {
+            format!("etcd.cors has {origin:?}; give a scheme and a host without a path, such as https://admin.example.com")
         } else if self.txn_ops_max == 0 {
             "etcd.max_txn_ops is 0, which allows no transaction; give 1 or more".to_owned()
         } else if self.request_bytes_max < 1024 {

@@ -46,6 +46,7 @@ fn tuning(etcd: &EtcdOptions, scheme: &str) -> Tuning {
     tuning.txn_ops_max = at_most("the operations of an etcd transaction", etcd.txn_ops_max, PINNED_RAISED_OPS_MAX);
     tuning.request_bytes_max = at_most("the bytes of an etcd request", etcd.request_bytes_max, PINNED_RAISED_BYTES_MAX);
     tuning.kept_revisions = etcd.kept_revisions;
+    tuning.origins = etcd.origins.clone().filter(|origins| !origins.iter().any(|origin| origin == "*"));
     tuning.more_urls = etcd.more_advertise.iter().map(|addr| format!("{scheme}://{addr}")).collect();
     tuning
 }
