@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use kontiki_types::pinned::{Answer, Body, Call, Change, Freshness, Query, Revision};
+use kontiki_types::pinned::{Change, Revision};
 use kontiki_types::{CallError, Denial, Denied};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -83,7 +83,12 @@ impl Store {
         };
         let mut seen = VecDeque::new();
         loop {
+            let before = self.compacted();
             sleep(every).await;
+            // Another node or a client has compacted in this interval.
+            if age.is_zero() && self.compacted() > before {
+                continue;
+            }
             seen.push_back((Instant::now(), self.revision()));
             let old = seen.iter().take_while(|(at, _)| at.elapsed() >= age).count();
             let due = seen.drain(..old).next_back().map(|(_, revision)| revision.min(self.revision() - kept.unwrap_or(0)));

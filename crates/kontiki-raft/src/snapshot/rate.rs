@@ -23,6 +23,8 @@ pub(crate) const BESIDE_WRITES: u32 = 4;
 const TIMES_GROWTH: u64 = 4;
 /// How often the log's load is sampled.
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
+/// The longest pause after one chunk. A chunk with a very large row would otherwise silence the sender until the receiver gives up.
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// Clients count as writing if the log receives more than this many requests per `SAMPLE_EVERY`, that is, more than a hundred
 /// per second. Membership changes alone stay far below that.
 const QUIET_REQUESTS: u64 = 25;
@@ -81,7 +83,7 @@ impl Rate {
         let rate = if state.gives_way { part } else { self.bytes_per_second };
         let rate = if self.is_capped { rate } else { rate.max(state.growth.saturating_mul(TIMES_GROWTH)) };
         let at = state.free_at.map_or(now, |free| free.max(now));
-        state.free_at = Some(at + Duration::from_secs_f64(bytes as f64 / rate as f64));
+        state.free_at = Some(at + Duration::from_secs_f64(bytes as f64 / rate as f64).min(PAUSE_MAX));
         at
     }
 }

@@ -58,8 +58,10 @@ impl Admission {
 
     /// Admits a write with this payload size. A write that has only conditions still takes at least one byte of the limit.
     pub(crate) fn write(&self, size_bytes: usize) -> Result<SemaphorePermit<'_>, Retry> {
-        // Only a change to a pinned namespace can exceed `write_bytes_max`. It is admitted alone.
-        let permits = u32::try_from(size_bytes.min(self.options.write_bytes_max).max(1)).unwrap_or(u32::MAX);
+        // Only a change to a pinned namespace can be larger than a message. It leaves room, or small writes would keep it out.
+        let most = self.options.write_bytes_max;
+        let most = if size_bytes > kontiki_types::limits::MESSAGE_BYTES_MAX { most / 4 * 3 } else { most };
+        let permits = u32::try_from(size_bytes.min(most).max(1)).unwrap_or(u32::MAX);
         take(&self.write_bytes, permits, "bytes of concurrent writes", self.options.write_bytes_max)
     }
 

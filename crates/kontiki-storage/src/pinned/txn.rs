@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::iter;
 
 use bytes::Bytes;
-use kontiki_types::limits::PINNED_ANSWER_BYTES_MAX;
+use kontiki_types::limits::{MESSAGE_BYTES_MAX, PINNED_ANSWER_BYTES_MAX};
 use kontiki_types::pinned::{
     Compare, Delete, Event, Field, NO_LEASE, Op, OpReply, Order, Page, Pair, Put, Range, Refusal, Relation, Revision, Target,
     Txn, TxnReply,
 };
-use kontiki_types::{Fault, KeyRange};
+use kontiki_types::{Fault, KeyRange, Level};
 
 use super::history::RECENT_BYTES_MAX;
 use super::pairs::{Pairs, within};
@@ -54,8 +54,10 @@ struct Run<'a> {
     places: BTreeMap<Bytes, usize>,
     /// The bytes of the key-value pairs collected for the reply.
     bytes: usize,
-    /// The bytes of the key-value pairs that were deleted.
+    /// The bytes of the key-value pairs that were deleted or overwritten.
     deleted_bytes: usize,
+    /// Whether the transaction exceeds the default limits.
+    is_raised: bool,
 }
 
 /// Runs a transaction.
@@ -63,7 +65,8 @@ pub(crate) fn run(stage: &Stage<'_>, txn: &Txn) -> Result<TxnOutcome, Fault> {
     if let Err(refusal) = txn.check_raised() {
         return Ok(Err(refusal));
     }
-    let mut run = Run { stage, txn, events: Vec::new(), places: BTreeMap::new(), bytes: 0, deleted_bytes: 0 };
+    let is_raised = txn.level() >= Level::ETCD_LIMITS;
+    let mut run = Run { stage, txn, events: Vec::new(), places: BTreeMap::new(), bytes: 0, deleted_bytes: 0, is_raised };
     match run.block(0) {
         Ok(reply) => Ok(Ok((reply, run.events))),
         Err(Stop::Refused(refusal)) => Ok(Err(refusal)),
@@ -202,6 +205,15 @@ impl Run<'_> {
             modified,
         };
         let returned = before.filter(|_| put.with_previous).cloned();
+        let bytes = before.map_or(0, Pair::size_bytes);
+        // Within the default limits, the copies are bounded anyway, and replicas of every version must reach the same result.
+        if (put.with_previous || put.value.is_none()) && (self.is_raised || bytes > MESSAGE_BYTES_MAX) {
+            self.keep(bytes)?;
+        }
+        // As in a delete, the previous values are skipped once they exceed the event buffer.
+        self.deleted_bytes += bytes;
+        let is_kept = self.deleted_bytes <= RECENT_BYTES_MAX;
+        let previous = previous.map(|old| if is_kept { old } else { Pair::deleted(put.key.clone(), 0) });
         self.events.push(Event { pair, previous });
         Ok(OpReply::Put(modified, returned))
     }
