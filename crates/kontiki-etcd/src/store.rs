@@ -46,6 +46,8 @@ pub(crate) struct Store {
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     /// Cancelled when the node stops or the namespace is deleted.
     pub(crate) ended: CancellationToken,
+    /// The turns of snapshots. Each holds a page of keys, which the memory budget does not count.
+    pub(crate) snapshots: Arc<tokio::sync::Semaphore>,
     cluster_id: u64,
     member_id: AtomicU64,
     revision: AtomicI64,
@@ -75,6 +77,7 @@ impl Store {
             figures: Figures::default(),
             leader: watch::Sender::new(None),
             ended,
+            snapshots: Arc::new(tokio::sync::Semaphore::new(2)),
             cluster_id,
             member_id: AtomicU64::new(mixed(cluster_id.wrapping_add(node.0))),
             revision: AtomicI64::new(0),
@@ -148,6 +151,19 @@ impl Store {
 
     pub(crate) async fn change(&self, client: &Client, change: Change) -> Result<(Revision, Body), Status> {
         self.call(client, pinned::Call::Change(PinnedStep { request: None, change })).await
+    }
+
+    /// Fails during an import, which adds keys without advancing the revision. Only a change reveals that, so this proposes one
+    /// that is always rejected.
+    pub(crate) async fn check_not_importing(&self) -> Result<(), Status> {
+        let probe = pinned::Call::Change(PinnedStep { request: None, change: Change::Compact(-1) });
+        match self.ask(&self.client, probe, Some(CALL_TIMEOUT)).await {
+            Ok(Answer { body: Err(pinned::Refusal::Importing), .. }) => {
+                Err(Status::unavailable("kontiki: an import is under way or was interrupted, so keys may be missing"))
+            }
+            // A cluster that accepts no writes may still be readable.
+            _ => Ok(()),
+        }
     }
 
     /// Asks the nearest replica for its status, and records it in the figures. Returns the leader.

@@ -59,7 +59,10 @@ impl Checks {
             None => (READY, path.strip_prefix("/readyz")?),
         };
         if rest.is_empty() {
-            let excluded = values(query, "exclude");
+            let mut excluded = values(query, "exclude");
+            if values(query, "serializable").contains(&"true") {
+                excluded.push("linearizable_read");
+            }
             return Some(Self(all.iter().copied().filter(|(name, _)| !excluded.contains(name)).collect()));
         }
         all.iter().find(|(name, _)| rest.strip_prefix('/') == Some(*name)).map(|check| Self(vec![*check]))

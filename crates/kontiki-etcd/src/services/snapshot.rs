@@ -1,28 +1,55 @@
 //! `etcdserverpb.Maintenance/Snapshot`. The file is a Kontiki backup, whose format belongs to a higher layer, so the host writes
 //! it.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::timeout;
 use tonic::Status;
 
 use super::{Call, Messages, encoded};
-use crate::error::not_changed;
+use crate::error::{mixed_up, not_changed};
 use crate::pb::etcdserverpb as pb;
 use crate::store::SCAN_TIMEOUT;
 
 /// The maximum size of the piece in one response. It is far below the 4 MiB that many gRPC clients accept.
 const PIECE_BYTES_MAX: usize = 256 * 1024;
+/// How long a snapshot keeps its turn and its page of keys while the caller does not read.
+const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Streams the file with the caller's permissions, and no faster than the caller reads it.
 pub(super) fn snapshot(call: Call, _: BoxStream<'static, Result<pb::SnapshotRequest, Status>>) -> Messages {
-    match call.store.host.snapshot(call.client.with_timeout(SCAN_TIMEOUT), &call.store.settings.namespace) {
-        Some(file) => responses(file.map_err(not_changed).boxed()),
-        None => {
-            let why = "kontiki: this embedded node serves no snapshots; start it with `NodeBuilder::etcd_snapshots`";
-            stream::iter([Err(Status::unimplemented(why))]).boxed()
+    let store = call.store;
+    let Some(file) = store.host.snapshot(call.client.with_timeout(SCAN_TIMEOUT), &store.settings.namespace) else {
+        let why = "kontiki: this embedded node serves no snapshots; start it with `NodeBuilder::etcd_snapshots`";
+        return stream::iter([Err(Status::unimplemented(why))]).boxed();
+    };
+    let checked = async move {
+        let turn = store.snapshots.clone().acquire_owned().await.map_err(|_| mixed_up())?;
+        store.check_not_importing().await?;
+        Ok::<_, Status>(unless_stalled(responses(file.map_err(not_changed).boxed()), turn))
+    };
+    stream::once(checked).try_flatten().boxed()
+}
+
+/// Passes on the responses from a task that holds `turn`. A stream that nobody reads is not polled, so it could not end itself.
+fn unless_stalled(mut responses: Messages, turn: OwnedSemaphorePermit) -> Messages {
+    let (sender, mut receiver) = mpsc::channel(1);
+    let task = tokio::spawn(async move {
+        let _turn = turn;
+        let stalled = |_| Status::cancelled(format!("kontiki: the snapshot was not read for {} s", STALL_MAX.as_secs()));
+        while let Ok(room) = timeout(STALL_MAX, sender.reserve()).await.map_err(stalled)?
+            && let Some(response) = responses.try_next().await?
+        {
+            room.send(response);
         }
-    }
+        Ok::<_, Status>(())
+    });
+    let failure = stream::once(task).filter_map(async |ended| ended.unwrap_or_else(|_| Err(mixed_up())).err().map(Err));
+    stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(Ok).chain(failure).boxed()
 }
 
 /// Cuts a file into responses. Some clients stop at the first response without `remaining_bytes`. The file's size is not known in
@@ -52,6 +79,14 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_that_stops_reading_loses_its_turn_and_gets_an_error() {
+        let turns = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
+        let sent = unless_stalled(stream::repeat(Ok(Bytes::new())).boxed(), turns.clone().acquire_owned().await.unwrap());
+        assert!(timeout(2 * STALL_MAX, turns.acquire()).await.is_ok());
+        assert_eq!(sent.try_collect::<Vec<_>>().await.unwrap_err().code(), tonic::Code::Cancelled);
+    }
 
     #[test]
     fn only_the_last_response_says_that_nothing_remains() {
