@@ -159,7 +159,7 @@ pub trait Caller: Send + Sync + 'static {
     }
 
     /// Returns the user of a token that was sent on this connection, or `None` if the token is not valid.
-    fn with_token(&self, _token: &str) -> Option<Arc<dyn Caller>> {
+    fn with_token(&self, _token: &str, _may_be_expired: bool) -> Option<Arc<dyn Caller>> {
         None
     }
 

@@ -24,6 +24,9 @@ use crate::{KeyRange, NamespaceId, Reject, Version, key};
 
 /// The name of [`NamespaceId::DEFAULT`].
 pub const DEFAULT_NAME: &str = "default";
+/// The name of the namespace in which backup schedules hold their elections.
+#[doc(hidden)]
+pub const BACKUP_ELECTIONS: &str = "kontiki.backup-schedule";
 /// The id of the first namespace that is created.
 const FIRST: NamespaceId = NamespaceId(2);
 /// The `gone_at_ms` of an etcd-compatible namespace whose partition has not been created yet. Such a namespace counts as deleted,

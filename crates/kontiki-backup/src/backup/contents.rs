@@ -19,7 +19,7 @@ use crate::format::row::Pinned;
 use crate::report::{Reporter, show_bytes};
 
 /// The namespace in which schedules hold their elections. Its keys are leased, so it has nothing to back up.
-pub(crate) const ELECTIONS: &str = "kontiki.backup-schedule";
+pub(crate) const ELECTIONS: &str = kontiki_types::namespace::BACKUP_ELECTIONS;
 /// The prefix of all keys of those elections.
 pub(crate) const ELECTION_PREFIX: &str = "backups-";
 /// The number of namespaces whose snapshot versions are requested concurrently.

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
 use super::{Call, password};
-use crate::error::{etcd, failed, invalid, too_many_requests};
+use crate::error::{etcd, failed, invalid};
 use crate::pb::etcdserverpb::permission::Type;
 use crate::pb::etcdserverpb::{self as pb, ResponseHeader};
 
@@ -60,7 +60,8 @@ async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeade
 async fn hashing<T: Send + 'static>(call: &Call, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     let (sender, result) = oneshot::channel();
     call.caller.run_hashing(Box::new(move || drop(sender.send(work())))).await;
-    result.await.map_err(|_| too_many_requests())
+    // The Go client logs in before each stream, and closes a watch for good at any other code.
+    result.await.map_err(|_| Status::unavailable("kontiki: too many logins are waiting; try again"))
 }
 
 /// Returns what to store for a new password, which a request gives in plain text or hashed.

@@ -56,7 +56,9 @@ pub(super) fn identify(
 ) -> Result<Arc<dyn Caller>, Status> {
     let other = if has_auth {
         let invalid = || etcd(Code::Unauthenticated, "invalid auth token");
-        token_of(headers).map(|token| connection.with_token(token).ok_or_else(invalid)).transpose()?
+        // A client that only renews a lease never logs in again, and must not lose the lease when it reconnects.
+        let may_be_expired = method.ends_with("/LeaseKeepAlive");
+        token_of(headers).map(|token| connection.with_token(token, may_be_expired).ok_or_else(invalid)).transpose()?
     } else {
         connection.by_certificate().filter(|_| OF_THE_KEYS.iter().any(|start| method.starts_with(start)))
     };

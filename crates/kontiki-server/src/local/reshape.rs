@@ -27,11 +27,12 @@ impl Local {
         let mut own = reports::own(&self.this);
         // An open cluster lets everyone observe it, but etcd's passwords also protect the names of keys.
         if self.this.access().has_logins() && self.this.as_if_closed(&self.origin, Need::Observe).is_err() {
-            for figures in
-                own.iter_mut().filter(|report| report.descriptor.is_pinned()).filter_map(|report| report.figures.as_mut())
-            {
-                (figures.size_cut, figures.stored_cut, figures.calls_cut, figures.lease_cut) = (None, None, None, None);
-                figures.hot = None;
+            for report in own.iter_mut().filter(|report| report.descriptor.is_pinned()) {
+                report.finding.iter_mut().for_each(|finding| finding.span.clear());
+                if let Some(figures) = &mut report.figures {
+                    (figures.size_cut, figures.stored_cut, figures.calls_cut, figures.lease_cut) = (None, None, None, None);
+                    figures.hot = None;
+                }
             }
         }
         match settings {

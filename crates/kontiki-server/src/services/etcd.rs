@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use self::passwords::{HashQueue, Tokens};
+use self::passwords::{HashQueue, Tokens, signed_for};
 use super::metered::{Download, Upload, WhenFull};
 use super::names_caller;
 use crate::base::etcd::{EtcdOptions, WriteSnapshot};
@@ -153,6 +153,11 @@ impl EtcdCaller {
         Arc::new(Self { origin, lists: self.lists.clone(), ..own })
     }
 
+    /// Returns a caller with the permissions of `user`. This node vouches for the name, as an authority does in a certificate.
+    fn acting_for(&self, user: String) -> Arc<dyn Caller> {
+        self.acting(Origin::over(Link::new(&format!("{}:0", self.host()), Proof::of(access::Caller::Certified(vec![user])))))
+    }
+
     fn host(&self) -> &str {
         self.connection.link.as_ref().map_or("", |link| link.host.as_str())
     }
@@ -183,24 +188,26 @@ impl Caller for EtcdCaller {
         own.on_behalf(self.this.forwarded(&self.origin))
     }
 
-    fn with_token(&self, token: &str) -> Option<Arc<dyn Caller>> {
+    fn with_token(&self, token: &str, may_be_expired: bool) -> Option<Arc<dyn Caller>> {
         let (policy, now, mut verified) = (self.this.access().policy(), Instant::now(), self.verified.lock());
         let rules_version = policy.rules().head.version;
         let is_current = |last: &&Verified| last.rules_version == rules_version && now < last.until;
         if let Some(last) = verified.as_ref().filter(is_current).filter(|last| is_same_secret(token, &last.token)) {
             return Some(last.caller.clone());
         }
-        let user = self.logins.tokens.user_of(policy.logins(), token, self.this.wall_ms())?;
-        // This node vouches for the name, as an authority does for the name in a certificate.
-        let link = Link::new(&format!("{}:0", self.host()), Proof::of(access::Caller::Certified(vec![user])));
-        let (caller, until) = (self.acting(Origin::over(link)), now + self.logins.tokens.trusted_for());
+        let Some(user) = self.logins.tokens.user_of(policy.logins(), token, self.this.wall_ms()) else {
+            return signed_for(policy.logins(), token).filter(|_| may_be_expired).map(|(user, _)| self.acting_for(user));
+        };
+        let (caller, until) = (self.acting_for(user), now + self.logins.tokens.trusted_for());
         *verified = Some(Verified { token: token.to_owned(), rules_version, until, caller: caller.clone() });
         Some(caller)
     }
 
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
         let Proof { caller, until_ms, .. } = &self.connection.link.as_ref().filter(|_| self.logins.any_certificate)?.proof;
-        // A node has all rights anyway, unless it was removed.
+        // Outdated rules may not show that authentication has been enabled.
+        self.this.check_rules_age().ok()?;
+        // A node has all rights anyway.
         (until_ms.is_some() && !matches!(caller, access::Caller::Node { .. })).then(|| self.acting(Origin::EMBEDDED))
     }
 

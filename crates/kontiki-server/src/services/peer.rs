@@ -42,6 +42,11 @@ impl PeerService {
         Sender { this: self.this.clone(), origin }
     }
 
+    /// Authorizes a call again now that its body has arrived, because the rules may have changed since its headers were admitted.
+    fn check_node<T>(&self, request: &Request<T>, method: &'static str) -> Result<(), Status> {
+        self.this.authorize(&origin(request.extensions()), method, Need::Node).map_err(super::failed)
+    }
+
     fn check_cluster(&self, asked: &[u8]) -> Result<(), Status> {
         if asked != self.this.identity().cluster.0 {
             return Err(to_status(TransportError::refused(Refusal::Misdelivered, "the request is meant for another cluster")));
@@ -78,6 +83,7 @@ impl Peer for PeerService {
     }
 
     async fn open_replica(&self, request: Request<v1::OpenReplicaRequest>) -> Result<Response<v1::OpenReplicaResponse>, Status> {
+        self.check_node(&request, "Peer/OpenReplica")?;
         open(&self.this, request.into_inner()).await.map_err(to_status)?;
         Ok(Response::new(v1::OpenReplicaResponse {}))
     }
@@ -101,7 +107,10 @@ impl Peer for PeerService {
     }
 
     async fn rules(&self, request: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
-        let (asked, policy) = (request.into_inner(), self.this.access().policy());
+        // Take the rules first, so that they are never newer than those that admit the caller.
+        let policy = self.this.access().policy();
+        self.check_node(&request, "Peer/Rules")?;
+        let asked = request.into_inner();
         self.check_cluster(&asked.cluster_id)?;
         let is_newer = policy.rules().head.version > asked.known_version;
         Ok(Response::new(v1::RulesResponse { rules: if is_newer { policy.encode().into() } else { Bytes::new() } }))

@@ -3,7 +3,7 @@
 
 use super::policy::Need;
 use crate::logins::Logins;
-use crate::namespace::Namespaces;
+use crate::namespace::{BACKUP_ELECTIONS, Namespaces};
 use crate::{KeyRange, NamespaceId, PartitionId, Read};
 
 /// The protected ranges of internal keys. There are none while etcd's authentication is disabled.
@@ -13,7 +13,9 @@ pub(super) struct Protected(Vec<KeyRange>);
 impl Protected {
     pub(super) fn of(logins: &Logins, namespaces: &Namespaces) -> Self {
         let pinned = logins.pinned().iter().copied().filter(|id| !namespaces.is_gone(*id));
-        Self(pinned.chain([NamespaceId::SYSTEM]).filter(|_| logins.enabled).map(KeyRange::namespace).collect())
+        // Whoever holds the election key decides whether the protected keys are backed up.
+        let elections = namespaces.named(BACKUP_ELECTIONS).map(|found| found.id);
+        Self(pinned.chain(elections).chain([NamespaceId::SYSTEM]).filter(|_| logins.enabled).map(KeyRange::namespace).collect())
     }
 
     fn has(&self, key: &[u8]) -> bool {

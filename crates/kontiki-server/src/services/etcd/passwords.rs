@@ -48,6 +48,12 @@ impl HashQueue {
     }
 }
 
+/// Returns the user of a genuine token whose password has not changed, and when the token was issued.
+pub(super) fn signed_for(logins: &Logins, token: &str) -> Option<(String, u64)> {
+    let stamp_of = |user: &str| logins.accounts.get(user).filter(|_| logins.enabled).map(|account| account.stamp);
+    login::verify(logins.token_key(), token, stamp_of)
+}
+
 /// Verifies tokens. As in etcd, a token expires at a node once it has not been used there for its TTL.
 pub(super) struct Tokens {
     ttl_ms: u64,
@@ -74,8 +80,7 @@ impl Tokens {
 
     /// Returns the user of a valid token, and restarts the token's TTL.
     pub(super) fn user_of(&self, logins: &Logins, token: &str, now_ms: u64) -> Option<String> {
-        let stamp_of = |user: &str| logins.accounts.get(user).filter(|_| logins.enabled).map(|account| account.stamp);
-        let (user, issued_ms) = login::verify(logins.token_key(), token, stamp_of)?;
+        let (user, issued_ms) = signed_for(logins, token)?;
         let (mut used, is_live) = (self.used.lock(), |at_ms: u64| now_ms.saturating_sub(at_ms) <= self.ttl_ms);
         if !is_live(used.at_ms.get(token).copied().unwrap_or(issued_ms).max(issued_ms)) {
             return None;

@@ -157,7 +157,9 @@ impl ThisNode {
     ) {
         let host = origin.link.as_ref().map_or("(this process)", |link| &link.host);
         if is_enforced {
-            self.metrics().refusal(user, method, denied.reason);
+            // A failed login has proved no name, and the metrics may be public.
+            let label = if method.ends_with("/Authenticate") { ANONYMOUS } else { user };
+            self.metrics().refusal(label, method, denied.reason);
             let is_unknown = denied.reason == Denial::Unauthenticated || method.starts_with("Peer");
             if let Some(link) = origin.link.as_ref().filter(|_| is_unknown && (origin.on_behalf.is_none() || *by_forwarder))
                 && (link.proof.flaw.is_some() || link.proof.until_ms.is_some())
@@ -176,7 +178,7 @@ impl ThisNode {
     #[cfg(feature = "etcd")]
     pub(crate) fn count_failed_login(&self, origin: &Origin, user: &str) {
         let denied = Denial::Unauthenticated.because("the user name or the password is wrong");
-        // A stranger chooses the name, so only that of an account may become a label.
+        // A stranger chooses the name, so only that of an account is recorded.
         let user = if self.access().policy().logins().accounts.contains_key(user) { user } else { ANONYMOUS };
         self.count(origin, "etcdserverpb.Auth/Authenticate", &Forbidden { user, denied, by_forwarder: false }, true);
     }
@@ -251,7 +253,7 @@ impl ThisNode {
         self.access().confirmed_ago()
     }
 
-    fn check_rules_age(&self) -> Result<(), CallError> {
+    pub(crate) fn check_rules_age(&self) -> Result<(), CallError> {
         let Some(most) = self.access().rules_max_age else { return Ok(()) };
         let is_young = |age: Option<Duration>| age.is_some_and(|age| age <= most);
         if is_young(self.access().confirmed_ago()) || is_young(self.rules_age()) {
