@@ -193,7 +193,6 @@ impl Manifest {
     }
 
     /// Returns etcd's accounts and roles.
-    #[cfg_attr(not(any(test, feature = "rocksdb")), expect(dead_code, reason = "only a new cluster gets the users"))]
     pub(crate) fn logins(&self) -> Logins {
         self.logins.as_ref().map(Logins::from).unwrap_or_default()
     }

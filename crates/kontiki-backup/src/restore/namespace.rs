@@ -7,8 +7,9 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use futures::future::BoxFuture;
 use kontiki_client::Client;
+use kontiki_types::access::Mode;
 use kontiki_types::namespace::{DEFAULT_NAME, Namespace, NamespaceChange, Selection, check_name};
-use kontiki_types::{Error, ErrorKind, NodeId};
+use kontiki_types::{Error, ErrorKind, Level, NodeId};
 
 use super::replaced::Replaced;
 use super::{Restore, send};
@@ -59,6 +60,18 @@ pub struct RestoredNamespace {
     pub unconfirmed: Vec<NodeId>,
 }
 
+/// Checks that the cluster refuses strangers the keys of a pinned namespace.
+async fn check_protected(client: &Client) -> Result<(), Error> {
+    let level = client.refresh_map().await?.level;
+    if (level >= Level::LOGINS && client.logins().await?.enabled) || client.users().await?.mode == Mode::Closed {
+        return Ok(());
+    }
+    Err(usage(
+        "etcd's passwords protect the keys of this backup, but every caller could read them in this cluster; run `etcdctl auth \
+         enable` or `kontiki access close` first, or restore the backup with its users as a new cluster",
+    ))
+}
+
 impl Restore {
     /// Restores one namespace of the backup as the new namespace `name` of the client's cluster.
     pub fn into_namespace(self, client: &Client, name: impl Into<String>) -> NamespaceRestore {
@@ -92,6 +105,9 @@ impl NamespaceRestore {
         let (backup, mut pinned) = (Summary::of(&newest.dir, &newest.manifest), newest.manifest.pinned());
         let source = choose(newest.manifest.namespaces(), source.as_deref())?;
         pinned.retain(|id, _| *id == source.id);
+        if !pinned.is_empty() && newest.manifest.logins().enabled {
+            check_protected(client).await?;
+        }
         let (draft, replaced) = prepare(client, &name, replace, &mut pinned).await?;
         let target = match create(client, &draft, !pinned.is_empty()).await {
             Ok(target) => target,

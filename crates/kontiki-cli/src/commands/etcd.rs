@@ -66,19 +66,20 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
     })
 }
 
-/// Copies etcd's users and roles, and protects the cluster if etcd requires passwords. Returns `None` if the caller may not
-/// change users, in which case the cluster is protected already.
+/// Copies etcd's users and roles, and protects the cluster if etcd requires passwords. Returns `None` if they may not be
+/// copied, and the keys are as protected as in etcd without them.
 async fn import_users(source: &mut Source, client: &Client) -> Result<Option<Users>, Failure> {
     let users = Users::read(source).await?;
     let hashed = tokio::task::spawn_blocking(move || users.keep_password()).await;
     let users = hashed.map_err(|error| Failure::internal(format!("hashing the password: {error}")))??;
+    let advised = |error| Failure::from(error).with_advice("to import without users and protection, give --keys-only");
     match users.copy(source, client).await {
         Ok(()) => Ok(Some(users)),
         Err(error) if error.kind() == ErrorKind::Denied => {
             say(&format!("kontiki: etcd's users and roles are not imported: {error}"));
-            Ok(None)
+            users.check_protected(client).await.map(|()| None).map_err(advised)
         }
-        Err(error) => Err(Failure::from(error).with_advice("to import without users and protection, give --keys-only")),
+        Err(error) => Err(advised(error)),
     }
 }
 

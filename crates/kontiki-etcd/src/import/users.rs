@@ -6,7 +6,9 @@
 use kontiki_client::Client;
 use kontiki_types::access::{Mode, ROOT, Rules};
 use kontiki_types::logins::{LoginChange, Logins, Password};
-use kontiki_types::{Error, ErrorKind, Level};
+use kontiki_types::namespace::Selection;
+use kontiki_types::pinned::{Call, Freshness, Query};
+use kontiki_types::{Descriptor, Error, ErrorKind, Level, key};
 use tonic::{Code, Status};
 
 use super::{ALL, RANGE, Source, Target};
@@ -97,6 +99,24 @@ async fn change(client: &Client, change: LoginChange) -> Result<(), Error> {
     }
 }
 
+/// Checks that no other pinned namespace is in use, because users and roles apply in all of them.
+async fn check_sole_store(client: &Client) -> Result<(), Error> {
+    let map = client.refresh_map().await?;
+    for other in client.list_namespaces(Selection::All).await?.namespaces {
+        let is_pinned = map.lookup(&key::internal(other.id, b"")).is_some_and(Descriptor::is_pinned);
+        if !is_pinned || other.id == client.namespace_id() || other.gone_at_ms.is_some() {
+            continue;
+        }
+        if client.namespace_of(&other).pinned(Call::Query(Query::Members, Freshness::Linearizable)).await?.revision > 1 {
+            return Err(Error::new(
+                ErrorKind::Denied,
+                format!("they would also apply to the keys of the namespace {}", other.name),
+            ));
+        }
+    }
+    Ok(())
+}
+
 impl Users {
     /// Reads the users and roles of an etcd, as far as it shows them.
     pub async fn read(source: &mut Source) -> Result<Self, Error> {
@@ -134,13 +154,12 @@ impl Users {
             one.apply(&mut logins, &mut rules, [0; 32])
                 .map_err(|reject| Error::new(ErrorKind::Invalid, format!("cannot {one}: {reject}")))?;
         }
+        if changes.is_empty() {
+            return self.check_protected(client).await;
+        }
+        check_sole_store(client).await?;
         if logins.enabled {
             change(client, LoginChange::MayProtect).await?;
-        } else if self.logins.enabled {
-            self.check_protected(client).await?;
-        }
-        if changes.is_empty() {
-            return Ok(());
         }
         // A namespace that is in use refuses this, and its clients must not be locked out by an import that cannot succeed.
         let pb::ResponseHeader { cluster_id, revision, .. } = header(source).await?;
@@ -151,13 +170,16 @@ impl Users {
         Ok(())
     }
 
-    /// Checks that the cluster already refuses strangers.
-    async fn check_protected(&self, client: &Client) -> Result<(), Error> {
+    /// Checks that the cluster already refuses strangers, if etcd does.
+    pub async fn check_protected(&self, client: &Client) -> Result<(), Error> {
+        if !self.logins.enabled {
+            return Ok(());
+        }
         let has_logins = client.refresh_map().await?.level >= Level::LOGINS && client.logins().await?.enabled;
         if has_logins || client.users().await?.mode == Mode::Closed {
             return Ok(());
         }
-        let or = ", or import as a user with the role root, which brings the users along";
+        let or = if self.is_listed { "" } else { ", or import as a user with the role root, which brings the users along" };
         let why = "etcd is protected, but this cluster is open, so every caller could read the keys";
         Err(Error::new(ErrorKind::Invalid, format!("{why}; close it first (`kontiki access close`){or}")))
     }
