@@ -113,3 +113,36 @@ async fn any_password_gets_a_token_only_until_authentication_is_enabled() {
     assert_eq!(anyone.call("KV.Range", json!({ "key": "a" })).await.unwrap_err()["code"], 16);
     assert_eq!(anyone.call("Auth.Authenticate", json!({ "name": "root", "password": "whatever" })).await.unwrap_err()["code"], 3);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_token_renews_leases_and_nothing_else() {
+    let fronts = Fronts::start(1, &[("--etcd-token-ttl", "2s")]).await;
+    let etcd = &fronts.at[0];
+    let lease = etcd.ok("Lease.LeaseGrant", json!({ "TTL": 600 })).await["ID"].clone();
+    etcd.add_root_and_app().await;
+    etcd.ok("Auth.AuthEnable", json!({})).await;
+    let app = etcd.login("app", "apppw").await;
+    // Any use of the token would restart its TTL, so its expiry cannot be polled.
+    tokio::time::sleep(std::time::Duration::from_millis(2100)).await;
+    let mut renewals = app.open("Lease.LeaseKeepAlive", Some(json!({ "ID": lease }))).await.unwrap();
+    assert_eq!(renewals.next().await.unwrap()["TTL"], "600");
+    assert_eq!(app.call("KV.Range", json!({ "key": "app/1" })).await.unwrap_err()["code"], 16);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_for_the_rules_that_began_before_auth_enable_gets_no_secrets() {
+    use kontiki_proto::v1::{RulesRequest, RulesResponse};
+    let fronts = Fronts::start(1, &[]).await;
+    let cluster = fronts.cluster.client().await.cluster().unwrap();
+    let mut grpc = tonic::client::Grpc::new(Etcd::new(&fronts.cluster.addrs()[0]).channel);
+    grpc.ready().await.unwrap();
+    let etcd = fronts.at[0].clone();
+    let late_body = futures::stream::once(async move {
+        etcd.add_root_and_app().await;
+        etcd.ok("Auth.AuthEnable", json!({})).await;
+        RulesRequest { cluster_id: cluster.0.to_vec().into(), known_version: 0 }
+    });
+    let (path, codec) = ("/kontiki.v1.Peer/Rules".parse().unwrap(), tonic_prost::ProstCodec::<_, RulesResponse>::default());
+    let refused = grpc.client_streaming(tonic::Request::new(late_body), path, codec).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::Unauthenticated, "{refused}");
+}

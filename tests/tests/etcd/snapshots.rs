@@ -16,7 +16,11 @@ async fn begin(etcd: &Etcd) -> Result<(SnapshotResponse, Streaming<SnapshotRespo
     let (mut grpc, path) = (Grpc::new(etcd.channel.clone()), "/etcdserverpb.Maintenance/Snapshot".parse().unwrap());
     grpc.ready().await.unwrap();
     let codec = ProstCodec::<SnapshotRequest, SnapshotResponse>::default();
-    let mut responses = grpc.server_streaming(Request::new(SnapshotRequest {}), path, codec).await?.into_inner();
+    let mut request = Request::new(SnapshotRequest {});
+    if let Some(token) = &etcd.token {
+        request.metadata_mut().insert("token", token.parse().unwrap());
+    }
+    let mut responses = grpc.server_streaming(request, path, codec).await?.into_inner();
     Ok((responses.message().await?.unwrap(), responses))
 }
 
@@ -81,4 +85,36 @@ async fn a_snapshot_holds_one_revision_and_is_read_no_faster_than_its_caller_tak
     etcd.ok("KV.Compact", json!({ "revision": deleted })).await;
     let failed = finish(second).await.map(|file| file.len()).unwrap_err();
     assert!(failed.message().contains("was compacted during the backup"), "{failed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_snapshot_is_taken_of_an_unfinished_import() {
+    use kontiki_types::pinned::{Call, Change, Import, PinnedStep};
+    let fronts = Fronts::start(1, &[]).await;
+    let client = fronts.cluster.client().await.namespace("etcd").await.unwrap();
+    let change = Change::Import(Import::Begin { source: 7, revision: 5 });
+    client.pinned(Call::Change(PinnedStep { request: None, change })).await.unwrap().body.unwrap();
+    let refused = begin(&fronts.at[0]).await.err().unwrap();
+    assert!(refused.code() == Code::Unavailable && refused.message().contains("an import is under way"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_that_passwords_protect_do_not_move_into_an_open_cluster() {
+    let (from, to) = tokio::join!(Fronts::start(1, &[]), Fronts::start(1, &[]));
+    let (folder, addrs) = (tempfile::tempdir().unwrap(), to.cluster.addrs());
+    from.at[0].add_root_and_app().await;
+    from.at[0].ok("Auth.AuthEnable", json!({})).await;
+    let root = from.at[0].login("root", "rootpw").await;
+    root.put("app/1", "secret").await;
+    let file = folder.path().join("etcd.db").to_string_lossy().into_owned();
+    std::fs::write(&file, finish(begin(&root).await.unwrap()).await.unwrap()).unwrap();
+    let restored = program::run_at(&addrs, &["restore", "--from", &file, "--into", "copy"]).await;
+    restored.expect_failure(2, &["every caller could read them"]);
+
+    // The users of a second etcd would get rights in the first.
+    to.at[0].put("app/1", "of the first").await;
+    let url = format!("http://{}", from.at[0].addr);
+    let import = ["-n", "second", "etcd", "import", "--once", "--from", &url, "--from-user", "root:rootpw"];
+    program::run_at(&addrs, &import).await.expect_failure(2, &["the keys of the namespace etcd", "--keys-only"]);
+    assert_eq!(to.at[0].all().await["count"], "1");
 }
