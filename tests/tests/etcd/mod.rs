@@ -67,7 +67,10 @@ impl Fronts {
 }
 
 async fn healthy(etcd: &Etcd) {
-    until("the front end is healthy", async || processes::get(&etcd.addr, "/health").await.is_ok_and(|page| page.0 == 200)).await;
+    until("the front end is healthy", async || {
+        processes::get(&etcd.addr, "/health?exclude=NOSPACE").await.is_ok_and(|page| page.0 == 200)
+    })
+    .await;
 }
 
 /// Polls until `is_so` returns true.

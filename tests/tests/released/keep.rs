@@ -104,7 +104,12 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_pinned {
         pinned::end(&client).await;
     }
+    let has_logins = level >= Level::LOGINS;
+    if has_logins {
+        pinned::logins(&client).await;
+    }
     let mut left = Left {
+        has_logins,
         has_ends,
         has_namespaces,
         has_pinned,

@@ -74,6 +74,9 @@ pub(crate) struct Left {
     /// The address that [`membership`] has readmitted, if it ran after [`reshape`].
     #[serde(default)]
     pub(crate) readmitted: Option<String>,
+    /// Whether [`super::pinned::logins`] ran before the incremental backup.
+    #[serde(default)]
+    pub(crate) has_logins: bool,
 }
 
 /// A request that has received a response, and is repeated later.
@@ -171,6 +174,7 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         has_reasons: false,
         is_checked: false,
         readmitted: None,
+        has_logins: false,
     }
 }
 
@@ -411,6 +415,9 @@ impl Left {
         }
         if self.has_pinned {
             super::pinned::is_in(client, false).await;
+        }
+        if self.has_logins {
+            super::pinned::has_logins(client).await;
         }
         if self.has_revoked {
             assert_eq!(client.revoked_node_keys().await.expect("listed"), revoked());

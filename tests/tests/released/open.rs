@@ -98,6 +98,7 @@ async fn has_its_user(node: &Node, left: &Left) {
     let kept = client.users().await.expect("listed").users.remove("kept").expect("the user");
     assert_eq!((kept.keys.len(), kept.grants), (1, vec![Right::Read.on_prefix("a/")]));
     let before = 1 + 6 * u64::from(left.has_namespaces) + 2 * u64::from(left.has_pinned) + 3 * u64::from(left.has_successor);
+    let before = before + 3 * u64::from(left.has_logins);
     let rows: Vec<_> = client.audit(before, false).map_ok(|row| row.change).try_collect().await.expect("read");
     let mut expected = vec!["grant read on `a/` to kept"];
     if left.has_reasons {
@@ -190,6 +191,9 @@ async fn holds_the_rows(data: &Path, left: &Left) {
     }
     if left.has_pinned {
         super::pinned::is_in(&node.client().with_timeout(DEADLINE), true).await;
+    }
+    if left.has_logins {
+        super::pinned::has_logins(&node.client().with_timeout(DEADLINE)).await;
     }
     if left.has_revoked {
         assert_eq!(node.client().with_timeout(DEADLINE).revoked_node_keys().await.expect("listed"), left::revoked());

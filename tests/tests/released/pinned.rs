@@ -4,7 +4,8 @@
 use kontiki::pinned::{
     Answer, Body, Call, Change, Delete, Freshness, History, Member, Op, PinnedStep, Put, Query, Range, Refusal,
 };
-use kontiki::{Client, KeyRange};
+use kontiki::{Client, KeyRange, NamespaceChange, QuotaChange};
+use kontiki_types::logins::{LoginChange, Password, Permission};
 
 const NAME: &str = "pinned";
 const LEASE: i64 = -5;
@@ -59,4 +60,31 @@ pub(crate) async fn is_in(client: &Client, is_copy: bool) {
     assert_eq!(history(2).await, Err(Refusal::Compacted));
     assert_eq!(ask(Query::Leases).await.body, Ok(Body::Leases(vec![LEASE])));
     assert_eq!(ask(Query::Members).await.body, Ok(Body::Members(vec![member()])));
+}
+
+fn permissions() -> Vec<Permission> {
+    vec![Permission::new(b"a", b"b", true, false)]
+}
+
+fn password() -> Password {
+    Password::Bcrypt(format!("$2b$10${}", ".".repeat(53)))
+}
+
+/// Adds a role, an account, and a quota that counts history. Needs cluster level 16, and makes three audit rows.
+pub(crate) async fn logins(client: &Client) {
+    let (role, roles) = ("reader".to_owned(), ["reader".to_owned()].into());
+    client.change_logins(LoginChange::SetRole { role, permissions: permissions() }).await.expect("set");
+    client.change_logins(LoginChange::SetAccount { user: "Ann".to_owned(), password: password(), roles }).await.expect("set");
+    let quotas = QuotaChange::default().total_bytes(1 << 30);
+    client.change_namespace(NamespaceChange::SetQuotas { name: NAME.to_owned(), quotas }).await.expect("set");
+}
+
+/// Checks the effects of [`logins`].
+pub(crate) async fn has_logins(client: &Client) {
+    let found = client.logins().await.expect("read");
+    let account = &found.accounts["Ann"];
+    assert_eq!((&found.roles["reader"], &account.password), (&permissions(), &password()));
+    assert!(account.roles.contains("reader"));
+    let all = client.namespaces().await.expect("listed").namespaces;
+    assert_eq!(all.iter().find(|one| one.name == NAME).expect("it is there").quotas.total_bytes, 1 << 30);
 }

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -22,6 +23,8 @@ use crate::services::{self, Handler, Handling, METHODS, Messages};
 
 /// The prefixes of paths that etcd serves but this gateway does not implement.
 const UNANSWERED: [&str; 2] = ["maintenance/hash", "maintenance/downgrade"];
+/// How long a refusal waits for the end of its request. The request of a stream may never end.
+const DISCARD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Marks a request whose body ends only with its connection.
 #[derive(Clone, Copy)]
@@ -91,11 +94,14 @@ async fn call(
     let needs_leader = request.headers().get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
     let timeout = services::stated_timeout(request.headers());
     let (head, body) = request.into_parts();
-    let call = connection
-        .current
-        .begin(connection.caller.clone(), method.name, needs_leader, &head.headers)
-        .await?
-        .with_timeout(timeout);
+    let call = match connection.current.begin(connection.caller.clone(), method.name, needs_leader, &head.headers).await {
+        Ok(call) => call.with_timeout(timeout),
+        Err(refused) if is_endless => return Err(refused),
+        Err(refused) => {
+            discard(body).await;
+            return Err(refused);
+        }
+    };
     let kinds = json::method(method.name).ok_or_else(mixed_up)?;
     let is_stream = method.handler.is_stream();
     let (body, meter) = connection.metered(is_stream, body, false);
@@ -125,6 +131,13 @@ async fn call(
             Ok(Body::new(StreamBody::new(until_error)))
         }
     }
+}
+
+/// Briefly reads the body of a refused request. An unread body resets the stream or the connection, and clients such as curl
+/// then report that instead of the response.
+async fn discard(mut body: Body) {
+    let reading = async { while let Some(Ok(_)) = body.frame().await {} };
+    let _ = tokio::time::timeout(DISCARD_TIMEOUT, reading).await;
 }
 
 /// Ends the requests of a stream at the first malformed one. As in etcd, the earlier requests are still served.

@@ -1,3 +1,5 @@
+//! Tests the changes of etcd's accounts and roles, and their stored records.
+
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
