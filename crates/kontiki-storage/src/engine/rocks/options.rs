@@ -24,9 +24,6 @@ const SHARD_BITS_MAX: u32 = 6;
 /// RocksDB's default window size, and zstd's fastest non-negative level.
 const ZSTD_WINDOW_BITS: i32 = -14;
 const ZSTD_LEVEL: i32 = 1;
-/// The number of threads that compress and write the blocks of a bulk load's table, while the caller's thread builds the next
-/// ones.
-const LOAD_THREADS: i32 = 2;
 
 /// - `avoid_flush_during_shutdown` makes a dropped engine lose exactly its unflushed writes, like a power failure, so that no
 ///   test or user can rely on a clean shutdown.
@@ -73,23 +70,12 @@ pub(super) fn compaction_threads(options: &RocksOptions) -> u32 {
 }
 
 /// Returns the options for table files that are written externally and then ingested. They use cheap compression
-/// throughout, because they are written while a replica catches up, and compaction rewrites them later.
+/// throughout, because a replica that catches up or a restore is waiting for them.
 pub(super) fn staged_tables(database: &Options) -> Options {
     let mut options = database.clone();
     options.set_bottommost_compression_type(DBCompressionType::Lz4);
     // Disable the last level's compression options: given a compression level, RocksDB uses the slow variant of LZ4.
     options.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, false);
-    options
-}
-
-/// Returns the options for the table files of a bulk load. They go straight to the last level and stay there, so they use its
-/// compression.
-pub(super) fn loaded_tables(database: &Options) -> Options {
-    let mut options = database.clone();
-    // Only the general compression options have a setter for threads. They apply if those of the last level are disabled.
-    options.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, false);
-    options.set_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0);
-    options.set_compression_options_parallel_threads(LOAD_THREADS);
     options
 }
 

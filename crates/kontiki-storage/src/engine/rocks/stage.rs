@@ -43,9 +43,6 @@ const DIRECTORY: &str = "staging";
 /// The options for writing staged tables. No engine option affects the layout of a table.
 static TABLE_OPTIONS: LazyLock<Result<Options, rocksdb::Error>> =
     LazyLock::new(|| options::database(&RocksOptions::default()).map(|database| options::staged_tables(&database)));
-/// The options for writing the tables of a bulk load.
-static LOADED_TABLE_OPTIONS: LazyLock<Result<Options, rocksdb::Error>> =
-    LazyLock::new(|| options::database(&RocksOptions::default()).map(|database| options::loaded_tables(&database)));
 
 /// A staging area: the table files that will be ingested together.
 pub(super) struct RocksStage {
@@ -162,8 +159,7 @@ impl RocksStage {
 
 impl Table {
     fn create(path: PathBuf, is_load: bool) -> Result<Self, Fault> {
-        let options = if is_load { &*LOADED_TABLE_OPTIONS } else { &*TABLE_OPTIONS };
-        let options = options.as_ref().map_err(|error| write_fault(&path, error.clone()))?;
+        let options = TABLE_OPTIONS.as_ref().map_err(|error| write_fault(&path, error.clone()))?;
         let writer = SstFileWriter::create(options);
         writer.open(&path).map_err(|error| write_fault(&path, error))?;
         Ok(Self { path, writer, row_bytes: 0, is_load })
