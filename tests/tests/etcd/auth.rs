@@ -127,6 +127,9 @@ async fn an_expired_token_renews_leases_and_nothing_else() {
     let mut renewals = app.open("Lease.LeaseKeepAlive", Some(json!({ "ID": lease }))).await.unwrap();
     assert_eq!(renewals.next().await.unwrap()["TTL"], "600");
     assert_eq!(app.call("KV.Range", json!({ "key": "app/1" })).await.unwrap_err()["code"], 16);
+    let mut watch = app.open("Watch.Watch", Some(json!({ "create_request": { "key": "app/1" } }))).await.unwrap();
+    let reason = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
+    assert_eq!(watch.next().await.unwrap()["cancel_reason"], reason);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -92,13 +92,22 @@ impl Current {
     ) -> Result<Call, Status> {
         let has_auth = self.host.has_auth();
         let is_public = identity::is_public(method, has_auth);
-        let caller = if is_public { caller } else { identity::identify(caller, method, has_auth, headers)? };
+        let identified =
+            if is_public { Ok(caller.clone()) } else { identity::identify(caller.clone(), method, has_auth, headers) };
+        let (caller, refusal) = match identified {
+            Ok(identified) => (identified, None),
+            // As in etcd, the stream opens and its watchers are cancelled. Some clients log in again only then.
+            Err(invalid) if invalid.code() == tonic::Code::Unauthenticated && has_auth && method.ends_with("/Watch") => {
+                (caller, Some(invalid))
+            }
+            Err(refused) => return Err(refused),
+        };
         let store = self.store().await?;
         if needs_leader && store.leader.borrow().is_none() {
             return Err(no_leader());
         }
         let client = if is_public { store.client.clone() } else { caller.client(&store.client) };
-        Ok(Call { client, store, caller, has_auth, needs_leader, meter: None, timeout: None })
+        Ok(Call { client, store, caller, refusal, has_auth, needs_leader, meter: None, timeout: None })
     }
 }
 
@@ -109,6 +118,8 @@ pub(crate) struct Call {
     /// A client with the caller's permissions.
     pub(super) client: Client,
     pub(super) caller: Arc<dyn Caller>,
+    /// Why a watch stream may read nothing, if its token is not valid.
+    refusal: Option<Status>,
     /// Whether etcd's authentication was enabled when the call began.
     pub(super) has_auth: bool,
     needs_leader: bool,
@@ -188,6 +199,7 @@ impl Call {
     /// Checks a watcher's read permission. The partition cannot check it, because the node reads the events once on behalf of all
     /// its watchers.
     pub(super) fn check_read(&self, read: &kontiki_types::Read) -> Result<(), Status> {
+        self.refusal.clone().map_or(Ok(()), Err)?;
         self.caller.judge("etcdserverpb.Watch/Watch", Need::Read(PartitionId::default(), read)).map_err(failed)
     }
 
