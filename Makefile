@@ -6,7 +6,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all alerts alerts-drill etcd-alerts-drill backup-drill chart chart-drill trace-drill token-cost slow-disk-drill demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-growth bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
+.PHONY: help setup check fix api proto build test test-quick upgrade sim sweep meta planted chaos chaos-all alerts alerts-drill etcd-alerts-drill etcd-move-drill backup-drill chart chart-drill trace-drill token-cost slow-disk-drill demo cluster bench bench-quick bench-nodes bench-tls bench-txn bench-watch bench-size bench-growth bench-splits bench-neighbour bench-micro bench-guard doc deny package install-test
 
 # ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
 # changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -121,6 +121,10 @@ alerts-drill: setup ## A real Prometheus scrapes three nodes with faults: alerts
 etcd-alerts-drill: setup ## etcd's own alerting rules and dashboard, in a real Prometheus, against three nodes that lose their leader (needs prometheus, jsonnet, ETCD_MIXIN)
 	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
 	scripts/etcd_alerts_drill.py
+
+etcd-move-drill: setup ## Patroni and four clients move from a protected etcd while a stranger tries to read (needs root, etcd, PostgreSQL and the clients)
+	$(CARGO) build $(LOCKED) --workspace --all-targets # as for the tests
+	scripts/etcd_move_drill.py
 
 chart: ## A real kube-apiserver checks the Helm chart and its upgrades, and Compose its file (needs helm, kubectl, kube-apiserver, etcd, docker-compose)
 	scripts/chart.py
