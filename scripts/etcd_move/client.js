@@ -6,13 +6,14 @@ const { createInterface } = require("node:readline");
 const { Etcd3 } = require("etcd3");
 
 const pause = { duration: 100, next: () => pause };
-const client = new Etcd3({
+const connect = () => new Etcd3({
   hosts: process.argv.slice(2),
   credentials: { rootCertificate: readFileSync("ca.crt") },
   auth: { username: "node", password: process.env.PASSWORD },
   // No circuit breaker: the library deadlocks, also with etcd, if the call that tests a recovered host has an expired token.
   faultHandling: { host: () => ({ execute: async (call) => call() }), watchBackoff: pause },
 });
+let client = connect();
 
 async function round(value, deadline) {
   const previous = (await client.get("/node/data").string()) ?? "none";
@@ -34,5 +35,11 @@ async function round(value, deadline) {
 createInterface({ input: process.stdin }).on("line", async (value) => {
   const deadline = AbortSignal.timeout(10_000);
   const late = once(deadline, "abort").then(() => "failed by timeout");
-  console.log(await Promise.race([round(value, deadline), late]).catch((error) => `failed ${JSON.stringify(String(error))}`));
+  const report = await Promise.race([round(value, deadline), late]).catch((error) => `failed ${JSON.stringify(String(error))}`);
+  // Once a watcher has been refused for an expired token, the library creates no further ones, also with etcd.
+  if (report.includes("Watcher canceled")) {
+    client.close();
+    client = connect();
+  }
+  console.log(report);
 });
