@@ -35,7 +35,7 @@ pub(super) fn snapshot(call: Call, _: BoxStream<'static, Result<pb::SnapshotRequ
     stream::once(checked).try_flatten().boxed()
 }
 
-/// Passes on the responses from a task that holds `turn`. A stream that nobody reads is not polled, so it could not end itself.
+/// Forwards the responses from a task that holds `turn`. Only a task can time out while the caller does not poll the stream.
 fn unless_stalled(mut responses: Messages, turn: OwnedSemaphorePermit) -> Messages {
     let (sender, mut receiver) = mpsc::channel(1);
     let task = tokio::spawn(async move {

@@ -127,7 +127,7 @@ impl Newcomer<'_> {
                     list.own = list.missing_first(&self.env.dial).await;
                     if let Some(first) = list.own {
                         tracing::warn!(
-                            "this node is {first}, because it has no node_id and nobody answers at that member's address"
+                            "this node is {first}, because it has no node_id and that member's address does not respond"
                         );
                     }
                 }

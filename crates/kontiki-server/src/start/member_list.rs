@@ -4,7 +4,7 @@
 //! ```text
 //!   its address is listed, or a listed address leads to its port ──> `node_id` and `members`
 //!   it is not listed, or its directory does not come from this list ──> `join`
-//!   it is not listed, and nobody else is member 1 of a list with ids ──> member 1, the default id
+//!   it is not listed, and no other node is member 1 of a list with ids ──> member 1, the default id
 //! ```
 
 use std::collections::BTreeSet;

@@ -13,7 +13,7 @@ pub(super) struct Protected(Vec<KeyRange>);
 impl Protected {
     pub(super) fn of(logins: &Logins, namespaces: &Namespaces) -> Self {
         let pinned = logins.pinned().iter().copied().filter(|id| !namespaces.is_gone(*id));
-        // Whoever holds the election key decides whether the protected keys are backed up.
+        // A stranger who held the election key could stop the scheduled backups of the protected keys.
         let elections = namespaces.named(BACKUP_ELECTIONS).map(|found| found.id);
         Self(pinned.chain(elections).chain([NamespaceId::SYSTEM]).filter(|_| logins.enabled).map(KeyRange::namespace).collect())
     }
