@@ -33,7 +33,7 @@ FROM ?= 1
 ARGS ?=
 
 # For upgrade.
-RELEASES ?= d5c9ecd 9499897 2b37cc0 9ff9579 321a46d 2f73202 59cf90b c5bae57 1620320 c547a44 3ffb787 f8bf137 999d3f4 56127fe 0cc6b3e 26ca443 a1cd9fd f536008 2a26ff5 de2d191 3041ba2
+RELEASES ?= d5c9ecd 9499897 2b37cc0 9ff9579 321a46d 2f73202 59cf90b c5bae57 1620320 c547a44 3ffb787 f8bf137 999d3f4 56127fe 0cc6b3e 26ca443 a1cd9fd f536008 2a26ff5 de2d191 3041ba2 ad9f7ee
 
 help: ## Print this list
 	@echo "Kontiki. Targets:"
