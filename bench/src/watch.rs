@@ -77,7 +77,7 @@ impl Plan {
         Duration::from_millis(self.window)
     }
 
-    /// The parts that first write many keys take minutes, and run only on request.
+    /// Returns whether to run a part. The parts that first write many keys take minutes, so they run only on request.
     fn includes(&self, part: Part) -> bool {
         if self.part.is_empty() { !matches!(part, Part::EtcdList | Part::EtcdKeys) } else { self.part.contains(&part) }
     }

@@ -87,7 +87,7 @@ fn a_namespace_has_its_own_factor_until_it_inherits_or_is_removed() {
         let orders = client.create_namespace("orders", QuotaChange::default()).await?;
         orders.put("k", "v").await?;
         client.set_namespace_replicas("orders", Some(5)).await?;
-        // The system partition, `default`, `orders`, and the namespaces to come.
+        // The partitions hold the system keys, `default`, `orders`, and any future namespaces.
         until(&client, |map| counts(map) == [5, 3, 5, 3]).await?;
         orders.split_at("m").await?;
         until(&client, |map| counts(map) == [5, 3, 5, 5, 3]).await?;
@@ -115,7 +115,7 @@ fn a_pinned_namespace_has_its_own_factor() {
         client.set_namespace_replicas("etcd", Some(1)).await?;
         until(&client, |map| counts(map) == [3, 3, 1, 3]).await?;
         assert!(pinned.is_pinned().await?);
-        // A node that lacks that replica is ready all the same.
+        // A node that has no replica of the pinned namespace must still become ready.
         for node in cluster.nodes() {
             cluster.restart(node).await?;
             cluster.ready().await?;

@@ -78,7 +78,7 @@ pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sampl
     Ok(samples)
 }
 
-/// Writes all keys, and waits for the background work that many keys cause.
+/// Writes all keys, and waits for the background work that these writes cause.
 async fn fill(store: &mut Store, pool: &Bytes, keys: Keys) -> Outcome<()> {
     let links = store.links(ETCD_CONNECTIONS, At::Leader).await?;
     let load = async |(number, link): (usize, &Link)| {

@@ -32,10 +32,10 @@ use crate::store::Location;
 use crate::summary::Summary;
 use crate::target::Target;
 
-/// One backup of a running cluster: a consistent snapshot of all its namespaces, with their quotas and its users.
+/// One backup of a running cluster: a consistent snapshot of all namespaces, with their quotas and the cluster's users.
 ///
-/// Dropping the future of [`Backup::run`] stops the backup. If a backup to a local directory stops or fails, the same call
-/// resumes it. A backup to S3 removes its files instead, and the same call starts over.
+/// Dropping the future of [`Backup::run`] stops the backup. If a backup to a local directory stops or fails, repeating the call
+/// resumes it. A backup to S3 removes its files instead, so repeating the call starts over.
 #[must_use = "a backup does nothing until it is run"]
 pub struct Backup {
     client: Client,
@@ -79,12 +79,12 @@ impl Backup {
         Self { base: Some(base.into()), ..self }
     }
 
-    /// Backs up only this namespace, which needs only the right to read it.
+    /// Backs up only this namespace. The client then needs only the right to read that namespace.
     pub fn namespace(self, name: impl Into<String>) -> Self {
         Self { only: Some(name.into()), ..self }
     }
 
-    /// Does not read and verify the base and the earlier backups of its chain.
+    /// Skips reading and verifying the base and the earlier backups of its chain.
     pub fn skip_chain_check(self) -> Self {
         Self { checks_chain: false, ..self }
     }
@@ -101,7 +101,7 @@ impl Backup {
         self
     }
 
-    /// Calls `progress` with the total that this run has read from the cluster, after each page of rows.
+    /// Calls `progress` after each page of rows, with the total that this run has read from the cluster.
     pub fn on_progress(mut self, progress: impl Fn(Copied) + Send + Sync + 'static) -> Self {
         self.reporter.on_progress = Arc::new(progress);
         self
@@ -141,7 +141,7 @@ async fn check(
         Some(dir) => Some(blocking(move || Stored::open(&dir.check().and_then(|()| dir.resolved())?)).await?),
         None => None,
     };
-    // What the backup holds depends on the cluster level, and the map of an embedded client is empty before its first call.
+    // The backup's contents depend on the cluster level in the map, and an embedded client's map is empty before its first call.
     client.refresh_map().await?;
     let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
     if let Some(base) = &base {

@@ -1,7 +1,7 @@
-//! Finds the backups directly below a location, and tells which of them are whole.
+//! Finds the backups directly below a location, and determines which of them are whole.
 //!
-//! It needs one listing and the manifests, and reads no part. A backup counts as whole if its manifest is readable, each of its
-//! parts is listed with the right length, and its base is whole.
+//! This needs only one listing and the manifests, and no part file is read. A backup counts as whole if its manifest is readable,
+//! each of its parts is listed with the right length, and its base is whole.
 
 pub(crate) mod choice;
 
@@ -29,18 +29,18 @@ const ARCHIVED: &str = "InvalidObjectState";
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Listed {
-    /// Where it is.
+    /// The backup's location.
     pub location: Location,
-    /// What it holds, unless it is unfinished or its manifest cannot be read.
+    /// The backup's summary, or `None` if it is unfinished or its manifest cannot be read.
     pub summary: Option<Summary>,
-    /// Why it cannot be restored, or `None` if it and the earlier backups of its chain have all their files.
+    /// Why the backup cannot be restored, or `None` if it and the earlier backups of its chain have all their files.
     pub problem: Option<String>,
 }
 
-/// Lists the backups directly below a location, such as that of a schedule, oldest first. If the location is a backup itself, it
-/// lists that backup's chain.
+/// Lists the backups directly below a location, such as that of a schedule, oldest first. If the location is itself a backup,
+/// lists that backup's chain instead.
 ///
-/// It checks that files exist and have the right length. Only `Restore::verify` checks their contents.
+/// This checks only that files exist and have the right length. `Restore::verify` checks their contents.
 pub async fn list(location: impl Into<Location>) -> Result<Vec<Listed>, Error> {
     let location: Location = location.into();
     location.check()?;
@@ -63,15 +63,15 @@ pub(crate) struct Found {
     pub dir: Location,
     /// The backup, if the folder has a readable manifest.
     pub backup: Option<Arc<Stored>>,
-    /// The index of its base, if that is in the same location.
+    /// The index of the backup's base, if the base is in the same location.
     pub base: Option<usize>,
-    /// Why it cannot be restored.
+    /// Why the backup cannot be restored.
     pub problem: Option<String>,
-    /// Whether it holds any file of a backup.
+    /// Whether the folder holds any file of a backup.
     pub has_files: bool,
     pub has_manifest: bool,
     pub has_writer: bool,
-    /// Whether a part was written after the manifest. It is then no longer the part that was read back.
+    /// Whether a part was written after the manifest. Such a part is not the one that the backup verified.
     pub is_modified: bool,
     /// When any of its files was last written, in ms since the Unix epoch.
     pub modified_ms: u64,
@@ -115,8 +115,9 @@ fn folders(location: &Location) -> Result<Vec<(String, Files)>, Error> {
     Ok(folders.into_iter().collect())
 }
 
-/// Turns an error about one backup into its problem. A failed request to an object store says nothing about the backup, so it
-/// stays an error. The exception is an archived object, which would otherwise stop every listing, and with it the schedule.
+/// Converts an error about one backup into the reason why it cannot be restored. A failed request to an object store says nothing
+/// about the backup, so it stays an error. The exception is a request for an archived object, which would otherwise make every
+/// listing fail, and so stop the schedule.
 fn problem_of(error: Error, dir: &Location) -> Result<String, Error> {
     if error.is_bad_file() || dir.local().is_some() || error.message().contains(ARCHIVED) {
         Ok(error.to_string())
@@ -156,7 +157,7 @@ fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<S
     })
 }
 
-/// Finds the base of each backup. A base that is not among them is looked up as a restore would, also in `bases`.
+/// Finds the base of each backup. A base that is not in `found` is looked up as in a restore, which also searches `bases`.
 fn link(mut found: Vec<Found>, bases: &[Location]) -> Result<Vec<Found>, Error> {
     for at in 0..found.len() {
         let Some(base) = found[at].backup.as_ref().and_then(|backup| backup.manifest.base.clone()) else { continue };
@@ -200,7 +201,7 @@ fn of_chain(dir: &Location, bases: &[Location]) -> Result<Vec<Found>, Error> {
     Ok(inherit_problems(found))
 }
 
-/// Surveys one location. It remembers the manifests, and reads only those again that have changed.
+/// Surveys one location. It caches the manifests, and rereads only those that have changed.
 #[derive(Default)]
 pub(crate) struct Catalog {
     known: HashMap<String, (Item, Arc<Stored>)>,
@@ -244,7 +245,7 @@ impl Catalog {
     async fn around(&mut self, location: &Location, bases: &[Location]) -> Result<Vec<Found>, Error> {
         let (dir, given) = (location.clone(), bases.to_vec());
         let opening = blocking(move || {
-            // A local directory that does not exist is a mistake. A prefix without objects cannot be told from an empty one.
+            // A missing local directory is an error. In an object store, a missing prefix is indistinguishable from an empty one.
             dir.resolved()?;
             Manifest::is_in(&dir)?.then(|| of_chain(&dir, &given)).transpose()
         });

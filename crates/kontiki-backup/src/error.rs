@@ -19,7 +19,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Returns the cause of an error, or `None` if it has none of these.
+    /// Returns the cause of an error, or `None` if its source is not a `Cause`.
     pub fn of(error: &Error) -> Option<Self> {
         std::error::Error::source(error)?.downcast_ref::<Self>().copied()
     }
@@ -77,7 +77,7 @@ pub(crate) trait ErrorExt {
     /// Appends advice to the message.
     fn with_advice(self, advice: impl fmt::Display) -> Error;
 
-    /// Whether it is a [`bad_file`].
+    /// Whether this error was created by [`bad_file`].
     fn is_bad_file(&self) -> bool;
 }
 

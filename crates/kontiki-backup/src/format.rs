@@ -27,7 +27,7 @@ mod tenancy;
 pub(crate) const MANIFEST: &str = "MANIFEST";
 /// The file that lets an interrupted backup resume.
 pub(crate) const PROGRESS: &str = "PROGRESS";
-/// The file that reserves a location for one run. Its name sorts after the manifest's, so a listing reports it later.
+/// The file that reserves a location for one run. Its name sorts after `MANIFEST`, so a listing reports it after that file.
 pub(crate) const WRITER: &str = "WRITER";
 /// The subfolder of a backup that holds its data files, which are called parts.
 pub(crate) const PARTS: &str = "parts";

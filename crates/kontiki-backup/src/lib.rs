@@ -1,5 +1,5 @@
-//! Backs up, verifies and restores the key-value store Kontiki from inside a program. The `kontiki` program uses this crate too,
-//! so each reads the other's backups. `docs/backup.md` describes what a backup holds.
+//! Backs up, verifies and restores the key-value store Kontiki from inside a program. The `kontiki` command uses this crate too,
+//! so your program and the command can read each other's backups. `docs/backup.md` describes what a backup holds.
 //!
 //! ```
 //! use kontiki::Node;
@@ -37,9 +37,10 @@
 //! | restore a point in time | [`Restore::at`] |
 //! | restore one namespace into a running cluster | [`Restore::into_namespace`] |
 //!
-//! Everything but restoring a directory needs only a `Client`, which may be embedded or remote. All futures are `Send`, and need a
-//! tokio runtime, on whose blocking pool files are read and written. Errors are those of the client, and [`Cause`] tells this
-//! crate's own apart. Their advice names the options of the command line, each of which has a method here.
+//! Everything except restoring into a directory needs only a `Client`, which may be embedded or remote. All futures are `Send`.
+//! They need a tokio runtime, because files are read and written on its blocking pool. Errors have the client's error type, and
+//! [`Cause`] identifies those that this crate raises itself. The advice in error messages names command-line options, each of
+//! which has a corresponding method here.
 //!
 //! Each module depends only on those below it:
 //!

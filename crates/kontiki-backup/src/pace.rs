@@ -1,8 +1,8 @@
-//! Slows a backup down, so that it takes only a small share of a node that also serves clients.
+//! Slows a backup down, so that it uses only a small share of a node that also serves clients.
 //!
-//! A backup cannot measure the processor time that it causes, because other threads and nodes read its pages ahead. It therefore
-//! pauses for a multiple of what a page is estimated to cost. A page of changes can be small although many keys were examined
-//! for it, so the time that the backup had to wait for the page counts too. That time also grows when the cluster is busy.
+//! A backup cannot measure the processor time that it causes, because other threads and nodes prefetch its pages. It therefore
+//! pauses for a multiple of each page's estimated cost. A page of changes can be small although many keys were examined for it,
+//! so the time that the backup had to wait for the page counts too. That time also grows when the cluster is busy.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ impl Pace {
         Self { until: Instant::now().checked_add(time) }
     }
 
-    /// Pauses after a page, for which the backup has `waited`.
+    /// Pauses after a page. `waited` is how long the backup had to wait for that page.
     pub(crate) async fn after_page(self, page: Copied, waited: Duration) {
         self.pause(pause_for(page).max(waited.saturating_mul(PAUSE_PER_WAIT)).min(PAUSE_MAX)).await;
     }

@@ -4,7 +4,7 @@
 //! ```text
 //!   a node runs        creates the namespaces, users and partitions
 //!   it is stopped      the rows are written into table files
-//!   it runs again      only for pinned namespaces, and those whose names are lost: their rows go through the Raft log
+//!   it runs again      only for namespaces that are pinned or have lost their names: their rows go through the Raft log
 //! ```
 //!
 //! The new node forms a cluster with a new id, so clients and tokens of the old cluster are rejected with an error that
@@ -230,7 +230,7 @@ impl<'a> Rebuild<'a> {
         let targets = Targets::create(&self.client, self.plan.namespaces.clone(), self.plan.pinned.clone()).await?;
         self.add_users(&targets).await?;
         self.set_partitioning(&targets).await?;
-        // Quotas do not limit rows in table files, so only pinned namespaces are a reason to wait.
+        // Quotas do not limit rows in table files, so the settings have to be postponed only if there are pinned namespaces.
         if self.plan.pinned.is_empty() {
             self.finish_settings(&targets).await?;
         }
@@ -260,8 +260,8 @@ impl<'a> Rebuild<'a> {
         Ok(count)
     }
 
-    /// Applies what would hinder writes through the log: quotas, deletions of namespaces, and merging of partitions that are
-    /// still empty.
+    /// Applies the settings that would hinder writes through the Raft log: quotas, deletions of namespaces, and automatic
+    /// merging, which would merge partitions that are still empty.
     async fn finish_settings(&self, targets: &Targets) -> Result<(), Error> {
         targets.finish().await?;
         if let Some(settings) = self.plan.partitioning.settings.filter(|settings| settings.merge) {
@@ -273,7 +273,8 @@ impl<'a> Rebuild<'a> {
         Ok(())
     }
 
-    /// Waits until every partition has had a leader, which the loader requires. A split returns before its child has elected one.
+    /// Waits until every partition has had a leader, which the loader requires. A split returns before the new partition has
+    /// elected its leader.
     async fn until_all_are_led(&self) -> Result<(), Error> {
         let groups = self.node.groups().ok_or_else(|| internal("the new node has stopped"))?;
         let (map, until) = (self.client.refresh_map().await?, Instant::now() + NODE_TIMEOUT);

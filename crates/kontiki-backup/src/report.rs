@@ -55,7 +55,7 @@ impl Reporter {
     }
 }
 
-/// Bytes for people: `512 B`, `1.5 KiB`, `64.0 MiB`.
+/// Formats a size for display: `512 B`, `1.5 KiB`, `64.0 MiB`.
 pub(crate) fn show_bytes(bytes: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     let power = (bytes.max(1).ilog(1024) as usize).min(units.len());

@@ -33,15 +33,17 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Selects the backup in a location, or in a local file that `etcdctl snapshot save` has received from a node.
+    /// Selects the backup in a location, or the one in a local file that `etcdctl snapshot save` has written from a Kontiki node.
     pub fn new(from: impl Into<Location>) -> Self {
         Self { from: from.into(), bases: Vec::new(), at_ms: None, reporter: Reporter::default() }
     }
 
-    /// Chooses the newest whole backup whose [time](Summary::time) is at or before `time`. The location may then also hold
-    /// several backups, as that of a schedule does. If it is a backup itself, the choice is made within its chain.
+    /// Chooses the newest whole backup whose [time](Summary::time) is at or before `time`. With this option, the location may
+    /// hold several backups, as a schedule's location does. If the location is itself a backup, the choice is made within its
+    /// chain.
     ///
-    /// A note and the result name the choice. If all backups are newer, the error names their range.
+    /// A note and the result name the chosen backup. If all backups are newer than `time`, the error states the range of their
+    /// times.
     pub fn at(self, time: SystemTime) -> Self {
         Self { at_ms: Some(time.duration_since(UNIX_EPOCH).map_or(0, millis)), ..self }
     }
@@ -51,7 +53,7 @@ impl Restore {
         Self { at_ms: Some(LATEST), ..self }
     }
 
-    /// Names the new location of an earlier backup of the chain that was moved. Call it once for each such backup.
+    /// Gives the new location of an earlier backup in the chain that has been moved. Call this once for each moved backup.
     pub fn base(mut self, base: impl Into<Location>) -> Self {
         self.bases.push(base.into());
         self
@@ -94,7 +96,7 @@ impl Restore {
     }
 }
 
-/// Sends the rows that a chain holds of `namespaces`.
+/// Sends the chain's rows that belong to `namespaces`.
 fn send(chain: &Chain, namespaces: BTreeSet<NamespaceId>, feed: &Feed) -> Result<(), Error> {
     let is_wanted = || feed.is_open();
     let rows = merge::rows(chain, namespaces, None, &is_wanted)?;

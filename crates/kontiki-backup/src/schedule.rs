@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!   worker     campaigns; the leader backs up, prunes and waits, and the others only watch the location
-//!   election   the namespace that holds the election's keys
+//!   election   elects the leader, with keys in a dedicated namespace
 //!   shelf      the schedule's own backups in the location: what to build on, and what to remove
-//!   name       the names by which it recognises them
+//!   name       the names by which the schedule recognises its backups
 //! ```
 //!
-//! **Invariant:** the election only saves work. Any number of nodes may write and prune at once, with outdated listings, and the
-//! newest whole full backup still stays. Each backup has a location of its own (see `target::claimed`), and a chain is removed
-//! only after a newer whole full backup has been seen.
+//! **Invariant:** the election only avoids duplicate work. Even if any number of nodes write and prune at once, with outdated
+//! listings, the newest whole full backup is never removed. Each backup has its own location (see `target::claimed`), and a chain
+//! is removed only after a newer whole full backup has been seen.
 
 mod election;
 pub(crate) mod name;
@@ -37,11 +37,11 @@ const EVERY_MIN: Duration = Duration::from_millis(100);
 /// Receives the interval of a schedule, and the time of its newest whole backup.
 type Gauges = Arc<dyn Fn(Duration, Option<SystemTime>) + Send + Sync>;
 
-/// Full and incremental backups at regular intervals, of which old ones are removed.
+/// Takes full and incremental backups at regular intervals, and removes old ones.
 ///
-/// Start the same schedule on every node. Those with the same location elect one among them, using a namespace of their own
-/// that backups leave out. The client needs the right `admin` on the whole store, which a node's embedded client has. Failures are
-/// logged and retried.
+/// Start the same schedule on every node. The nodes whose schedules have the same location elect one node to take the backups.
+/// The election uses a dedicated namespace, which backups leave out. The client needs the right `admin` on the whole store, which
+/// a node's embedded client has. Failures are logged and retried.
 ///
 /// ```no_run
 /// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_client::Error> {
@@ -103,13 +103,13 @@ impl Schedule {
         Self { keep: Keep::Chains(chains), ..self }
     }
 
-    /// Instead of a number of chains, keeps those that are needed to restore any time in this period before now.
+    /// Keeps the chains that are needed to restore any time within the last `period`, instead of a fixed number of chains.
     pub fn keep_for(self, period: Duration) -> Self {
         Self { keep: Keep::For(period), ..self }
     }
 
-    /// States the retention of the cluster's nodes, if it is not the default of one hour. The schedule does not try to build on a
-    /// backup that is older, and slows a backup down for at most a quarter of this time.
+    /// Tells the schedule the retention of the cluster's nodes, if that is not the default of one hour. The schedule does not try
+    /// to build on a backup that is older than the retention, and it throttles a backup for at most a quarter of the retention.
     pub fn retention(self, retention: Duration) -> Self {
         Self { retention, ..self }
     }
@@ -154,8 +154,8 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    /// Returns the newest whole backup of this cluster that the schedule has in its location, whichever node took it. A node that
-    /// is not elected learns of a backup within half the interval, or five minutes if that is less.
+    /// Returns the newest whole backup of this cluster in the schedule's location, whichever node's schedule took it. A node that
+    /// is not elected learns of a new backup within half the interval, or within five minutes if that is shorter.
     pub fn newest(&self) -> Option<Summary> {
         self.newest.borrow().clone()
     }
@@ -172,8 +172,8 @@ impl Scheduler {
         }
     }
 
-    /// Abandons any backup in progress, and resigns, so that another node takes over at once. It takes at most two seconds. Call
-    /// it before the node is stopped.
+    /// Abandons any backup in progress, and resigns from the election, so that another node takes over at once. Returns within
+    /// two seconds. Call this before stopping the node.
     pub async fn stop(self) {
         let Self { task, stop, .. } = self;
         drop(stop);

@@ -24,7 +24,7 @@ pub(crate) struct Item {
     /// Its path below the listed folder. The path of a folder ends with a slash. Only local stores list folders.
     pub name: String,
     pub bytes: u64,
-    /// When it was written by the store's clock, in ms since the Unix epoch.
+    /// When the item was written, according to the store's clock, in ms since the Unix epoch.
     pub modified_ms: u64,
 }
 
@@ -77,7 +77,7 @@ pub struct Location {
 }
 
 impl Location {
-    /// Returns the location of a local directory. Any use of it fails if the path is a URL.
+    /// Returns the location of a local directory. If the path is a URL, any use of the location fails.
     pub fn directory(path: impl Into<PathBuf>) -> Self {
         let path: PathBuf = path.into();
         // Keep only the scheme, because the rest of a URL may contain a password.

@@ -30,7 +30,7 @@ pub struct Summary {
     pub bytes: u64,
     /// The number of its part files.
     pub parts: usize,
-    /// Whether the manifest lists namespaces. It does not for a cluster that uses only `default`.
+    /// Whether the manifest lists namespaces. It lists none if the cluster uses only `default`.
     has_namespaces: bool,
 }
 
@@ -51,8 +51,8 @@ impl Summary {
         }
     }
 
-    /// Returns the time of the state that the backup holds, by the cluster's clock. A backup that holds only a pinned
-    /// (etcd-compatible) namespace has none.
+    /// Returns the time of the state that the backup holds, by the cluster's clock. Returns `None` for a backup that holds only a
+    /// pinned (etcd-compatible) namespace.
     pub fn time(&self) -> Option<SystemTime> {
         (self.version > Version::ZERO).then(|| time_of(self.version.ms()))
     }

@@ -51,7 +51,8 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Reserves a location. A schedule uses each location only once, so only other backups to a local directory are resumable.
+    /// Reserves a location. Only an unscheduled backup to a local directory is resumable, because a schedule uses each location
+    /// only once.
     pub(crate) async fn claim(dir: Location, is_scheduled: bool, reporter: Reporter) -> Result<Self, Error> {
         let claiming = blocking(move || {
             let is_resumable = !is_scheduled && dir.local().is_some();
@@ -69,7 +70,7 @@ impl Target {
         claiming.await
     }
 
-    /// Starts `work` on the blocking pool. The location stays reserved until it ends.
+    /// Starts `work` on the blocking pool. The location stays reserved until `work` ends.
     pub(crate) fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Destination) -> Result<T, Error> + Send + 'static,

@@ -58,7 +58,7 @@ pub enum NodeName {
     Address(String),
 }
 
-/// A node: `n2`, `2`, or an address. A host without a dot needs its port, because it could be a mistyped id.
+/// Parses a node's name: `n2`, `2`, or an address. A host without a dot needs a port, because it could be a mistyped id.
 pub fn node_name(typed: &str) -> Result<NodeName, String> {
     if typed.contains([':', '.']) {
         return addresses::called(typed, Some(addresses::PORT)).map(NodeName::Address);

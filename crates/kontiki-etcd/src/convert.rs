@@ -29,7 +29,7 @@ pub(crate) fn keys(key: Bytes, end: Bytes) -> KeyRange {
     }
 }
 
-/// Converts a role's permission. One of an unknown type allows nothing.
+/// Converts a role's permission. A permission of an unknown type allows nothing.
 pub(crate) fn permission(pb::Permission { perm_type, key, range_end }: &pb::Permission) -> Permission {
     let allows = |one: Type| [i32::from(one), i32::from(Type::Readwrite)].contains(perm_type);
     Permission::new(key, range_end, allows(Type::Read), allows(Type::Write))

@@ -38,7 +38,7 @@ pub struct Tuning {
     pub txn_ops_max: usize,
     /// The maximum size of a write request.
     pub request_bytes_max: usize,
-    /// If set, the history before this many newest revisions is compacted automatically.
+    /// If set, automatic compaction keeps this many of the newest revisions.
     pub kept_revisions: Option<u64>,
     /// The URLs at which clients reach this front end besides [`Settings::url`].
     pub more_urls: Vec<String>,
@@ -62,8 +62,8 @@ impl Default for Tuning {
 }
 
 impl Tuning {
-    /// Returns the maximum size of the protobuf request of a call. As in etcd, it exceeds the limit on writes by 512 KiB. A
-    /// raised limit does not apply to the requests of a stream, which hold no values.
+    /// Returns the maximum size of a call's protobuf request. As in etcd, it is 512 KiB above the limit on write requests.
+    /// Raising that limit does not affect the requests of a stream, which contain no values.
     pub(crate) fn message_bytes_max(&self, is_stream: bool) -> usize {
         512 * 1024 + if is_stream { USUAL.request_bytes_max } else { self.request_bytes_max }
     }
@@ -106,7 +106,7 @@ pub trait Host: Send + Sync + 'static {
         Arc::new(Policy::new(Rules::default()))
     }
 
-    /// Returns a token for a user who has given the password that it has in `policy`.
+    /// Returns a token for a user whose password has been verified against `policy`.
     fn token_for(&self, _policy: &Policy, _user: &str) -> String {
         String::new()
     }
@@ -158,17 +158,18 @@ pub trait Caller: Send + Sync + 'static {
         self.client(own)
     }
 
-    /// Returns the user of a token that was sent on this connection, or `None` if the token is not valid.
+    /// Returns the caller that a token on this connection identifies, or `None` if the token is not valid.
     fn with_token(&self, _token: &str, _may_be_expired: bool) -> Option<Arc<dyn Caller>> {
         None
     }
 
-    /// Returns a caller with all permissions, if the node admits any certificate of its authorities and this connection has one.
+    /// Returns a caller with all permissions, if the node accepts any certificate from a trusted authority and this connection
+    /// has presented one.
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
         None
     }
 
-    /// Returns the caller's user name, if it has proven one.
+    /// Returns the caller's user name, if the caller has authenticated as a user.
     fn name(&self) -> Option<String> {
         None
     }
@@ -183,8 +184,7 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
-    /// Runs the hashing of a password off the runtime's threads, when it is this caller's turn. The work is dropped if too many
-    /// callers are ahead.
+    /// Queues the hashing of a password, and runs it off the runtime's threads. The work is dropped if it waits too long.
     fn run_hashing(&self, _work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }

@@ -124,7 +124,7 @@ pub enum SplitReason {
     Size,
     /// Another machine or CPU core can take over part of its load.
     Load,
-    /// It holds namespaces with different replication factors.
+    /// The partition holds namespaces with different replication factors.
     Namespace,
 }
 
@@ -145,7 +145,7 @@ impl SplitReason {
 ///
 /// 1. Replica changes that can never finish, because a joining replica's node is dead or being removed. They are cancelled.
 /// 2. Replicas on nodes that are lost, dead or leaving.
-/// 3. Changes of the replication factor inside partitions, then missing or surplus replicas.
+/// 3. Boundaries between different replication factors that lie inside a partition, then missing or surplus replicas.
 /// 4. Leaving or lost nodes that hold nothing and are not yet marked as gone.
 /// 5. Partitions led by nodes that are leaving or slow.
 /// 6. For each reason to split, the sum of squares over the partitions that it applies to: size above the limit, leases near

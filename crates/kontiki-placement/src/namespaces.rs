@@ -1,6 +1,7 @@
-//! Decides which namespaces get their own partitions. From `Level::FEW_PARTITIONS` on, only pinned (etcd-compatible) namespaces
-//! do, and those whose replication factor differs from their neighbours' (`splits`). All others are split and merged like any
-//! other keys, because quotas and fair sharing are enforced when a request is admitted, and need no separate Raft group.
+//! Decides which namespaces get their own partitions. From `Level::FEW_PARTITIONS` on, these are only pinned (etcd-compatible)
+//! namespaces, and namespaces whose replication factor differs from their neighbours' (see `splits`). All others are split and
+//! merged like any other keys, because quotas and fair sharing are enforced when a request is admitted, and need no separate Raft
+//! group.
 //!
 //! Below that level, only small namespaces share a partition. Eventually, a partition holds either several whole namespaces or a
 //! part of one namespace.

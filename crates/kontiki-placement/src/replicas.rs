@@ -81,7 +81,8 @@ pub(crate) fn resize(view: &View) -> Option<Step> {
     })
 }
 
-/// Removes one surplus replica, or both of them if one of three is to remain, because two voters stop when either fails.
+/// Removes one surplus replica. To go from three replicas to one, it removes two at once, because a group of two voters stops
+/// when either fails.
 fn shrink(view: &View, descriptor: &Descriptor) -> Option<Step> {
     let mut removed = vec![surplus(view, descriptor)?];
     if (descriptor.replicas.len(), view.most(descriptor)) == (3, 1) {
@@ -92,8 +93,8 @@ fn shrink(view: &View, descriptor: &Descriptor) -> Option<Step> {
     Some(step(descriptor, &[], &removed))
 }
 
-/// Adds one replica, provided that there are nodes for the next odd number of replicas. A sole replica gets both others at once,
-/// because two voters stop when either of them fails.
+/// Adds one replica, provided that there are enough nodes for the next odd number of replicas. To go from one replica to three,
+/// it adds two at once, because a group of two voters stops when either fails.
 fn grow(view: &View, descriptor: &Descriptor) -> Option<Step> {
     let (has, first) = (descriptor.replicas.len(), best_node(view, descriptor, None, &[])?);
     if has.is_multiple_of(2) {

@@ -35,7 +35,7 @@ pub(crate) fn by_factor(view: &View) -> Option<Step> {
     })
 }
 
-/// Returns the first of `bounds` at which a partition has to be split, unless the cluster cannot split any more.
+/// Returns the first of `bounds` at which a partition has to be split, or `None` if the cluster can make no more splits.
 pub(crate) fn factor_bound<'a>(view: &View, bounds: &'a BTreeSet<Bytes>, descriptor: &Descriptor) -> Option<&'a Bytes> {
     let may_split = view.may_reshape && view.map.partitions.len() < PARTITIONS_MAX as usize;
     let mut later = bounds.range::<Bytes, _>((Bound::Excluded(&descriptor.range.start), Bound::Unbounded));

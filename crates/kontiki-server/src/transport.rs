@@ -186,7 +186,7 @@ impl Peers {
         }
         let activity = Arc::<Activity>::default();
         activity.enable_reports();
-        // Forwarded calls are no Raft traffic.
+        // Forwarded calls do not count as Raft traffic.
         let traffic = if lane == Lane::Calls { Arc::default() } else { self.traffic() };
         let channel = channel(&addr, lane, self.dial.clone(), (activity.clone(), traffic), (to, self.ended.clone()))
             .map_err(|error| unreachable(format!("address {addr}: {error}")))?;
@@ -330,7 +330,7 @@ fn channel(
             let connection = InspectWriter::new(connection, move |bytes: &[u8]| sent.note_sent(bytes.len()));
             Ok::<_, std::io::Error>(TokioIo::new(InspectReader::new(connection, move |bytes: &[u8]| {
                 received.note_received(bytes.len());
-                // This keeps the value alive as long as the connection.
+                // Capturing `connected` keeps it alive as long as the connection.
                 let _ = &connected;
             })))
         }

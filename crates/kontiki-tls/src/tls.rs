@@ -434,7 +434,7 @@ impl ClientCertVerifier for Verifier {
 
 #[cfg(test)]
 impl Tls {
-    /// Returns this guard as a program that speaks only TLS 1.2.
+    /// Restricts this guard to TLS 1.2, to imitate a program that supports nothing newer.
     pub(crate) fn only_tls12(self) -> Self {
         let files = self.credentials.certificates.as_ref().map(Certificates::loaded);
         let own = identity(&self.credentials, files.as_deref(), (self.wall_ms)()).unwrap();

@@ -19,8 +19,8 @@ pub fn same(one: &str, other: &str) -> bool {
     canonical(one) == canonical(other)
 }
 
-/// Returns one spelling of an address, for comparisons. It ignores the scheme, case, a name's final dot and the notation of
-/// numbers, and takes `localhost` for `127.0.0.1`. No name is resolved.
+/// Returns a normalized form of an address, for comparisons. It ignores the scheme, case, a host name's final dot and the
+/// notation of numbers, and treats `localhost` as `127.0.0.1`. Host names are not resolved.
 #[doc(hidden)]
 pub fn canonical(address: &str) -> String {
     let address = of_https(address).unwrap_or_else(|| without_url(address)).to_ascii_lowercase();

@@ -60,8 +60,8 @@ pub const GRANT_PREFIX_BYTES_MAX: usize = 1024;
 pub const LOGIN_NAME_BYTES_MAX: usize = 255;
 /// The maximum total size of etcd's accounts and roles. Nodes send them to each other in one message with the users.
 pub const LOGIN_BYTES_MAX: usize = 1024 * 1024;
-/// The maximum number of permissions that all users together have through etcd's roles. Every node sorts them whenever the rules
-/// change.
+/// The maximum number of permissions that all users together have through etcd's roles. Every node sorts these permissions
+/// whenever the access rules change.
 pub const LOGIN_PERMISSIONS_MAX: usize = USERS_MAX * USER_GRANTS_MAX;
 /// The maximum number of signatures verified for one certificate chain. An untrusted peer chooses the chain, and each signature
 /// costs CPU time.
@@ -295,8 +295,8 @@ pub const PINNED_ITEMS_MAX: usize = 48 * 1024;
 /// The maximum total size of the key-value pairs that one call on a pinned (etcd-compatible) namespace reads into memory. It is
 /// half of the response size that etcd's clients accept.
 pub const PINNED_ANSWER_BYTES_MAX: usize = 1024 * 1024 * 1024;
-/// The maximum size of one batch of an import into a pinned (etcd-compatible) namespace below cluster level 16. There, each
-/// imported key-value pair must later fit by itself in a response of `ANSWER_BYTES_MAX`.
+/// The maximum size of one batch of an import into a pinned (etcd-compatible) namespace below cluster level 16. At those levels,
+/// each imported key-value pair must later fit by itself in a response of `ANSWER_BYTES_MAX`.
 pub const PINNED_IMPORT_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64 * 1024;
 /// The maximum number of leases plus leased keys in a pinned (etcd-compatible) namespace. They are kept in memory.
 pub const PINNED_LEASED_MAX: usize = 4 * 1024 * 1024;

@@ -6,8 +6,8 @@
 //!                    └─ roles ── permissions, which apply in every pinned namespace
 //! ```
 //!
-//! An account belongs to the cluster's user of the same name. If that is not a valid name for a user of the cluster, the account
-//! stands alone, and can be used only with its password.
+//! An account belongs to the cluster's user of the same name. If the account's name is not valid for a user of the cluster, the
+//! account has no such user, and can be used only with its password.
 
 mod change;
 #[cfg(test)]
@@ -62,9 +62,9 @@ impl fmt::Debug for TokenKey {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Account {
-    /// Its password.
+    /// The user's password.
     pub password: Password,
-    /// Its roles. The role `root` need not exist, and gives `admin` on the whole store.
+    /// The user's roles. The role `root` need not exist, and grants `admin` on the whole store.
     pub roles: BTreeSet<String>,
     /// Identifies the change that set the password. Tokens are bound to it, so a new password revokes them.
     pub stamp: u64,
@@ -99,7 +99,7 @@ impl fmt::Debug for Password {
 pub struct Permission {
     /// The first key.
     pub key: Bytes,
-    /// The exclusive end, as etcd writes it: empty for the single key, and one zero byte for no end.
+    /// The exclusive end, in etcd's notation: empty for a single key, and one zero byte for a range without an upper bound.
     pub end: Bytes,
     /// Whether the keys may be read.
     pub reads: bool,
@@ -151,7 +151,8 @@ impl Logins {
         self.head.pinned = pinned;
     }
 
-    /// Returns what a caller may see, which is never the token key. Only an administrator sees accounts and roles.
+    /// Returns the part that a caller may see. It never includes the token key, and only an administrator sees accounts and
+    /// roles.
     pub fn shown(&self, is_admin: bool) -> Self {
         let (accounts, roles) = if is_admin { (self.accounts.clone(), self.roles.clone()) } else { Default::default() };
         Self { enabled: self.enabled, accounts, roles, head: Head::default() }
@@ -162,8 +163,8 @@ impl Logins {
         self.head.changes += u64::from(self.accounts.remove(user).is_some());
     }
 
-    /// Returns the changes that copy these accounts and roles into another cluster. The first enables authentication, if it is
-    /// enabled here.
+    /// Returns the changes that copy these accounts and roles into another cluster. If authentication is enabled here, the first
+    /// change enables it in that cluster.
     pub fn changes(&self) -> Vec<LoginChange> {
         let roles = self
             .roles

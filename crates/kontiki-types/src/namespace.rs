@@ -100,7 +100,7 @@ pub struct QuotaChange {
     /// See [`Quotas::weight`].
     pub weight: Option<u32>,
     /// See [`Quotas::total_bytes`].
-    // A retry is recognized by the hash of the encoding, which must not differ from that of an older node.
+    // A retry is recognized by the hash of the encoded change, so the encoding must be the same as on an older node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub total_bytes: Option<u64>,
 }

@@ -246,7 +246,8 @@ impl PartitionMap {
         self.nodes.get(at)
     }
 
-    /// The member at an address, however that is spelt. If there is none, the newest former member that had the address.
+    /// Returns the member at an address, in any spelling of the address. If there is no such member, returns the newest former
+    /// member that had the address.
     #[doc(hidden)]
     pub fn node_at(&self, addr: &str) -> Option<&NodeInfo> {
         let addr = address::canonical(addr);

@@ -19,7 +19,7 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// Combines the factors.
+    /// Combines the cluster's factor with those of the namespaces.
     #[doc(hidden)]
     pub fn new(cluster: u32, namespaces: BTreeMap<NamespaceId, u32>) -> Self {
         Self { cluster, namespaces }
@@ -37,8 +37,8 @@ impl Replication {
         factor_of(self.cluster, &self.namespaces, descriptor)
     }
 
-    /// Returns how many replicas a partition gets in a cluster of `nodes` nodes. It is its replication factor, or the highest odd
-    /// number that the nodes allow.
+    /// Returns how many replicas a partition gets in a cluster of `nodes` nodes: its replication factor or, if there are too few
+    /// nodes, the highest odd number that they allow.
     #[doc(hidden)]
     pub fn possible(&self, descriptor: &Descriptor, nodes: usize) -> usize {
         odd(nodes.min(self.of_partition(descriptor) as usize))
@@ -72,7 +72,7 @@ pub fn odd(count: usize) -> usize {
     count.saturating_sub(1) | (count & 1)
 }
 
-/// [`Replication::of_partition`], for factors that are held elsewhere.
+/// Like [`Replication::of_partition`], for factors that are not stored in a `Replication`.
 #[doc(hidden)]
 pub fn factor_of(cluster: u32, namespaces: &BTreeMap<NamespaceId, u32>, descriptor: &Descriptor) -> u32 {
     if namespaces.is_empty() || descriptor.id == PartitionId::SYSTEM {
@@ -91,7 +91,7 @@ pub fn factor_of(cluster: u32, namespaces: &BTreeMap<NamespaceId, u32>, descript
     own().fold(if all_have_their_own { 0 } else { cluster }, u32::max)
 }
 
-/// [`Replication::bounds`], for factors that are held elsewhere.
+/// Like [`Replication::bounds`], for factors that are not stored in a `Replication`.
 #[doc(hidden)]
 pub fn bounds(cluster: u32, namespaces: &BTreeMap<NamespaceId, u32>) -> BTreeSet<Bytes> {
     let factor = |id: u32| namespaces.get(&NamespaceId(id)).copied().unwrap_or(cluster);

@@ -25,8 +25,8 @@ pub const ASK_EVERY: Duration = Duration::from_millis(20);
 /// The interval for polling an exiting process, and therefore the precision of the stop times that benchmarks report.
 const REAP_EVERY: Duration = Duration::from_millis(1);
 
-/// Builds a command that has no standard input, and does not inherit the user's `KONTIKI_` variables. Nor does it
-/// find the user's credentials for S3, so a URL in a test never reaches a real bucket.
+/// Builds a command that has no standard input, and does not inherit the user's `KONTIKI_` variables. The command cannot find the
+/// user's credentials for S3 either, so a URL in a test never reaches a real bucket.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null());

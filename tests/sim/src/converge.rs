@@ -44,8 +44,8 @@ pub(crate) fn converged(cluster: &Cluster, seen: &Seen) -> bool {
         && seen.partitions().into_iter().all(|partition| at_rest(seen, partition, &has_its_voters))
 }
 
-/// Returns whether a partition lies within one replication factor, and has as many voters as that factor and the active nodes
-/// allow. It may keep more if nodes have left since.
+/// Returns whether all keys of a partition have the same replication factor, and the partition has as many voters as that factor
+/// and the active nodes allow. It may have more voters, up to the factor, if nodes have left.
 fn follows(seen: &Seen, factors: &Replication, partition: PartitionId, voters: usize) -> bool {
     let leads_system = |node: &&NodeSeen| node.groups.iter().any(|group| group.partition == PartitionId::SYSTEM && group.leads);
     let Some(map) = seen.nodes.iter().find(leads_system).and_then(|node| node.map.as_ref()) else { return false };

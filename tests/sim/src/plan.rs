@@ -224,7 +224,8 @@ impl Plan {
         // Few seeds change the replication factor, because copying whole partitions makes a run slow.
         own.extend((seed % 5 == 3).then_some(Kind::Replicas));
         if Dice::of(seed, "hangs alone").chance(1, 16) {
-            // The time within which writes must resume is known only if there are no other faults.
+            // Make hanging disks the only faults of this run. The check that writes resume within a deadline after a disk hangs
+            // applies only to such runs, because other faults could delay the writes further.
             own = Kind::all().filter(|kind| kind.hangs()).collect();
         }
         plan.kinds = cuts.only.clone().unwrap_or(own);

@@ -98,7 +98,7 @@ pub enum Order {
     Readmit(String),
     /// Set the cluster's replication factor.
     Replicas(u32),
-    /// Set the replication factor of the namespace `default`, or return it to the cluster's.
+    /// Set the replication factor of the namespace `default`, or let it inherit the cluster's factor again.
     NamespaceReplicas(Option<u32>),
     /// Move the node's replica of the partition to a node that has none, as soon as the partition's range changes.
     Evict(NodeId, PartitionId),

@@ -1,4 +1,5 @@
-//! Replays generated requests to the JSON gateway, which `scripts/record_etcd_gateway.py` has recorded from a real etcd.
+//! Sends generated requests to the JSON gateway, and compares the responses with those that `scripts/record_etcd_gateway.py` has
+//! recorded from a real etcd.
 
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
@@ -68,7 +69,7 @@ async fn open(addr: &str, path: &str) -> Socket {
     TokioIo::new(hyper::upgrade::on(response).await.unwrap())
 }
 
-/// Returns the lines of a response, or the messages that the recorded steps get over a WebSocket.
+/// Returns the lines of a response or, for a WebSocket, the messages that arrive in reply to the recorded steps.
 async fn read(response: http::Response<Incoming>, case: &Value) -> Vec<String> {
     if response.status().as_u16() != 101 {
         let count = case["lines"].as_u64().map_or(usize::MAX, |count| count as usize);
@@ -95,14 +96,14 @@ fn essence(line: &str) -> Value {
     }
 }
 
-/// Returns the status of the few requests that Kontiki answers differently, as `docs/etcd.md` says.
+/// Returns the expected status for the few requests that Kontiki answers differently from etcd, as listed in `docs/etcd.md`.
 fn own_status(case: &Value) -> Option<u16> {
     let body = text(case, "body");
     match case["status"].as_u64().unwrap() {
         400 if body.contains(r#""limit":"+1""#) || body.contains(r#""limit":"01""#) => Some(200),
         200 if body.contains(r#""target":9"#) => Some(400),
         501 if text(case, "method") == "POST" => Some(200),
-        // The older generation of the gateway answers a wrong method like this.
+        // The older generation of etcd's gateway answers a wrong HTTP method with 501.
         501 => Some(405),
         _ => None,
     }

@@ -1,10 +1,10 @@
 //! Tests the etcd front end through the real program. The simulator tests the watch guarantees under faults.
 //!
 //! ```text
-//!   wire        a gRPC client that takes and returns JSON
+//!   wire        a gRPC client that accepts and returns JSON
 //!   golden      responses recorded from a real etcd, over gRPC and over HTTP
 //!   gateway     generated requests in every spelling of JSON, and WebSockets
-//!   monitoring  etcd's series, the health checks, and who votes
+//!   monitoring  etcd's metric series, the health checks, and which members are voters
 //!   snapshots   `etcdctl snapshot save`, and the restore of its file
 //!   rules       behaviour that other stores have got wrong; limits; lost leaders
 //!   memory      large calls under a memory budget

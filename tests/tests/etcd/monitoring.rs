@@ -1,4 +1,5 @@
-//! Tests what monitors read: etcd's series, the health checks, and who votes. `make etcd-alerts-drill` tests etcd's own rules.
+//! Tests what monitoring tools read: etcd's metric series, the health checks, and which members are voters.
+//! `make etcd-alerts-drill` tests etcd's own alerting rules.
 
 use kontiki_tests::processes::{figure, get};
 use kontiki_tests::program;

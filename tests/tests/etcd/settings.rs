@@ -200,7 +200,7 @@ async fn one_store_is_served_on_several_addresses_and_all_advertised_ones_are_li
     assert_eq!(listed["members"][0]["clientURLs"], json!(["http://one.example:1", "http://two.example:2"]));
 }
 
-/// Returns whether OpenSSL completes a handshake with only the version of the option `version`.
+/// Returns whether OpenSSL completes a handshake when its option `version` restricts it to one TLS version.
 async fn shakes_hands(addr: &str, version: &str) -> bool {
     let mut openssl = Command::new("openssl");
     openssl.args(["s_client", "-connect", addr, version]).stdin(Stdio::null()).kill_on_drop(true);

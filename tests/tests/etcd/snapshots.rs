@@ -11,7 +11,7 @@ use tonic_prost::ProstCodec;
 use super::wire::{Etcd, revision};
 use super::{Fronts, until};
 
-/// Starts a snapshot, and returns its first response and the others.
+/// Starts a snapshot, and returns its first response and the stream of the remaining ones.
 async fn begin(etcd: &Etcd) -> Result<(SnapshotResponse, Streaming<SnapshotResponse>), Status> {
     let (mut grpc, path) = (Grpc::new(etcd.channel.clone()), "/etcdserverpb.Maintenance/Snapshot".parse().unwrap());
     grpc.ready().await.unwrap();
@@ -24,7 +24,7 @@ async fn begin(etcd: &Etcd) -> Result<(SnapshotResponse, Streaming<SnapshotRespo
     Ok((responses.message().await?.unwrap(), responses))
 }
 
-/// Receives the file as those clients do that stop when no bytes remain.
+/// Receives the file like a client that stops at the first response whose `remaining_bytes` is 0.
 async fn finish((mut last, mut responses): (SnapshotResponse, Streaming<SnapshotResponse>)) -> Result<Vec<u8>, Status> {
     let mut file = last.blob.to_vec();
     while last.remaining_bytes > 0 {
@@ -72,7 +72,7 @@ async fn a_snapshot_holds_one_revision_and_is_read_no_faster_than_its_caller_tak
     let fronts = Fronts::start(1, &[]).await;
     let (etcd, value) = (&fronts.at[0], Bytes::from(vec![0; 1 << 20]));
     let mut grpc = Grpc::new(etcd.channel.clone());
-    // These values are several times what the connection and one page of rows hold.
+    // Together, these values are several times larger than the connection's buffers and one page of rows.
     for key in 0..24 {
         let request = Request::new(PutRequest { key: format!("k{key:02}").into(), value: value.clone(), ..Default::default() });
         grpc.ready().await.unwrap();
@@ -111,7 +111,7 @@ async fn keys_that_passwords_protect_do_not_move_into_an_open_cluster() {
     let restored = program::run_at(&addrs, &["restore", "--from", &file, "--into", "copy"]).await;
     restored.expect_failure(2, &["every caller could read them"]);
 
-    // The users of a second etcd would get rights in the first.
+    // Importing a second etcd is refused, because its users would get permissions on the keys of the first.
     to.at[0].put("app/1", "of the first").await;
     let url = format!("http://{}", from.at[0].addr);
     let import = ["-n", "second", "etcd", "import", "--once", "--from", &url, "--from-user", "root:rootpw"];

@@ -1,5 +1,5 @@
-//! Measures what a token adds to a call. It compares the server's processor time, because the client of these tests is too slow
-//! to saturate a server.
+//! Measures the cost that a token adds to a call. It compares the server's processor time, because the client of these tests is
+//! too slow to saturate a server.
 
 use futures::future::join_all;
 use serde_json::json;

@@ -59,8 +59,8 @@ async fn killing_who_leads_the_changes_loses_none_and_repeats_none() {
         let leader = leader(&load.client, of).await;
         cluster.node(leader).kill().await;
         let map = load.client.refresh_map().await.expect("a map");
-        // Check only that a replica remains to be moved. No move need be in progress at this instant, because one may have
-        // finished before the partition map shows the next.
+        // Check only that the leaving node still holds a replica that must move. Requiring a move in progress would be flaky,
+        // because the partition map may have been read after one move finished and before the next began.
         let is_left = match of {
             PartitionId::SYSTEM => holders(&map).contains(&leaves),
             of => map.get(of).is_some_and(|moves| moves.replica_on(NodeId(leaves)).is_some()),

@@ -1,5 +1,5 @@
-//! Every node is started without an id, and with the same list of members. That command creates the cluster, joins it, replaces
-//! a lost disk, and returns a former member once it is readmitted.
+//! Every node is started without an id, and with the same list of members. That one command creates the cluster, joins it,
+//! replaces a lost disk, and brings a former member back once it is readmitted.
 
 use kontiki_client::Client;
 use kontiki_tests::ports::free_addr;
@@ -114,7 +114,7 @@ async fn a_decommissioned_node_returns_only_when_it_is_readmitted() {
     ask(&["node", "can-stop", respelt.as_str(), "--wait"]).await.expect_ok();
     ask(&["node", "decommission", respelt.as_str(), "--wait"]).await.expect_ok();
 
-    // Its old directory stays out, also after a restart.
+    // With its old directory, the node cannot rejoin, even after a restart.
     let advice = format!("kontiki node readmit {own}");
     until_readyz_says(cluster.node(4), &advice).await;
     assert!(cluster.node(4).stop().await.success());
@@ -128,7 +128,7 @@ async fn a_decommissioned_node_returns_only_when_it_is_readmitted() {
     assert!(matches!(&aside[..], [only] if only.join("IDENTITY").exists() && only.join("log").exists()), "{aside:?}");
     assert!(ask(&["node", "readmit", own.as_str()]).await.expect_ok().contains("has returned already, as n5"));
 
-    // The readmission is used up, and an empty directory needs one too.
+    // The readmission is used up, and a node with an empty directory needs a new readmission too.
     ask(&["node", "decommission", own.as_str(), "--wait"]).await.expect_ok();
     assert!(client.readmitted_addresses().await.expect("read").is_empty());
     restart_empty(cluster.node(4)).await;

@@ -66,7 +66,7 @@ async fn a_password_identifies_a_user_of_the_cluster_and_disabling_opens_nothing
         until(&url, async || client.ok("Cluster.MemberList", json!({})).await.to_string().contains(&url)).await;
     }
 
-    // Roles count on the native port, and grants count with a password.
+    // etcd's roles also apply on the native port, and native grants also apply to a login with a password.
     let native = cluster.client(&cluster.user("app", &[Right::Read.on_prefix("other").within(keys.namespace_id())]).await).await;
     assert!(native.in_namespace(keys.namespace_id()).get("app/1").await.unwrap().is_some());
     assert_eq!(native.get("app/1").await.unwrap_err().kind(), ErrorKind::Denied);
@@ -108,7 +108,7 @@ async fn backups_and_replaced_namespaces_keep_the_protection() {
     app.put("app/1", "secret").await;
     run_as_root(&cluster, &["backup", "--to", &at("all")]).await.expect_ok();
 
-    // A user who may only read gets no hashes, so its backup must restore as a closed cluster.
+    // A user who may only read cannot see password hashes, so a restore of that user's backup must require authentication.
     let reader = cluster.user("reader", &[Right::Read.on_namespace(keys.namespace_id())]).await;
     let mut backup = program::command(["--endpoints", cluster.nodes[0].addr(), "-n", "etcd", "backup", "--to", &at("one")]);
     backup.env("KONTIKI_TOKEN", reader.expose());

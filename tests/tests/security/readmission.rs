@@ -1,4 +1,5 @@
-//! A removed node has no permissions, but still learns of its readmission. Only an administrator can order one.
+//! Tests that a removed node learns of its readmission although it has no permissions, and that only an administrator can
+//! readmit.
 
 use futures::TryStreamExt as _;
 use kontiki::access::Right;

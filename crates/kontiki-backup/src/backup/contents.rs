@@ -18,7 +18,7 @@ use crate::format::manifest::{Base, Manifest};
 use crate::format::row::Pinned;
 use crate::report::{Reporter, show_bytes};
 
-/// The namespace in which schedules hold their elections. Its keys are leased, so it has nothing to back up.
+/// The namespace in which backup schedules hold their elections. Its keys are leased, so they need no backup.
 pub(crate) const ELECTIONS: &str = kontiki_types::namespace::BACKUP_ELECTIONS;
 /// The prefix of all keys of those elections.
 pub(crate) const ELECTION_PREFIX: &str = "backups-";
@@ -159,7 +159,7 @@ async fn holds_other_keys(client: Client) -> Result<bool, Error> {
         match client.scan(around.keys_only().limit(1)).try_next().await {
             Ok(None) => {}
             Ok(Some(_)) => return Ok(true),
-            // A backup job that was granted each of the users' namespaces must keep working when a schedule is added.
+            // A backup job with grants on just the users' namespaces must keep working after a schedule adds this namespace.
             Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::NoNamespace) => return Ok(false),
             Err(error) => return Err(error),
         }

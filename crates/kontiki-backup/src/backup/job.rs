@@ -33,7 +33,7 @@ pub(super) struct Job {
     /// The namespace to back up, or `None` for all.
     pub only: Option<String>,
     pub base: Option<Arc<Stored>>,
-    /// Whether the chain of the base is to be verified.
+    /// Whether to verify the base and the earlier backups of its chain.
     pub checks_chain: bool,
     pub target: Target,
     pub part_bytes: u64,
@@ -42,7 +42,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// Makes the backup. `cancel` stops it at any step but the last.
+    /// Makes the backup. `cancel` stops it at any step except the final write of the manifest.
     pub(super) async fn run(&self, cancel: BoxFuture<'static, ()>) -> Result<Summary, Error> {
         let written = tokio::select! {
             biased;

@@ -1,4 +1,4 @@
-//! Streams a backup of one namespace as a single file, for the clients of etcd.
+//! Streams a backup of one namespace as a single file, for etcd clients.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use crate::error::internal;
 use crate::format::snapshot::SnapshotWriter;
 use crate::report::Reporter;
 
-/// Streams a full backup of a namespace as one file, which [`Restore`](crate::Restore) takes like a directory. Pass this function
-/// to `NodeBuilder::etcd_snapshots`, so that the node answers `etcdctl snapshot save`.
+/// Streams a full backup of a namespace as one file, which [`Restore`](crate::Restore) accepts in place of a directory. Pass this
+/// function to `NodeBuilder::etcd_snapshots`, so that the node answers `etcdctl snapshot save`.
 ///
-/// It needs the right to read the whole namespace. With the right `admin`, the file also holds the cluster's users. The rows are
-/// read a page at a time, when the stream is polled, and nothing is written to a disk.
+/// The client needs the right to read the whole namespace. If it has the right `admin`, the file also holds the cluster's users.
+/// The rows are read a page at a time as the stream is polled, and nothing is written to disk.
 pub fn etcd_snapshot(client: Client, namespace: String) -> BoxStream<'static, Result<Bytes, Error>> {
     begin(client, namespace).map_ok(|started| stream::try_unfold(Some(started), next)).try_flatten_stream().boxed()
 }
@@ -29,7 +29,7 @@ async fn begin(client: Client, namespace: String) -> Result<(SnapshotWriter, Pag
     client.refresh_map().await?;
     let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
     let manifest = contents::manifest(&client, Some(&namespace), cluster, None, &reporter).await?;
-    // Unlike other backups of one namespace, a snapshot stands for the whole store, as it does in etcd.
+    // Unlike other backups of one namespace, a snapshot represents the whole store, as in etcd, so it includes the users.
     let manifest = contents::with_rules(manifest, &client, &reporter).await?;
     let pages = pages(&client, &manifest, None, Bytes::new(), reporter);
     Ok((SnapshotWriter::new(manifest)?, pages))

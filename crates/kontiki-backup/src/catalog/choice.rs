@@ -37,7 +37,7 @@ fn among(found: &[Found], location: &Location, at_ms: u64, reporter: &Reporter) 
              {oldest} on"
         )));
     };
-    // The backups of one chain have the same subject, even if its namespace was renamed.
+    // Compare the namespace's id rather than its name, because a namespace may be renamed between the backups of a chain.
     let subject = |manifest: &Manifest| (manifest.cluster_name().to_owned(), manifest.only().map(|only| only.id));
     if let Some((other, _)) = whole.iter().find(|(_, other)| subject(other) != subject(manifest)) {
         return Err(usage(format!(

@@ -17,7 +17,7 @@ use crate::store::{Location, local, scheme};
 
 /// The maximum number of incremental backups in a chain. None of them can be deleted while the chain is needed.
 pub(crate) const LINKS_MAX: usize = 1000;
-/// The size of the ranges in which a remote backup is read, unless many are read at once.
+/// The size of the byte ranges in which a remote backup is read, unless many backups are read at once.
 pub(super) const RANGE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// One complete backup.

@@ -21,7 +21,7 @@ use crate::store::{Location, local};
 
 /// The name of a cluster that was not given one.
 const DEFAULT_NAME: &str = "kontiki";
-/// The newest supported backup format. It is written only for etcd's accounts and roles, and for the quota `total_bytes`.
+/// The newest supported backup format. Only a backup with etcd's accounts and roles, or with the quota `total_bytes`, uses it.
 const FORMAT: u32 = 7;
 /// The format of a backup that lists the revoked public keys of removed nodes.
 const FORMAT_WITH_REVOKED: u32 = 6;
@@ -275,13 +275,13 @@ impl Manifest {
         unseal(file, bytes)
     }
 
-    /// Writes the manifest unless the directory has one, which marks the backup as complete.
+    /// Writes the manifest, which marks the backup as complete, unless the directory already has one.
     pub(crate) fn save(&self, dir: &Location) -> Result<(), Error> {
         if create_once(&dir.join(MANIFEST), seal(self)?.as_bytes())? { Ok(()) } else { Err(complete_already(dir)) }
     }
 }
 
-/// The error of a backup whose directory is taken.
+/// Returns the error for a directory that already holds a complete backup.
 pub(crate) fn complete_already(dir: &Location) -> Error {
     bad_file(format!("{dir} holds a complete backup already; give a new directory"))
 }

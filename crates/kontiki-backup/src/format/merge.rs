@@ -27,7 +27,8 @@ type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Error>> + 'a>;
 /// entry is a deletion. If a backup lacks a namespace, all older backups are ignored for that namespace, because the first later
 /// backup that includes the namespace has a full copy.
 ///
-/// Temporary files are created in `scratch`, or else in the system's folder. Reading fails once `is_wanted` returns `false`.
+/// Temporary files are created in `scratch`, or else in the system's temporary folder. Reading fails once `is_wanted` returns
+/// `false`.
 pub(crate) fn rows<'a>(
     chain: &'a Chain,
     namespaces: BTreeSet<NamespaceId>,
@@ -78,7 +79,8 @@ pub(crate) fn row_of(Entry { key, value, ttl_ms, .. }: Entry) -> Option<(Namespa
     Some((key::namespace_of(&key), SavedRow::new(key.slice(key::NAMESPACE_PREFIX_BYTES..), value?, ttl_ms)))
 }
 
-/// The next entry of one source. The greatest head has the smallest key, and among equal keys the newest source.
+/// The next entry of one source. Heads are ordered so that the greatest has the smallest key and, among equal keys, the newest
+/// source.
 struct Head {
     entry: Entry,
     source: usize,

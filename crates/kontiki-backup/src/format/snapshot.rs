@@ -26,7 +26,7 @@ const CHECKSUM_BYTES: u64 = 32;
 /// The magic number of etcd's own database files, and its offset.
 const OF_ETCD: (u32, usize) = (0xed0c_daed, 16);
 
-/// The bytes that have been written but not taken yet.
+/// The bytes that the writer has produced but not yet returned to its caller.
 #[derive(Clone)]
 struct Unsent(Arc<Mutex<Vec<u8>>>);
 
@@ -92,7 +92,7 @@ fn read(file: &Location, start: u64, bytes: u64) -> Result<Vec<u8>, Error> {
     Ok(found)
 }
 
-/// Checks every byte of a local file of this length, and returns its manifest with the manifest's checksum.
+/// Verifies every byte of a local file that has `length` bytes, and returns its manifest and the manifest's checksum.
 pub(super) fn load(file: &Location, length: u64) -> Result<(Manifest, u32), Error> {
     let head = read(file, 0, MAGIC.len() as u64)?;
     if head.get(OF_ETCD.1..).is_some_and(|rest| rest.starts_with(&OF_ETCD.0.to_le_bytes())) {
@@ -157,7 +157,7 @@ mod tests {
         sizes.iter().enumerate().map(entry).collect()
     }
 
-    /// Returns the pieces of a snapshot: one for each entry, and the rest.
+    /// Returns the pieces of a snapshot: one for each entry, and a final one with the rest of the file.
     fn written(entries: &[Entry]) -> Vec<Bytes> {
         let mut writer = SnapshotWriter::new(Manifest::new(ClusterId([7; 16]), Version::ZERO, None, Vec::new())).unwrap();
         let mut pieces: Vec<Bytes> = entries.chunks(1).map(|page| writer.push(page).unwrap()).collect();

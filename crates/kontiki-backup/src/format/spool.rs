@@ -8,7 +8,7 @@ use kontiki_types::{ClusterId, Error, Version};
 use super::part::{Entry, Header, PartReader, PartWriter};
 use crate::store::local::{self, Spill};
 
-/// The header of every temporary file. It admits all versions but zero.
+/// The header of every temporary file. It allows entries of any version except 0.
 const HEADER: Header = Header { cluster: ClusterId([0; 16]), after: Version::ZERO, version: Version::MAX, number: 1 };
 
 /// A temporary file that is being written. It has no name, so a crash leaves nothing behind.
@@ -18,13 +18,13 @@ pub(crate) struct Spool {
 }
 
 impl Spool {
-    /// Creates the file in `scratch`, or else in the system's folder.
+    /// Creates the file in `scratch`, or else in the system's temporary folder.
     pub(crate) fn create(scratch: Option<&Path>) -> Result<Self, Error> {
         let Spill { sink, reader } = local::spill(scratch)?;
         Ok(Self { writer: PartWriter::over(sink, &HEADER)?, reader })
     }
 
-    /// Appends an entry. Version zero, which the entries of pinned namespaces may have, becomes one.
+    /// Appends an entry. Version 0, which the entries of pinned namespaces may have, is stored as version 1.
     pub(crate) fn push(&mut self, entry: Entry) -> Result<(), Error> {
         self.writer.push(&Entry { version: entry.version.max(Version(1)), ..entry })
     }

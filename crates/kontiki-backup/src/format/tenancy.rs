@@ -140,7 +140,8 @@ impl From<&SavedRules> for Rules {
     }
 }
 
-/// etcd's accounts and roles, and whether its authentication was enabled. Contains hashes of passwords, but not the key of tokens.
+/// etcd's accounts and roles, and whether etcd's authentication was enabled. Contains password hashes, but not the key that signs
+/// tokens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SavedLogins {

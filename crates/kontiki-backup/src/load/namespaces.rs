@@ -50,7 +50,7 @@ impl Targets {
         Ok(Self { default: default.clone(), old, pinned, clients })
     }
 
-    /// Returns the new id for the old id of each namespace that is not pinned.
+    /// Returns a map from the old id to the new id of each namespace that is not pinned.
     pub(crate) fn unpinned_ids(&self) -> BTreeMap<NamespaceId, NamespaceId> {
         let unpinned = self.clients.iter().filter(|(old, _)| !self.pinned.contains_key(*old));
         unpinned.map(|(old, client)| (*old, client.namespace_id())).collect()
@@ -86,7 +86,7 @@ impl Targets {
     pub(crate) async fn finish(&self) -> Result<(), Error> {
         for Namespace { id, name, quotas, gone_at_ms, .. } in &self.old {
             let mut quotas = *quotas;
-            // A recovery does not know that a namespace was pinned if all its replicas are lost.
+            // If all replicas of a namespace are lost, a recovery cannot know that it was pinned, which `total_bytes` requires.
             if !self.pinned.contains_key(id) {
                 quotas.total_bytes = Quotas::UNLIMITED;
             }

@@ -1,4 +1,4 @@
-//! Passes rows in key order from a thread that reads files to the task that writes them. Only a few MiB wait in between.
+//! Passes rows in key order from a thread that reads files to the task that writes the rows. Only a few MiB are buffered.
 
 use futures::future::BoxFuture;
 use kontiki_types::{Error, NamespaceId};
@@ -9,14 +9,14 @@ use crate::format::row::SavedRow;
 
 /// The size at which a group of rows is passed on.
 const GROUP_BYTES: usize = 256 * 1024;
-/// The least that a row counts for. A small row keeps the whole block alive that it was read from.
+/// The minimum size that is counted for a row, because a small row keeps the whole block that it was read from in memory.
 const ROW_BYTES_MIN: usize = 1024;
 /// The maximum number of groups that are waiting to be written.
 const GROUPS_WAITING_MAX: usize = 2;
 
 type Group = Vec<(NamespaceId, SavedRow)>;
 
-/// The reading thread's end.
+/// The reading thread's end of the channel.
 #[derive(Debug)]
 pub(crate) struct Feed(mpsc::Sender<Group>);
 

@@ -25,7 +25,7 @@ const REPORT_EVERY_BYTES: u64 = 1024 * 1024;
 /// Receives the rows of a new data directory. Its methods block.
 pub struct Intake {
     loader: Loader,
-    /// The new id for the old id of each namespace that the loader fills.
+    /// Maps the old id of each namespace that the loader fills to its new id.
     ids: BTreeMap<NamespaceId, NamespaceId>,
     /// The rows of all other namespaces, if there are any.
     rest: Option<Spool>,
@@ -42,7 +42,7 @@ impl std::fmt::Debug for Intake {
 }
 
 impl Intake {
-    /// Takes rows in key order, each with the id of its namespace in the old cluster. Stops at the first error, or when the
+    /// Accepts rows in key order, each with the id of its namespace in the old cluster. Stops at the first error, or when the
     /// rebuild is abandoned.
     pub fn send(&mut self, rows: impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>>) -> Result<(), Error> {
         let mut report_at = self.copied.bytes;
@@ -81,8 +81,8 @@ impl Intake {
     }
 }
 
-/// Stores the rows that `read` sends for the namespaces in `ids`. Returns their amount, and the other rows with internal keys.
-/// If the future is dropped, the thread stops at its next row.
+/// Stores the rows that `read` sends for the namespaces in `ids`. Returns their number and size, and the rows of all other
+/// namespaces, with internal keys. If the future is dropped, the reading thread stops at its next row.
 pub(super) async fn write(
     place: &TargetDir,
     ids: BTreeMap<NamespaceId, NamespaceId>,

@@ -1,4 +1,4 @@
-//! Builds directories from rows that no backup holds.
+//! Tests building data directories from rows that do not come from a backup.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -18,15 +18,15 @@ use crate::summary::Summary;
 
 /// A restore into a new data directory, on which a node can then be started. It needs no running cluster and opens no port.
 ///
-/// The new cluster has an id of its own, so it rejects the clients of the old one. Unless they are overridden, it has the old
-/// cluster's name, split keys and users. No node starts on the directory of a restore that has failed or was dropped, and the
-/// same call starts over.
+/// The new cluster has its own id, so it rejects the clients of the old one. It keeps the old cluster's name, split keys and
+/// users, unless they are overridden. If a restore fails or its future is dropped, no node can start on the directory, and
+/// repeating the call starts over.
 #[derive(Clone, Debug)]
 #[must_use = "a restore does nothing until it is run"]
 pub struct DirectoryRestore {
     restore: Restore,
     data: PathBuf,
-    /// The number of even partitions, and the split keys. `None` keeps the split keys of the old cluster.
+    /// The number of partitions that divide the key space evenly, and the split keys. `None` keeps the old cluster's split keys.
     cut: Option<(u32, Vec<Bytes>)>,
     replicas: u32,
     cluster_name: Option<String>,

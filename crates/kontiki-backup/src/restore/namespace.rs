@@ -24,10 +24,11 @@ use crate::summary::Summary;
 /// The maximum number of namespace names listed in one message.
 const NAMES_SHOWN_MAX: usize = 20;
 
-/// A restore of one namespace into a running cluster. It needs the right `admin`.
+/// A restore of one namespace into a running cluster. The client needs the right `admin`.
 ///
-/// The namespace appears either complete or not at all. A new one gets the quotas from the backup, and no grants. If the future
-/// of [`NamespaceRestore::run`] is dropped, a temporary namespace `restoring-...` stays until the next restore into that name.
+/// The namespace appears either complete or not at all. A new namespace gets the quotas from the backup, and no grants. If the
+/// future of [`NamespaceRestore::run`] is dropped, a temporary namespace `restoring-...` remains until the next restore into the
+/// same namespace name.
 #[must_use = "a restore does nothing until it is run"]
 pub struct NamespaceRestore {
     restore: Restore,
@@ -60,7 +61,7 @@ pub struct RestoredNamespace {
     pub unconfirmed: Vec<NodeId>,
 }
 
-/// Checks that the cluster refuses strangers the keys of a pinned namespace.
+/// Checks that the cluster denies unauthenticated callers access to the keys of pinned namespaces.
 async fn check_protected(client: &Client) -> Result<(), Error> {
     let level = client.refresh_map().await?.level;
     if (level >= Level::LOGINS && client.logins().await?.enabled) || client.users().await?.mode == Mode::Closed {
@@ -153,7 +154,7 @@ impl NamespaceRestore {
 }
 
 /// Checks that the name can be used, and removes what earlier runs have left. Returns this run's temporary name, and the
-/// namespace to replace, whose revision `pinned` is raised to.
+/// namespace to replace, if any. Raises the revisions in `pinned` to at least that namespace's revision.
 async fn prepare(client: &Client, name: &str, replace: bool, pinned: &mut Pinned) -> Result<(String, Option<Replaced>), Error> {
     let existing = client.list_namespaces(Selection::All).await?.namespaces;
     let old = existing.iter().find(|namespace| namespace.is_called(name));

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::backup::contents::{ELECTION_PREFIX, ELECTIONS};
 use crate::store::Location;
 
-/// The bounds of the time after which an unresponsive leader is replaced.
+/// The lower and upper bound on the time after which an unresponsive leader is replaced.
 const TTL_MIN: Duration = Duration::from_secs(2);
 const TTL_MAX: Duration = Duration::from_secs(30);
 /// The polling interval while a new cluster waits for a member.
@@ -30,8 +30,9 @@ pub(super) async fn campaign(client: Client, to: Location, every: Duration) -> R
     election.campaign("").await
 }
 
-/// Whether the cluster was created without one of its members, and has taken no write. If that member turns out to hold a
-/// restored cluster, such a cluster stops in its favour. A write by the schedule would stop the restored node instead.
+/// Whether the cluster was created while one of its members was absent, and has not been written to. If the absent member turns
+/// out to hold a restored cluster, such an empty cluster stops so that the restored one can take over. After a write by the
+/// schedule, the restored node would stop instead.
 async fn may_give_way(client: &Client) -> Result<bool, Error> {
     let map = client.refresh_map().await?;
     if !map.nodes.iter().any(|node| node.store.is_none() && node.state == NodeState::Active) {
@@ -52,7 +53,7 @@ async fn namespace(client: &Client) -> Result<Client, Error> {
         Err(error) if error.kind() == ErrorKind::Invalid => error,
         created => return created,
     };
-    // Another node has created it meanwhile, or an operator has deleted it, which does not free the name.
+    // Either another node has just created the namespace, or an operator has deleted it and its name is still reserved.
     if let Ok(found) = client.namespace(ELECTIONS).await {
         return Ok(found);
     }

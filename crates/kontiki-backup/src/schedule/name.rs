@@ -1,5 +1,5 @@
-//! The names of scheduled backups, such as `2026-01-05T02-30-00.000Z-full-9c1e40a7-03bd`: the start by the cluster's clock, the
-//! kind, a checksum of the cluster's id, and a random number. Names sort by time.
+//! The names of scheduled backups, such as `2026-01-05T02-30-00.000Z-full-9c1e40a7-03bd`. A name consists of the start time by
+//! the cluster's clock, the kind of backup, a checksum of the cluster's id, and a random number. Names sort by time.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::UNIX_EPOCH;
@@ -19,7 +19,7 @@ fn with(started_ms: u64, is_full: bool, cluster: ClusterId, random: u16) -> Stri
     format!("{time}-{kind}-{:08x}-{random:04x}", crc32fast::hash(&cluster.0))
 }
 
-/// Returns the start of a backup, if a schedule of this cluster has named it.
+/// Returns the start time in a backup's name, or `None` unless a schedule of this cluster has generated the name.
 pub(super) fn started_ms(name: &str, cluster: ClusterId) -> Option<u64> {
     let (date, rest) = name.split_once('T')?;
     let (clock, rest) = rest.split_once("Z-")?;

@@ -1,7 +1,7 @@
-//! The backups that a schedule has in its location: which one the next builds on, and which are removed.
+//! The backups that a schedule has in its location: which of them the next backup builds on, and which are removed.
 //!
-//! **Invariant:** only folders with a name of this cluster's schedule are ever changed. The backups of a former cluster stay, so
-//! an empty or wrongly restored cluster cannot push them out.
+//! **Invariant:** only folders that this cluster's schedule has named are ever changed. The backups of a former cluster are kept,
+//! so an empty or wrongly restored cluster cannot displace them with its own.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,16 +20,17 @@ use crate::target::claimed::{remove_complete, remove_folders, remove_unfinished}
 /// Which chains are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keep {
-    /// This many, the newest.
+    /// This many of the newest chains.
     Chains(u32),
-    /// Those that are needed to restore any time in this period before now.
+    /// The chains that are needed to restore any time within this period before now.
     For(Duration),
 }
 
-/// One listing of a schedule's location. An index refers to the same folder in both lists, and a higher one is newer.
+/// One listing of a schedule's location. An index refers to the same folder in `found` and `own`, and a higher index means a
+/// newer backup.
 pub(crate) struct Shelf {
     found: Vec<Found>,
-    /// The start of each backup that the schedule has written.
+    /// The start time of each backup that the schedule has written, and `None` for other folders.
     own: Vec<Option<u64>>,
     /// The cluster's clock at the time of the listing.
     pub now_ms: u64,
@@ -47,7 +48,7 @@ impl Shelf {
         self.own.iter().enumerate().rev().filter_map(|(at, started_ms)| Some((at, (*started_ms)?)))
     }
 
-    /// Returns the oldest backup of a chain that is in the location.
+    /// Returns the oldest backup in the chain of `at`, considering only the backups in this location.
     fn root(&self, at: usize) -> usize {
         chain_of(&self.found, at).last().unwrap_or(at)
     }
@@ -56,8 +57,8 @@ impl Shelf {
         self.found[at].backup.as_ref().is_some_and(|backup| backup.manifest.base.is_none())
     }
 
-    /// Whether the schedule may rely on a backup. It and the earlier backups of its chain must be whole, and unchanged since they
-    /// were read back. A backup that has lost its `WRITER` may be in the course of removal.
+    /// Whether the schedule may rely on a backup. The backup and the earlier ones in its chain must be whole, and unchanged since
+    /// they were verified. Each must also have its `WRITER`, because its removal may otherwise have begun.
     fn is_sound(&self, at: usize) -> bool {
         let is_intact = |link: usize| {
             let Found { problem, has_writer, is_modified, .. } = &self.found[link];
@@ -71,7 +72,7 @@ impl Shelf {
         self.newest_first().filter(move |(at, _)| self.is_full(*at) && self.is_sound(*at))
     }
 
-    /// Returns the schedule's newest whole backup, and its start.
+    /// Returns the schedule's newest whole backup, and its start time.
     pub(super) fn newest(&self) -> Option<(Summary, u64)> {
         let (at, started_ms) = self.newest_first().find(|(at, _)| self.found[*at].problem.is_none())?;
         let backup = self.found[at].backup.as_ref()?;
@@ -83,7 +84,7 @@ impl Shelf {
         self.newest_first().next().map_or(0, |(_, started_ms)| started_ms + 1).max(self.now_ms)
     }
 
-    /// Returns the base for the next backup, or the reason why that must be a full one.
+    /// Returns the base for the next backup, or the reason why the next backup must be a full one.
     pub(crate) fn base(&self, every: Duration, full_every: Duration, retention: Duration) -> Result<Location, &'static str> {
         let (at, _) =
             self.newest_first().find(|(at, _)| self.found[*at].has_manifest).ok_or("there is no backup of this cluster yet")?;
@@ -92,7 +93,7 @@ impl Shelf {
         let full = self.fulls().next().filter(|(full, _)| *full == self.root(at));
         let (_, full_ms) = full.ok_or("the newest backup is not in the newest chain")?;
         let links = chain_of(&self.found, at).count();
-        // The number of links gives the age even if the clock has gone back.
+        // The chain's length gives an estimate of its age even if the clock has gone back.
         let age_ms = self.now_ms.saturating_sub(full_ms).max(millis(every).saturating_mul(links as u64));
         if age_ms >= millis(full_every) {
             Err("a full backup is due")
@@ -105,7 +106,7 @@ impl Shelf {
         }
     }
 
-    /// Returns the unfinished backups that a newer one has overtaken, or that nothing was written to for `idle`.
+    /// Returns the unfinished backups that are older than a sound backup, or that have not been written to for the time `idle`.
     fn abandoned(&self, idle: Duration) -> Vec<&Found> {
         let newest = self.newest_first().map(|(at, _)| at).find(|at| self.is_sound(*at));
         let is_abandoned = |at: &usize| {
@@ -115,8 +116,8 @@ impl Shelf {
         self.newest_first().map(|(at, _)| at).filter(is_abandoned).map(|at| &self.found[at]).collect()
     }
 
-    /// Returns the backups of the chains that are no longer kept, newest first. A chain stays while a backup that the schedule
-    /// has not written builds on it.
+    /// Returns the backups of the chains that have expired, newest first. A chain is kept as long as a backup from outside the
+    /// schedule builds on it.
     fn expired(&self, keep: Keep) -> Vec<Location> {
         let oldest_kept = match keep {
             Keep::Chains(count) => self.fulls().nth(count.saturating_sub(1) as usize),
@@ -141,7 +142,7 @@ impl Shelf {
             } else if blocking(move || remove_unfinished(&removed)).await? {
                 tracing::info!("the unfinished backup {dir} is removed");
             } else {
-                // It was completed after the listing, and may build on a chain that seems to have expired.
+                // The backup was completed after the listing, and may build on a chain that seems to have expired.
                 return Ok(());
             }
         }

@@ -23,17 +23,17 @@ use crate::report::millis;
 use crate::store::Location;
 use crate::summary::Summary;
 
-/// The timeout of the calls of a backup. It outlasts a change of a partition's leader, because a backup that fails starts over.
+/// The timeout for a backup's calls. It outlasts the election of a partition's leader, because a failed backup must start over.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause after a failure, which doubles with each further one.
+/// The pause after a failure. It doubles with each further failure.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The longest pause after a failure, and between two listings by a node that is not elected.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// The leader resigns after this many failures in a row, because another node may reach the location.
+/// The leader resigns after this many failures in a row, because another node may be able to reach the location.
 const FAILURES_PER_TERM: u32 = 3;
-/// How long a leader waits for its resignation. After that, its term expires.
+/// How long a leader waits for its resignation to be confirmed. If that times out, its term ends when its lease expires.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The size of a part in a local directory. The disk may also hold the Raft log, whose syncs wait behind that of a part.
+/// The size of a part in a local directory. The disk may also hold the Raft log, whose fsyncs wait behind a part's fsync.
 const LOCAL_PART_BYTES: u64 = 16 * 1024 * 1024;
 
 pub(super) struct Worker {
@@ -127,7 +127,7 @@ impl Worker {
         }
     }
 
-    /// Takes a backup if `is_due` is set or the newest one is old enough, and prunes. Returns the time until the next is due.
+    /// Takes a backup if `is_due` is set or the newest backup is old enough, and prunes. Returns the time until the next backup.
     async fn turn(&mut self, is_due: bool) -> Result<Duration, Error> {
         let (since, every) = (Instant::now(), self.schedule.every);
         let shelf = self.look().await?;
@@ -198,10 +198,10 @@ impl Worker {
                 tracing::info!("{note}");
             }
         });
-        // The listing has shown that the chain is as it was when each of its backups was read back.
+        // The listing has shown that no backup in the chain has changed since it was verified.
         let backup = base.into_iter().fold(backup, Backup::base).skip_chain_check();
         let mut backup = backup.part_bytes(if to.local().is_some() { LOCAL_PART_BYTES } else { PART_BYTES });
-        // A backup must end before its version leaves the retention, so a long one does not stay slow.
+        // A backup must finish before its version is older than the retention, so it is throttled only for a limited time.
         (backup.is_scheduled, backup.pace) = (true, Pace::slow_for(*retention / 4));
         Ok(backup)
     }

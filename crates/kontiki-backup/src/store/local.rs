@@ -55,10 +55,10 @@ impl Store for Local {
 
     fn create_new(&self, path: &Path, bytes: &[u8]) -> Result<bool, Error> {
         let beside = path.with_extension("new");
-        // A leftover of that name may be a second link to the file, and must not be truncated.
+        // A leftover temporary file may be a hard link to the final file, so it must be removed rather than truncated.
         let _ = fs::remove_file(&beside);
         write_durably(&beside, bytes)?;
-        // Unlike a rename, a link fails if the name exists. Some file systems have no links.
+        // Unlike a rename, a hard link fails if the name exists. Some file systems have no hard links, so fall back to a rename.
         let is_written = match fs::hard_link(&beside, path) {
             Ok(()) => true,
             Err(_) if path.exists() => false,
@@ -89,7 +89,7 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
 fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ControlFlow::Continue(())),
-        // Such as the `lost+found` of a volume.
+        // Skip unreadable subfolders, such as the `lost+found` of a volume.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && levels < LEVELS => return Ok(ControlFlow::Continue(())),
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
@@ -152,7 +152,7 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<(), Error> {
     rename(&beside, path)
 }
 
-/// Does nothing on file systems that cannot sync a folder, such as some network and non-native ones.
+/// Syncs a folder. Does nothing on file systems that cannot do that, such as some network and non-native ones.
 fn sync(folder: &Path) -> io::Result<()> {
     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
     match File::open(folder).and_then(|folder| folder.sync_all()) {
@@ -218,7 +218,7 @@ pub(crate) struct Spill {
     pub reader: Box<dyn Read + Send>,
 }
 
-/// Creates a temporary file in `folder`, or in the system's folder for such files.
+/// Creates a temporary file in `folder`, or else in the system's temporary folder.
 pub(crate) fn spill(folder: Option<&Path>) -> Result<Spill, Error> {
     let file = folder.map_or_else(tempfile::tempfile, tempfile::tempfile_in).map_err(spill_failed)?;
     let reader = BufReader::with_capacity(BUFFER_BYTES, file.try_clone().map_err(spill_failed)?);
@@ -238,7 +238,7 @@ impl Sink for Unnamed {
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), Error> {
-        // The reader shares the position in the file.
+        // The reader shares this handle's file offset.
         self.0.rewind().map_err(spill_failed)
     }
 }

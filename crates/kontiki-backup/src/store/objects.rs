@@ -1,7 +1,7 @@
 //! An object store as a [`Store`]. Its requests run as tasks of the runtime, and the calling thread waits for them.
 //!
 //! A file is written in chunks, as one multipart upload, and is read in ranges. In both directions, one request is in flight
-//! while the caller works on the chunk next to it.
+//! while the caller fills or consumes the adjacent chunk.
 //!
 //! **Invariant:** every request has a deadline, and no error contains a credential or the body of a response.
 
@@ -28,13 +28,13 @@ use crate::error::failed;
 const LISTED_AT_ONCE: usize = 1000;
 /// The number of objects that are removed within one deadline.
 const REMOVED_AT_ONCE: usize = 20;
-/// The maximum number of characters of a server's error that a message repeats.
+/// The maximum number of characters of a server's error that a message quotes.
 const EXPLANATION_CHARS_MAX: usize = 600;
 
 /// Creates the client of a store. It may block, because it reads the system's certificates.
 pub(crate) type Connect = Box<dyn FnOnce() -> Result<Client, String> + Send>;
 
-/// A bucket, which is connected at its first use.
+/// A bucket. Its client is created on first use.
 pub(crate) struct Objects {
     root: String,
     client: LazyLock<Result<Client, String>, Connect>,
@@ -127,7 +127,7 @@ pub(super) fn key_of(path: &Path) -> io::Result<Key> {
 }
 
 impl Objects {
-    /// `root` is the text that precedes a key in the name of a location.
+    /// Creates the store. `root` is the text that precedes a key in the name of a location.
     pub(crate) fn new(root: String, connect: Connect) -> Self {
         Self { root, client: LazyLock::new(connect) }
     }
@@ -180,7 +180,7 @@ impl Store for Objects {
                 let key = object.location.to_string();
                 let name = key.strip_prefix(prefix.as_str()).unwrap_or_default().trim_start_matches('/').to_owned();
                 let modified_ms = u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0);
-                // An object that has the name of the folder itself only marks that folder.
+                // An object that has the folder's own name is only a folder marker, so it is skipped.
                 if !name.is_empty() && visit(Item { name, bytes: object.size, modified_ms }).is_break() {
                     return Ok(());
                 }

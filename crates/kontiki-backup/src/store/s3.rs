@@ -1,6 +1,6 @@
 //! The settings for S3 and compatible servers, and the parser of `s3://` URLs.
 //!
-//! **Invariant:** no message repeats a URL or a setting that was refused, because it may contain a credential.
+//! **Invariant:** no message quotes a URL or a setting that was refused, because either may contain a credential.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use crate::error::usage;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a failed request is repeated.
+/// The maximum number of retries of a failed request.
 const RETRIES_MAX: usize = 8;
 /// The size of the chunks of an upload. S3 requires at least 5 MiB.
 const CHUNK_BYTES: usize = 8 * 1024 * 1024;
@@ -114,8 +114,8 @@ impl S3 {
         Self { proxy: Some((url.into(), except.into())), ..self }
     }
 
-    /// Sets the time limit of one request, which carries at most 8 MiB. The default is a minute. A failed request is repeated up
-    /// to eight times, for at most three times this limit in all.
+    /// Sets the time limit of one request, which carries at most 8 MiB. The default is a minute. A failed request is retried up
+    /// to eight times, within a total of three times this limit.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
@@ -183,7 +183,7 @@ impl S3 {
         Ok(Some(proxy.no_proxy(NoProxy::from_string(&format!("{except},{METADATA_ADDRESS}")))))
     }
 
-    /// Builds the HTTP client here, because the one of `object_store` would take its proxy from the environment.
+    /// Builds the HTTP client. The client that `object_store` builds would read its proxy from the environment.
     fn http(&self, timeout: Duration) -> Result<reqwest::Client, String> {
         let builder = reqwest::Client::builder().no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
         // Other users of reqwest in the program may have enabled decompression, which hides the length of a response.
@@ -215,7 +215,7 @@ impl S3 {
             Credentials::WebIdentity { role, token_file } => builder
                 .with_config(AmazonS3ConfigKey::RoleArn, role)
                 .with_config(AmazonS3ConfigKey::WebIdentityTokenFile, token_file.to_string_lossy()),
-            // A builder without other credentials uses these.
+            // The builder uses the instance metadata if it has no other credentials.
             Credentials::InstanceMetadata => builder,
         };
         builder = self.session_token.iter().cloned().fold(builder, AmazonS3Builder::with_token);
@@ -254,7 +254,7 @@ fn parse(url: &str) -> Result<(&str, &str), Error> {
     let rest = url.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case("s3")).map(|(_, rest)| rest);
     let rest = rest.ok_or_else(|| usage("the URL does not begin with s3://; give s3://BUCKET/PREFIX, or a local path"))?;
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-    // A secret key may contain a slash, so its `@` can be anywhere.
+    // A secret key may contain a slash, so the `@` that follows it may be in either the bucket or the prefix.
     if bucket.contains('@') || (bucket.contains(':') && prefix.contains('@')) || rest.contains('?') {
         return Err(usage(
             "the S3 URL carries credentials or options, which process lists and logs would show; give only s3://BUCKET/PREFIX",

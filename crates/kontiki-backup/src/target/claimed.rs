@@ -1,11 +1,11 @@
-//! A location that one run reserves by creating the file `WRITER`, and the removal of such backups. S3 and schedules use it,
-//! because they cannot rely on file locks.
+//! A location that one run reserves by creating the file `WRITER`, and the removal of such backups. Backups to S3 and scheduled
+//! backups are reserved in this way, because they cannot rely on file locks.
 //!
 //! A run never takes over the location of another, because the other may only be paused, and could overwrite a part later. Such
 //! backups therefore do not resume. A run that fails removes its own files.
 //!
-//! A schedule also removes what a killed run has left, although that run too may only be paused. Each side writes before it
-//! reads, so at least one of them sees the other:
+//! A schedule does remove what a killed run has left, although that run may likewise only be paused. The writer and the remover
+//! each make their change before they check for the other's, so at least one of them notices the other:
 //!
 //! ```text
 //!   writer    creates MANIFEST ── is WRITER still its own? ── yes: success     no: failure
@@ -33,7 +33,7 @@ pub(crate) struct Claimed {
     dir: Location,
     /// The contents of this run's `WRITER`.
     token: Vec<u8>,
-    /// Set while the manifest exists or may still appear, because a request for it has failed. The parts must stay then.
+    /// Set while the manifest exists, or may still appear because a request to write it has failed. The parts must then be kept.
     may_be_complete: AtomicBool,
 }
 
@@ -60,7 +60,7 @@ impl Claimed {
         if create_once(&dir.join(WRITER), &claimed.token)? { Ok(claimed) } else { Err(taken(dir, WRITER)?) }
     }
 
-    /// Like `claim`, for a location that a second backup may be given too. Warns if the store cannot keep that one out.
+    /// Like `claim`, for a location that may also be given to a second backup. Warns if the store cannot lock that backup out.
     pub(super) fn claim_contested(dir: &Location, reporter: &Reporter) -> Result<Self, Error> {
         let claimed = Self::claim(dir)?;
         if dir.join(WRITER).create_new(&claimed.token)? {
@@ -120,7 +120,7 @@ impl Destination for Claimed {
     }
 
     fn commit(&self, manifest: &Manifest, base: Option<&Location>) -> Result<(), Error> {
-        // A chain is pruned from its newest backup on, so the chain is whole as long as the base is.
+        // A chain is pruned starting with its newest backup, so the chain is whole as long as the base exists.
         let has_base = || base.map_or(Ok(true), Manifest::is_in);
         if !self.is_own()? || !has_base()? {
             return Err(self.lost());
@@ -132,7 +132,7 @@ impl Destination for Claimed {
             return Ok(());
         }
         // Withdraw the manifest only if the backup is certainly lost. If the remover has seen the manifest, it leaves the backup
-        // whole, and another one may already build on it.
+        // whole, and another backup may already build on this one.
         let parts = parts(&self.dir)?;
         if !has_base || manifest.parts.iter().any(|part| parts.binary_search(&part.file).is_err()) {
             self.dir.join(MANIFEST).remove()?;
@@ -174,7 +174,7 @@ fn remove_parts(dir: &Location) -> Result<(), Error> {
     folder.store.remove(&paths).map_err(|error| failed("removing the files in", &folder, &error))
 }
 
-/// Removes what is left of a backup without manifest and parts.
+/// Removes what is left of a backup once its manifest and parts are gone.
 fn remove_rest(dir: &Location) -> Result<(), Error> {
     dir.join(WRITER).remove()?;
     remove_folders(dir)
@@ -199,7 +199,8 @@ pub(crate) fn remove_complete(dir: &Location) -> Result<(), Error> {
     remove_rest(dir)
 }
 
-/// Removes an unfinished backup, whose writer may still be alive. Returns `false` if it has been completed meanwhile, and stays.
+/// Removes an unfinished backup, whose writer may still be alive. If the backup has been completed meanwhile, keeps it and
+/// returns `false`.
 ///
 /// The caller must have seen a file of the backup. Otherwise the writer could reserve the location after the checks below.
 pub(crate) fn remove_unfinished(dir: &Location) -> Result<bool, Error> {
@@ -211,7 +212,8 @@ pub(crate) fn remove_unfinished(dir: &Location) -> Result<bool, Error> {
         return Ok(false);
     }
     remove_parts(dir)?;
-    // The writer may have created a manifest since, and seen all its parts. It has reported a failure then.
+    // The writer may have created a manifest since the last check, and kept it because all parts still existed. In that case, the
+    // writer has reported a failure.
     dir.join(MANIFEST).remove()?;
     remove_folders(dir).map(|()| true)
 }

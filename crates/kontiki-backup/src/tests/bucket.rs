@@ -29,11 +29,11 @@ pub(super) const CHUNK_BYTES: usize = 256;
 pub(super) enum Fate {
     Succeeds,
     Fails,
-    /// It is refused, because the object is in an archive.
+    /// The request is refused, because the object is in an archive.
     Archived,
-    /// It is carried out, but the client gets an error.
+    /// The request is carried out, but the client gets an error.
     LosesResponse,
-    /// It is carried out once the test resumes the client.
+    /// The request is carried out once the test resumes the client.
     Pauses,
 }
 
@@ -96,7 +96,7 @@ impl Bucket {
         self.client(|_, _| Fate::Succeeds).0
     }
 
-    /// Returns the bucket's root for a client with one special request.
+    /// Returns the bucket's root for a client whose request number `special` has the given fate.
     pub(super) fn with(&self, special: usize, fate: Fate) -> (Location, Arc<Requests>) {
         self.client(move |number, _| if number == special { fate } else { Fate::Succeeds })
     }

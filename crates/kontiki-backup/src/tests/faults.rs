@@ -1,4 +1,4 @@
-//! Tests that no failed, cancelled or competing backup leaves one that looks whole but is not, or harms an older one.
+//! Tests that a failed, cancelled or competing backup never looks whole unless it is, and never harms an older backup.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -64,7 +64,7 @@ async fn a_chain_in_a_bucket_restores_into_a_directory_and_into_a_namespace() {
 async fn a_failure_at_any_request_leaves_a_whole_backup_or_none() {
     let ((_folder, node), bucket) = (node().await, Bucket::default());
     prepare(&node.client(), &bucket).await;
-    // Requests that fail from one point on are what a killed process, or an outage, leaves the bucket with.
+    // Failing all requests from one point on leaves the bucket as a killed process or an outage would.
     for (fate, is_lasting) in [(Fate::Fails, false), (Fate::LosesResponse, false), (Fate::Fails, true)] {
         for step in 0.. {
             let is_hit = move |number: usize| number == step || (is_lasting && number > step);

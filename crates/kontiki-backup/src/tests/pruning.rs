@@ -30,9 +30,9 @@ async fn scheduled(root: &Location, ms: u64, base: Option<&String>) -> String {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Full,
-    /// An increment of the newest chain, or by a former leader of an older one.
+    /// An increment of the chain this many places before the newest. A former leader may continue an older chain.
     Increment(usize),
-    /// A full backup that has lost its part since.
+    /// A full backup whose part file has been lost.
     Damaged,
     Killed,
     /// An increment that an operator has made of one of the schedule's backups.
@@ -94,7 +94,7 @@ impl History {
         }
     }
 
-    /// Checks that all that must be kept is whole, and that nothing else looks whole unless it is.
+    /// Checks that every backup that must be kept is whole, and that no other backup looks whole unless it is.
     async fn check(&self, root: &Location, keep: usize, is_pruned: bool) {
         for (at, chain) in self.chains.iter().enumerate() {
             let is_kept = at + keep >= self.chains.len() || self.needed.contains(&at);

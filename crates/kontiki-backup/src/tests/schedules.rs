@@ -26,7 +26,7 @@ async fn next(client: &Client, scheduler: &Scheduler) -> Summary {
 async fn a_schedule_outlasts_failures_reads_each_part_once_and_replaces_a_damaged_chain() {
     let ((_folder, node), bucket, refusals) = (node().await, Bucket::default(), Arc::new(AtomicUsize::new(0)));
     let (client, counted) = (node.client(), Arc::clone(&refusals));
-    // Four failures are one more than a leader has in its term.
+    // A leader resigns after three failures, so the fourth failure happens in its next term.
     let (root, requests) = bucket.client(move |_, request| {
         let is_part = request.starts_with("put ") && request.contains("/parts/");
         if is_part && counted.fetch_add(1, SeqCst) < 4 { Fate::Fails } else { Fate::Succeeds }

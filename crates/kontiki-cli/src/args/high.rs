@@ -145,7 +145,7 @@ pub enum Task {
     Status,
     /// Check whether one node is ready.
     LocalStatus {
-        /// Whether the command line names the node. Otherwise a server's settings may.
+        /// Whether the command line names the node. If not, the local server's settings may name it.
         has_endpoints: bool,
     },
     /// List the slow calls of the nodes.

@@ -28,9 +28,9 @@ pub enum ReplicasCommand {
 /// A validated change of the number of replicas.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ReplicasChange {
-    /// The new number, or `None` for the cluster's.
+    /// The new number of replicas, or `None` to inherit the cluster's number.
     pub replicas: Option<u32>,
-    /// Whether to wait until the partitions have it.
+    /// Whether to wait until the partitions have that many replicas.
     pub wait: bool,
 }
 

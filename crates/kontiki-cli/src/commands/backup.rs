@@ -13,7 +13,7 @@ use crate::output::{self, Output, Stop};
 use crate::signals::Signals;
 use crate::values::{show_bytes, show_rows};
 
-/// Prints a note of the library.
+/// Prints a note from `kontiki-backup`.
 pub fn note(text: &str) {
     say(&format!("kontiki: {text}"));
 }

@@ -66,8 +66,8 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
     })
 }
 
-/// Copies etcd's users and roles, and protects the cluster if etcd requires passwords. Returns `None` if they may not be
-/// copied, and the keys are as protected as in etcd without them.
+/// Copies etcd's users and roles, and enables authentication in the cluster if etcd requires passwords. Returns `None` if the
+/// caller lacks permission to copy them, provided that the cluster already protects the keys if etcd does.
 async fn import_users(source: &mut Source, client: &Client) -> Result<Option<Users>, Failure> {
     let users = Users::read(source).await?;
     let hashed = tokio::task::spawn_blocking(move || users.keep_password()).await;
@@ -83,7 +83,8 @@ async fn import_users(source: &mut Source, client: &Client) -> Result<Option<Use
     }
 }
 
-/// Returns what the operator must know about the imported users before clients switch. `unset` are those without a password.
+/// Returns what the operator must know about the imported users before clients switch. `unset` lists the users without a
+/// password.
 fn notes_on(users: &Users, unset: &[String], asked: &EtcdImport) -> Vec<String> {
     let ((user_count, role_count), administrators, mut notes) = (users.counts(), users.administrators(), Vec::new());
     if !users.is_listed() {
@@ -169,7 +170,7 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
     };
     let mut notes = Vec::from_iter(warning.map(str::to_owned));
     if let Some(users) = &mut users {
-        // The keys are imported, so a failure here is only reported.
+        // The keys are already imported, so a failure here is reported but does not fail the command.
         if source_revision.is_some()
             && let Err(error) = users.catch_up(&mut source, &client).await
         {

@@ -19,15 +19,15 @@ use crate::settings::{Credentials, LocalServer};
 pub struct Asked<'a> {
     /// The addresses from `--endpoints`, its variable or its default.
     pub endpoints: &'a [String],
-    /// Whether they are from the command line.
+    /// Whether the addresses come from the command line.
     pub has_endpoints: bool,
-    /// Whether they begin with `https://`.
+    /// Whether the addresses begin with `https://`.
     pub asks_for_tls: bool,
-    /// The time for the whole command.
+    /// The timeout for the whole command.
     pub timeout: Duration,
 }
 
-/// Connects to one address, whatever name the certificate is checked against.
+/// Connects to one fixed address, regardless of the name that the certificate is checked against.
 struct DialTo(String);
 
 impl Dial for DialTo {

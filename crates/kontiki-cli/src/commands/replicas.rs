@@ -34,7 +34,7 @@ impl Progress {
         let mut bounds = factors.bounds();
         bounds.retain(|at| map.lookup(at).is_some_and(|around| around.range.start != *at));
         let is_pending = |one: &&Descriptor| {
-            // Another namespace's factor that exceeds the number of nodes must not hold this one up.
+            // If another namespace's factor exceeds the number of nodes, its missing replicas must not prolong this wait.
             let most = factors.of_partition(one);
             let least = if most == replicas { most as usize } else { factors.possible(one, nodes) };
             let has_its_count = (least..=most as usize).contains(&one.replicas.len());
@@ -50,7 +50,7 @@ impl Progress {
         Ok(Self::of(&map, &factors, namespace))
     }
 
-    /// Says so if the cluster has too few nodes.
+    /// Warns if the cluster has too few nodes for the replication factor.
     fn warn_of_few_nodes(&self) {
         let Self { replicas, nodes, .. } = *self;
         if nodes < replicas as usize {
@@ -92,7 +92,7 @@ pub async fn run(client: &Client, name: Option<&str>, output: Output, change: Op
     )
 }
 
-/// Prints the cluster's factor, and that of `only` or else of each namespace that has its own.
+/// Prints the cluster's factor, and then the factor of the namespace `only`, or else of each namespace that has its own.
 async fn show(client: &Client, only: Option<NamespaceId>, output: Output) -> Result<(), Stop> {
     let (factors, map) = (client.replication().await?, client.refresh_map().await?);
     let mut listed = client.list_namespaces(Selection::All).await?.namespaces;

@@ -65,7 +65,7 @@ pub fn unconfirmed(changed: &AccessChanged) -> Vec<u64> {
     unconfirmed_nodes(&changed.unconfirmed)
 }
 
-/// Like [`unconfirmed`], given the nodes.
+/// Like [`unconfirmed`], for a list of nodes.
 pub fn unconfirmed_nodes(nodes: &[kontiki::NodeId]) -> Vec<u64> {
     for node in nodes {
         say(&format!("kontiki: {node} has not confirmed the change; it enforces the previous access rules until it reconnects"));

@@ -1,6 +1,6 @@
 //! Reads the settings for S3 from the variables and files that AWS's own tools use.
 //!
-//! **Invariant:** no message repeats the value of a variable, or a line of a file.
+//! **Invariant:** no message quotes the value of a variable, or a line of a file.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
@@ -52,7 +52,7 @@ fn location_with(url: &str, variable: Variables<'_>) -> Result<Location, Failure
     Ok(s3.location(url)?)
 }
 
-/// Returns settings with the first credentials that are set, in the order of AWS's tools.
+/// Returns settings with the first credentials that are set, searching in the same order as AWS's tools.
 fn credentials(variable: Variables<'_>, profile: &Profile) -> Result<Option<S3>, Failure> {
     const NAMES: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
     let keys = |[id, secret, token]: [Option<String>; 3], source: &str| match (id, secret) {
@@ -85,7 +85,7 @@ fn profile(variable: Variables<'_>) -> Result<Profile, Failure> {
         let what = if given.is_some() { format!("the file of {setting}") } else { path.display().to_string() };
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
-            // A service may not be allowed to look into its home directory, or have `/dev/null` as that.
+            // A service may lack permission to read its home directory, or its home directory may be `/dev/null`.
             Err(error) if given.is_none() && matches!(error.kind(), NotFound | PermissionDenied | NotADirectory) => continue,
             Err(error) => return Err(Failure::file(format!("reading {what}"), &error)),
         };

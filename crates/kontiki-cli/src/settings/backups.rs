@@ -46,7 +46,7 @@ impl Backups {
         })
     }
 
-    /// Refuses a location that the loss or the replacement of the data directory would take with it.
+    /// Refuses a location that would be lost if the data directory is lost or replaced.
     pub fn outside(self, data: &Path) -> Result<Self, Failure> {
         let absolute = |path: &Path| std::path::absolute(path).ok();
         let to = self.to.as_ref().map(Location::to_string).filter(|to| !to.starts_with("s3://"));
@@ -61,7 +61,7 @@ impl Backups {
         }
     }
 
-    /// Starts the schedule on a node, if there is one.
+    /// Starts the schedule on a node, if a schedule is configured.
     pub fn start(&self, node: &Node, retention: Duration) -> Result<Option<Scheduler>, Error> {
         let Some(to) = &self.to else {
             if self.every.or(self.full_every).is_some() || self.keep.is_some() {
@@ -81,7 +81,7 @@ impl Backups {
     }
 }
 
-/// Parses the location. Unlike for other settings, an error does not repeat the value, which may contain a credential.
+/// Parses the location. Unlike the errors for other settings, its error does not quote the value, which may contain a credential.
 fn location(given: &Given, file: &Path) -> Result<Location, Failure> {
     // A path in the settings file is relative to that file.
     let folder = file.parent().filter(|_| given.source == Source::File).unwrap_or(Path::new(""));

@@ -34,8 +34,8 @@ pub(super) fn ports(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) 
     Ok(advertised.fold(etcd, |etcd, address| etcd.also_advertise(address)))
 }
 
-/// Parses the addresses to listen on, each with whether it refuses plaintext. If any address asks for TLS, all refuse it, except
-/// those of a list that are given with `http://`.
+/// Parses the addresses to listen on, and returns each with whether it refuses plaintext. If any address asks for TLS, all refuse
+/// plaintext, except those that are given with `http://` in a list of several addresses.
 fn listened(typed: &str, asks_for_tls: bool) -> Result<Vec<(String, bool)>, String> {
     let items: Vec<&str> = addresses::items(typed).collect();
     if items.is_empty() {
@@ -72,7 +72,7 @@ pub(super) fn limits(
     Ok(if read(version, is_tls13)? == Some(true) { etcd.tls13_only() } else { etcd })
 }
 
-/// Parses a TLS version, such as `1.2`, `TLS1.2` or `TLSv1.2`.
+/// Parses a TLS version, such as `1.2`, `TLS1.2` or `TLSv1.2`, and returns whether it is 1.3.
 fn is_tls13(typed: &str) -> Result<bool, String> {
     match bare(typed).to_lowercase().trim_start_matches("tls").trim_start_matches(['v', ' ']) {
         "1.2" => Ok(false),

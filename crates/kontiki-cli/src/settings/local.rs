@@ -1,4 +1,5 @@
-//! Finds the server that runs beside a client command, from the variables and the settings file that they share.
+//! Finds the server on the same machine as a client command, from the environment variables and the settings file that they
+//! share.
 
 use std::path::Path;
 
@@ -15,7 +16,7 @@ use crate::values::addresses::{self, PORT};
 pub struct LocalServer {
     /// The address to connect to.
     pub address: Option<String>,
-    /// The address that it advertises, which its certificate names.
+    /// The address that the server advertises, which its certificate names.
     pub advertise: Option<String>,
     /// Whether its port refuses plaintext.
     pub is_tls_only: bool,

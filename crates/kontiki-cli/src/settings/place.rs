@@ -17,7 +17,7 @@ use crate::text::bare;
 pub enum Place {
     /// A local path.
     Path(PathBuf),
-    /// A URL that has not been checked. clap would repeat a value that it refuses, and this one may contain a credential.
+    /// A URL that has not been checked yet. clap quotes a value that it refuses, and a URL may contain a credential.
     Url(String),
 }
 
@@ -41,7 +41,7 @@ impl Place {
         Self::url(typed).map_or_else(|| paths::setting(typed, folder).map(Self::Path), Ok)
     }
 
-    /// Returns the URL, if the text is one for S3, or one that may carry credentials.
+    /// Returns the text as a URL, if it is an S3 URL or another URL that may carry credentials.
     fn url(typed: &OsStr) -> Option<Self> {
         let text = bare(typed.to_str()?);
         let (scheme, rest) = text.split_once("://").filter(|(scheme, _)| !scheme.contains('/'))?;

@@ -105,8 +105,9 @@ impl Client {
         self.router().change_cluster(change, self.call()).await.map(drop).map_err(|error| self.failed(error))
     }
 
-    /// Lets the node at `addr`, which was decommissioned or removed, return as a new node. It sets its old data aside and joins,
-    /// now or when it is next started. The readmission ends when a node joins at the address, or with [`Client::remove_node`].
+    /// Lets the node at `addr`, which was decommissioned or removed, return as a new node. The node moves its old data to a
+    /// subdirectory and joins, either immediately or at its next start. The readmission ends when a node joins at the address,
+    /// and can be withdrawn with [`Client::remove_node`].
     ///
     /// Certificate keys that the removal has revoked stay revoked. Requires the permission `admin`.
     pub async fn readmit(&self, addr: &str) -> Result<(), Error> {
@@ -140,16 +141,16 @@ impl Client {
 
     /// Sets the cluster's replication factor to 1, 3, 5 or 7. It applies to all namespaces that do not have their own.
     ///
-    /// Returns once the factor is stored. The cluster then adds or removes replicas while it serves, as far as it has nodes for
-    /// them. Requires the permission `admin`.
+    /// Returns once the factor is stored. The cluster then adds or removes replicas while it keeps serving, as far as the number
+    /// of nodes allows. Requires the permission `admin`.
     #[doc(alias = "replication_factor")]
     pub async fn set_replicas(&self, replicas: u32) -> Result<(), Error> {
         check_factor(replicas).map_err(|reject| self.failed(reject.into()))?;
         self.ask_membership(NodeRequest::SetReplicas { namespace: None, replicas: Some(replicas) }).await.map(drop)
     }
 
-    /// Like [`Client::set_replicas`], for one namespace, which is split off from neighbours with another factor. `None` returns
-    /// the namespace to the cluster's factor.
+    /// Like [`Client::set_replicas`], for one namespace. The cluster splits partitions to separate the namespace from neighbours
+    /// that have a different factor. With `None`, the namespace inherits the cluster's factor again.
     pub async fn set_namespace_replicas(&self, name: &str, replicas: Option<u32>) -> Result<(), Error> {
         check_name(name).and(replicas.map_or(Ok(()), check_factor)).map_err(|reject| self.failed(reject.into()))?;
         self.ask_membership(NodeRequest::SetReplicas { namespace: Some(name.to_owned()), replicas }).await.map(drop)

@@ -18,7 +18,7 @@ pub enum NodeRequest {
     SlowCalls,
     /// Asks whether the node is ready. It needs no permission.
     Health,
-    /// Readmits the former member at this address (leader of the system partition only, like all that follow).
+    /// Readmits the former member at this address. Only the system partition's leader serves this and the following requests.
     Readmit(String),
     /// Asks for the readmitted addresses.
     Readmissions,
@@ -28,7 +28,7 @@ pub enum NodeRequest {
     SetReplicas {
         /// The name of the namespace, or `None` for the cluster.
         namespace: Option<String>,
-        /// The new factor, or `None` to return the namespace to the cluster's.
+        /// The new factor, or `None` to let the namespace inherit the cluster's factor.
         replicas: Option<u32>,
     },
     /// Asks for etcd's accounts and roles.

@@ -19,7 +19,8 @@ impl Remote {
         let (mut grpc, request) = (Grpc::new(self.node.channel.clone()), self.request((), timeout));
         let check = async move {
             grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-            // An empty request is about the whole node. The response's only field is a number, so it decodes as one.
+            // An empty request asks about the whole node. The response's only field is a number, so it can be decoded as a plain
+            // number.
             let path = PathAndQuery::from_static("/grpc.health.v1.Health/Check");
             grpc.unary(request, path, Codec::<(), u32>::default()).await
         };

@@ -23,7 +23,7 @@ use crate::services::{self, Handler, Handling, METHODS, Messages};
 
 /// The prefixes of paths that etcd serves but this gateway does not implement.
 const UNANSWERED: [&str; 2] = ["maintenance/hash", "maintenance/downgrade"];
-/// How long a refusal waits for the end of its request. The request of a stream may never end.
+/// How long to keep reading a refused request before responding. The body of a streaming request may never end.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Marks a request whose body ends only with its connection.
@@ -133,8 +133,8 @@ async fn call(
     }
 }
 
-/// Briefly reads the body of a refused request. An unread body resets the stream or the connection, and clients such as curl
-/// then report that instead of the response.
+/// Briefly reads the body of a refused request. An unread body resets the stream or the connection, and clients such as curl then
+/// report the reset instead of the response.
 async fn discard(mut body: Body) {
     let reading = async { while let Some(Ok(_)) = body.frame().await {} };
     let _ = tokio::time::timeout(DISCARD_TIMEOUT, reading).await;

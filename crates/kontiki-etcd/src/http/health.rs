@@ -1,4 +1,4 @@
-//! The endpoints for probes: `/health`, and `/livez` and `/readyz` with their single checks.
+//! The endpoints for probes: `/health`, `/livez` and `/readyz`, and the individual checks below the last two.
 
 use http::{Response, StatusCode};
 use tonic::body::Body;
@@ -42,7 +42,7 @@ impl Check {
     }
 }
 
-/// Returns the values that a query gives a parameter.
+/// Returns the values of a parameter in a query string.
 fn values<'q>(query: &'q str, name: &str) -> Vec<&'q str> {
     let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.filter(|(found, _)| *found == name).map(|(_, value)| value).collect()
@@ -101,7 +101,7 @@ pub(super) async fn health(current: &Current, query: &str) -> Response<Body> {
 
 async fn is_full(current: &Current) -> bool {
     let Ok(store) = current.store().await else { return false };
-    // If the replica is slow to answer, its last status counts.
+    // If the replica is slow to answer, its last known status is used.
     let _ = store.poll_status().await.map(drop);
     store.figures.status().is_full
 }

@@ -69,18 +69,18 @@ fn count_values(text: &[u8]) -> (usize, usize) {
 pub(super) struct Limits {
     /// The size of the request as a protobuf message.
     message_bytes: usize,
-    /// The size of its text: enough for the largest message in base64, plus its field names.
+    /// The size of the JSON text: enough for the largest message in base64, plus its field names.
     text_bytes: usize,
-    /// Its objects. Each transaction operation consists of two.
+    /// The number of JSON objects. Each transaction operation consists of two objects.
     objects: usize,
-    /// Its commas plus arrays, which approximates its number of values.
+    /// The number of commas and arrays, which approximates the number of values.
     values: usize,
 }
 
 impl Limits {
     pub(super) fn new(tuning: &Tuning, is_stream: bool) -> Self {
         let (message_bytes, items) = (tuning.message_bytes_max(is_stream), tuning.items_max());
-        // An operation takes up to this much more text than protobuf, because of the names of its fields.
+        // In JSON, an operation is up to 256 bytes larger than in protobuf, because of its field names.
         let names_bytes = 256 * tuning.txn_ops_max;
         let text_bytes = (2 * message_bytes).max(message_bytes / 3 * 4 + if is_stream { 0 } else { names_bytes });
         Self { message_bytes, text_bytes, objects: 2 * items, values: (8 * items).max(512 * 1024) }
@@ -133,7 +133,7 @@ impl Requests {
                 return Err(refused(Refusal::RequestTooLarge));
             }
         }
-        // Stop at the last closing brace, because the parser would take a number that is cut off for a mistake.
+        // Stop at the last closing brace, because the parser would report a truncated number as a syntax error.
         let brace = if may_be_whole && !is_over { self.text.iter().rposition(|byte| *byte == b'}') } else { None };
         let closed = brace.map_or(self.text.len(), |at| at + 1);
         let mut values = serde_json::Deserializer::from_slice(&self.text[..closed]).into_iter::<IgnoredAny>();

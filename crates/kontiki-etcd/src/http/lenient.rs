@@ -1,5 +1,5 @@
-//! Reads one JSON request in any spelling that etcd's gateway takes. That gateway has two generations, with different parsers.
-//! Each takes spellings that the other rejects, and no spelling has two meanings, so this module takes those of both.
+//! Parses one JSON request in any notation that etcd's gateway accepts. That gateway has two generations, with different parsers.
+//! Each accepts notations that the other rejects, but no notation has two meanings, so this module accepts those of both.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,10 +14,10 @@ const BASE64: GeneralPurposeConfig =
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true).with_decode_padding_mode(DecodePaddingMode::Indifferent);
 static STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, BASE64);
 static URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, BASE64);
-/// The maximum number of characters of a wrong value that an error quotes.
+/// The maximum number of characters of an invalid value that an error quotes.
 const QUOTED_MAX: usize = 40;
 
-/// The value of a field, `None` if it counts as absent, or the reason why it is wrong.
+/// The value of a field, `None` if the field counts as absent, or the reason why the value is invalid.
 type Parsed = Result<Option<Value>, String>;
 
 /// Converts the text of one JSON value to a message. The error is the text for the caller.
@@ -53,8 +53,8 @@ impl<'de> Visitor<'de> for Object<'_> {
         Ok(None)
     }
 
-    /// If a field is repeated, its camel-case name wins over its other name, and otherwise the last one wins. Of several fields
-    /// of a `oneof`, the one with the highest number wins.
+    /// If a field occurs more than once, an occurrence under its camel-case name wins over one under its protobuf name. Otherwise
+    /// the last occurrence wins. Of several fields of a `oneof`, the one with the highest number wins.
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut found = BTreeMap::<u32, (bool, FieldDescriptor, Parsed)>::new();
         while let Some(named) = map.next_key_seed(Name(self.0))? {
@@ -196,7 +196,7 @@ fn from_numbers(json: &Json) -> Option<Vec<u8>> {
 /// Converts a number, or a string that begins with one.
 fn integer<T: TryFrom<i128>>(json: &Json) -> Option<T> {
     let number = match json {
-        // The shortest text of a float has the digits that were sent, whereas its binary value may differ from them.
+        // The shortest decimal form of a float has the digits that were sent, whereas its binary value may differ from them.
         Json::Number(number) => decimal(&number.to_string())?,
         Json::String(text) if text.trim_ascii() == "null" => 0,
         Json::String(text) => {

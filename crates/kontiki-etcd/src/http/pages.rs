@@ -40,8 +40,8 @@ pub(super) fn is_from_foreign_page(headers: &HeaderMap, allowed: Option<&[String
     !allowed.iter().any(|one| one.as_bytes().eq_ignore_ascii_case(origin.as_bytes()))
 }
 
-/// Lets the calling web page read a response. A browser then still withholds the responses to requests that it has made with its
-/// user's certificate.
+/// Lets the calling web page read a response. A browser still withholds a response from the page if the request was made with the
+/// user's client certificate.
 pub(super) fn for_any_origin(mut response: Response<Body>) -> Response<Body> {
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));

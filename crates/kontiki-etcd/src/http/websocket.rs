@@ -35,7 +35,7 @@ const RECEIVED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The initial size of a connection's read buffer.
 const BUFFER_BYTES: usize = 4096;
 
-/// The handshake that a connection has accepted, until HTTP has released the connection.
+/// Holds a connection's accepted handshake until the HTTP server has released the connection.
 pub(super) type Accepted = Arc<Mutex<Option<Request<()>>>>;
 
 /// Returns the items of a header that holds a list.
@@ -103,8 +103,8 @@ fn call(connection: Connection, mut handshake: Request<()>) -> (mpsc::Sender<Byt
     (sender, stream::once(response).flat_map(|response| response.into_body().into_data_stream()).boxed())
 }
 
-/// Serves an upgraded connection until the response ends or the caller closes it. Neither side is read faster than the other side
-/// takes its messages.
+/// Serves an upgraded connection until the response ends or the caller closes the connection. Backpressure applies in both
+/// directions.
 pub(super) async fn serve(connection: Connection, mut handshake: Request<()>) -> Result<(), Box<dyn Error + Send + Sync>> {
     let io = TokioIo::new(hyper::upgrade::on(&mut handshake).await?);
     let config = WebSocketConfig::default().read_buffer_size(BUFFER_BYTES).write_buffer_size(0);

@@ -52,10 +52,11 @@ impl Target {
         if self.level < Level::ETCD_LIMITS { PINNED_IMPORT_BYTES_MAX } else { PINNED_CHANGE_BYTES_MAX }
     }
 
-    /// Checks that the namespace can hold a pair. The error names its key.
+    /// Checks that the namespace can hold a key-value pair. The error names the key.
     pub(super) fn check(&self, pair: &Pair) -> Result<(), Error> {
         let (key_bytes, bytes, level) = (pair.key.len(), pair.key.len() + pair.value.len(), self.level);
-        // A batch also holds the bounds of its range, which are the successors of the key before it and of its last key.
+        // A batch also holds the bounds of its range: the successor of the previous batch's last key, and that of its own last
+        // key.
         let room = self.revision_bytes_max().saturating_sub(size_of::<Pair>() + self.copied.len() + key_bytes + 1);
         let shrink = "shorten or delete it in the source, and run the command again";
         let why = if key_bytes > PINNED_REQUEST_BYTES_MAX {

@@ -1,7 +1,8 @@
-//! Imports etcd's users and roles. etcd does not reveal the hashes of passwords, so only the password with which the import has
-//! logged in comes along.
+//! Imports etcd's users and roles. etcd does not reveal password hashes, so the only password that is imported is the one with
+//! which the import has logged in.
 //!
-//! **Invariant:** if etcd's authentication is enabled, every member refuses strangers before the first key is copied.
+//! **Invariant:** if etcd's authentication is enabled, every member refuses unauthenticated callers before the first key is
+//! copied.
 
 use kontiki_client::Client;
 use kontiki_types::access::{Mode, ROOT, Rules};
@@ -19,7 +20,7 @@ use crate::services::password;
 /// The users and roles of an etcd.
 pub struct Users {
     logins: Logins,
-    /// Whether etcd has listed them. It does so only for a user with the role `root`.
+    /// Whether etcd has listed its users and roles. It lists them only for a user with the role `root`.
     is_listed: bool,
     /// The name and password with which the import has logged in.
     login: Option<(String, String)>,
@@ -40,7 +41,7 @@ async fn has_auth(source: &mut Source) -> Result<bool, Status> {
     match source.call::<_, pb::AuthStatusResponse>("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {}).await {
         Ok(status) => Ok(status.enabled),
         Err(status) if is_denied(&status) => Ok(true),
-        // etcd 3.4 has no `AuthStatus`, but tells by the way it refuses a login.
+        // etcd 3.4 has no `AuthStatus`, but its error for a failed login shows whether authentication is enabled.
         Err(status) if status.code() == Code::Unimplemented => {
             let login = pb::AuthenticateRequest::default();
             let answer = source.call::<_, pb::AuthenticateResponse>("/etcdserverpb.Auth/Authenticate", login).await;
@@ -50,13 +51,14 @@ async fn has_auth(source: &mut Source) -> Result<bool, Status> {
     }
 }
 
-/// Reads all roles and users. One that is removed meanwhile is left out.
+/// Reads all roles and users. A role or user that is removed meanwhile is left out.
 async fn list(source: &mut Source, logins: &mut Logins) -> Result<(), Status> {
     let listed: pb::AuthRoleListResponse = source.call("/etcdserverpb.Auth/RoleList", pb::AuthRoleListRequest {}).await?;
     for role in listed.roles {
         let asked = pb::AuthRoleGetRequest { role: role.clone() };
         match source.call::<_, pb::AuthRoleGetResponse>("/etcdserverpb.Auth/RoleGet", asked).await {
-            // The role `root` allows everything whatever its permissions, and some versions list one with an empty key for it.
+            // The role `root` allows everything regardless of its permissions, and some etcd versions list a permission with an
+            // empty key for it.
             Ok(_) if role == ROOT => drop(logins.roles.insert(role, Vec::new())),
             Ok(found) => drop(logins.roles.insert(role, found.perm.iter().filter_map(permission).collect())),
             Err(gone) if gone.code() == Code::FailedPrecondition => {}
@@ -85,7 +87,7 @@ fn permission(stored: &pb::Permission) -> Option<kontiki_types::logins::Permissi
     has_keys.then(|| convert::permission(&pb::Permission { key, ..stored.clone() }))
 }
 
-/// Makes a change. It fails if a member may not know yet that authentication is enabled.
+/// Makes a change. A change that enables authentication fails unless every member confirms it.
 async fn change(client: &Client, change: LoginChange) -> Result<(), Error> {
     let is_protection = change == LoginChange::Protect;
     match client.change_logins(change).await?.unconfirmed.first() {
@@ -144,11 +146,11 @@ impl Users {
         Ok(self)
     }
 
-    /// Begins an import into the client's namespace, and copies the users and roles. If etcd requires a password, the cluster
-    /// is protected afterwards, or this fails.
+    /// Begins an import into the client's namespace, and copies the users and roles. If etcd requires a password, this succeeds
+    /// only if the cluster requires authentication afterwards.
     pub async fn copy(&self, source: &mut Source, client: &Client) -> Result<(), Error> {
         let changes = if self.is_listed { self.logins.changes() } else { Vec::new() };
-        // Find names and sizes that are not allowed before anything is changed.
+        // Detect invalid names and exceeded size limits before anything is changed.
         let (mut logins, mut rules) = (Logins::default(), Rules::default());
         for one in &changes {
             one.apply(&mut logins, &mut rules, [0; 32])
@@ -161,7 +163,8 @@ impl Users {
         if logins.enabled {
             change(client, LoginChange::MayProtect).await?;
         }
-        // A namespace that is in use refuses this, and its clients must not be locked out by an import that cannot succeed.
+        // Begin the import before changing any user. This fails if the namespace is in use, and its clients must not be locked
+        // out by an import that cannot succeed.
         let pb::ResponseHeader { cluster_id, revision, .. } = header(source).await?;
         Target::begin(client.clone(), cluster_id, revision).await?;
         for one in changes {
@@ -170,7 +173,7 @@ impl Users {
         Ok(())
     }
 
-    /// Checks that the cluster already refuses strangers, if etcd does.
+    /// If etcd requires authentication, checks that the cluster already requires it too.
     pub async fn check_protected(&self, client: &Client) -> Result<(), Error> {
         if !self.logins.enabled {
             return Ok(());

@@ -1,5 +1,5 @@
 //! `etcdserverpb.Auth`. Accounts and roles are part of the cluster's access rules. A change goes to the leader of the system
-//! partition, and returns once the members enforce it, so the other calls read this node's copy.
+//! partition, and returns once the members enforce it. The read-only calls can therefore use this node's copy of the rules.
 
 use std::collections::BTreeSet;
 use std::sync::Once;
@@ -19,7 +19,7 @@ use crate::pb::etcdserverpb::{self as pb, ResponseHeader};
 /// The token that a login gets while authentication is disabled, if the node accepts any password.
 const MEANINGLESS_TOKEN: &str = "unchecked.0";
 
-/// Returns the header of a response. It needs no permission, because a user may have none on keys.
+/// Returns the header of a response. This needs no permission, because a user may have no permission on any key.
 async fn header(call: &Call) -> Result<Option<ResponseHeader>, Status> {
     Ok(call.header(Box::pin(call.store.query_near(&call.store.client, Query::Members)).await?.0))
 }
@@ -32,7 +32,7 @@ fn not_found(what: &str) -> Status {
     etcd(Code::FailedPrecondition, &format!("{what} name not found"))
 }
 
-/// Converts the error of a change. Where etcd has a message for a rejection, the rejection already consists of it.
+/// Converts the error of a change. If etcd has a message for a rejection, the rejection already carries that message.
 fn rejected(error: CallError) -> Status {
     match error {
         CallError::Reject(Reject::Invalid { reason }) => match reason.strip_prefix("etcdserver: ") {
@@ -56,11 +56,11 @@ async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeade
     Ok(header)
 }
 
-/// Runs the hashing of a password when it is the caller's turn.
+/// Runs the hashing of a password once the caller reaches the front of the queue.
 async fn hashing<T: Send + 'static>(call: &Call, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     let (sender, result) = oneshot::channel();
     call.caller.run_hashing(Box::new(move || drop(sender.send(work())))).await;
-    // The Go client logs in before each stream, and closes a watch for good at any other code.
+    // The Go client logs in before each stream, and closes a watch permanently on any code other than `Unavailable`.
     result.await.map_err(|_| Status::unavailable("kontiki: too many logins are waiting; try again"))
 }
 
@@ -105,7 +105,7 @@ pub(super) async fn authenticate(call: &Call, request: pb::AuthenticateRequest) 
         call.caller.count_failed_login(&name);
         return Err(invalid("authentication failed, invalid user ID or password"));
     }
-    // The token is bound to the password that was checked, so it is void if that has been replaced meanwhile.
+    // The token is bound to the password that was checked, so it is invalid if the password has been changed meanwhile.
     Ok(pb::AuthenticateResponse { header: header(call).await?, token: call.store.host.token_for(&policy, &name) })
 }
 
@@ -126,7 +126,7 @@ pub(super) async fn user_add(call: &Call, request: pb::AuthUserAddRequest) -> Re
     Ok(pb::AuthUserAddResponse { header: change(call, LoginChange::AddUser { user: request.name, password }).await? })
 }
 
-/// Returns a user's roles. Every user may ask for its own.
+/// Returns a user's roles. Every user may ask for its own roles.
 pub(super) async fn user_get(call: &Call, request: pb::AuthUserGetRequest) -> Result<pb::AuthUserGetResponse, Status> {
     if call.caller.name().as_ref() != Some(&request.name) {
         check_admin(call)?;
@@ -151,7 +151,7 @@ pub(super) async fn user_delete(call: &Call, request: pb::AuthUserDeleteRequest)
     Ok(pb::AuthUserDeleteResponse { header: change(call, LoginChange::RemoveUser { user: request.name }).await? })
 }
 
-/// Replaces a password. As in etcd, an empty one leaves the user unable to log in.
+/// Replaces a password. As in etcd, an empty password leaves the user unable to log in.
 pub(super) async fn user_change_password(
     call: &Call,
     request: pb::AuthUserChangePasswordRequest,
@@ -182,7 +182,7 @@ pub(super) async fn role_add(call: &Call, request: pb::AuthRoleAddRequest) -> Re
     Ok(pb::AuthRoleAddResponse { header: change(call, LoginChange::AddRole { role: request.name }).await? })
 }
 
-/// Returns a role's permissions. Every user may ask for those of its own roles.
+/// Returns a role's permissions. Every user may ask for the permissions of its own roles.
 pub(super) async fn role_get(call: &Call, request: pb::AuthRoleGetRequest) -> Result<pb::AuthRoleGetResponse, Status> {
     let policy = call.store.host.policy();
     let own = call.caller.name().and_then(|name| policy.logins().accounts.get(&name));

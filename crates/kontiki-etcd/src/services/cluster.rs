@@ -14,7 +14,7 @@ use crate::store::{Listed, host_and_port};
 async fn members(call: &Call) -> Result<Vec<pb::Member>, Status> {
     let all = call.store.members(&call.client).await?;
     let mut members: Vec<_> = all.into_iter().map(|listed| call.store.member(listed)).collect();
-    // Clients that refresh their endpoints skip learners, and would be left with none if no voter served etcd's API.
+    // Clients that refresh their endpoints skip learners, and would be left with no endpoint if no voter served etcd's API.
     if members.iter().all(|member| member.is_learner || member.client_ur_ls.is_empty()) {
         members.iter_mut().filter(|member| !member.client_ur_ls.is_empty()).for_each(|member| member.is_learner = false);
     }

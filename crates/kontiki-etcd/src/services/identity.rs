@@ -14,7 +14,8 @@ use crate::host::Caller;
 static TOKEN_HEADERS: [HeaderName; 3] =
     [HeaderName::from_static("token"), AUTHORIZATION, HeaderName::from_static("grpc-metadata-token")];
 
-/// The starts of the methods that any trusted certificate may call, if the node admits those. The others change the cluster itself.
+/// The name prefixes of the methods that any trusted certificate may call, if the node accepts any such certificate. The other
+/// methods change the cluster itself.
 const OF_THE_KEYS: [&str; 12] = [
     "etcdserverpb.KV/",
     "etcdserverpb.Watch/",
@@ -39,15 +40,15 @@ pub(super) fn is_public(method: &str, has_auth: bool) -> bool {
     }
 }
 
-/// Returns the token of a request. One that is not text is returned as a token that no user has.
+/// Returns the token of a request. A token that is not valid text is returned as the empty token, which no user has.
 fn token_of(headers: &HeaderMap) -> Option<&str> {
     let value = TOKEN_HEADERS.iter().find_map(|name| headers.get(name).filter(|value| !value.is_empty()))?;
     let text = value.to_str().unwrap_or_default();
     Some(text.strip_prefix("Bearer ").unwrap_or(text))
 }
 
-/// Returns the caller whose permissions apply, and checks that the cluster knows it. As in etcd, a token counts for more than a
-/// certificate, and is ignored while authentication is disabled.
+/// Returns the caller whose permissions apply, and checks that the cluster knows this caller. As in etcd, a token takes
+/// precedence over a certificate, and is ignored while authentication is disabled.
 pub(super) fn identify(
     connection: Arc<dyn Caller>,
     method: &'static str,

@@ -6,18 +6,18 @@ use bcrypt::HashParts;
 use kontiki_types::logins::Password;
 use tonic::Status;
 
-/// The cost of new hashes, which is etcd's default.
+/// The bcrypt cost of new hashes, which is etcd's default.
 const COST: u32 = 10;
-/// The costs of the hashes that clients may supply. Each step doubles the time of a login.
+/// The bcrypt costs that are accepted in hashes from clients. Each increment doubles the time of a login.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=14;
-/// bcrypt ignores what follows this many bytes.
+/// bcrypt ignores all of a password after this many bytes.
 const BYTES_MAX: usize = 72;
 
 fn is_usable(hash: &str) -> bool {
     hash.parse::<HashParts>().is_ok_and(|parts| COSTS.contains(&parts.get_cost()))
 }
 
-/// Checks that all of a new password counts.
+/// Checks that a new password is short enough for bcrypt to use all of it.
 pub(crate) fn check(password: &str) -> Result<(), Status> {
     if password.len() > BYTES_MAX {
         let bytes = password.len();
@@ -45,8 +45,8 @@ pub(crate) fn supplied(hashed: &str) -> Result<Password, Status> {
     })
 }
 
-/// Returns whether `given` is the stored password. It takes as long if there is none, so that the time does not reveal which users
-/// exist. Blocking.
+/// Returns whether `given` is the stored password. The check takes just as long if no password is stored, so that its duration
+/// does not reveal which users exist. Blocking.
 pub(crate) fn matches(stored: &Password, given: &str) -> bool {
     match stored {
         Password::Bcrypt(hash) if is_usable(hash) => bcrypt::verify(given, hash).unwrap_or(false),

@@ -15,9 +15,9 @@ use crate::error::{mixed_up, not_changed};
 use crate::pb::etcdserverpb as pb;
 use crate::store::SCAN_TIMEOUT;
 
-/// The maximum size of the piece in one response. It is far below the 4 MiB that many gRPC clients accept.
+/// The maximum number of the file's bytes in one response. It is far below the 4 MiB that many gRPC clients accept.
 const PIECE_BYTES_MAX: usize = 256 * 1024;
-/// How long a snapshot keeps its turn and its page of keys while the caller does not read.
+/// How long a snapshot keeps its concurrency permit and its page of keys while the caller does not read.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Streams the file with the caller's permissions, and no faster than the caller reads it.
@@ -35,7 +35,8 @@ pub(super) fn snapshot(call: Call, _: BoxStream<'static, Result<pb::SnapshotRequ
     stream::once(checked).try_flatten().boxed()
 }
 
-/// Forwards the responses from a task that holds `turn`. Only a task can time out while the caller does not poll the stream.
+/// Forwards the responses through a task that holds the permit `turn`. A task is needed because a timeout inside the stream would
+/// not fire while the caller does not poll.
 fn unless_stalled(mut responses: Messages, turn: OwnedSemaphorePermit) -> Messages {
     let (sender, mut receiver) = mpsc::channel(1);
     let task = tokio::spawn(async move {
@@ -52,8 +53,8 @@ fn unless_stalled(mut responses: Messages, turn: OwnedSemaphorePermit) -> Messag
     stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(Ok).chain(failure).boxed()
 }
 
-/// Cuts a file into responses. Some clients stop at the first response without `remaining_bytes`. The file's size is not known in
-/// advance, so that field is a lower bound that is 0 only at the end.
+/// Splits a file into responses. Some clients stop at the first response whose `remaining_bytes` is 0. The file's size is not
+/// known in advance, so that field is a lower bound, which is 0 only at the end.
 fn responses(file: Messages) -> Messages {
     let next = |(mut file, mut unsent): (Messages, Bytes)| async move {
         let mut blob = Bytes::new();

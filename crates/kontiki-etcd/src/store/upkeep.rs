@@ -20,7 +20,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of automatic compactions per `compact_after` period. History may outlive `compact_after` by the interval between
 /// two compactions.
 const COMPACTIONS_PER_AGE: u32 = 10;
-/// The interval of automatic compactions that go by the number of revisions alone, as in etcd. Frequent compactions would break
+/// The interval between automatic compactions if only `kept_revisions` is set, as in etcd. More frequent compactions would break
 /// paged lists and backups.
 const COMPACT_EVERY: Duration = Duration::from_secs(300);
 

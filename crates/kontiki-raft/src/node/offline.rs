@@ -231,7 +231,8 @@ impl Offline {
     }
 
     /// Replays every log to its end, as `node` would at its next start if it is the only member of every group. Rejects a group
-    /// with another member, because the end of its log may not be committed, and a group that has never had a leader.
+    /// that has another member, because the end of its log may not be committed. Also rejects a group that has never had a
+    /// leader.
     pub fn replay_alone(&self, node: NodeId) -> Result<(), CallError> {
         let mut seen = BTreeSet::new();
         loop {
@@ -242,7 +243,7 @@ impl Offline {
                 return Ok(());
             }
             for partition in round {
-                // A merge may have removed it since it was listed.
+                // A merge may have removed the partition since it was listed.
                 let Some(machine) = Machine::open(self.engine.clone(), partition)? else { continue };
                 check_alone(partition, node, self.voters(&machine)?.into_iter().flat_map(BTreeMap::into_values))?;
                 let descriptor = self.replay(partition)?.descriptor();

@@ -160,8 +160,9 @@ pub trait DataDir: Send + Sync + 'static {
     /// Opens the storage engine that holds the replicas' state machines.
     fn engine(&self, options: &RocksOptions) -> Result<Arc<dyn Engine>, Fault>;
 
-    /// Moves the log, the engine's files and then `files` into the subdirectory `folder`, each durably before the next. It skips
-    /// what is missing, and deletes what earlier calls have moved to other folders. The log and the engine must be closed.
+    /// Moves the log, the engine's files and then `files` into the subdirectory `folder`. Each move is durable before the next
+    /// begins. Skips missing files, and deletes the folders that earlier calls have filled. The log and the engine must be
+    /// closed.
     #[doc(hidden)]
     fn set_aside(&self, _folder: &str, _files: &[String]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
@@ -316,7 +317,7 @@ impl DataDir for LocalDir {
     fn set_aside(&self, folder: &str, files: &[String]) -> io::Result<()> {
         // The directory itself may be a mount point, so only its entries are moved.
         let (names, aside) = (names_in(&self.path)?, self.path.join(folder));
-        // An operator's copy, whose name has another ending, is kept.
+        // Match the whole name, so that a copy that an operator has made under another suffix is kept.
         let is_former = |name: &str| {
             let parts = name.strip_prefix(FORMER_PREFIX).and_then(|rest| rest.split_once('-'));
             parts.is_some_and(|(node, store)| node.parse::<u64>().is_ok() && uuid::Uuid::try_parse(store).is_ok())

@@ -35,15 +35,15 @@ pub struct EtcdOptions {
     pub compact_after: Option<Duration>,
     /// A token expires at a node once it has not been used there for this long. Default 5 min, as in etcd.
     pub token_ttl: Duration,
-    /// While etcd's authentication is disabled, answer every login with a token that means nothing, for the clients that stop
-    /// without one. Default: `Authenticate` then fails, as in etcd.
+    /// While etcd's authentication is disabled, answer every login with a dummy token, for clients that cannot continue without a
+    /// token. By default, `Authenticate` fails in that state, as in etcd.
     pub any_password: bool,
     /// While etcd's authentication is disabled, let every client certificate from a trusted authority read and write all keys on
     /// this port, whatever its name. Default: in a closed cluster, a certificate must name a user.
     pub any_certificate: bool,
     pub(crate) is_tls_only: bool,
     pub(crate) is_tls13_only: bool,
-    /// As given, with their schemes.
+    /// Further addresses to listen on, as they were given, including their schemes.
     more_listen: Vec<String>,
     pub(crate) more_advertise: Vec<String>,
     pub(crate) txn_ops_max: usize,
@@ -90,8 +90,8 @@ impl EtcdOptions {
         Self { is_tls13_only: true, ..self }
     }
 
-    /// Serves etcd clients on this `host:port` as well as on `listen`. With `https://` the address refuses plaintext, and with
-    /// `http://` it accepts it. Without a scheme it follows [`EtcdOptions::tls_only`].
+    /// Serves etcd clients on this `host:port` as well as on `listen`. An address with `https://` refuses plaintext, and one with
+    /// `http://` accepts plaintext. An address without a scheme follows [`EtcdOptions::tls_only`].
     #[must_use]
     pub fn also_listen(mut self, addr: impl Into<String>) -> Self {
         self.more_listen.push(addr.into());
@@ -120,8 +120,9 @@ impl EtcdOptions {
         Self { request_bytes_max: bytes, ..self }
     }
 
-    /// Compacts all history but the newest `count` revisions, every 5 minutes. With `compact_after`, only the history that is also
-    /// older than that is compacted, at that option's interval. As in etcd, 0 switches this off, which is the default.
+    /// Compacts all history except the newest `count` revisions, every 5 minutes. If `compact_after` is set too, history is
+    /// compacted only once both options allow it, at the interval that `compact_after` determines. As in etcd, the default of 0
+    /// disables this option.
     #[must_use]
     pub fn keep_revisions(self, count: u64) -> Self {
         Self { kept_revisions: (count > 0).then_some(count), ..self }

@@ -26,7 +26,7 @@ pub(crate) const LINEAGE_FILE: &str = "LINEAGE";
 pub(crate) const OPENED_FILE: &str = "OPENED";
 /// Exists from the moment that a former member learns of its readmission until it has a new identity.
 pub(crate) const READMITTED_FILE: &str = "READMITTED";
-/// Begins the name of the subdirectory to which a readmitted node has moved its former data.
+/// The name prefix of the subdirectory to which a readmitted node has moved its former data.
 pub(crate) const FORMER_PREFIX: &str = "former-node-";
 /// Exists while a directory is being restored or recovered, until it has an identity. Such a directory is incomplete, and
 /// no node may start on it.

@@ -37,7 +37,7 @@ pub struct NodeOptions {
     /// use it at a time.
     pub data_dir: PathBuf,
     /// The id of this node in its cluster, starting at 1. A node that lost its disk rejoins under a new id. Default 1. A node
-    /// that is started through `NodeBuilder` needs none: it finds itself in `members` by its address.
+    /// that is started through `NodeBuilder` needs no id, because it finds itself in `members` by its address.
     pub node_id: NodeId,
     /// The cluster's name, the same on all members. A data directory with a different name is refused. Default: empty,
     /// which adopts the name from the data directory or from the cluster being joined. A new cluster is then called

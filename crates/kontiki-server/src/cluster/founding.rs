@@ -4,8 +4,8 @@
 //!
 //! ```text
 //!   no other voter knows of a cluster ──> it is being created: this node votes
-//!   some do not respond ──> after a timeout the rest start without them, unless their list is plain or they have seen a
-//!                           restored cluster
+//!   some do not respond ──> after a timeout the rest start without them, unless the member list has no ids or they have
+//!                           seen a restored cluster
 //!   one has the map ──> the cluster exists: this node votes once the map lists its store, and never if it lists another
 //! ```
 //!
@@ -58,8 +58,8 @@ type MemberReport = (NodeId, NodeStatus, PartitionMap);
 /// hold the system partition. If the cluster is to be created and this node is a voter, returns the voters that have
 /// responded. Returns `None` if the cluster exists and this node has received its map.
 ///
-/// A list without ids (`is_list_plain`) may have grown since the cluster was created, so that its silent members are the whole
-/// cluster. All of its members must therefore respond.
+/// A list without ids (`is_list_plain`) may have grown since the cluster was created, so the members that do not respond may make
+/// up the whole existing cluster. With such a list, all members must therefore respond.
 pub(crate) async fn is_to_begin(
     this: &ThisNode,
     dir: &Arc<dyn DataDir>,
@@ -112,8 +112,8 @@ pub(crate) async fn is_to_begin(
     }
 }
 
-/// Returns whether one of the nodes at `addrs` is in an existing cluster that is called `name`, but was not created from the list
-/// that the id `own` derives from.
+/// Returns whether one of the nodes at `addrs` is in an existing cluster that is called `name`, but was created from a different
+/// member list than the one from which the id `own` is derived.
 pub(crate) async fn is_in_other_cluster(dial: &Arc<dyn Dial>, name: &str, own: ClusterId, addrs: &[String]) -> bool {
     let asked = addrs.iter().map(|addr| async move {
         let member = remote(dial, addr, None, &ClientOptions::default()).ok()?;

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!   operator        readmit ── the system partition records it, until a node joins at that address
-//!   former member   learns from its map that it is one ── asks each second ── READMITTED ── starts again ── joins
+//!   former member   sees in its map that it has left ── asks each second ── writes READMITTED ── restarts ── joins
 //! ```
 //!
-//! **Invariant:** a node sets its data aside only on two separate findings: its map lists it as a former member, and the leader
-//! of the system partition, confirmed by a quorum, lists its address as readmitted.
+//! **Invariant:** a node sets its data aside only if two independent conditions hold: its map lists it as a former member, and
+//! the leader of the system partition, confirmed by a quorum, lists its address as readmitted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +83,8 @@ pub(crate) fn ended(held: &Held, addr: &str) -> Vec<Op<Bytes>> {
     there.map(|former| set_readmitted(former.id, false)).collect()
 }
 
-/// Asks the leader of the system partition, which is one of its holders in `map`, whether an address has been readmitted.
+/// Asks the leader of the system partition whether an address has been readmitted. The leader is sought among that partition's
+/// replicas in `map`.
 pub(crate) async fn is_readmitted(
     dial: &Arc<dyn Dial>,
     cluster: Option<ClusterId>,
@@ -124,7 +125,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
 async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Result<(), String> {
     let (map, node, identity, addr) = (this.map_copy().current(), this.node(), this.identity(), this.info().addr);
     let is_former = map.node(node).is_some_and(|own| !own.state.is_member());
-    // A program that does not know the cluster's level could not join.
+    // A Kontiki version that does not support the cluster's level could not join.
     if !is_former || !(Level::MEMBERSHIP..=this.level().known()).contains(&map.level) {
         return Ok(());
     }

@@ -22,7 +22,8 @@ pub(crate) fn with_factors(view: View, factors: &Replication) -> View {
     View { factor: factors.cluster as usize, namespace_factors: factors.namespaces.clone(), ..view }
 }
 
-/// Sets the factor of a namespace or, without one, of the cluster. Without `replicas`, the namespace gets the cluster's factor.
+/// Sets the factor of a namespace, or of the cluster if no namespace is given. If `replicas` is `None`, the namespace inherits
+/// the cluster's factor.
 pub(crate) async fn set(
     this: &ThisNode,
     origin: &Origin,
@@ -65,7 +66,7 @@ pub(crate) async fn set(
     audit::write(this, &system, (&this.caller_name(origin), &change), vec![head_is(&policy.rules().head)], vec![op]).await
 }
 
-/// Checks that the cluster may have the partitions that the `next` factors need.
+/// Checks that the splits that the `next` factors need stay within the limit on partitions.
 fn check_room(map: &PartitionMap, now: &Replication, next: &Replication) -> Result<(), Reject> {
     let is_missing = |at: &&Bytes| map.lookup(at).is_some_and(|around| around.range.start != **at);
     let needed = |factors: &Replication| map.partitions.len() + factors.bounds().iter().filter(is_missing).count();
@@ -95,8 +96,8 @@ fn check_leaving(map: &PartitionMap, now: &Replication, next: &Replication) -> R
     }
 }
 
-/// Returns the operation that keeps the factors in step with a change to namespace `id`, if one is needed. A namespace that is
-/// removed loses its factor, and one that has `replaced` another takes over the other's.
+/// Returns the operation that updates the factors after a change to namespace `id`, if one is needed. A namespace that is removed
+/// loses its factor. A namespace that has `replaced` another takes over the replaced namespace's factor.
 pub(crate) fn follow(
     factors: &Replication,
     id: NamespaceId,

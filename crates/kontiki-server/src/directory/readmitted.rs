@@ -1,12 +1,12 @@
-//! The file READMITTED, by which a former member becomes a new node. The running node only writes the file. The next start does
-//! the rest, before anything is open.
+//! The file READMITTED, which turns a former member into a new node. The running node only writes the file. Its next start does
+//! the rest, before the log and the engine are opened.
 //!
 //! ```text
 //!   READMITTED ── the log, the data and the small files move to former-node-*, IDENTITY last ── JOINING ── IDENTITY
 //!       └ stays until the new IDENTITY is stored, so that every start resumes, and none creates a cluster
 //! ```
 //!
-//! **Invariant:** the former member's data is only moved. It is deleted when the next node in this directory is readmitted.
+//! **Invariant:** the former member's data is moved, not deleted. Only a later readmission in the same directory deletes it.
 
 use kontiki_types::{ClusterId, Error, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ pub(crate) struct Readmitted {
     pub store: StoreId,
     pub cluster: ClusterId,
     pub cluster_name: String,
-    /// The addresses of the members. The node's options may name none.
+    /// The addresses of the cluster's members. They are stored because the node's options may list none.
     pub members: Vec<String>,
 }
 
@@ -50,7 +50,7 @@ impl Readmitted {
         kept.map_err(|error| io_error(dir.path(), &format!("has a file {READMITTED_FILE} that cannot be written"), error))
     }
 
-    /// Returns the readmission that the directory has yet to use, after setting the former member's data aside. Blocking.
+    /// If the directory has a pending readmission, sets the former member's data aside and returns the readmission. Blocking.
     pub(crate) fn resume(dir: &dyn DataDir) -> Result<Option<Self>, Error> {
         let entries = dir.entries().map_err(|error| io_error(dir.path(), "cannot be listed", error))?;
         let has = |file: &str| entries.iter().any(|name| name == file);

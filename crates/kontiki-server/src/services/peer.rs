@@ -107,7 +107,7 @@ impl Peer for PeerService {
     }
 
     async fn rules(&self, request: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
-        // Take the rules first, so that they are never newer than those that admit the caller.
+        // Read the rules before authorizing the caller, so that the returned rules are never newer than those that authorized it.
         let policy = self.this.access().policy();
         self.check_node(&request, "Peer/Rules")?;
         let asked = request.into_inner();

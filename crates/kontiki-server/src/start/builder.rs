@@ -43,7 +43,8 @@ pub struct NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// This node's id in its cluster, starting at 1. Without it, the node finds itself in [`NodeBuilder::members`].
+    /// This node's id in its cluster, starting at 1. Without an id, the node finds itself in [`NodeBuilder::members`] by its
+    /// address.
     pub fn node_id(mut self, id: impl Into<NodeId>) -> Self {
         self.options.node_id = id.into();
         self.more.naming.finds_itself = false;
@@ -82,7 +83,7 @@ impl NodeBuilder {
     }
 
     /// Lets etcd clients save snapshots. Pass `kontiki_backup::etcd_snapshot`, which streams a backup of the named namespace as
-    /// one file. Without it, the node answers `Snapshot` with `UNIMPLEMENTED`.
+    /// one file. Without this setting, the node answers `Snapshot` with `UNIMPLEMENTED`.
     pub fn etcd_snapshots(
         mut self,
         write: fn(kontiki_client::Client, String) -> BoxStream<'static, Result<Bytes, Error>>,
@@ -93,16 +94,16 @@ impl NodeBuilder {
 
     /// The founding members of the cluster. All nodes must be given the same list.
     ///
-    /// Without [`NodeBuilder::node_id`], the node finds itself in the list by the address that it advertises or listens on. If it
-    /// is not listed, it joins the cluster, and [`NodeBuilder::start`] waits until it can. The same settings thus create the
-    /// cluster, restart a node, add one, and replace a lost disk.
+    /// Without [`NodeBuilder::node_id`], the node finds itself in the list by the address that it advertises or listens on. A
+    /// node that is not listed joins the cluster, and [`NodeBuilder::start`] waits until it has joined. The same settings thus
+    /// serve to create the cluster, restart a node, add a node, and replace a lost disk.
     pub fn members<I: Into<NodeId>, A: Into<String>>(mut self, members: impl IntoIterator<Item = (I, A)>) -> Self {
         self.options.members = members.into_iter().map(|(id, addr)| (id.into(), addr.into())).collect();
         self.more.naming.is_list_plain = false;
         self
     }
 
-    /// Like [`NodeBuilder::members`], but without ids, and in any order. Not with [`NodeBuilder::node_id`].
+    /// Like [`NodeBuilder::members`], but without ids, and in any order. It cannot be combined with [`NodeBuilder::node_id`].
     pub fn member_addresses(self, addrs: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let mut builder = self.members((1..).map(NodeId).zip(addrs));
         builder.more.naming.is_list_plain = true;

@@ -28,7 +28,7 @@ fn advertised(told: &str, listening: &str, own: &str) -> String {
     format!("{host}:{}", listening.rsplit_once(':').unwrap_or_default().1)
 }
 
-/// Returns the address to advertise by default: the first that other machines can reach, or else the first of all.
+/// Returns the address to advertise by default: the first that other machines can reach, or the first address if there is none.
 fn most_public(reached: &[String]) -> String {
     let is_local =
         |addr: &str| addr.starts_with("localhost:") || addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_loopback());
@@ -54,7 +54,8 @@ fn tuning(etcd: &EtcdOptions, scheme: &str) -> Tuning {
 /// Listeners, each with its bound address.
 type Listeners = Vec<(Box<dyn Listener>, String)>;
 
-/// Returns a future that serves the listeners until the node stops. They get equal shares of `places` concurrent connections.
+/// Returns a future that serves the listeners until the node stops. `places` is the limit on concurrent connections, which is
+/// divided equally among the listeners.
 pub(super) fn start(
     env: &Env,
     options: &NodeOptions,

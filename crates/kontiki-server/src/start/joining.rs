@@ -41,7 +41,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between rounds over all addresses.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
-/// The pause between rounds of a node that has waited for long, or waits for an operator.
+/// The pause between rounds of join requests once a node has waited a long time, or while it waits for an operator.
 const RETRY_SLOWLY_AFTER: Duration = Duration::from_secs(1);
 /// The interval at which an unlisted node checks again whether a listed address leads to it.
 const PROBE_EVERY: Duration = Duration::from_secs(3);
@@ -58,7 +58,7 @@ pub(super) struct Newcomer<'a> {
     pub(super) bare_dial: &'a Arc<dyn Dial>,
     pub(super) dir: &'a Arc<dyn DataDir>,
     pub(super) store: StoreId,
-    /// Receives the progress.
+    /// Reports the node's progress to its readiness probes.
     pub(super) probes: &'a Probes,
     /// The list of members, if the node was given no id.
     pub(super) list: Option<MemberList>,
@@ -95,8 +95,8 @@ impl Newcomer<'_> {
         Join { addr, store: self.store, zone, cluster_name, former: None, level: options.level_max }
     }
 
-    /// Joins through the list of members, if this node is not in it. Returns `None` if it is, which may turn out only once a name
-    /// resolves.
+    /// Joins through the listed members, if this node is not among them. Returns `None` if the node is listed, which may become
+    /// clear only once a host name resolves.
     async fn join_unlisted(&mut self, options: &mut NodeOptions, listening: &str) -> Result<Option<Joined>, Error> {
         let Some(mut list) = self.list.clone().filter(|list| list.own.is_none() && self.readmitted.is_none()) else {
             return Ok(None);
@@ -170,7 +170,7 @@ impl Newcomer<'_> {
                 node = %options.node_id,
                 "the data directory is empty, but the cluster knows this node with another disk: it joins as a new node, and the old one is removed"
             );
-            // With a plain list, only the address says which member this node replaces.
+            // If the list has no ids, only the address identifies the member that this node replaces.
             let join = Join { former: former.filter(|_| !is_plain), ..join };
             return Ok(Some((ask(env, &others, join, patience, probes).await?, former)));
         }
@@ -185,8 +185,9 @@ impl Newcomer<'_> {
 }
 
 /// Checks, for a directory that already has an identity, that the addresses in `join` and `members` belong to its cluster.
-/// Otherwise the node would silently continue in its old cluster, or alone. A member that does not respond quickly is
-/// assumed to belong to this cluster. `finds_itself` says that the addresses come from a list in which the node looks for itself.
+/// Otherwise the node would silently continue in its old cluster, or alone. A member that does not respond quickly is assumed to
+/// belong to this cluster. `finds_itself` means that the node has no configured id, and that the addresses come from its list of
+/// members.
 pub(super) async fn check_cluster(
     env: &Env,
     options: &NodeOptions,
@@ -195,7 +196,7 @@ pub(super) async fn check_cluster(
 ) -> Result<Identity, Error> {
     let others = options.members.iter().filter(|member| member.0 != options.node_id && !identity.members.contains(member));
     // An empty member that has yet to join a restored cluster may be waiting to create a new one. It gives up once this node
-    // serves, so ignore it. So does an empty node whose plain list is not the one that the cluster was created with.
+    // serves, so ignore it. The same applies to an empty node whose list has no ids and differs from the cluster's original list.
     let ignores_empty = if options.members.is_empty() {
         finds_itself && !is_derived(identity.cluster)
     } else {
@@ -302,15 +303,15 @@ async fn ask(env: &Env, addrs: &[String], join: Join, patience: Patience, probes
 /// How long a node tries to join, and what it waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Patience {
-    /// It gives up after [`JOIN_TIMEOUT`].
+    /// The node gives up after [`JOIN_TIMEOUT`].
     Limited,
-    /// It never gives up. At the address of a former member, it also waits for an operator to readmit that address.
+    /// The node never gives up. If it has a former member's address, it also waits for an operator to readmit that address.
     UntilReadmitted,
-    /// Like `UntilReadmitted`, but it joins only this cluster.
+    /// Like `UntilReadmitted`, but the node joins only this cluster.
     ForCluster(ClusterId),
 }
 
-/// The requests of one node to join.
+/// The state of one node's join requests.
 struct Requests<'a> {
     env: &'a Env,
     addrs: &'a [String],
@@ -335,7 +336,8 @@ impl<'a> Requests<'a> {
         if self.is_held_back || self.since.elapsed() > JOIN_TIMEOUT { RETRY_SLOWLY_AFTER } else { RETRY_AFTER }
     }
 
-    /// Asks at each address in turn, until one admits this node. Returns an error only if this node is refused for good.
+    /// Sends a join request to each address in turn, until one admits this node. Returns an error only if this node is refused
+    /// permanently.
     async fn round(&mut self) -> Result<Option<Joined>, Error> {
         let (was_held_back, mut untrusted) = (std::mem::take(&mut self.is_held_back), 0);
         for addr in self.addrs {

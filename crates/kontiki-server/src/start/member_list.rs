@@ -1,5 +1,5 @@
-//! Finds a node that was given no id in the list of members, by its address. The options are then rewritten to those of a listed
-//! member or of a node that joins, so the rest of the node need not know how it was started.
+//! Looks up a node that has no configured id in the list of members, by its address. The options are then rewritten to those of
+//! either a listed member or a joining node, so the rest of the node need not know how it was started.
 //!
 //! ```text
 //!   its address is listed, or a listed address leads to its port ──> `node_id` and `members`
@@ -27,15 +27,15 @@ use crate::directory::identity::Identity;
 
 /// The id of a node whose options give none.
 const FIRST: NodeId = NodeId(1);
-/// How long a node waits for its own answer at a listed address.
+/// How long a node that probes a listed address waits for the answer from its own port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the port waits to see whether a connection is such a probe. Other callers send a request at once.
+/// How long the port waits for a request before it treats a connection as such a probe. Other callers send a request at once.
 const SILENCE_MAX: Duration = Duration::from_millis(200);
 
 /// How a node is told which member it is.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Naming {
-    /// Whether it was given no id.
+    /// Whether the node was given no id.
     pub(super) finds_itself: bool,
     /// Whether the members were given without ids.
     pub(super) is_list_plain: bool,
@@ -48,13 +48,14 @@ pub(super) struct MemberList {
     members: Vec<(NodeId, String)>,
     /// The entry that has this node's address, if one is known.
     pub(super) own: Option<NodeId>,
-    /// Whether the ids follow from the order of the addresses. They then mean nothing in a cluster that had another list.
+    /// Whether the ids were assigned in the order of the addresses. Such ids are meaningless in a cluster that was created from a
+    /// different list.
     pub(super) is_plain: bool,
 }
 
 impl MemberList {
-    /// Checks the options, and returns their list if the node has to find itself in it. If so, `options.node_id` is provisional
-    /// until [`MemberList::resolve`].
+    /// Checks the options. If the node has to find itself in their list of members, returns that list, and `options.node_id` is
+    /// provisional until [`MemberList::resolve`].
     pub(super) fn of(options: &mut NodeOptions, naming: Naming) -> Result<Option<Self>, Error> {
         let config = |message: String| Error::new(ErrorKind::Config, message);
         let (has_id, is_plain) = (!naming.finds_itself || options.node_id != FIRST, naming.is_list_plain);
@@ -78,7 +79,7 @@ impl MemberList {
         }
         if is_plain {
             let sorted: BTreeSet<_> = options.members.iter().map(|(_, addr)| addr.clone()).collect();
-            // A repeated address is left for the check to refuse.
+            // If an address is repeated, keep the list unchanged, so that the check below refuses it.
             if sorted.len() == options.members.len() {
                 options.members = (1..).map(NodeId).zip(sorted).collect();
             }
@@ -106,7 +107,7 @@ impl MemberList {
         dial: &Arc<dyn Dial>,
         listener: &mut dyn Listener,
     ) -> Result<(), Error> {
-        // Only a directory that was created from this list remembers its address in it.
+        // Only a directory that was created from this list remembers which entry it is. Any other must find its address.
         let needs_address = |known: &Identity| known.is_restored() || known.former.is_some() || self.id_of(known).is_none();
         if self.own.is_none() && known.as_deref().is_none_or(needs_address) {
             let found = tokio::select! {
@@ -126,7 +127,8 @@ impl MemberList {
         known.check(&options.data_dir, options)
     }
 
-    /// Returns the entry under which an existing directory runs, or `None` if it only uses the list to find other nodes.
+    /// Returns the id of the entry that an existing directory runs as, or `None` if the node uses the list only to find other
+    /// nodes.
     fn id_of(&self, known: &Identity) -> Option<NodeId> {
         let is_listed = |id: &NodeId| self.members.iter().any(|(listed, _)| listed == id);
         if known.is_restored() {
@@ -134,11 +136,12 @@ impl MemberList {
         }
         let is_its_list = !self.is_plain || (!known.joined && known.members == self.members);
         let stated = if known.joined { known.former } else { Some(known.node) };
-        // If the address is that of another entry, directories were mixed up, which the check of the identity reports.
+        // If the node's address belongs to another entry, directories were mixed up. The identity check reports that.
         stated.filter(|id| is_its_list && is_listed(id)).map(|id| self.own.unwrap_or(id))
     }
 
-    /// Rewrites the options to those of the member `id` or, without one, to those of a node that joins the listed ones.
+    /// Rewrites the options to those of the member `id`. If `id` is `None`, they become those of a node that joins the listed
+    /// members.
     pub(super) fn apply(&self, id: Option<NodeId>, options: &mut NodeOptions) {
         options.node_id = id.unwrap_or(FIRST);
         if id.is_some() {
@@ -150,14 +153,15 @@ impl MemberList {
         (options.members, options.join) = (Vec::new(), others.into_iter().map(|(_, addr)| addr).collect());
     }
 
-    /// Returns whether the node is member 1 of a numbered list. That is the default id, so its command means the same as one that
-    /// gives the id, and its empty directory joins without a readmission.
+    /// Returns whether the node is member 1 of a list with ids. Because 1 is the default id, such a node behaves as if it had
+    /// been given that id, and with an empty directory it joins without a readmission.
     pub(super) fn is_first_by_default(&self) -> bool {
         !self.is_plain && self.own == Some(FIRST)
     }
 
-    /// Returns member 1 of a numbered list if the cluster is waiting for it: its address is silent, and with it a majority of
-    /// the members know of no cluster. Member 1 needs no id, and may be unable to reach its own listed address, as behind NAT.
+    /// Returns member 1 of a list with ids if the cluster is waiting for that member: its address does not respond, no member
+    /// knows of a cluster, and member 1 would form a majority with those that respond. This node may be that member, because
+    /// member 1 needs no id, and may be unable to reach its own listed address, for example behind NAT.
     pub(super) async fn missing_first(&self, dial: &Arc<dyn Dial>) -> Option<NodeId> {
         if self.is_plain || self.members[0].0 != FIRST {
             return None;
@@ -172,8 +176,9 @@ impl MemberList {
         is_missing.then_some(FIRST)
     }
 
-    /// Returns the entry whose address leads to this node's port, on which [`answer_probes`] must be running. This recognizes a
-    /// name for an IP address, a short name, and a forwarded port. The probe sends nothing, so other nodes take no notice of it.
+    /// Returns the entry whose address leads to this node's port, on which [`answer_probes`] must be running. This recognizes the
+    /// node even if it is listed by a host name instead of its IP address, by a short name, or by a forwarded port. The probe
+    /// sends nothing, so other nodes ignore it.
     pub(super) async fn probe(&self, dial: &Arc<dyn Dial>, store: StoreId) -> Option<NodeId> {
         let mut probes = Vec::new();
         for (id, addr) in &self.members {
@@ -204,7 +209,7 @@ pub(super) async fn answer_probes(listener: &mut dyn Listener, store: StoreId) -
             }
             Ok::<_, io::Error>(())
         };
-        // A failure concerns only the caller.
+        // A failure affects only that caller, so it is ignored.
         let _ = timeout(SILENCE_MAX, answer).await;
     }
 }

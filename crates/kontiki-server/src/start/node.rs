@@ -338,7 +338,7 @@ impl Node {
         let _ = self.probes.pages.set(Box::new(pages));
     }
 
-    /// Returns the address on which the node serves etcd clients, if any. Of several addresses, it is the first.
+    /// Returns the address on which the node serves etcd clients, if any. If there are several, returns the first.
     pub fn etcd_addr(&self) -> Option<&str> {
         self.etcd_addr.as_deref()
     }
@@ -359,8 +359,8 @@ impl Node {
         self.this.metrics_text(Form::Text)
     }
 
-    /// Returns a function that sets the metrics of scheduled backups: their interval, and the time of the newest one. For
-    /// `kontiki-backup`, on which this crate cannot depend.
+    /// Returns a function that sets the metrics of scheduled backups: their interval, and the time of the newest one. It exists
+    /// for `kontiki-backup`, on which this crate cannot depend.
     #[doc(hidden)]
     pub fn backup_gauges(&self) -> Arc<dyn Fn(Duration, Option<SystemTime>) + Send + Sync> {
         let gauges = self.this.metrics().backups().clone();
@@ -376,10 +376,11 @@ impl Node {
     /// Waits until the data directory is deleted, moved or replaced while the node runs, and returns the reason. The node
     /// then no longer takes part, and must be restarted. With an empty directory, it joins as a new node.
     ///
-    /// It also returns, with the kind `Unavailable`, if the next start will join the cluster as a new node: stop the node and
-    /// start it again with the same options. That happens when a former member has been [readmitted](Client::readmit), and when a
-    /// node without data discovers a cluster that it should join, such as a restored one. If a new cluster was created alongside
-    /// a restored one, it returns on the nodes of one of the two clusters, and the message explains how to proceed.
+    /// This also returns, with the kind `Unavailable`, if the next start will join the cluster as a new node. In that case, stop
+    /// the node and start it again with the same options. That happens when a former member has been
+    /// [readmitted](Client::readmit), and when a node without data discovers a cluster that it should join, such as a restored
+    /// one. If a new cluster was created alongside a restored one, this returns on the nodes of one of the two clusters, and the
+    /// message explains how to proceed.
     pub async fn lost(&self) -> Error {
         let why = self.this.lost().await;
         Error::new(if self.this.may_start_again() { ErrorKind::Unavailable } else { ErrorKind::Storage }, why)

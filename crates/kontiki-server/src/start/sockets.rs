@@ -26,7 +26,8 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Returns the gRPC address, or failing that an etcd address, if other machines can reach it.
+    /// Returns the first listen address that other machines can reach, if any. The gRPC address is checked before the etcd
+    /// addresses.
     pub(super) fn exposed(&self) -> Option<String> {
         let is_exposed = |addr: &&String| addr.parse::<SocketAddr>().is_ok_and(|addr| !addr.ip().to_canonical().is_loopback());
         [&self.addr].into_iter().chain(self.etcd.iter().map(|(_, addr)| addr)).find(is_exposed).cloned()

@@ -33,8 +33,8 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 /// mistaken for the original.
 const COUNT_EVERY: Duration = Duration::from_secs(30);
 
-/// Runs until the node stops, or has lost its directory. With `finds_itself`, the node was given no id, so it is no failure if
-/// it turns out to need a new one.
+/// Runs until the node stops, or has lost its directory. `finds_itself` means that the node was given no id. If such a node turns
+/// out to need a new id, it requests a restart instead of reporting a failure.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: bool) {
     let (mut written, mut written_at) = (this.incarnation(), Instant::now());
     let (mut is_refused, mut is_registered) = (false, false);

@@ -41,7 +41,8 @@ pub(crate) struct Access {
     /// Enforces the quotas of the namespaces in the rules.
     pub tenants: Arc<Tenants>,
     policy: ArcSwap<Policy>,
-    /// Whether the cluster is open (unauthenticated), with etcd's authentication disabled. A call then reads only this flag.
+    /// Whether the cluster is open (unauthenticated) and etcd's authentication is disabled. Authorizing a call then reads only
+    /// this flag.
     is_open: AtomicBool,
     /// The latest time at which the rules were known to be current.
     confirmed: Mutex<Option<Instant>>,

@@ -58,7 +58,8 @@ impl Admission {
 
     /// Admits a write with this payload size. A write that has only conditions still takes at least one byte of the limit.
     pub(crate) fn write(&self, size_bytes: usize) -> Result<SemaphorePermit<'_>, Retry> {
-        // Only a change to a pinned namespace can be larger than a message. It leaves room, or small writes would keep it out.
+        // Only a change to a pinned namespace can be larger than a message. Such a change reserves at most three quarters of the
+        // limit, because a steady flow of small writes would otherwise starve it.
         let most = self.options.write_bytes_max;
         let most = if size_bytes > kontiki_types::limits::MESSAGE_BYTES_MAX { most / 4 * 3 } else { most };
         let permits = u32::try_from(size_bytes.min(most).max(1)).unwrap_or(u32::MAX);

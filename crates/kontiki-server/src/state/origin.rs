@@ -46,7 +46,7 @@ pub(crate) struct Link {
     pub public_calls: Arc<Semaphore>,
     /// Tracks the connection's traffic, and holds the ping timeout after which a silent peer is disconnected.
     pub activity: Arc<Activity>,
-    /// Set once the connection carries Raft messages. Its bytes are counted there from then on.
+    /// Set once the connection carries Raft messages. From then on, its bytes are added to these counters.
     pub traffic: OnceLock<Arc<Traffic>>,
 }
 

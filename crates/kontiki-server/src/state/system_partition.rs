@@ -29,9 +29,9 @@ pub struct ClusterRecord {
 pub(crate) struct Held {
     /// The map.
     pub map: Arc<PartitionMap>,
-    /// The cluster's replication factor as it was given, or 0 if there is no cluster yet.
+    /// The cluster's replication factor as it was configured, or 0 if there is no cluster yet.
     pub replicas: u32,
-    /// The replication factors that are in effect, which are odd.
+    /// The replication factors that are in effect, which are always odd numbers.
     pub replication: Arc<Replication>,
     /// The former members that an operator has readmitted.
     pub readmitted: Arc<BTreeSet<NodeId>>,

@@ -70,7 +70,7 @@ struct Inner {
     counted: AtomicU64,
     /// Set when the data directory has been deleted, moved or replaced.
     lost: CancellationToken,
-    /// Whether the next start overcomes the loss.
+    /// Whether a restart recovers from the loss of the data directory, by joining as a new node.
     may_start_again: AtomicBool,
     /// Why the other members do not use the address of this node.
     unannounced: Mutex<Option<String>>,

@@ -1,4 +1,4 @@
-//! Nodes that are given no id, and whose addresses are not simply in the list of members.
+//! Tests nodes that are given no id, and whose addresses do not appear literally in the list of members.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ fn builder(root: &Path, listen: &str, members: &[String]) -> NodeBuilder {
     Node::builder(root.join(listen.replace(':', "-"))).listen(listen).member_addresses(members)
 }
 
-/// Forwards each connection to the address `from` to the address `to`.
+/// Forwards each connection that arrives at the address `from` to the address `to`.
 async fn forward(from: &str, to: &str) {
     let (listener, to) = (TcpListener::bind(from).await.expect("a free port"), to.to_owned());
     tokio::spawn(async move {
@@ -49,13 +49,13 @@ async fn a_node_recognizes_a_listed_address_that_leads_to_it_even_if_only_later(
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_with_a_longer_plain_list_join_the_cluster_instead_of_creating_one() {
     let (root, mut addrs) = (tempfile::tempdir().expect("a folder"), free_addrs(3));
-    // The first address is that of the member without which no cluster is created.
+    // The member with the lowest address becomes the first voter, which must be present for a cluster to be created.
     addrs.sort();
     let first = builder(root.path(), &addrs[0], &addrs[..1]).start().await.expect("it starts");
     first.client().with_timeout(PATIENCE).put("k", "v").await.expect("put");
     first.stop().await;
 
-    // The second node starts while nobody answers, and gives way once the first is back.
+    // The second node starts while no other node answers. It abandons creating a cluster once the first node is back.
     let [first, second, third] = [0, 1, 2].map(|at| builder(root.path(), &addrs[at], &addrs));
     let waiting = second.clone().start().await.expect("it starts, and waits");
     let first = first.start().await.expect("it starts with the longer list");

@@ -44,7 +44,7 @@ pub struct Load {
     room: (usize, usize),
     /// A reused buffer for encoding records.
     buffer: Batch,
-    /// The first fault of staging, after which the load is unusable.
+    /// The first fault that occurred during staging. After a fault, the load is unusable.
     fault: Option<Fault>,
 }
 
@@ -160,7 +160,8 @@ impl Load {
         let home = self.states.partition_point(|state| &state.descriptor.range.start[..] <= key) - 1;
         let state = &mut self.states[home];
         state.has_ends = true;
-        // The deadline is the last record that this writes. `finish` stores the lease clock, which may come before it.
+        // `set_ttl` writes the deadline last, possibly after a record for the lease clock. Only the deadline is staged, because
+        // `finish` stores the lease clock.
         state.ends.lock().set_ttl(key, version, ttl_ms, &mut self.buffer);
         self.deadlines.put_last(namespace, &self.buffer)
     }
@@ -199,8 +200,8 @@ impl Staged {
     /// Stages the last record of a batch.
     fn put_last(&mut self, namespace: NamespaceId, batch: &Batch) -> Result<(), Fault> {
         if self.namespace != Some(namespace) {
-            // Only adjacent namespaces may share a table. Otherwise it could overlap another table, and they would not both fit
-            // into the last level.
+            // Only adjacent namespaces may share a table file. Otherwise the file could overlap another one, and the two could
+            // not both be placed in the last level.
             if self.namespace.and_then(|last| last.0.checked_add(1)) != Some(namespace.0) {
                 self.stage.seal()?;
             }

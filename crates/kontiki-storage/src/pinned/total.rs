@@ -1,8 +1,8 @@
-//! The total size of a pinned (etcd-compatible) namespace: the data records that the engine must keep, before compression. They
-//! are the newest pairs and their history since the compacted revision.
+//! The total size of a pinned (etcd-compatible) namespace: the data records that the engine must keep, before compression. These
+//! records are the newest key-value pairs and their history since the compacted revision.
 //!
 //! ```text
-//!   total = the last count of the records + the bytes written since
+//!   total = the size that the last count (a scan of all records) found + the bytes written since
 //! ```
 //!
 //! Only a compaction frees records, so the sum is exact until the next one. It is then too high until the records are counted
@@ -28,7 +28,7 @@ struct Mark {
     horizon: Version,
     /// The bytes of the data records that were written since the replica was opened.
     written_bytes: u64,
-    /// How often a snapshot or an import has changed the records since then.
+    /// How many times a Raft snapshot or an import has changed the records since the replica was opened.
     replacements: u64,
 }
 
@@ -36,7 +36,7 @@ struct Mark {
 #[derive(Debug)]
 pub(crate) struct Total {
     now: Mark,
-    /// The last count, and the state that it describes.
+    /// The size that the last count found, and the state of the replica when that count began.
     counted: Option<(u64, Mark)>,
 }
 
@@ -50,17 +50,17 @@ impl Total {
         self.now = Mark { clock, horizon, written_bytes: self.now.written_bytes + written_bytes as u64, ..self.now };
     }
 
-    /// Records that the records have changed in another way than by new revisions.
+    /// Notes that something other than new revisions, such as a Raft snapshot or an import, has changed the records.
     pub(crate) fn replace(&mut self, clock: Version, horizon: Version) {
         self.now = Mark { clock, horizon, replacements: self.now.replacements + 1, ..self.now };
     }
 
-    /// Returns the size, or `None` before the first count.
+    /// Returns the namespace's total size in bytes, or `None` until the first scan of its records has finished.
     pub(crate) fn bytes(&self) -> Option<u64> {
         self.counted.map(|(bytes, at)| bytes + self.now.written_bytes - at.written_bytes)
     }
 
-    /// Returns whether a new count could give another size.
+    /// Returns whether counting the records again could yield a different size.
     pub(crate) fn is_stale(&self) -> bool {
         self.counted.is_none_or(|(_, at)| (at.horizon, at.replacements) != (self.now.horizon, self.now.replacements))
     }
@@ -77,7 +77,7 @@ impl Total {
     }
 }
 
-/// A count of a pinned namespace's records that is in progress. It keeps no engine view between its steps.
+/// A count of a pinned namespace's records that is in progress. It holds no engine snapshot between its steps.
 #[derive(Debug)]
 pub struct Recount {
     at: Mark,
@@ -121,7 +121,7 @@ impl Recount {
     }
 }
 
-/// Moves the cursor past the versions of the key with the prefix `part`, and returns the effort.
+/// Moves the cursor past the versions of the key with the prefix `part`. Returns the cost of doing so, expressed in bytes.
 fn pass_versions(cursor: &mut dyn Cursor, part: &mut Vec<u8>) -> Result<u64, Fault> {
     let mut effort = 0;
     for _ in 0..STEPS_BEFORE_SEEK {

@@ -206,7 +206,8 @@ impl Run<'_> {
         };
         let returned = before.filter(|_| put.with_previous).cloned();
         let bytes = before.map_or(0, Pair::size_bytes);
-        // Within the default limits, the copies are bounded anyway, and replicas of every version must reach the same result.
+        // Count the copy of the old pair towards the size limit of the answer, but only beyond the default limits. Within them,
+        // the copies are bounded anyway, and replicas that run older Kontiki versions must reach the same result.
         if (put.with_previous || put.value.is_none()) && (self.is_raised || bytes > MESSAGE_BYTES_MAX) {
             self.keep(bytes)?;
         }

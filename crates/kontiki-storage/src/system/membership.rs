@@ -16,7 +16,7 @@ pub fn read_namespace_replicas(reader: &MachineReader) -> Result<BTreeMap<Namesp
     rows(reader, prefixed(REPLICAS), reader.clock())?.iter().map(|row| Ok((NamespaceId(number(row)?), decode(row)?))).collect()
 }
 
-/// Gives a namespace its own replication factor, or with `None` the cluster's.
+/// Returns the operation that sets a namespace's replication factor. With `None`, the namespace inherits the cluster's factor.
 pub fn set_namespace_replicas(id: NamespaceId, replicas: Option<u32>) -> Op<Bytes> {
     let key = numbered(REPLICAS, id.0.into());
     match replicas {

@@ -149,7 +149,7 @@ impl fmt::Display for Grant {
 pub(super) struct Ranges(Vec<KeyRange>);
 
 impl Ranges {
-    /// Combines the grants that give `right` with the ranges on which the user's roles give it.
+    /// Combines the grants that confer `right` with `of_roles`, the ranges on which the user's roles confer that right.
     pub(super) fn of(grants: &[Grant], right: Right, of_roles: Vec<KeyRange>) -> Self {
         let giving = grants.iter().filter(|grant| grant.right == right || grant.right == Right::Admin);
         let mut ranges: Vec<KeyRange> = giving.map(Grant::range).chain(of_roles).collect();

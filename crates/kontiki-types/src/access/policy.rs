@@ -67,7 +67,7 @@ pub struct Policy {
     namings: Vec<(Version, NamespaceId)>,
     logins: Logins,
     protected: Protected,
-    /// The users, and the accounts without a user, sorted by name.
+    /// The cluster's users, and the etcd accounts that belong to no such user, sorted by name.
     users: Vec<Rights>,
     /// Maps each public key's fingerprint to its owner's index in `users`, and to the key's expiry time.
     keys: BTreeMap<Fingerprint, (usize, Option<u64>)>,

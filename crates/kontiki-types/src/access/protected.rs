@@ -1,5 +1,6 @@
-//! What etcd's authentication protects in a cluster that is not closed: the keys of the pinned namespaces, and every call through
-//! which a stranger could reach them. Those are the calls of administrators and nodes, and the system keys.
+//! What etcd's authentication protects in a cluster that does not otherwise require authentication: the keys of the pinned
+//! namespaces, and every way in which an unauthenticated caller could reach them. Those ways are the calls of administrators and
+//! nodes, and the system keys.
 
 use super::policy::Need;
 use crate::logins::Logins;
@@ -13,7 +14,7 @@ pub(super) struct Protected(Vec<KeyRange>);
 impl Protected {
     pub(super) fn of(logins: &Logins, namespaces: &Namespaces) -> Self {
         let pinned = logins.pinned().iter().copied().filter(|id| !namespaces.is_gone(*id));
-        // A stranger who held the election key could stop the scheduled backups of the protected keys.
+        // An unauthenticated caller that held the election key could stop the scheduled backups of the protected keys.
         let elections = namespaces.named(BACKUP_ELECTIONS).map(|found| found.id);
         Self(pinned.chain(elections).chain([NamespaceId::SYSTEM]).filter(|_| logins.enabled).map(KeyRange::namespace).collect())
     }
@@ -22,7 +23,8 @@ impl Protected {
         self.0.iter().any(|own| own.contains(key))
     }
 
-    /// Unlike `KeyRange::overlaps`, this also holds for an empty range among the protected keys.
+    /// Returns whether `range` overlaps the protected keys. Unlike with `KeyRange::overlaps`, an empty range among them counts
+    /// too.
     fn touches(&self, range: &KeyRange) -> bool {
         self.0.iter().any(|own| own.contains(&range.start) || range.contains(&own.start))
     }
@@ -46,7 +48,8 @@ impl Protected {
                     || write.conditions.iter().any(|condition| self.touches(&condition.span()))
             }
             Need::WriteRange(range) => self.touches(range),
-            // A pinned namespace has a partition of its own, so a partition that merely contains a reserved one stays open.
+            // A pinned namespace has its own partition, so checking the start suffices. A partition that merely contains a
+            // namespace that is reserved for pinning stays unprotected.
             Need::Within(range) | Need::WriteWithin(range) => self.has(&range.start),
         }
     }

@@ -14,7 +14,7 @@ use crate::{Reject, encoding, key};
 const NOT_ALLOWED: &str = "invalid auth management";
 const NO_ROLE: &str = "role name not found";
 
-/// One change to the accounts and roles. Its text is the entry in the audit log.
+/// One change to the accounts and roles. Its `Display` output is the entry in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are the names of the user and the role, and what they get")]
@@ -27,7 +27,7 @@ pub enum LoginChange {
     Protect,
     /// Changes nothing, but is rejected if `Protect` would be.
     MayProtect,
-    /// Creates an account, and its user unless that exists.
+    /// Creates an account, and also the cluster's user of that name if there is none.
     AddUser { user: String, password: Password },
     /// Removes a user with its account, keys and grants.
     RemoveUser { user: String },
@@ -35,11 +35,11 @@ pub enum LoginChange {
     SetPassword { user: String, password: Password },
     /// Gives a user a role.
     GrantRole { user: String, role: String },
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     RevokeRole { user: String, role: String },
     /// Creates a role without permissions.
     AddRole { role: String },
-    /// Removes a role, and takes it from all users.
+    /// Removes a role, and revokes it from all users.
     RemoveRole { role: String },
     /// Adds a permission, or replaces the one on the same range.
     GrantPermission { role: String, permission: Permission },
@@ -207,7 +207,7 @@ fn within(count: usize, limit: usize, what: &str, remedy: &str) -> Result<(), Re
     Ok(())
 }
 
-/// Describes a range without truncating its bounds, because two long ones must be distinguishable in the audit log.
+/// Describes a range without truncating its bounds, because long bounds must be distinguishable in the audit log.
 fn keys(key: &[u8], end: &[u8]) -> String {
     match end {
         [] => format!("`{}`", key.escape_ascii()),

@@ -40,8 +40,8 @@ impl PartitionMap {
         risks
     }
 
-    /// Returns the label of the zone, or else the host, that holds all replicas of a replicated cluster. This is the case that
-    /// [`PartitionMap::zone_risks`] omits. Nodes on loopback that have different zones stand for several hosts.
+    /// Returns a label for the zone, or else the host, that holds all replicas of a replicated cluster, if there is one. This is
+    /// the case that [`PartitionMap::zone_risks`] omits. Nodes on loopback that have different zones count as different hosts.
     #[doc(hidden)]
     pub fn sole_domain(&self) -> Option<String> {
         let members = || self.nodes.iter().filter(|node| node.state.is_member());

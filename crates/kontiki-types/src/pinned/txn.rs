@@ -148,8 +148,8 @@ impl Range {
         Some(Self { range: KeyRange::new(key::successor(&last.key), Bytes::new()), limit, ..self.clone() })
     }
 
-    /// Returns the request for the smallest page at the same place, to be sent after [`Refusal::AnswerTooLarge`]. That happens if
-    /// many very large pairs follow small ones. Returns `None` if the page is the smallest already.
+    /// Returns a request for the smallest page that starts at the same key. Send it after [`Refusal::AnswerTooLarge`], which
+    /// occurs if many very large pairs follow small ones. Returns `None` if this request already asks for the smallest page.
     #[doc(hidden)]
     pub fn smaller_page(&self) -> Option<Self> {
         (self.limit > PAGE_PAIRS_MIN).then(|| Self { limit: PAGE_PAIRS_MIN, ..self.clone() })
@@ -225,7 +225,7 @@ impl From<Block> for Txn {
 }
 
 impl Block {
-    /// Returns the length of its longest list, which is what counts towards the limit on operations.
+    /// Returns the length of the block's longest list, which is what counts towards the limit on operations.
     fn longest(&self) -> usize {
         self.compares.len().max(self.success.len()).max(self.failure.len())
     }
@@ -243,7 +243,7 @@ impl Put {
 #[derive(Default)]
 struct Written<'t> {
     puts: BTreeSet<&'t Bytes>,
-    /// The deleted ranges by their start. None contains another, so they are in the order of their ends too.
+    /// The deleted ranges, indexed by their start. No range contains another, so they are also sorted by their end.
     deletes: BTreeMap<&'t Bytes, &'t KeyRange>,
 }
 
@@ -257,7 +257,8 @@ impl<'t> Written<'t> {
         self.deletes.range::<&Bytes, _>(..=key).next_back().map(|(_, range)| *range)
     }
 
-    /// Returns whether both write a key that one of them puts. The time is proportional to the size of `other`.
+    /// Returns whether one of the two sets puts a key that the other puts or deletes. The time is proportional to the size of
+    /// `other`.
     fn meets(&self, other: &Self) -> bool {
         let is_written =
             |key: &'t Bytes| self.puts.contains(key) || self.delete_upto(key).is_some_and(|range| range.contains(key));
@@ -369,8 +370,8 @@ impl Txn {
         self.check_within(PINNED_RAISED_OPS_MAX, PINNED_CHANGE_BYTES_MAX)
     }
 
-    /// Returns the cluster level that the transaction requires. An older replica would refuse one beyond the default limits while
-    /// a newer one applies it.
+    /// Returns the cluster level that the transaction requires. A transaction beyond the default limits needs a higher level,
+    /// because a replica that runs an older Kontiki version would refuse it while a newer replica applies it.
     #[doc(hidden)]
     pub fn level(&self) -> Level {
         // The sum over all blocks is an upper bound, and needs no allocation.
@@ -390,7 +391,7 @@ impl Txn {
     /// Checks that the blocks form a tree within the limits, and checks each put. The depth has a limit of its own, because
     /// running a transaction and encoding its reply recurse.
     fn check_blocks(&self, ops_max: usize) -> Result<(), Refusal> {
-        // For each block, the operations that its outer blocks leave to it, and its depth.
+        // For each block: how many operations it may still have after its enclosing blocks are counted, and its depth.
         let mut rooms: Vec<Option<(usize, usize)>> = vec![None; self.blocks.len()];
         *rooms.first_mut().ok_or(Refusal::TooManyOps)? = Some((ops_max, 0));
         for (at, block) in self.blocks.iter().enumerate() {

@@ -151,7 +151,7 @@ fn split(plan: &Plan, dice: &mut Dice) -> Order {
 }
 
 fn replicas(plan: &Plan, dice: &mut Dice) -> Order {
-    // A disk that is lost while a partition shrinks to one replica may be the one that was to remain.
+    // If disks can be lost, never shrink to one replica, because the lost disk may hold the replica that was to remain.
     let factors: &[u32] = if plan.kinds.iter().any(|kind| kind.loses_disks()) { &[3, 5] } else { &[1, 3, 5] };
     let factor = *dice.pick(factors);
     match dice.below(6) {

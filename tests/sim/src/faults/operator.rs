@@ -1,6 +1,6 @@
-//! The simulated operator. It restarts nodes that report being broken, and wipes nodes that report that they cannot
-//! continue with their data directory. In half of the runs it readmits former members instead, and checks that none returns
-//! more often than it was readmitted.
+//! The simulated operator. It restarts nodes that report being broken, and wipes nodes that report that they cannot continue with
+//! their data directory. In half of the runs it readmits former members instead of wiping them. It then checks that each machine
+//! rejoins at most once per readmission of its address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,8 +58,8 @@ impl Operator {
         self.damaged[node] = false;
     }
 
-    /// Checks all nodes, and repairs those that have been broken for long enough. Once all faults are healed, it readmits none,
-    /// because the operator's machine takes no more orders.
+    /// Checks all nodes, and repairs those that have been broken for long enough. Once all faults are healed, no node is
+    /// readmitted, because the operator's machine accepts no more orders.
     pub(super) fn look(&mut self, cluster: &mut Cluster, is_healed: bool) {
         let now = clock::now_us();
         for node in 0..self.broken_since_us.len() {

@@ -143,8 +143,8 @@ impl Durable {
             (*voters, *from) = (group.voters.clone(), group.last_next.saturating_sub(1));
             self.applied.remove(&partition);
         }
-        // Skip joint consensus: it has two sets of voters, and the replica's status does not say which voter belongs to which.
-        // A raised replication factor is told from it by a settled descriptor that lists just these voters.
+        // Skip joint consensus: it has two sets of voters, and the replica's status does not say which voter belongs to which. A
+        // raised replication factor also adds voters, but in that case a settled descriptor lists exactly these voters.
         let shapes = seen.shapes().filter(|(of, _)| of.node == node.node).flat_map(|(_, shapes)| shapes);
         let own = shapes.map(|shape| &shape.descriptor).find(|descriptor| descriptor.id == partition);
         let is_settled = own.is_some_and(|own| {

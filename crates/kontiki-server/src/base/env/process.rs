@@ -1,4 +1,4 @@
-//! Reads what the process uses of its machine from Linux's `/proc`, which involves no disk.
+//! Reads the process's resource usage from Linux's `/proc`, which involves no disk I/O.
 #![cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the port for etcd's clients reports these figures"))]
 
 use std::fs;

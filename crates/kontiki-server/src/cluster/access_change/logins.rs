@@ -45,13 +45,13 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
     ops.extend(before.users.keys().filter(|name| !rules.users.contains_key(*name)).map(|name| set_user(name, None)));
     let next = Next { rules, table, logins, conditions, ops, hash, text: change.to_string() };
     let version = next.write(this, origin, &system, &policy).await?;
-    // Reading the change back confirms the rules, without which this node would answer strangers with `Unavailable`.
+    // Reading the change back confirms the rules. Until then, this node would answer unauthenticated callers with `Unavailable`.
     let _ = this.held(&system).await;
     Ok(version)
 }
 
 /// Adds `found` and the reserved namespaces to the pinned namespaces of `logins`, and drops those that are gone. A namespace is
-/// thus protected from its reservation on, before it can hold a key.
+/// thus protected as soon as it is reserved, before it can hold a key.
 pub(super) fn note_pinned(logins: &mut Logins, table: &Namespaces, found: impl IntoIterator<Item = NamespaceId>) {
     let mut pinned: BTreeSet<NamespaceId> = logins.pinned().iter().copied().chain(found).collect();
     pinned.extend(table.all().filter(|namespace| namespace.is_reserved()).map(|namespace| namespace.id));
@@ -59,8 +59,8 @@ pub(super) fn note_pinned(logins: &mut Logins, table: &Namespaces, found: impl I
     logins.set_pinned(pinned);
 }
 
-/// Checks that the members of an open cluster can tell each other from strangers. With `keeps_caller`, also checks that the
-/// caller can prove who it is.
+/// Checks that the members of an open (unauthenticated) cluster can authenticate each other. With `keeps_caller`, also checks
+/// that the caller can authenticate.
 async fn check_enabling(this: &ThisNode, origin: &Origin, map: &PartitionMap, keeps_caller: bool) -> Result<(), Reject> {
     let refused = |why: String| {
         Reject::invalid(format!(

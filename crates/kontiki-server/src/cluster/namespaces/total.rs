@@ -1,7 +1,7 @@
 //! Enforces the quota `total_bytes` of pinned (etcd-compatible) namespaces, which counts their history.
 //!
-//! Every replica knows its own size, so a new leader enforces the quota at once. A replica adds up its writes, and counts its
-//! records again after a compaction.
+//! Every replica knows its own size, so a new leader enforces the quota at once. A replica adds the size of each write to its
+//! total, and recounts its records after a compaction.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::state::this_node::ThisNode;
 
-/// Between two counts of a replica, the node waits up to this many times as long as a count takes. The wait shrinks with the room
-/// that is left, so that a size that is too high does not reach the quota.
+/// Between two counts of a replica, the node waits up to this many times as long as the last count took. The wait gets shorter as
+/// the size approaches the quota, so that an outdated, too high size does not reach the quota.
 const REST_TIMES: f64 = 25.0;
 /// The minimum pause between two rounds of counts.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -72,7 +72,7 @@ async fn recount(this: &ThisNode, group: &Group) -> Result<(), CallError> {
 }
 
 /// Returns a replica's size and its namespace's quota, or `None` if there is no quota or the first count is not finished. If the
-/// replica was full before a compaction, waits up to `patience` for its new size.
+/// replica had reached the quota before a compaction, waits up to `patience` for the recount.
 pub(crate) async fn measure(this: &ThisNode, group: &Group, patience: Duration) -> Option<(u64, u64)> {
     let (quota, reader) = (quota_of(this, group)?, group.reader());
     let is_in_doubt = || reader.needs_recount() && reader.total_bytes().is_some_and(|bytes| bytes >= quota);
@@ -109,7 +109,7 @@ pub(crate) async fn check_room(this: &ThisNode, group: &Group, within: Duration)
     }
 }
 
-/// Returns the size of each namespace with the quota whose partition this node leads.
+/// Returns the size of each namespace that has the quota `total_bytes`, and whose partition this node leads.
 pub(super) fn led(this: &ThisNode) -> Usages {
     let mut usages = Usages::new();
     for group in this.replicas().into_iter().filter(|group| group.is_leader() && quota_of(this, group).is_some()) {

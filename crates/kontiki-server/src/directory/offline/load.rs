@@ -43,8 +43,8 @@ impl std::fmt::Debug for Loader {
 }
 
 impl Loader {
-    /// Opens an existing data directory. Fails with `ErrorKind::Storage` while a node uses it, if its node has never been ready,
-    /// or if its cluster has another member.
+    /// Opens an existing data directory. Fails with `ErrorKind::Storage` if a node is using the directory, if the directory's
+    /// node has never been ready, or if its cluster has another member.
     pub fn open(env: &Env, path: &Path) -> Result<Self, Error> {
         let dir = env.data_dirs.open(path)?;
         let identity = Identity::load(dir.as_ref())?;

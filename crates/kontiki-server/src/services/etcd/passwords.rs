@@ -13,14 +13,15 @@ use tokio::time::timeout;
 
 /// How long a password may wait for its turn to be hashed.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// One password is hashed at a time for this many of the runtime's threads.
+/// The number of runtime threads per password that may be hashed concurrently.
 const THREADS_PER_HASH: usize = 4;
 /// The number of queues over which the callers' hosts are spread.
 const HOST_QUEUES: usize = 64;
-/// Expired tokens are dropped once there are this many more than twice the live ones.
+/// Expired tokens are dropped once the number of stored tokens exceeds twice the last count of live ones by this many.
 const EXPIRED_KEPT: usize = 64;
 
-/// Limits the passwords that are hashed at once, and with that the rate of guesses and the processor time that strangers can use.
+/// Limits how many passwords are hashed at once. That also limits the rate of guesses, and the processor time that
+/// unauthenticated callers can use.
 pub(super) struct HashQueue {
     turns: Arc<Semaphore>,
     /// A caller waits here first, so that a host with many attempts delays other hosts by only one round.
@@ -37,7 +38,7 @@ impl HashQueue {
         Self { turns: Arc::new(Semaphore::new(at_once)), by_host: (0..HOST_QUEUES).map(|_| Semaphore::new(at_once)).collect() }
     }
 
-    /// Waits for a turn, which lasts until the permit is dropped. Returns `None` if that takes too long.
+    /// Waits for a permit to hash one password. Returns `None` if the wait is too long.
     pub(super) async fn turn(&self, host: &str) -> Option<OwnedSemaphorePermit> {
         let own = &self.by_host[usize::from(sha256(host.as_bytes())[0]) % HOST_QUEUES];
         let waiting = async {
@@ -48,7 +49,7 @@ impl HashQueue {
     }
 }
 
-/// Returns the user of a genuine token whose password has not changed, and when the token was issued.
+/// Returns a token's user and the time of issue, if the signature is valid and the user's password has not changed since.
 pub(super) fn signed_for(logins: &Logins, token: &str) -> Option<(String, u64)> {
     let stamp_of = |user: &str| logins.accounts.get(user).filter(|_| logins.enabled).map(|account| account.stamp);
     login::verify(logins.token_key(), token, stamp_of)
@@ -62,7 +63,7 @@ pub(super) struct Tokens {
 
 #[derive(Default)]
 struct Used {
-    /// When each genuine token was last accepted.
+    /// When each token with a valid signature was last accepted.
     at_ms: BTreeMap<String, u64>,
     /// The number of tokens that were left when the expired ones were last dropped.
     live: usize,

@@ -109,7 +109,8 @@ mod tests {
     fn each_piece_is_attributed_to_its_messages() {
         for seed in 0..500 {
             let mut random = SmallRng::seed_from_u64(seed);
-            // For each byte of the body, the length of its message, if the length prefix is complete by that byte.
+            // `lengths[i]` is the length of the message that contains byte `i` of the body. It is 0 for all bytes of a message's
+            // prefix except the last, because the length is not known until then.
             let (mut body, mut lengths) = (Vec::<u8>::new(), Vec::<usize>::new());
             for _ in 0..5 {
                 let length: usize = if random.random() { random.random_range(0..3) } else { random.random_range(0..600) };

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-/// Both are 0 on a node without a schedule. Clones share their values.
+/// The two gauges of a backup schedule. Both are 0 on a node without a schedule. Clones share their values.
 #[derive(Clone, Default)]
 pub(crate) struct BackupMetrics {
     interval: Gauge<f64, AtomicU64>,

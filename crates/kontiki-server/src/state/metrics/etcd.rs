@@ -40,7 +40,7 @@ struct Peers {
 pub(crate) struct EtcdMetrics(Mutex<Peers>);
 
 impl EtcdMetrics {
-    /// Names the current peers and the counters of their traffic. A former member leaves no series behind.
+    /// Sets the current peers and the counters of their traffic. The series of former members are removed.
     pub(crate) fn follow(&self, others: &[NodeId], traffic: Arc<Traffic>) {
         let mut peers = self.0.lock();
         peers.pings.retain(|node, _| others.contains(node));

@@ -157,7 +157,7 @@ impl ThisNode {
     ) {
         let host = origin.link.as_ref().map_or("(this process)", |link| &link.host);
         if is_enforced {
-            // A failed login has proved no name, and the metrics may be public.
+            // The user name of a failed login is unverified, and the metrics may be public.
             let label = if method.ends_with("/Authenticate") { ANONYMOUS } else { user };
             self.metrics().refusal(label, method, denied.reason);
             let is_unknown = denied.reason == Denial::Unauthenticated || method.starts_with("Peer");
@@ -178,7 +178,7 @@ impl ThisNode {
     #[cfg(feature = "etcd")]
     pub(crate) fn count_failed_login(&self, origin: &Origin, user: &str) {
         let denied = Denial::Unauthenticated.because("the user name or the password is wrong");
-        // A stranger chooses the name, so only that of an account is recorded.
+        // An unauthenticated caller can send any name, so the name is recorded only if it belongs to an account.
         let user = if self.access().policy().logins().accounts.contains_key(user) { user } else { ANONYMOUS };
         self.count(origin, "etcdserverpb.Auth/Authenticate", &Forbidden { user, denied, by_forwarder: false }, true);
     }

@@ -123,8 +123,8 @@ impl ThisNode {
         }
     }
 
-    /// Returns the content of the system partition when it was last read here. Returns `None` if this node no longer has a
-    /// replica of it, because the replication factors may have changed since.
+    /// Returns the content of the system partition as this node last read it. Returns `None` if this node has no replica of that
+    /// partition any more, because the replication factors may have changed since.
     fn last_held(&self) -> Option<Held> {
         self.replica(PartitionId::SYSTEM)?;
         self.inner.held.lock().as_ref().map(|(_, held)| held.clone())

@@ -99,7 +99,7 @@ impl MachineReader {
     }
 
     /// Returns the size of a pinned namespace's keys and values with their uncompacted history, or `None` if it has not been
-    /// counted since the replica was opened. After a compaction, it is too high until it is counted again.
+    /// counted since the replica was opened. After a compaction, the result is too high until the next count.
     pub fn total_bytes(&self) -> Option<u64> {
         self.published.total.read().bytes()
     }
