@@ -15,11 +15,9 @@ pub mod namespace;
 mod node;
 pub mod partition;
 pub mod replicas;
-pub mod server;
 mod shared;
 pub mod typed;
 
 pub use copies::{BackupTo, Recover, Restore, RestoreInto};
 pub use high::{Condition, Expiry, Export, HighArgs, Import, KeySpan, Scan, Source, Target, Task};
-pub use low::{LogFormat, LowArgs, OutputFormat};
-pub use server::ServerArgs;
+pub use low::{LowArgs, OutputFormat};

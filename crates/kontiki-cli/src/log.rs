@@ -22,9 +22,8 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-use crate::args::LogFormat;
 use crate::failure::Failure;
-use crate::settings::ServerSettings;
+use crate::settings::{LogFormat, ServerSettings};
 use crate::text::bare;
 use queue::Queue;
 use sampling::Traces;

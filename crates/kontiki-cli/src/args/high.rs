@@ -8,12 +8,12 @@ use bytes::Bytes;
 use kontiki::namespace::DEFAULT_NAME;
 use kontiki::{Increment, NamespaceChange, PartitionId, ReadLevel, Version, WatchOptions, key};
 
-use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::access::{AccessCommand, CertCommand, UserCommand};
 use super::backup::{BackupArgs, BackupCommand, VerifyArgs};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::copies::{BackupTo, Recover, Restore, RestoreInto, source};
 use super::low::{
-    Command, DeleteArgs, ExportArgs, ImportArgs, LogFormat, LowArgs, OutputFormat, PutArgs, RecoverArgs, RestoreArgs, TxnCommand,
+    Command, DeleteArgs, ExportArgs, ImportArgs, LowArgs, OutputFormat, PutArgs, RecoverArgs, RestoreArgs, TxnCommand,
 };
 use super::node::NodeCommand;
 use super::partition::PartitionTask;
@@ -21,7 +21,7 @@ use super::replicas::ReplicasChange;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::settings::{Cut, Place, ServerSettings, SettingList};
+use crate::settings::{CredentialArgs, Cut, LogFormat, Place, ServerSettings, SettingList};
 use crate::values::NodeName;
 use crate::values::addresses::Addresses;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki::{Level, PartitionId, ReadLevel, limits};
 
-use super::access::{AccessCommand, CertCommand, CredentialArgs, UserCommand};
+use super::access::{AccessCommand, CertCommand, UserCommand};
 use super::backup::BackupArgs;
 use super::check::CheckArgs;
 use super::console::ConsoleArgs;
@@ -17,11 +17,10 @@ use super::namespace::{self, NamespaceCommand};
 use super::node::NodeCommand;
 use super::partition::PartitionCommand;
 use super::replicas::ReplicasCommand;
-use super::server::ServerArgs;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::paths;
-use crate::settings::Place;
+use crate::settings::{CredentialArgs, LogFormat, Place, ServerArgs};
 use crate::values::addresses::{self, Addresses};
 use crate::values::{self, NodeName, OneOf, amounts, times};
 
@@ -145,13 +144,6 @@ pub struct Global {
 pub enum OutputFormat {
     // No doc comments here: they would make clap print every option's help in its long form.
     Table,
-    Json,
-}
-
-/// How the log is written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
-    Text,
     Json,
 }
 

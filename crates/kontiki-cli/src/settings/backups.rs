@@ -8,9 +8,9 @@ use kontiki::{Error, Node};
 use kontiki_backup::{Location, Schedule, Scheduler};
 
 use super::file::{SettingValue, SettingsFile};
+use super::flags::ServerArgs;
 use super::given::{Given, Source, Sources};
 use super::{Place, read};
-use crate::args::ServerArgs;
 use crate::failure::Failure;
 use crate::values::amounts;
 

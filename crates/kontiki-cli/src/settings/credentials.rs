@@ -11,10 +11,9 @@ use std::time::Duration;
 use kontiki::{Certificates, Error, Pem, Secret, UserToken};
 
 use super::file::{SettingValue, SettingsFile, is_confidential};
+use super::flags::{CredentialArgs, ServerArgs};
 use super::given::Sources;
 use super::path_setting;
-use crate::args::ServerArgs;
-use crate::args::access::CredentialArgs;
 use crate::failure::Failure;
 use crate::text::{self, bare};
 use crate::values::addresses::asks_for_tls;

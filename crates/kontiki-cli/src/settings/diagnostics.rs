@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::file::{SettingValue, SettingsFile};
+use super::flags::ServerArgs;
 use super::given::Sources;
 use super::read;
-use crate::args::ServerArgs;
 use crate::failure::Failure;
 use crate::text::bare;
 use crate::values::{addresses, amounts};

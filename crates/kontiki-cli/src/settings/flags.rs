@@ -1,11 +1,13 @@
-//! The flags of `server`. Each flag can also be set by an environment variable or in the settings file. Values are kept as
-//! text here, so that `settings` parses all three sources the same way.
+//! The flags that are also settings: those of `server`, the credentials, and the log format. Most can also be set by an
+//! environment variable or in the settings file. The values of `server` are kept as text here, so that all three sources are
+//! parsed the same way.
+//!
+//! A secret is never passed as the value of a flag, because process listings show flags.
 
 use std::ffi::OsString;
 
-use clap::Args;
-
-use super::access::CredentialArgs;
+use clap::ValueHint::FilePath;
+use clap::{Args, ValueEnum};
 
 /// Flags of `server`. What is not given here, or empty, is taken from the environment, then from the file of `--config`, then from the
 /// defaults.
@@ -168,4 +170,43 @@ pub struct ServerArgs {
     /// The names of the settings whose values came from environment variables rather than from the command line.
     #[arg(skip)]
     pub from_environment: Vec<String>,
+}
+
+/// The credentials of a node or a client.
+#[derive(Clone, Debug, Default, Args)]
+#[command(next_help_heading = "Credentials")]
+pub struct CredentialArgs {
+    /// This node's or client's certificate in PEM, with its intermediates; reloaded when it changes
+    #[arg(long, global = true, env = "KONTIKI_TLS_CERT", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub tls_cert: Option<OsString>,
+    /// Private key of --tls-cert in PEM [default: in the same file]
+    #[arg(long, global = true, env = "KONTIKI_TLS_KEY", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub tls_key: Option<OsString>,
+    /// Trusted CA certificates in PEM
+    #[arg(long, global = true, env = "KONTIKI_TLS_CA", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub tls_ca: Option<OsString>,
+    /// Name patterns that identify a certificate as a node's, such as '*.kv.example' [default: the hosts of the nodes' addresses]
+    #[arg(long, global = true, env = "KONTIKI_NODE_NAMES", hide_env_values = true, value_name = "PATTERNS")]
+    pub node_names: Vec<String>,
+    /// File with the cluster's secret, instead of certificates; a client that has the secret is root. Alternatively, put the
+    /// secret itself in KONTIKI_SECRET
+    #[arg(long, global = true, env = "KONTIKI_SECRET_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub secret_file: Option<OsString>,
+    /// File with a user's access token, for a client. Alternatively, put the token itself in KONTIKI_TOKEN
+    #[arg(long, global = true, env = "KONTIKI_TOKEN_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub token_file: Option<OsString>,
+    /// Whether to ignore an access token from the environment, because the command line gives a secret or certificate but no
+    /// token.
+    #[arg(skip)]
+    pub ignores_token: bool,
+    /// Whether an address of `--endpoints` asks for TLS.
+    #[arg(skip)]
+    pub needs_tls: bool,
+}
+
+/// How the log is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    Text,
+    Json,
 }
