@@ -30,114 +30,20 @@ mod merges;
 pub mod namespaces;
 mod refusal;
 mod replicas;
+mod scale;
 mod splits;
+mod step;
 mod view;
 
 pub use change::{change, settled};
-pub use class::{Class, Classes, Classifier};
-pub use limits::{AUTOMATIC_PARTITIONS_MAX, LEASE_PERCENT_MAX, adaptive_settings, least_split_bytes};
+pub use class::Classifier;
+pub use limits::{AUTOMATIC_PARTITIONS_MAX, CHANGES_MAX, LEASE_PERCENT_MAX, RESHAPES_MAX, adaptive_settings, least_split_bytes};
 pub use members::{MemberStep, Membership, Progress, next_step};
 pub use refusal::{Refusal, can_decommission, can_remove};
 pub use replicas::short_of_replicas;
 pub use splits::first_leader;
-pub use view::View;
-
-use bytes::Bytes;
-use kontiki_types::command::Route;
-use kontiki_types::{Epoch, NodeId, PartitionId, ReplicaId};
-
-/// The maximum number of partitions with a replica change in progress. Each copies its data to another node, on top of user
-/// traffic.
-pub const CHANGES_MAX: usize = 4;
-/// No further split or merge starts while this many partitions are still completing one (`View::unsettled`).
-pub const RESHAPES_MAX: usize = 4;
-
-/// One placement action. Steps are deliberately small, and the cluster is observed again after each.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Transfers the leadership of a partition.
-    TransferLeader {
-        /// The partition.
-        partition: PartitionId,
-        /// The current leader.
-        from: NodeId,
-        /// The next leader.
-        to: NodeId,
-    },
-    /// Adds and removes replicas of a partition. See [`change()`] for the semantics.
-    ChangeReplicas {
-        /// The partition.
-        partition: PartitionId,
-        /// The `epoch.conf` on which the plan was based. The step is rejected if the descriptor is newer.
-        conf: u64,
-        /// Nodes that get a replica.
-        add: Vec<NodeId>,
-        /// The replicas to remove.
-        remove: Vec<ReplicaId>,
-    },
-    /// Marks a leaving or lost node as gone, once it holds no replicas.
-    MarkGone {
-        /// The node.
-        node: NodeId,
-    },
-    /// Splits a partition, giving one half to a new partition.
-    Split {
-        /// The parent.
-        partition: PartitionId,
-        /// The epoch on which the plan was based.
-        epoch: Epoch,
-        /// The first internal key of the right half.
-        at: Bytes,
-        /// Whether the child gets the left half. The planner gives the child the half with less load.
-        child_is_left: bool,
-        /// The node that should lead the child.
-        first: NodeId,
-        /// The reason for the split.
-        reason: SplitReason,
-    },
-    /// Merges a partition with its right neighbour, which must be on the same nodes.
-    Merge {
-        /// The surviving partition, at the epoch on which the plan was based.
-        left: Route,
-        /// The absorbed partition, at the epoch on which the plan was based.
-        right: Route,
-    },
-}
-
-impl Step {
-    /// Returns whether two planning rounds reached the same decision. Splits are compared only by partition and epoch,
-    /// because the split key, and the fields derived from it, drift with the data and the load.
-    pub fn is_same_decision(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Split { partition, epoch, .. }, Self::Split { partition: other, epoch: other_epoch, .. }) => {
-                (partition, epoch) == (other, other_epoch)
-            }
-            _ => self == other,
-        }
-    }
-}
-
-/// Why the planner splits a partition. [`SplitReason::explain`] is more precise.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SplitReason {
-    /// It holds too much data, or too many leases.
-    Size,
-    /// Another machine or CPU core can take over part of its load.
-    Load,
-    /// It holds namespaces with different replication factors.
-    Namespace,
-}
-
-impl SplitReason {
-    /// The label in metrics and logs.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Size => "size",
-            Self::Load => "load",
-            Self::Namespace => "namespace",
-        }
-    }
-}
+pub use step::{SplitReason, Step};
+pub use view::{Class, Classes, View};
 
 /// Returns the next step towards a well-placed cluster, or `None` if no step is worth its disruption.
 ///

@@ -25,13 +25,8 @@
 //!                1/8                                                                 1    (of the limit, 512 MiB)
 //! ```
 
-use std::collections::BTreeMap;
-
-use kontiki_types::partitioning::{BoundaryReason, Capacity, PartitionSettings, SplitLimit};
-use kontiki_types::replication::odd;
-use kontiki_types::{Descriptor, Level, NodeId, NodeState};
-
-use crate::View;
+use kontiki_types::Level;
+use kontiki_types::partitioning::{BoundaryReason, PartitionSettings, SplitLimit};
 
 const GIB: u64 = 1024 * 1024 * 1024;
 /// The lowest `Auto` size limit. It is the fixed limit while nodes hold few replicas, and the floor of the adaptive limit. For
@@ -40,16 +35,16 @@ pub(crate) const SIZE_BYTES: u64 = GIB / 2;
 /// The `Auto` load limit at cluster levels where it is not adaptive.
 const LOAD_US: u64 = 400_000;
 /// The highest adaptive size limit. It bounds the time that rebuilding a replica from a single sender takes.
-const CEILING_BYTES: u64 = 16 * GIB;
+pub(crate) const CEILING_BYTES: u64 = 16 * GIB;
 /// A partition may be at most as large as the smallest disk divided by this, because a replica keeps its old data while it
 /// receives a snapshot.
-const DISK_PARTS: u64 = 8;
+pub(crate) const DISK_PARTS: u64 = 8;
 /// No partition up to this size is split for balance, because an uneven spread of data costs less than an additional partition.
-const BALANCE_BYTES_MIN: u64 = 4 * GIB;
+pub(crate) const BALANCE_BYTES_MIN: u64 = 4 * GIB;
 /// A partition is split if it uses more than this percentage of one of its limits on leases.
 pub const LEASE_PERCENT_MAX: u64 = 50;
 /// The CPU utilisation, in percent, at which a node counts as busy.
-const BUSY_PERCENT: u64 = 60;
+pub(crate) const BUSY_PERCENT: u64 = 60;
 /// The CPU time spent applying writes, in us per second, at which a partition is split.
 pub(crate) const APPLY_US: u64 = 600_000;
 /// The CPU time of one core, in us per second.
@@ -57,6 +52,11 @@ pub(crate) const CORE_US: u64 = 1_000_000;
 /// The number of partitions at which the planner stops splitting. The room between this and the cluster's limit on
 /// partitions is left for manual splits.
 pub const AUTOMATIC_PARTITIONS_MAX: usize = 768;
+/// The maximum number of partitions with a replica change in progress. Each copies its data to another node, on top of user
+/// traffic.
+pub const CHANGES_MAX: usize = 4;
+/// No further split or merge starts while this many partitions are still completing one (`View::unsettled`).
+pub const RESHAPES_MAX: usize = 4;
 
 /// Returns whether a limit is adaptive (scales with the nodes' disks and cores) at this cluster level.
 pub(crate) fn is_adaptive(limit: SplitLimit, level: Level) -> bool {
@@ -64,7 +64,7 @@ pub(crate) fn is_adaptive(limit: SplitLimit, level: Level) -> bool {
 }
 
 /// Returns the CPU time available to a node, in us per second. A node that has not reported its cores counts as having one.
-fn processor_us(millicores: Option<u32>) -> u64 {
+pub(crate) fn processor_us(millicores: Option<u32>) -> u64 {
     millicores.filter(|millicores| *millicores > 0).map_or(CORE_US, |millicores| u64::from(millicores) * 1000)
 }
 
@@ -128,82 +128,4 @@ impl Limits {
     pub(crate) fn warm_us(&self) -> u64 {
         self.least_hot_us / 16
     }
-}
-
-/// The cluster-wide inputs from which each partition's limits are derived.
-pub(crate) struct Scale<'a> {
-    view: &'a View,
-    capacities: &'a BTreeMap<NodeId, Capacity>,
-    /// The number of replicas on each node.
-    holds: BTreeMap<NodeId, usize>,
-    /// The adaptive size limit and the adaptive limit for merges.
-    adaptive_bytes: ((u64, BoundaryReason), u64),
-    least_processor_us: u64,
-}
-
-impl<'a> Scale<'a> {
-    /// `total_bytes` is the total size on disk of all partitions, or `None` if the size of some partition is unknown.
-    pub(crate) fn new(view: &'a View, capacities: &'a BTreeMap<NodeId, Capacity>, total_bytes: Option<u64>) -> Self {
-        let least_processor_us = capacities.values().map(|node| processor_us(node.millicores)).min().unwrap_or(CORE_US);
-        let adaptive_bytes = adaptive_bytes(view, capacities, total_bytes);
-        Self { view, capacities, holds: view.holds(), adaptive_bytes, least_processor_us }
-    }
-
-    pub(crate) fn limits(&self, of: &Descriptor) -> Limits {
-        let (settings, level) = (&self.view.settings, self.view.map.level);
-        let (split_bytes, merge_bytes) = if is_adaptive(settings.split_size, level) {
-            (Some(self.adaptive_bytes.0), self.adaptive_bytes.1)
-        } else {
-            (self.fixed_bytes(of).map(|bytes| (bytes, BoundaryReason::Size)), least_split_bytes(settings) / 8)
-        };
-        let leader = self.view.leaders.get(&of.id).and_then(|leader| self.capacities.get(leader));
-        let processor_us = leader.map_or(self.least_processor_us, |node| processor_us(node.millicores));
-        let hot_on = |processor_us: u64| {
-            if is_adaptive(settings.split_load, level) { processor_us * BUSY_PERCENT / 100 } else { hot_load_us(settings) }
-        };
-        Limits {
-            split_bytes,
-            merge_bytes,
-            processor_us,
-            hot_us: hot_on(processor_us),
-            least_hot_us: hot_on(self.least_processor_us),
-        }
-    }
-
-    fn fixed_bytes(&self, of: &Descriptor) -> Option<u64> {
-        let most_replicas = || of.replicas.iter().filter_map(|replica| self.holds.get(&replica.node)).max().copied();
-        match self.view.settings.split_size {
-            SplitLimit::Off => None,
-            SplitLimit::At(bytes) => Some(bytes),
-            SplitLimit::Auto => Some(match most_replicas().unwrap_or(0) {
-                ..32 => SIZE_BYTES,
-                32..128 => 4 * SIZE_BYTES,
-                _ => 16 * SIZE_BYTES,
-            }),
-        }
-    }
-}
-
-/// Returns the adaptive size limit with its reason, and the maximum combined size for a merge.
-fn adaptive_bytes(
-    view: &View,
-    capacities: &BTreeMap<NodeId, Capacity>,
-    total_bytes: Option<u64>,
-) -> ((u64, BoundaryReason), u64) {
-    let disks = || capacities.values().filter_map(|node| node.disk_bytes.zip(node.disk_free_bytes)).filter(|(all, _)| *all > 0);
-    let ceiling = disks().map(|(all, _)| all / DISK_PARTS).fold(CEILING_BYTES, u64::min).max(SIZE_BYTES);
-    let by_size = (ceiling, BoundaryReason::Size);
-    let (nodes, replicas) = (view.map.nodes.iter().filter(|node| node.state == NodeState::Active).count(), odd(view.factor));
-    if replicas == 0 || nodes <= replicas {
-        // Every node holds every key, so smaller partitions would balance nothing.
-        return (by_size, ceiling / 2);
-    }
-    let mean = total_bytes.map(|total| (total / nodes as u64).saturating_mul(replicas as u64));
-    let part_of_mean = |parts: u64| mean.map(|mean| (mean / parts).max(BALANCE_BYTES_MIN));
-    let is_half_full = disks().any(|(all, free)| free < all / 2);
-    let by_balance = part_of_mean(if is_half_full { 4 } else { 2 }).filter(|bytes| *bytes < ceiling);
-    // The merge limit always assumes a disk that is more than half full, so that a disk near that mark does not cause alternating
-    // splits and merges.
-    let finest = part_of_mean(4).unwrap_or(BALANCE_BYTES_MIN).min(ceiling);
-    (by_balance.map_or(by_size, |bytes| (bytes, BoundaryReason::Balance)), finest / 2)
 }

@@ -3,12 +3,59 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kontiki_types::partitioning::PartitionSettings;
+use kontiki_types::partitioning::{BoundaryReason, PartitionSettings};
 use kontiki_types::replication::{self, odd};
 use kontiki_types::reshape::check_may_reshape;
 use kontiki_types::{Descriptor, NamespaceId, NodeId, NodeState, PartitionId, PartitionMap, Role};
 
-use crate::{Classes, RESHAPES_MAX, limits};
+use crate::limits::{self, Limits, RESHAPES_MAX};
+
+/// The smoothed measurements of each partition. A partition without an entry counts as small and idle, and is neither split nor
+/// merged.
+pub type Classes = BTreeMap<PartitionId, Class>;
+
+/// What the planner knows of a partition's size and load.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Class {
+    /// The smoothed size of the newest versions (live bytes). Replicas are balanced by it, because the size on disk fluctuates
+    /// with compactions.
+    pub size_bytes: u64,
+    /// The smoothed load in us of CPU time per second, or 0 if it is too low to matter for balancing. If the load limit is
+    /// adaptive, it excludes the fixed cost of Raft log entries.
+    pub load_us: u64,
+    /// The smoothed peak load of the last ten minutes, once the current range has been observed for that long.
+    pub peak_load_us: Option<u64>,
+    /// The split key, if the partition is above the size limit or nears a limit on leases.
+    pub size_cut: Option<Bytes>,
+    /// The split key that divides the load, and the percentage of the load to its left.
+    pub load_cut: Option<(Bytes, u64)>,
+    /// Whether writes go to the end of the range.
+    pub writes_at_end: bool,
+    /// Whether the partition was just split or merged and has not reported measurements yet. Balancing pauses until it has.
+    pub is_awaited: bool,
+    /// Whether the boundary at the partition's start may come from a manual split that was not recorded. If so, a merge across it
+    /// must also satisfy the stricter, non-adaptive merge limits. The placement driver sets this.
+    pub may_be_requested: bool,
+    /// Whether the merge with the left neighbour has just failed, so that other pairs are merged first. The placement driver sets
+    /// this.
+    pub is_merge_postponed: bool,
+    /// The smoothed size that counts towards the size limit: the size on disk if that limit is adaptive, and otherwise the live
+    /// bytes.
+    pub(crate) counted_bytes: u64,
+    /// Like `peak_load_us`, but always including the fixed cost of Raft log entries.
+    pub(crate) peak_with_entries_us: Option<u64>,
+    /// The reason for splitting at `size_cut`.
+    pub(crate) size_reason: BoundaryReason,
+    /// The smoothed CPU time spent applying writes, in us per second.
+    pub(crate) apply_us: u64,
+    /// The smoothed peak of `apply_us`. It is meaningful once `peak_load_us` is known.
+    pub(crate) peak_apply_us: u64,
+    /// The highest utilisation among the partition's limits on leases, in percent.
+    pub(crate) lease_percent: u64,
+    /// The thresholds that apply to the partition.
+    pub(crate) limits: Limits,
+}
 
 /// The cluster state on which a plan is based. Any of it may be slightly stale, so the node that executes a step rejects it
 /// if it is outdated.
