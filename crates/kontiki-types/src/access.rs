@@ -10,6 +10,8 @@
 mod caller;
 mod change;
 mod grant;
+#[doc(hidden)]
+pub(crate) mod logins;
 mod policy;
 mod protected;
 mod report;

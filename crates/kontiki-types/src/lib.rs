@@ -38,8 +38,6 @@ pub mod lease;
 pub mod level;
 pub mod limits;
 pub mod lineage;
-#[doc(hidden)]
-pub mod logins;
 pub mod namespace;
 pub mod partition;
 pub mod partitioning;
@@ -55,6 +53,12 @@ pub mod version;
 pub mod watch;
 mod write;
 mod write_reply;
+
+/// The passwords and roles that etcd's `Auth` service manages.
+#[doc(hidden)]
+pub mod logins {
+    pub use crate::access::logins::{Account, LoginChange, Logins, Password, Permission};
+}
 
 pub use bytes::Bytes;
 

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use super::caller::{Caller, Fingerprint, ROOT};
 use super::change::AccessChange;
 use super::grant::{Ranges, Right};
+use super::logins::Logins;
 use super::protected::Protected;
 use super::report::relative_time;
 use super::rules::{Rules, User};
 use crate::encoding::{self, DecodeError};
-use crate::logins::Logins;
 use crate::namespace::Namespaces;
 use crate::{Condition, Denial, Denied, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, StoreId, Version, Write, key};
 

@@ -1,8 +1,8 @@
 //! What etcd's authentication protects in a cluster that is not closed: the keys of the pinned namespaces, and every call through
 //! which a stranger could reach them. Those are the calls of administrators and nodes, and the system keys.
 
+use super::logins::Logins;
 use super::policy::Need;
-use crate::logins::Logins;
 use crate::namespace::{BACKUP_ELECTIONS, Namespaces};
 use crate::{KeyRange, NamespaceId, PartitionId, Read};
 
