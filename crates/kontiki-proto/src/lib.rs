@@ -10,45 +10,20 @@
 //!
 //! **Invariant:** no code here waits, connects or retries.
 
-/// The metadata key for the cluster id, a UUID. In a request, it identifies the intended cluster. In the response to
-/// `Cluster.Partitions`, it identifies the responding cluster.
-pub const CLUSTER_METADATA: &str = "kontiki-cluster";
-
-/// The metadata key for the id of the target node, if that is not the node that receives the request. The receiving node
-/// forwards the request and returns the response.
-pub const NODE_METADATA: &str = "kontiki-node";
-
-/// The metadata key that identifies the callers on whose behalf a node makes a call. Its value is an encoded
-/// `kontiki_types::access::OnBehalf`.
-pub const CALLER_METADATA: &str = "kontiki-caller-bin";
-
-/// The metadata key for the time, in milliseconds, that a node may work on a request once it has received all of it. Unlike
-/// `grpc-timeout`, it excludes the time on the network. A node sends progress reports to a client that sets it.
-pub const ATTEMPT_METADATA: &str = "kontiki-attempt-ms";
-
-/// The metadata key with which a request asks for an explanation of where the call spent its time. Its value does not matter.
-pub const EXPLAIN_METADATA: &str = "kontiki-explain";
-
-/// The metadata key for the explanation in a response or an error. Its value is an encoded `v1::Explanation`.
-pub const EXPLANATION_METADATA: &str = "kontiki-explanation-bin";
-
-/// The metadata key for the W3C trace context of a request.
-pub const TRACEPARENT_METADATA: &str = "traceparent";
-
 pub mod codec;
 pub mod convert;
 pub mod error;
+mod metadata;
 mod pack;
+pub mod v1;
 #[doc(hidden)]
 pub mod wire;
 
+pub use metadata::{
+    ATTEMPT_METADATA, CALLER_METADATA, CLUSTER_METADATA, EXPLAIN_METADATA, EXPLANATION_METADATA, NODE_METADATA,
+    TRACEPARENT_METADATA,
+};
 pub use pack::Pack;
-
-/// The messages, clients and servers generated from `proto/kontiki/v1/*.proto` (`make proto`).
-#[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated; documented in the proto files")]
-pub mod v1 {
-    include!("generated/kontiki.v1.rs");
-}
 
 /// The descriptors of every proto file, for gRPC server reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/kontiki.bin");

@@ -12,7 +12,8 @@ use std::collections::HashMap;
 
 use crate::sources::{Source, code, only_in_tests};
 
-/// For each crate, its folders from the highest layer to the lowest.
+/// For each crate, its folders from the highest layer to the lowest. `kontiki-types` has no row, because its released module
+/// `limits` holds both the limits that other modules use and the checks of those modules' types.
 const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-backup",
@@ -21,9 +22,47 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "report", "blocking", "error",
         ],
     ),
+    (
+        "kontiki-cli",
+        &[
+            "commands",
+            "output",
+            "log",
+            "args",
+            "settings",
+            "checkpoint",
+            "encoding",
+            "failure",
+            "signals",
+            "paths",
+            "values",
+            "text",
+        ],
+    ),
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
     ("kontiki-console", &["console", "pages", "problems", "health", "listing", "layout", "query", "text"]),
     ("kontiki-etcd", &["import", "front", "http", "services", "store", "convert", "error", "host", "pb", "generated"]),
+    ("kontiki-observe", &["explain", "stopwatch", "trace"]),
+    (
+        "kontiki-placement",
+        &[
+            "replicas",
+            "leaders",
+            "merges",
+            "splits",
+            "refusal",
+            "class",
+            "scale",
+            "view",
+            "members",
+            "change",
+            "namespaces",
+            "load",
+            "step",
+            "limits",
+        ],
+    ),
+    ("kontiki-proto", &["error", "convert", "wire", "pack", "v1", "generated", "codec", "metadata"]),
     ("kontiki-raft", &["upkeep", "node", "replica", "adapter", "snapshot", "log", "base"]),
     (
         "kontiki-recipes",
@@ -52,6 +91,46 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "open_files",
         ],
     ),
+    (
+        "kontiki-testing",
+        &[
+            "builder",
+            "cluster",
+            "stage",
+            "look",
+            "machines",
+            "env",
+            "host",
+            "applies",
+            "story",
+            "interpose",
+            "clock",
+            "links",
+            "dice",
+            "failure",
+            "panics",
+            "tags",
+        ],
+    ),
+    (
+        "kontiki-tls",
+        &[
+            "tls",
+            "guard",
+            "verify",
+            "chain",
+            "certificates",
+            "login",
+            "secret",
+            "token",
+            "issue",
+            "path",
+            "signature",
+            "x509",
+            "names",
+            "line",
+        ],
+    ),
 ];
 
 /// An identifier, `::`, or one other character, with its line.
@@ -65,7 +144,8 @@ pub fn check_folders(sources: &[Source]) -> Vec<String> {
 fn check_crate(root: &str, row: &[&str], sources: &[Source]) -> Vec<String> {
     let files: Vec<(&str, &Source)> =
         sources.iter().filter_map(|source| Some((source.path.strip_prefix(root)?, source))).collect();
-    let exported = files.iter().find(|(file, _)| *file == "lib.rs").map(|(_, lib)| exports(&tokens(&code(&lib.text))));
+    let is_root = |file: &str| matches!(file, "lib.rs" | "main.rs");
+    let exported = files.iter().find(|(file, _)| is_root(file)).map(|(_, lib)| exports(&tokens(&code(&lib.text))));
     let exported = exported.unwrap_or_default();
     let place = |name: &str| row.iter().position(|folder| *folder == name);
     let mut violations: Vec<String> = row
@@ -73,7 +153,7 @@ fn check_crate(root: &str, row: &[&str], sources: &[Source]) -> Vec<String> {
         .filter(|folder| !files.iter().any(|(file, _)| module(file)[0] == **folder))
         .map(|folder| format!("{root} has no {folder}, which its row names"))
         .collect();
-    for (file, source) in files.iter().filter(|(file, source)| *file != "lib.rs" && !only_in_tests(&source.path, sources)) {
+    for (file, source) in files.iter().filter(|(file, source)| !is_root(file) && !only_in_tests(&source.path, sources)) {
         let module = module(file);
         let Some(own) = place(module[0]) else {
             violations.push(format!("{} has no place in the row of its crate: {row:?}", source.path));
