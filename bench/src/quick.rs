@@ -22,7 +22,7 @@ use crate::load::{self, Load};
 use crate::machine::Machine;
 use crate::operation::Operation;
 use crate::processes::{self, ClusterSettings, Members, Servers};
-use crate::report::{Cell, Place, Report, Settings};
+use crate::report::{CallerSite, Cell, Report, Settings};
 use crate::{Failure, leaders, stall, workload};
 
 /// The settings of a run.
@@ -114,7 +114,7 @@ impl Bench<'_> {
             clients.push(processes::connect(&mut servers, &addrs, &self.client_options()).await?);
         }
         let pids = servers.pids();
-        self.cells(Place::Grpc, &clients, self.plan.partitions, &pids).await?;
+        self.cells(CallerSite::Grpc, &clients, self.plan.partitions, &pids).await?;
         drop(clients);
         for kill in 0..self.plan.kills {
             (self.progress)(&format!("killing a leader with SIGKILL, {} of {}", kill + 1, self.plan.kills));
@@ -129,7 +129,7 @@ impl Bench<'_> {
         let start = Node::builder(self.directory.join("bench-single")).start();
         let node = start.await.map_err(Failure::doing("starting an embedded node"))?;
         let own = [std::process::id()];
-        let result = self.cells(Place::EmbeddedSingle, &[node.client()], 1, &own).await;
+        let result = self.cells(CallerSite::EmbeddedSingle, &[node.client()], 1, &own).await;
         node.stop().await;
         result
     }
@@ -137,13 +137,13 @@ impl Bench<'_> {
     async fn embedded_leader(&mut self) -> Result<(), Failure> {
         (self.progress)("embedded: one node in this process, two server processes");
         let node = EmbeddedLeader::start(self.cluster("bench-leader", &Members::on_loopback(NODES)?, 1)).await?;
-        let result = self.cells(Place::EmbeddedLeader, &[node.client()], 1, &node.pids()).await;
+        let result = self.cells(CallerSite::EmbeddedLeader, &[node.client()], 1, &node.pids()).await;
         node.stop().await;
         result
     }
 
     /// Loads the keys, then runs each number of callers with puts and with gets.
-    async fn cells(&mut self, place: Place, clients: &[Client], partitions: u32, counted: &[u32]) -> Result<(), Failure> {
+    async fn cells(&mut self, place: CallerSite, clients: &[Client], partitions: u32, counted: &[u32]) -> Result<(), Failure> {
         (self.progress)(&format!("{}: writing {} keys", place.name(), workload::KEYS_LOADED));
         let clients: Vec<Connection> = clients.iter().cloned().map(Connection::Library).collect();
         let keyspace = Arc::new(Keyspace::new(workload::KEYS_LOADED, workload::VALUE_BYTES));
@@ -165,7 +165,7 @@ impl Bench<'_> {
                     seed: self.plan.seed,
                 };
                 let tally = load.run().await?;
-                let connections = if place == Place::Grpc { used.len() } else { 0 };
+                let connections = if place == CallerSite::Grpc { used.len() } else { 0 };
                 let cell = Cell::new(place, operation, callers, connections, partitions, &tally);
                 (self.progress)(&format!(
                     "{}: {} with {callers} clients: {:.0}/s, p50 {:.0} us, p99 {:.0} us",

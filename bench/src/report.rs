@@ -15,7 +15,7 @@ use crate::stall::Stall;
 /// Where the callers run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Place {
+pub enum CallerSite {
     /// In this process, over gRPC, to three server processes.
     Grpc,
     /// In the process of a single node.
@@ -24,7 +24,7 @@ pub enum Place {
     EmbeddedLeader,
 }
 
-impl Place {
+impl CallerSite {
     /// Returns its label in the table.
     pub fn name(self) -> &'static str {
         match self {
@@ -39,7 +39,7 @@ impl Place {
 #[derive(Clone, Debug, Serialize)]
 pub struct Cell {
     /// Where the callers ran.
-    pub place: Place,
+    pub place: CallerSite,
     /// The operation that the callers ran.
     pub operation: Operation,
     /// The number of callers.
@@ -72,11 +72,18 @@ pub struct Cell {
 
 impl Cell {
     /// Creates a line from the results of a load run.
-    pub fn new(place: Place, operation: Operation, clients: usize, connections: usize, partitions: u32, tally: &Tally) -> Self {
+    pub fn new(
+        place: CallerSite,
+        operation: Operation,
+        clients: usize,
+        connections: usize,
+        partitions: u32,
+        tally: &Tally,
+    ) -> Self {
         let cpu_counted = match place {
-            Place::Grpc => "the three server processes",
-            Place::EmbeddedSingle => "the one process: node and load generator",
-            Place::EmbeddedLeader => "all three nodes, and the load generator, which shares a process with one of them",
+            CallerSite::Grpc => "the three server processes",
+            CallerSite::EmbeddedSingle => "the one process: node and load generator",
+            CallerSite::EmbeddedLeader => "all three nodes, and the load generator, which shares a process with one of them",
         };
         Self {
             place,
@@ -231,7 +238,7 @@ mod tests {
     fn report() -> Report {
         let settings = Settings { machine: Machine::bad(), key_bytes: 16, value_bytes: 256, window_ms: 3000, warm_up_ms: 700 };
         let cell = Cell {
-            place: Place::Grpc,
+            place: CallerSite::Grpc,
             operation: Operation::Put,
             clients: 16,
             connections_per_node: 12,

@@ -12,7 +12,7 @@ use super::report::{Report, number, write};
 use crate::Failure;
 use crate::figure::{Figure, Limit, Spread};
 use crate::operation::Operation;
-use chart::{Bar, Line, bars, lines};
+use chart::{Bar, Curve, bars, lines};
 
 const STYLE: &str = include_str!("page/style.css");
 
@@ -139,12 +139,12 @@ fn curves(report: &Report) -> Markup {
     }
 }
 
-fn curve(rows: &[&Row], figure: fn(&Measurement) -> Option<f64>) -> Vec<Line> {
+fn curve(rows: &[&Row], figure: fn(&Measurement) -> Option<f64>) -> Vec<Curve> {
     let points = |way| {
         let of_way = rows.iter().filter(move |row| row.cell.way == way);
         of_way.filter_map(|row| Some((row.cell.clients, row.spread(figure)?))).collect::<Vec<_>>()
     };
-    WAYS.into_iter().map(|way| Line { class: class(way), points: points(way) }).filter(|line| !line.points.is_empty()).collect()
+    WAYS.into_iter().map(|way| Curve { class: class(way), points: points(way) }).filter(|line| !line.points.is_empty()).collect()
 }
 
 /// Draws the rows that the line charts omit: mixed workloads, other value sizes, several partitions and fixed rates.

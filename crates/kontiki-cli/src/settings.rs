@@ -15,7 +15,7 @@ mod file;
 mod flags;
 mod given;
 mod local;
-mod place;
+mod location;
 
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -34,7 +34,7 @@ use file::{SettingValue, SettingsFile};
 pub use flags::{CredentialArgs, LogFormat, ServerArgs};
 use given::{Given, Source, Sources, one_of};
 pub use local::LocalServer;
-pub use place::Place;
+pub use location::TypedLocation;
 
 use crate::encoding::Encoding;
 use crate::failure::Failure;

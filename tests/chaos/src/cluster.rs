@@ -26,7 +26,7 @@ use crate::dice::Dice;
 use crate::disk::Disk;
 use crate::links::Links;
 use crate::machine::{Machine, plug_in};
-use crate::node::{Common, Node, Place, joining};
+use crate::node::{Common, Node, NodeResources, joining};
 use crate::proxy::Proxy;
 use crate::wire::Wire;
 
@@ -88,7 +88,8 @@ impl Cluster {
                 (0..=cluster.shape.client_machines).map(|number| cluster.client_address(number)).collect();
             plug_in(wire, &addresses)?;
         }
-        let places: Vec<Place> = (1..=cluster.shape.nodes).map(|number| cluster.place(number)).collect::<Result<_, _>>()?;
+        let places: Vec<NodeResources> =
+            (1..=cluster.shape.nodes).map(|number| cluster.place(number)).collect::<Result<_, _>>()?;
         let members =
             places.iter().map(|place| format!("{}={}:{}", place.number, place.host, place.port)).collect::<Vec<_>>().join(",");
         for place in places {
@@ -104,7 +105,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn place(&self, number: u64) -> Result<Place, String> {
+    fn place(&self, number: u64) -> Result<NodeResources, String> {
         let folder = self.shape.folder.join(format!("disk-{number}"));
         let disk = match self.shape.disk_mib {
             Some(mib) => Disk::create(folder, mib)?,
@@ -118,11 +119,21 @@ impl Cluster {
             let proxy = Proxy::open(&self.links, address, port).map_err(|error| format!("a proxy at {host}:{port}: {error}"))?;
             let here = Ipv4Addr::LOCALHOST.to_string();
             let machine = Machine::on_loopback()?;
-            return Ok(Place { number, host, serves_at: here, port, http_port, etcd_port, machine, proxy: Some(proxy), disk });
+            return Ok(NodeResources {
+                number,
+                host,
+                serves_at: here,
+                port,
+                http_port,
+                etcd_port,
+                machine,
+                proxy: Some(proxy),
+                disk,
+            });
         };
         let machine = Machine::on_wire(wire, address)?;
         let etcd_port = self.shape.serves_etcd.then_some(ETCD_PORT);
-        Ok(Place {
+        Ok(NodeResources {
             number,
             serves_at: host.clone(),
             host,

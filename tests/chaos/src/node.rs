@@ -66,7 +66,7 @@ pub fn joining(addrs: &[String]) -> Vec<String> {
 
 /// The addresses and resources of a node.
 #[derive(Debug)]
-pub struct Place {
+pub struct NodeResources {
     /// The node's number in the run, from 1.
     pub number: u64,
     /// Its advertised IP address.
@@ -92,8 +92,8 @@ impl Node {
     ///
     /// # Errors
     /// If the control file for its simulated faults cannot be written.
-    pub fn new(place: Place, belongs: Vec<String>, common: &Common) -> Result<Self, String> {
-        let Place { number, host, serves_at, port, http_port, etcd_port, machine, proxy, disk } = place;
+    pub fn new(place: NodeResources, belongs: Vec<String>, common: &Common) -> Result<Self, String> {
+        let NodeResources { number, host, serves_at, port, http_port, etcd_port, machine, proxy, disk } = place;
         let (addr, listen, http) = (format!("{host}:{port}"), format!("{serves_at}:{port}"), format!("{serves_at}:{http_port}"));
         let data = disk.data().to_string_lossy().into_owned();
         let own = ["server", "--data", &data, "--listen", &listen, "--advertise", &addr, "--http", &http].map(str::to_owned);
@@ -274,7 +274,8 @@ mod tests {
         let machine = Machine::on_loopback().expect("a thread");
         let disk = Disk::plain(folder.path().join("disk")).expect("a folder");
         let (host, serves_at) = ("127.0.0.1".to_owned(), "127.0.0.1".to_owned());
-        let place = Place { number: 7, host, serves_at, port: 1, http_port: 2, etcd_port: None, machine, proxy: None, disk };
+        let place =
+            NodeResources { number: 7, host, serves_at, port: 1, http_port: 2, etcd_port: None, machine, proxy: None, disk };
         let mut node = Node::new(place, Vec::new(), &common).expect("made");
         let ends = |node: &mut Node| {
             while node.is_running() {

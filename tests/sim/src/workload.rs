@@ -142,7 +142,7 @@ pub struct Shared {
     recorder: Mutex<Recorder>,
     ledger: Mutex<Ledger>,
     /// The state that one watcher has saved for another to resume from: its options, its resume token and its copy of the data.
-    kept: Mutex<Option<watchers::Place>>,
+    kept: Mutex<Option<watchers::WatcherState>>,
     phase: AtomicU8,
     busy: AtomicI64,
     processes: AtomicU64,

@@ -19,12 +19,12 @@ use super::setups::settle;
 use super::unrouted::{connect, kv};
 
 /// The client side of one watch stream.
-struct Line {
+struct WatchStream {
     requests: UnboundedSender<v1::WatchRequest>,
     responses: Streaming<v1::WatchResponse>,
 }
 
-impl Line {
+impl WatchStream {
     async fn open(channel: &Channel) -> Self {
         let (requests, messages) = unbounded();
         let mut node = WatchClient::new(channel.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
@@ -114,51 +114,51 @@ async fn the_map_is_sent_again_after_a_split() {
 }
 
 async fn shared_cancelled_and_half_closed(case: &Case, channel: &Channel, create: v1::CreateWatch) {
-    let mut line = Line::open(channel).await;
+    let mut stream = WatchStream::open(channel).await;
     for id in 1..=3 {
-        line.create(id, create.clone()).await;
+        stream.create(id, create.clone()).await;
     }
     // Identical watches of one partition eventually share their response messages, even if they started separately.
     let until = Instant::now() + DEADLINE;
     loop {
-        let responses = line.told(&[1, 2, 3], case.put("k/1", "v").await).await;
+        let responses = stream.told(&[1, 2, 3], case.put("k/1", "v").await).await;
         assert_eq!([1, 2, 3].map(|id| events_of(&responses, id)), [1; 3]);
         if create.route.is_none() || responses.last().is_some_and(|last| last.ids.len() == 3) {
             break;
         }
         assert!(Instant::now() < until, "equal watches share no message");
     }
-    line.send(2, Asked::Cancel(v1::CancelWatch {}));
+    stream.send(2, Asked::Cancel(v1::CancelWatch {}));
     // Requests are processed in order.
-    line.create(4, v1::CreateWatch { prefix: case.key("k/other").into(), ..create }).await;
-    line.requests.close_channel();
+    stream.create(4, v1::CreateWatch { prefix: case.key("k/other").into(), ..create }).await;
+    stream.requests.close_channel();
     let version = case.put("k/2", "after the half-close").await;
-    let mut responses = line.told(&[1, 3], version).await;
+    let mut responses = stream.told(&[1, 3], version).await;
     let last = responses.last().expect("one").clone();
     assert_eq!(
         (&last.events[0].key[..], last.events[0].value.as_deref()),
         (case.key("k/2").as_bytes(), Some(&b"after the half-close"[..]))
     );
     assert!(Mark::from_bytes(&last.mark).expect("a mark").version_of(&last.events[0].key) >= version);
-    responses.extend(line.until(|next| next.ids.contains(&4)).await);
+    responses.extend(stream.until(|next| next.ids.contains(&4)).await);
     assert_eq!([2, 4].map(|id| events_of(&responses, id)), [0; 2]);
 }
 
 /// A watch without flow-control credit receives nothing. Once it has credit again, it receives everything that it missed.
 async fn credit(case: &Case, channel: &Channel, create: v1::CreateWatch) {
     const CREDIT: u64 = 50_000;
-    let mut line = Line::open(channel).await;
-    line.create(1, v1::CreateWatch { credit: CREDIT, ..create.clone() }).await;
-    line.create(2, create).await;
+    let mut stream = WatchStream::open(channel).await;
+    stream.create(1, v1::CreateWatch { credit: CREDIT, ..create.clone() }).await;
+    stream.create(2, create).await;
     let (mut responses, mut last) = (Vec::new(), kontiki::Version::ZERO);
     for _ in 0..10 {
         last = case.put("k/credit", vec![0; 20_000]).await;
-        responses.extend(line.told(&[2], last).await);
+        responses.extend(stream.told(&[2], last).await);
     }
     let cost: u64 = responses.iter().filter(|response| response.ids.contains(&1)).map(|response| response.cost).sum();
     assert!(events_of(&responses, 1) < 10 && cost >= 20_000 * events_of(&responses, 1) as u64, "{cost}");
-    line.send(1, Asked::Credit(CREDIT * 100));
-    responses.extend(line.told(&[1], last).await);
+    stream.send(1, Asked::Credit(CREDIT * 100));
+    responses.extend(stream.told(&[1], last).await);
     assert_eq!([1, 2].map(|id| events_of(&responses, id)), [10; 2]);
 }
 
@@ -166,9 +166,9 @@ async fn credit(case: &Case, channel: &Channel, create: v1::CreateWatch) {
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals() {
     let (_cluster, case, channel) = &start().await;
-    let mut line = Line::open(channel).await;
+    let mut stream = WatchStream::open(channel).await;
     let good = v1::CreateWatch { prefix: case.key("k/").into(), ..Default::default() };
-    line.create(100, good.clone()).await;
+    stream.create(100, good.clone()).await;
     let from = Some(create_watch::From::AfterVersion(case.client.snapshot_version().await.expect("a version").0));
     let routed = v1::CreateWatch { route: Some(route(case, "k")), from, ..good.clone() };
     let bad = [
@@ -184,22 +184,22 @@ async fn refusals() {
         ),
     ];
     for (id, (create, sentence)) in (1..).zip(bad) {
-        line.send(id, Asked::Create(create));
-        let failure = line.until(|next| next.ids == [id]).await.pop().and_then(|last| last.failure).expect(sentence);
+        stream.send(id, Asked::Create(create));
+        let failure = stream.until(|next| next.ids == [id]).await.pop().and_then(|last| last.failure).expect(sentence);
         assert!(
             Code::from(failure.code) == Code::InvalidArgument && is_like(sentence, &failure.message),
             "{sentence}: {failure:?}"
         );
     }
-    line.send(50, Asked::Create(v1::CreateWatch { prefix: case.key("q").into(), ..routed }));
+    stream.send(50, Asked::Create(v1::CreateWatch { prefix: case.key("q").into(), ..routed }));
     assert!(
-        line.until(|next| next.ids == [50]).await.pop().is_some_and(|last| last.failure.is_some()),
+        stream.until(|next| next.ids == [50]).await.pop().is_some_and(|last| last.failure.is_some()),
         "keys of another partition"
     );
-    line.send(77, Asked::Credit(u64::MAX));
-    line.send(100, Asked::Credit(u64::MAX));
-    line.send(78, Asked::Cancel(v1::CancelWatch {}));
-    line.told(&[100], case.put("k/1", "the stream goes on").await).await;
+    stream.send(77, Asked::Credit(u64::MAX));
+    stream.send(100, Asked::Credit(u64::MAX));
+    stream.send(78, Asked::Cancel(v1::CancelWatch {}));
+    stream.told(&[100], case.put("k/1", "the stream goes on").await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

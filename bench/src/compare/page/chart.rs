@@ -16,7 +16,7 @@ const TOP: f64 = 10.0;
 const BOTTOM: f64 = 26.0;
 
 /// One system on a chart.
-pub(super) struct Line {
+pub(super) struct Curve {
     /// The CSS class that sets its colour.
     pub(super) class: &'static str,
     /// The number of clients and the measurement at each point, in ascending order of clients.
@@ -68,7 +68,7 @@ fn px(number: f64) -> String {
 }
 
 /// Draws a line chart over the number of clients. An error bar at each point shows the range of the results over all rounds.
-pub(super) fn lines(name: &str, lines: &[Line]) -> Markup {
+pub(super) fn lines(name: &str, lines: &[Curve]) -> Markup {
     let points = || lines.iter().flat_map(|line| &line.points);
     let counts: Vec<usize> = points().map(|(clients, _)| *clients).collect::<BTreeSet<_>>().into_iter().collect();
     let scale = Scale::of(points().flat_map(|(_, spread)| [spread.least, spread.most]));
@@ -76,7 +76,7 @@ pub(super) fn lines(name: &str, lines: &[Line]) -> Markup {
         let at = counts.iter().position(|count| *count == clients).unwrap_or_default();
         LEFT + (WIDTH - LEFT - RIGHT) * (at as f64 + 0.5) / counts.len().max(1) as f64
     };
-    let path = |line: &Line| {
+    let path = |line: &Curve| {
         let points: Vec<String> =
             line.points.iter().map(|(clients, spread)| format!("{:.1} {:.1}", x(*clients), scale.y(spread.median))).collect();
         format!("M{}", points.join(" L"))

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use crate::settings::Place;
+use crate::settings::TypedLocation;
 use crate::values::amounts;
 
 /// Arguments of `backup`.
@@ -17,12 +17,12 @@ restore."
 )]
 pub struct BackupArgs {
     /// Directory to write to: new, empty, or that of an interrupted backup; or s3://BUCKET/PREFIX, with the usual AWS_ variables
-    #[arg(long, value_name = "DIR", required = true, value_parser = Place::parser())]
-    pub to: Option<Place>,
+    #[arg(long, value_name = "DIR", required = true, value_parser = TypedLocation::parser())]
+    pub to: Option<TypedLocation>,
     /// Write only what has changed since this backup, which may be incremental itself and must be younger than the
     /// servers' --retention
-    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
-    pub base: Option<Place>,
+    #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
+    pub base: Option<TypedLocation>,
     /// Do not verify the base and the backups that it continues, for a chain whose older backups are kept elsewhere
     #[arg(long, requires = "base")]
     pub skip_chain_check: bool,
@@ -42,8 +42,8 @@ pub enum BackupCommand {
     /// List the backups in a location, such as that of a schedule, with their times in UTC
     List {
         /// A directory or s3://BUCKET/PREFIX that holds backups, or one backup, whose chain is listed
-        #[arg(value_parser = Place::parser())]
-        location: Place,
+        #[arg(value_parser = TypedLocation::parser())]
+        location: TypedLocation,
     },
 }
 
@@ -51,9 +51,9 @@ pub enum BackupCommand {
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// The backup: a directory, s3://BUCKET/PREFIX, or a file of `etcdctl snapshot save`
-    #[arg(value_parser = Place::parser())]
-    pub dir: Place,
+    #[arg(value_parser = TypedLocation::parser())]
+    pub dir: TypedLocation,
     /// New location of a base backup that was moved; may be given several times
-    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
-    pub base: Vec<Place>,
+    #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
+    pub base: Vec<TypedLocation>,
 }

@@ -6,7 +6,7 @@ use kontiki::Level;
 use kontiki_backup::Location;
 
 use crate::failure::Failure;
-use crate::settings::{self, Cut, Place};
+use crate::settings::{self, Cut, TypedLocation};
 use crate::values::times::At;
 
 /// Parses the `--level-max` of `restore` and `recover`.
@@ -22,7 +22,7 @@ pub fn level_max(typed: &str) -> Result<Level, String> {
 }
 
 /// Selects a backup, and the new locations of earlier backups in its chain.
-pub fn source(from: Place, bases: Vec<Place>, at: Option<At>) -> Result<kontiki_backup::Restore, Failure> {
+pub fn source(from: TypedLocation, bases: Vec<TypedLocation>, at: Option<At>) -> Result<kontiki_backup::Restore, Failure> {
     let from = kontiki_backup::Restore::new(from.location()?);
     let from = match at {
         None => from,

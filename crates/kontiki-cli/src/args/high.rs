@@ -21,7 +21,7 @@ use super::replicas::ReplicasChange;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::settings::{CredentialArgs, Cut, LogFormat, Place, ServerSettings, SettingList};
+use crate::settings::{CredentialArgs, Cut, LogFormat, ServerSettings, SettingList, TypedLocation};
 use crate::values::NodeName;
 use crate::values::addresses::Addresses;
 
@@ -434,7 +434,7 @@ fn backup(args: BackupArgs) -> Result<Task, Failure> {
         (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup(source(dir, base, None)?)),
         (_, Some(BackupCommand::List { location })) => Ok(Task::ListBackups(location.location()?)),
         (Some(to), None) => {
-            let (to, base) = (to.location()?, args.base.map(Place::location).transpose()?);
+            let (to, base) = (to.location()?, args.base.map(TypedLocation::location).transpose()?);
             Ok(Task::Backup(BackupTo { to, base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))
         }
         (None, None) => Err(Failure::usage("say where the backup goes: --to DIR")),

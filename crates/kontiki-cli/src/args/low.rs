@@ -20,7 +20,7 @@ use super::replicas::ReplicasCommand;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::paths;
-use crate::settings::{CredentialArgs, LogFormat, Place, ServerArgs};
+use crate::settings::{CredentialArgs, LogFormat, ServerArgs, TypedLocation};
 use crate::values::addresses::{self, Addresses};
 use crate::values::{self, NodeName, OneOf, amounts, times};
 
@@ -403,15 +403,15 @@ The new cluster has one node, number 1, and an id of its own: clients and tokens
 that node first. With their usual --members or --join, the other nodes then join it with empty directories. No node starts on the directory of an interrupted restore; the same command starts over.")]
 pub struct RestoreArgs {
     /// The backup: a directory, s3://BUCKET/PREFIX, or a file of `etcdctl snapshot save`
-    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
-    pub from: Place,
+    #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
+    pub from: TypedLocation,
     /// Restore the newest backup at or before this time, among the backups below --from or in its chain: 2026-01-05T02:30:00Z,
     /// "2026-01-05 03:30+01:00", or latest. A time without a zone is in UTC
     #[arg(long, value_name = "TIME", value_parser = times::at)]
     pub at: Option<times::At>,
     /// New location of a base backup that was moved; may be given several times
-    #[arg(long, value_name = "DIR", value_parser = Place::parser())]
-    pub base: Vec<Place>,
+    #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
+    pub base: Vec<TypedLocation>,
     /// The new data directory: new or empty
     #[arg(long, value_name = "DIR", required_unless_present = "into", value_parser = paths::parser())]
     pub data: Option<PathBuf>,

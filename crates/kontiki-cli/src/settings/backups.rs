@@ -10,7 +10,7 @@ use kontiki_backup::{Location, Schedule, Scheduler};
 use super::file::{SettingValue, SettingsFile};
 use super::flags::ServerArgs;
 use super::given::{Given, Source, Sources};
-use super::{Place, read};
+use super::{TypedLocation, read};
 use crate::failure::Failure;
 use crate::values::amounts;
 
@@ -85,8 +85,8 @@ impl Backups {
 fn location(given: &Given, file: &Path) -> Result<Location, Failure> {
     // A path in the settings file is relative to that file.
     let folder = file.parent().filter(|_| given.source == Source::File).unwrap_or(Path::new(""));
-    let place = Place::setting(OsStr::new(&given.line()), folder).map_err(Failure::config);
-    place.and_then(Place::location).map_err(|failure| Failure { message: format!("{given}: {failure}"), ..failure })
+    let typed = TypedLocation::setting(OsStr::new(&given.line()), folder).map_err(Failure::config);
+    typed.and_then(TypedLocation::location).map_err(|failure| Failure { message: format!("{given}: {failure}"), ..failure })
 }
 
 fn interval(typed: &str) -> Result<Duration, String> {

@@ -12,7 +12,7 @@ use super::{Call, Operation, Outcome, Reply};
 /// One line of the file, which holds one operation.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Line {
+struct JsonOperation {
     process: u64,
     #[serde(rename = "type")]
     kind: Kind,
@@ -108,7 +108,7 @@ pub fn read_json(from: impl BufRead) -> Result<Vec<Operation>, ReadError> {
         if text.trim().is_empty() {
             continue;
         }
-        let line: Line = serde_json::from_str(&text).map_err(|why| error(why.to_string()))?;
+        let line: JsonOperation = serde_json::from_str(&text).map_err(|why| error(why.to_string()))?;
         let operation = operation(line).map_err(error)?;
         operation.validate().map_err(error)?;
         operations.push(operation);
@@ -116,7 +116,7 @@ pub fn read_json(from: impl BufRead) -> Result<Vec<Operation>, ReadError> {
     Ok(operations)
 }
 
-fn line(operation: &Operation) -> Line {
+fn line(operation: &Operation) -> JsonOperation {
     let (kind, error) = match &operation.outcome {
         Outcome::Ok { .. } => (Kind::Ok, None),
         Outcome::Refused => (Kind::Fail, None),
@@ -125,7 +125,7 @@ fn line(operation: &Operation) -> Line {
         Outcome::Unknown { error } => (Kind::Info, Some(error.clone())),
     };
     let (f, value) = function(operation);
-    Line {
+    JsonOperation {
         process: operation.process,
         kind,
         f,
@@ -176,8 +176,8 @@ fn parse<T: serde::de::DeserializeOwned>(f: Function, value: Value) -> Result<T,
     serde_json::from_value(value).map_err(|why| format!("the value does not fit {f:?}: {why}"))
 }
 
-fn operation(line: Line) -> Result<Operation, String> {
-    let Line { process, kind, f, key, value, version, refused, stale, age, error, group, session, start, end } = line;
+fn operation(line: JsonOperation) -> Result<Operation, String> {
+    let JsonOperation { process, kind, f, key, value, version, refused, stale, age, error, group, session, start, end } = line;
     let ok = kind == Kind::Ok;
     let mut reply = Reply::Done;
     let call = match f {

@@ -40,7 +40,7 @@ type Copy = BTreeMap<Bytes, (Bytes, Version)>;
 
 /// A watcher's options and position. Any client can resume from it.
 #[derive(Clone)]
-pub(super) struct Place {
+pub(super) struct WatcherState {
     start: String,
     end: String,
     rows_first: bool,
@@ -95,32 +95,32 @@ struct Watcher {
 
 impl Watcher {
     async fn run(mut self) {
-        let mut place = self.draw();
+        let mut state = self.draw();
         while !self.is_done(None) {
-            match self.watch(&mut place).await {
+            match self.watch(&mut state).await {
                 Ok(true) => return,
                 Ok(false) => {
                     // Save this position and take the previously saved one, which is another watcher's or an older one of this
                     // watcher.
-                    let kept = self.caller.shared.kept.lock().replace(place.clone());
-                    place = match (self.caller.dice.below(4), kept) {
+                    let kept = self.caller.shared.kept.lock().replace(state.clone());
+                    state = match (self.caller.dice.below(4), kept) {
                         (0 | 1, Some(kept)) => kept,
-                        (2, _) => place,
+                        (2, _) => state,
                         _ => self.draw(),
                     };
                 }
                 Err(error) => {
-                    if !self.may_end_with(&error, &place) {
-                        return self.caller.violated(format!("watchers: {} ends with: {error}", self.name(&place)));
+                    if !self.may_end_with(&error, &state) {
+                        return self.caller.violated(format!("watchers: {} ends with: {error}", self.name(&state)));
                     }
                     self.caller.breathe().await;
-                    place = self.draw();
+                    state = self.draw();
                 }
             }
         }
     }
 
-    fn draw(&mut self) -> Place {
+    fn draw(&mut self) -> WatcherState {
         let (letter, dice) = (self.caller.letter(), &mut self.caller.dice);
         let (start, end) = match dice.below(6) {
             0 => (String::new(), String::new()),
@@ -131,7 +131,7 @@ impl Watcher {
         };
         let (order, rows_first, with_previous) = (dice.below(4), dice.chance(2, 3), dice.chance(1, 4));
         let (in_order, newest_only) = (order == 0, order == 1);
-        Place {
+        WatcherState {
             start,
             end,
             rows_first,
@@ -143,26 +143,26 @@ impl Watcher {
         }
     }
 
-    fn name(&self, place: &Place) -> String {
+    fn name(&self, state: &WatcherState) -> String {
         let flags = [
-            (place.rows_first, ", rows first"),
-            (place.in_order, ", in order"),
-            (place.newest_only, ", newest only"),
+            (state.rows_first, ", rows first"),
+            (state.in_order, ", in order"),
+            (state.newest_only, ", newest only"),
             (self.is_embedded, ", inside a node"),
         ];
         let flags: String = flags.iter().filter(|(is_so, _)| *is_so).map(|(_, words)| *words).collect();
-        format!("process {} on [{:?}, {:?}){flags}", self.caller.id, place.start, place.end)
+        format!("process {} on [{:?}, {:?}){flags}", self.caller.id, state.start, state.end)
     }
 
-    fn may_end_with(&self, error: &Error, place: &Place) -> bool {
+    fn may_end_with(&self, error: &Error, state: &WatcherState) -> bool {
         match error.kind() {
             // A watch with an initial snapshot restarts by itself when its history is gone, so it can fail like this only before
             // its first resume token. A watch without one needs no history until it has a token, so it can fail only afterwards.
             ErrorKind::Version => {
-                let needed = place.mark.as_ref().map(|mark| mark.clone().into_parts().1.lowest());
-                place.rows_first != needed.is_some() && has_outlived_history(&self.caller.shared, error, needed)
+                let needed = state.mark.as_ref().map(|mark| mark.clone().into_parts().1.lowest());
+                state.rows_first != needed.is_some() && has_outlived_history(&self.caller.shared, error, needed)
             }
-            ErrorKind::Unavailable | ErrorKind::Overloaded => place.mark.is_none() || self.is_embedded,
+            ErrorKind::Unavailable | ErrorKind::Overloaded => state.mark.is_none() || self.is_embedded,
             ErrorKind::Denied | ErrorKind::Stopped => self.is_embedded,
             _ => false,
         }
@@ -184,16 +184,16 @@ impl Watcher {
     }
 
     /// Runs one watch. Returns whether the watcher is done.
-    async fn watch(&mut self, place: &mut Place) -> Result<bool, Error> {
+    async fn watch(&mut self, state: &mut WatcherState) -> Result<bool, Error> {
         let shared = Arc::clone(&self.caller.shared);
-        let mut watch = self.caller.client.watch(place.options());
-        let (name, number) = (self.name(place), shared.ledger().watches.len());
-        shared.ledger().watches.push(place.record(name.clone()));
+        let mut watch = self.caller.client.watch(state.options());
+        let (name, number) = (self.name(state), shared.ledger().watches.len());
+        shared.ledger().watches.push(state.record(name.clone()));
         let mut compared_us = clock::now_us();
         let until_us = compared_us + *self.caller.dice.pick(&[500_000, 3_000_000, 10_000_000]);
         // Clear the token until the first update, so that an error counts as a failure to start even when the watch resumes from
         // a token.
-        let kept = place.mark.take();
+        let kept = state.mark.take();
         for count in 0.. {
             let asked_us = clock::now_us();
             let update = watch.next().await.unwrap_or_else(|| Err(Error::new(ErrorKind::Internal, "no error")))?;
@@ -201,16 +201,16 @@ impl Watcher {
             if count > 0 && !self.is_embedded && now_us - asked_us > UPDATE_WITHIN_US {
                 shared.violated(format!("watchers: {name} is told nothing for {} ms", (now_us - asked_us) / 1000));
             }
-            if count == 0 && kept.is_none() && place.rows_first != update.restarts {
+            if count == 0 && kept.is_none() && state.rows_first != update.restarts {
                 shared.violated(format!("watchers: the first update of {name} says restarts: {}", update.restarts));
             }
-            let mut taken = place.take(&update);
+            let mut taken = state.take(&update);
             taken.age_us = taken.age_us.filter(|age_us| !follows_leap(&shared, now_us.saturating_sub(*age_us)));
-            let has_rows = place.rows_first && taken.mark.rows_from.is_none();
+            let has_rows = state.rows_first && taken.mark.rows_from.is_none();
             shared.ledger().watches[number].updates.push(taken);
             if has_rows && now_us > compared_us + COMPARE_EVERY_US {
                 compared_us = now_us;
-                tokio::spawn(place.clone().compare(Arc::clone(&shared), self.caller.client.clone(), name.clone()));
+                tokio::spawn(state.clone().compare(Arc::clone(&shared), self.caller.client.clone(), name.clone()));
             }
             if self.is_done(update.age) {
                 return Ok(true);
@@ -226,7 +226,7 @@ impl Watcher {
     }
 }
 
-impl Place {
+impl WatcherState {
     fn options(&self) -> WatchOptions {
         let when = |is_so, options, change: fn(WatchOptions) -> WatchOptions| if is_so { change(options) } else { options };
         let options = when(self.rows_first, WatchOptions::range(self.start.clone(), self.end.clone()), WatchOptions::rows_first);

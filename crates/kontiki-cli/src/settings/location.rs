@@ -14,14 +14,14 @@ use crate::text::bare;
 
 /// A location as it was typed.
 #[derive(Clone)]
-pub enum Place {
+pub enum TypedLocation {
     /// A local path.
     Path(PathBuf),
     /// A URL that has not been checked. clap would repeat a value that it refuses, and this one may contain a credential.
     Url(String),
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for TypedLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Path(path) => write!(f, "{}", path.display()),
@@ -30,7 +30,7 @@ impl fmt::Debug for Place {
     }
 }
 
-impl Place {
+impl TypedLocation {
     /// Returns the clap parser for locations.
     pub fn parser() -> impl TypedValueParser<Value = Self> {
         OsStringValueParser::new().try_map(|typed| Self::url(&typed).map_or_else(|| paths::argument(&typed).map(Self::Path), Ok))
