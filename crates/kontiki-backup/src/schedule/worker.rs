@@ -85,8 +85,7 @@ impl Worker {
     }
 
     fn backoff(&self) -> Duration {
-        let doubled = RETRY_AFTER.saturating_mul(2_u32.saturating_pow(self.failures.saturating_sub(1)));
-        doubled.min(self.schedule.every).min(PAUSE_MAX)
+        kontiki_client::backoff(RETRY_AFTER, self.schedule.every.min(PAUSE_MAX), self.failures.saturating_sub(1))
     }
 
     /// Keeps track of the newest backup while another node leads.
