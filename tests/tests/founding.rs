@@ -108,7 +108,7 @@ fn a_first_member_with_an_empty_disk_that_can_ask_nobody_never_votes_and_joins_a
 }
 
 #[test]
-fn two_first_members_with_empty_disks_do_not_begin_anew_beside_the_third() {
+fn two_first_members_with_empty_disks_do_not_begin_from_scratch_beside_the_third() {
     Cluster::builder().seed(2).run(|cluster| async move {
         let client = cluster.client().await?;
         client.put("k", "v").await?;

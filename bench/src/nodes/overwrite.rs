@@ -46,7 +46,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
         (most.data as f64 / 1e6, "MB"),
         Limit::None,
         format!(
-            "{} overwrites of {KEYS} keys in {:.0} s, {:.0} MB; versions are kept for {RETENTION}; a compaction needs room for what it writes anew",
+            "{} overwrites of {KEYS} keys in {:.0} s, {:.0} MB; versions are kept for {RETENTION}; a compaction needs room for what it rewrites",
             writes * WRITE_KEYS,
             took.as_secs_f64(),
             written / 1e6

@@ -116,7 +116,7 @@ fn a_lease_ends_although_its_leaders_are_killed_faster() {
         let sent = Instant::now();
         drop(held(&client).await?);
         while keys(&client).await? == "a z" {
-            assert!(sent.elapsed() < TTL * 3, "each leader begins anew");
+            assert!(sent.elapsed() < TTL * 3, "each leader begins from scratch");
             sleep(TTL / 3).await;
             let leader = cluster.leader_of("b").await?;
             cluster.crash(leader).await?;

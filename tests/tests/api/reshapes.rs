@@ -199,8 +199,8 @@ async fn idempotent(client: &Client) {
     assert_eq!((merged.changed, merged.gone, merged.partitions[0].id), (true, Some(right.id), left.id));
     let again = client.merge_at("i").await.expect("it is so");
     assert_eq!((again.changed, again.gone, again.partitions[0].id), (false, None, left.id));
-    let anew = client.split_at("i").await.expect("split");
-    assert!(anew.partitions.iter().any(|half| half.id > left.id.max(right.id)), "no id is used twice: {anew:?}");
+    let split_again = client.split_at("i").await.expect("split");
+    assert!(split_again.partitions.iter().any(|half| half.id > left.id.max(right.id)), "no id is used twice: {split_again:?}");
     assert!(client.refresh_map().await.expect("a map").tiles());
 }
 

@@ -109,7 +109,7 @@ fn the_age_grows_without_a_majority_and_updates_keep_coming() {
 }
 
 #[test]
-fn a_watch_behind_the_horizon_ends_or_begins_anew_and_an_idle_one_stays_ahead_of_it() {
+fn a_watch_behind_the_horizon_ends_or_restarts_and_an_idle_one_stays_ahead_of_it() {
     Cluster::builder().boundaries(["m"]).options(|options| options.history.retention_ms = 4000).run(|cluster| async move {
         let client = cluster.client().await?;
         client.write(WriteBatch::new().put("a", "1").put("b", "1").put("z", "1")).await?;
@@ -124,9 +124,9 @@ fn a_watch_behind_the_horizon_ends_or_begins_anew_and_an_idle_one_stays_ahead_of
         let late = Reader::begin(&client, WatchOptions::all().after(old.clone())).await;
         refused(late.end().await, ErrorKind::Version, "version * is older than the oldest one kept*");
 
-        let mut anew = Reader::begin(&client, WatchOptions::all().after(old).rows_first()).await;
-        anew.equals(&client, ScanOptions::all()).await;
-        assert_eq!(anew.restarts, 1);
+        let mut restarted = Reader::begin(&client, WatchOptions::all().after(old).rows_first()).await;
+        restarted.equals(&client, ScanOptions::all()).await;
+        assert_eq!(restarted.restarts, 1);
         idle.caught_up().await;
         client.put("z", "2").await?;
         let mut resumed = Reader::begin(&client, WatchOptions::prefix("z").after(idle.mark)).await;

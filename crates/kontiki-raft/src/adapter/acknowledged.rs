@@ -214,7 +214,7 @@ mod tests {
         assert!(why.contains("entry 50") && why.contains("n20"), "{why}");
         assert_eq!(acknowledged.reverted(3), [(NodeId(20), why)]);
         assert!(acknowledged.reverted(4).is_empty(), "another leadership");
-        acknowledged.conflicted(TO, &vote(4), &log_id(2, 10)).expect("a new leadership asks anew");
+        acknowledged.conflicted(TO, &vote(4), &log_id(2, 10)).expect("a new leadership asks again");
         assert!(acknowledged.reverted(4).is_empty());
         acknowledged.matched(TO, &vote(4), Some(log_id(4, 60)));
         acknowledged.heard(TO, &vote(3), Instant::now());
@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(led(3, &[&[2, 3, 4]]), Some(at(20)), "a leader that does not vote");
         assert_eq!(led(3, &[&[1, 4, 5], &[1, 2, 5]]), Some(at(10)), "the set that was heard less");
         assert_eq!(led(3, &[&[1, 4, 5], &[1, 5, 6]]), None, "one set has not answered");
-        assert_eq!(led(4, &[&[1, 2, 3]]), None, "another leadership begins anew");
+        assert_eq!(led(4, &[&[1, 2, 3]]), None, "another leadership begins from scratch");
         // A reply to a leadership check comes from the log, and does not prove that the Raft core is running.
         acknowledged.voted((ReplicaId(5), NodeId(5)), &vote(3), at(40));
         assert_eq!(led(3, &[&[1, 5, 6]]), Some(at(40)));

@@ -138,8 +138,9 @@ impl Attempt<'_> {
     async fn open(&self) -> Result<TransferStream, TransportError> {
         let (out, queue) = mpsc::channel(WINDOW_CHUNKS);
         let Pin { id, last, membership, export, .. } = &*self.pin;
-        let (last, membership, anew) = (*last, membership.clone(), self.pin.must_restart(self.peer.to_replica));
-        let offer = Up::Offer { id: *id, vote: self.vote, last, membership, header: export.header().encode().into(), anew };
+        let (last, membership, must_restart) = (*last, membership.clone(), self.pin.must_restart(self.peer.to_replica));
+        let offer =
+            Up::Offer { id: *id, vote: self.vote, last, membership, header: export.header().encode().into(), must_restart };
         // The channel has room, because nothing has been sent yet.
         let _ = out.try_send(self.peer.envelope(kind::SNAPSHOT, offer.encode(), Vec::new()));
         let messages = stream::unfold(queue, |mut queue| async move { queue.recv().await.map(|message| (message, queue)) });

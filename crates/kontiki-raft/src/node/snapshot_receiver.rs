@@ -69,7 +69,7 @@ struct Offer {
     last: LogId,
     membership: StoredMembership,
     header: Header,
-    anew: bool,
+    must_restart: bool,
 }
 
 /// One transfer attempt by a sender.
@@ -125,9 +125,9 @@ async fn serve(
 impl Session {
     fn offer(&self, message: &Envelope) -> Result<Offer, TransportError> {
         match Up::decode(&message.payload)? {
-            Up::Offer { id, vote, last, membership, header, anew } => {
+            Up::Offer { id, vote, last, membership, header, must_restart } => {
                 let header = Header::decode(&header).map_err(|fault| malformed(&fault))?;
-                Ok(Offer { id, vote, last, membership, header, anew })
+                Ok(Offer { id, vote, last, membership, header, must_restart })
             }
             _ => Err(malformed(&"a snapshot begins with an offer")),
         }
@@ -195,7 +195,7 @@ impl Session {
     /// Receives the missing chunks and finishes the transfer. If the transfer is interrupted, the chunks received so far remain
     /// in `place`.
     async fn receive(&mut self, offer: &Offer, place: &mut Option<Staged>) -> Result<(), TransportError> {
-        if let Some(outdated) = place.take_if(|staged| offer.anew || staged.id != offer.id) {
+        if let Some(outdated) = place.take_if(|staged| offer.must_restart || staged.id != offer.id) {
             run_blocking(self.groups.exec(), move || drop(outdated)).await;
         }
         if place.is_none() {

@@ -28,7 +28,7 @@ pub(crate) struct TransferId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Up {
     /// Offers a snapshot.
-    Offer { id: TransferId, vote: Vote, last: LogId, membership: StoredMembership, header: Bytes, anew: bool },
+    Offer { id: TransferId, vote: Vote, last: LogId, membership: StoredMembership, header: Bytes, must_restart: bool },
     /// All rows of a sub-range. The rows are sent as the attachment.
     Chunk { number: u64, from: Bytes, to: Bytes, crc: u32 },
     /// All chunks have been sent.
@@ -93,7 +93,7 @@ pub(crate) fn chunk_crc(number: u64, from: &[u8], to: &[u8], rows: &[u8]) -> u32
 
 #[derive(Serialize, Deserialize)]
 enum WireUp {
-    Offer { id: TransferId, vote: WireVote, last: WireLogId, membership: Bytes, header: Bytes, anew: bool },
+    Offer { id: TransferId, vote: WireVote, last: WireLogId, membership: Bytes, header: Bytes, must_restart: bool },
     Chunk { number: u64, from: Bytes, to: Bytes, crc: u32 },
     Finish { totals: Totals },
 }
@@ -113,13 +113,13 @@ enum WireDown {
 impl Up {
     pub(crate) fn encode(&self) -> Bytes {
         let wire = match self.clone() {
-            Self::Offer { id, vote, last, membership, header, anew } => WireUp::Offer {
+            Self::Offer { id, vote, last, membership, header, must_restart } => WireUp::Offer {
                 id,
                 vote: (&vote).into(),
                 last: (&last).into(),
                 membership: codec::encode_stored_membership(&membership),
                 header,
-                anew,
+                must_restart,
             },
             Self::Chunk { number, from, to, crc } => WireUp::Chunk { number, from, to, crc },
             Self::Finish { totals } => WireUp::Finish { totals },
@@ -130,9 +130,9 @@ impl Up {
     pub(crate) fn decode(payload: &[u8]) -> Result<Self, TransportError> {
         let wire: WireUp = encoding::decode(payload).map_err(|error| unreadable(&error))?;
         Ok(match wire {
-            WireUp::Offer { id, vote, last, membership, header, anew } => {
+            WireUp::Offer { id, vote, last, membership, header, must_restart } => {
                 let membership = codec::decode_stored_membership(&membership).map_err(|fault| unreadable(&fault))?;
-                Self::Offer { id, vote: vote.into(), last: last.into(), membership, header, anew }
+                Self::Offer { id, vote: vote.into(), last: last.into(), membership, header, must_restart }
             }
             WireUp::Chunk { number, from, to, crc } => Self::Chunk { number, from, to, crc },
             WireUp::Finish { totals } => Self::Finish { totals },
@@ -187,7 +187,7 @@ mod tests {
         let membership = StoredMembership::new(Some(last), crate::base::type_config::Membership::default());
         let totals = Totals::default().plus(3, 100, 7).plus(1, 10, 8);
         let ups = [
-            Up::Offer { id, vote, last, membership, header: "header".into(), anew: true },
+            Up::Offer { id, vote, last, membership, header: "header".into(), must_restart: true },
             Up::Chunk { number: 5, from: "a".into(), to: "b".into(), crc: 77 },
             Up::Finish { totals },
         ];

@@ -25,7 +25,7 @@ async fn reopened(cluster: &Cluster) -> Group {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_engine_that_takes_no_writes_any_more_is_opened_anew() {
+async fn an_engine_that_takes_no_writes_any_more_is_reopened() {
     let (cluster, leader) = alone().await;
     leader.write(put("flushed", "1", None)).await.expect("writes");
     cluster.groups(0).flush().await.expect("flushes");
@@ -50,7 +50,7 @@ async fn an_engine_that_takes_no_writes_any_more_is_opened_anew() {
 /// The engine must be reopened even without writes. A replica that applies nothing does not notice that the engine cannot flush,
 /// and its log would never be trimmed again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_engine_is_opened_anew_before_a_write_meets_its_fault() {
+async fn an_engine_is_reopened_before_a_write_meets_its_fault() {
     let (cluster, leader) = alone().await;
     leader.write(put("k", "v", None)).await.expect("writes");
     cluster.nodes[0].stuck.store(true, Ordering::SeqCst);

@@ -40,10 +40,10 @@ async fn answer_to(cluster: &Cluster, message: Envelope) -> Down {
 }
 
 fn changed(message: &Envelope, change: impl FnOnce(&mut Vote, &mut Header)) -> Envelope {
-    let Up::Offer { id, mut vote, last, membership, header, anew } = peek(message) else { panic!("an offer") };
+    let Up::Offer { id, mut vote, last, membership, header, must_restart } = peek(message) else { panic!("an offer") };
     let mut header = Header::decode(&header).expect("readable");
     change(&mut vote, &mut header);
-    let offer = Up::Offer { id, vote, last, membership, header: header.encode().into(), anew };
+    let offer = Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };
     Envelope { payload: offer.encode(), ..message.clone() }
 }
 
@@ -105,12 +105,12 @@ async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
         async move { leader.write(put("late", "v", None)).await }
     });
     eventually("the entry is there", async || follower.status().last_next > before).await;
-    let Up::Offer { id, vote, membership, header, anew, .. } = peek(&offer) else { panic!("an offer") };
+    let Up::Offer { id, vote, membership, header, must_restart, .. } = peek(&offer) else { panic!("an offer") };
     let last = LogId { leader_id: vote.leader_id, index: follower.status().last_next - 1 };
     let mut header = Header::decode(&header).expect("readable");
     header.descriptor = Descriptor::clone(&follower.descriptor());
     (header.applied_index, header.position) = (last.index, Some(codec::encode_log_id(&last)));
-    let asked = Up::Offer { id, vote, last, membership, header: header.encode().into(), anew };
+    let asked = Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };
     let answer = answer_to(&cluster, Envelope { payload: asked.encode(), ..offer }).await;
     assert!(matches!(answer, Down::Have { .. }), "{answer:?}");
     assert!(follower.progress().applied().0 < Some(last), "no majority has acknowledged it, so that it cannot be applied");

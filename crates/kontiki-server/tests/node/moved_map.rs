@@ -14,7 +14,7 @@ fn holds_map(node: &Node) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn first_members_find_it_after_a_restart_and_let_no_empty_disk_begin_anew() {
+async fn first_members_find_it_after_a_restart_and_let_no_empty_disk_begin_from_scratch() {
     let folder = tempfile::tempdir().expect("a folder");
     let first: Vec<_> =
         three_options(folder.path()).into_iter().map(|options| NodeOptions { balance: false, ..options }).collect();

@@ -224,7 +224,7 @@ fn again(outcome: &Outcome) -> Markup {
         h2 { "Again" }
         p class="small" { "The same faults at the same times on the same roles, and the same calls. What becomes of them is the kernel's and the machine's: a run is repeated, not replayed." }
         pre { (command(outcome)) }
-        p class="small" { "The record of this run, judged again, and this page written anew (in the folder that holds it):" }
+        p class="small" { "The record of this run, judged again, and this page rewritten (in the folder that holds it):" }
         pre { (harness()) " judge ." }
     }
 }

@@ -22,7 +22,7 @@ const EVENTS: &str = "events";
 const SCANS: &str = "scans compared with a copy";
 const PUTS: &str = "acknowledged puts looked for";
 const RESUMED: &str = "watches resumed from a mark";
-const RESTARTS: &str = "begun anew behind the horizon";
+const RESTARTS: &str = "restarted behind the horizon";
 
 /// The minimum and maximum time between two comparisons of a watcher's copy with a scan.
 const SCAN_AFTER_MS: (u64, u64) = (1_000, 4_000);

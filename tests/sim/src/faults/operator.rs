@@ -85,7 +85,7 @@ impl Operator {
         let may_not_go_on = why.contains("empty directory") || why.contains("with an empty one");
         let is_damaged = self.damaged[node] && why.contains("remove the directory");
         if may_not_go_on && !cluster.lost.may_go(id) {
-            cluster.violated(format!("{name} is told to begin anew, for no reason: {why}"));
+            cluster.violated(format!("{name} is told to begin from scratch, for no reason: {why}"));
         }
         let (addr, has_returned) = (format!("{name}:{PORT}"), why.contains("was readmitted"));
         if has_returned {

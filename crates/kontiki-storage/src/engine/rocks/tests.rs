@@ -173,7 +173,7 @@ fn writes_are_throttled_while_compaction_is_behind() {
 }
 
 #[test]
-fn an_engine_that_is_opened_anew_has_what_was_flushed_and_waits_for_readers() {
+fn an_engine_that_is_reopened_has_what_was_flushed_and_waits_for_readers() {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");
     let put = |key: &[u8]| {
