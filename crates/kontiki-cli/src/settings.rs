@@ -12,9 +12,10 @@ mod credentials;
 mod diagnostics;
 mod etcd;
 mod file;
+mod flags;
 mod given;
 mod local;
-mod place;
+mod location;
 
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -30,11 +31,11 @@ pub use credentials::{CredentialSources, Credentials};
 pub use diagnostics::Diagnostics;
 pub use file::SettingList;
 use file::{SettingValue, SettingsFile};
+pub use flags::{CredentialArgs, LogFormat, ServerArgs};
 use given::{Given, Source, Sources, one_of};
 pub use local::LocalServer;
-pub use place::Place;
+pub use location::TypedLocation;
 
-use crate::args::{LogFormat, ServerArgs};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::paths;

@@ -2,8 +2,8 @@
 //! namespaces, and every way in which an unauthenticated caller could reach them. Those ways are the calls of administrators and
 //! nodes, and the system keys.
 
+use super::logins::Logins;
 use super::policy::Need;
-use crate::logins::Logins;
 use crate::namespace::{BACKUP_ELECTIONS, Namespaces};
 use crate::{KeyRange, NamespaceId, PartitionId, Read};
 
