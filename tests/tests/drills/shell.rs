@@ -12,10 +12,14 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Duration, Instant, sleep, timeout};
 
+use super::document::{Block, Step, steps};
+
 /// The marker that the shell prints before the exit code when a line is done.
 const DONE: &str = "=== done";
 /// The interval for repeating a command until its output matches.
 const AGAIN_EVERY: Duration = Duration::from_millis(200);
+/// The commands that run until they are stopped.
+const ENDLESS: [&str; 4] = ["kontiki server ", "kontiki console ", "kontiki watch ", "kontiki etcd import "];
 
 /// The shell. Commands create their directories in its temporary directory.
 pub(crate) struct Shell {
@@ -40,7 +44,7 @@ impl Shell {
             command.arg("--map-root-user");
         }
         command.args(["--fork", "--pid", "--kill-child", "--mount-proc", "--net", "bash"]);
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KONTIKI_")) {
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_setting(&name.to_string_lossy())) {
             command.env_remove(name);
         }
         command.current_dir(folder.path()).env("PATH", path).kill_on_drop(true);
@@ -59,6 +63,61 @@ impl Shell {
     /// Returns the shell's temporary directory.
     pub(crate) fn folder(&self) -> &Path {
         self.folder.path()
+    }
+
+    /// Gives this machine the addresses from 10.0.0.1 to 10.0.0.`count`.
+    pub(crate) async fn add_hosts(&mut self, count: usize) {
+        for host in 1..=count {
+            self.line(&format!("ip address add 10.0.0.{host}/32 dev lo")).await;
+        }
+    }
+
+    /// Lets a client that is started together with its server wait for as long as a busy test machine needs.
+    pub(crate) async fn allow_a_slow_start(&mut self) {
+        self.line("export KONTIKI_TIMEOUT=50s").await;
+    }
+
+    /// Writes a block to a file, with the reader's own values filled in.
+    pub(crate) fn save(&self, block: Block, values: &[(&str, &str)], file: &str) {
+        std::fs::write(self.folder().join(file), block.adapted(values, self.folder())).expect("the directory is writable");
+    }
+
+    /// Runs the commands of a block without pauses, checks each, and returns their output.
+    pub(crate) async fn paste(&mut self, block: Block) -> String {
+        self.paste_with(block, &[]).await
+    }
+
+    /// Like `paste`, but first fills in the reader's own values, given as (example, own value).
+    pub(crate) async fn paste_with(&mut self, block: Block, values: &[(&str, &str)]) -> String {
+        let all = steps(&block.adapted(values, self.folder()));
+        assert!(!all.iter().rev().skip(1).any(is_endless), "{block:?} has commands after one that does not end");
+        let mut said = Vec::new();
+        for step in &all {
+            said.push(self.run(step).await);
+        }
+        said.join("\n")
+    }
+
+    /// Runs one command of a block, and checks its exit code and output. A server is left running in the background. Any other
+    /// endless command is stopped once it has printed what it promises.
+    pub(crate) async fn run(&mut self, step: &Step) -> String {
+        let mut line = step.command.clone();
+        if is_endless(step) && line.starts_with("kontiki server ") {
+            line.push_str(" &");
+        } else if is_endless(step) {
+            assert!(!step.promises.is_empty(), "`{line}` does not end, so it needs a comment that says what it prints");
+            self.line(&format!("{line} > endless.out 2>&1 &")).await;
+            self.repeat("cat endless.out", &format!("{:?}", step.promises), |said| step.is_kept_by(said)).await;
+            line = "kill -TERM $!; wait $! || [ $? -gt 128 ] && cat endless.out && rm endless.out".to_owned();
+        }
+        let (code, said) = self.try_line(&line).await;
+        if (code != 0) != step.fails {
+            self.fail(&format!("`{}` ends with {code}", step.command));
+        }
+        if !step.is_kept_by(&said) {
+            self.fail(&format!("`{}` does not print {:?}", step.command, step.promises));
+        }
+        said
     }
 
     /// Types one line, and returns its exit code and output, or `None` if the shell has exited.
@@ -103,15 +162,20 @@ impl Shell {
     /// Repeats a line until it succeeds and, for each entry of `lines`, prints a line that contains all of the entry's
     /// words.
     pub(crate) async fn until(&mut self, line: &str, lines: &[&[&str]]) {
+        let says = |said: &str, words: &[&str]| said.lines().any(|line| words.iter().all(|word| line.contains(word)));
+        self.repeat(line, &format!("{lines:?}"), |said| lines.iter().all(|&words| says(said, words))).await;
+    }
+
+    /// Repeats a line until it succeeds with output that `is_wanted` accepts. `wanted` describes that output.
+    async fn repeat(&mut self, line: &str, wanted: &str, is_wanted: impl Fn(&str) -> bool) {
         let until = Instant::now() + DEADLINE;
         loop {
             let (code, said) = self.try_line(line).await;
-            let says = |words: &&[&str]| said.lines().any(|line| words.iter().all(|word| line.contains(word)));
-            if code == 0 && lines.iter().all(says) {
+            if code == 0 && is_wanted(&said) {
                 return;
             }
             if Instant::now() > until {
-                self.fail(&format!("`{line}` ends with {code} and does not say {lines:?}"));
+                self.fail(&format!("`{line}` ends with {code} and does not say {wanted}"));
             }
             sleep(AGAIN_EVERY).await;
         }
@@ -121,6 +185,15 @@ impl Shell {
         let tail = self.all[self.all.len().saturating_sub(60)..].join("\n");
         panic!("{why}\n{tail}");
     }
+}
+
+/// Returns whether an environment variable would change what the commands of the manual do.
+fn is_setting(name: &str) -> bool {
+    name.starts_with("KONTIKI_") || name.starts_with("ETCDCTL_") || name.to_lowercase().ends_with("_proxy")
+}
+
+fn is_endless(step: &Step) -> bool {
+    ENDLESS.iter().any(|&start| step.command.starts_with(start)) && !step.command.ends_with('&')
 }
 
 /// Returns the server's address if the line starts a server in the background.

@@ -1,0 +1,102 @@
+//! The shell and TOML blocks of the manual that drills use.
+//!
+//! **Invariant:** a block is listed only if a drill uses it. The list that `coverage` reads does not refer to the constants, so
+//! an unused constant is dead code, and `make check` fails.
+
+use super::document::Block;
+
+macro_rules! blocks {
+    ($($page:literal { $($name:ident = $heading:literal, $number:literal;)+ })+) => {
+        $($(pub(crate) const $name: Block = Block { page: $page, heading: $heading, number: $number };)+)+
+        pub(crate) const ALL: &[Block] = &[$($(Block { page: $page, heading: $heading, number: $number },)+)+];
+    };
+}
+
+blocks! {
+    "README.md" {
+        FIRST_STEPS = "Start, put, get", 1;
+    }
+    "docs/backup.md" {
+        BACK_UP = "Back up", 1;
+        SCHEDULE = "Scheduled backups", 1;
+        RESTORE = "Restore", 1;
+        POINT_IN_TIME = "Restore a point in time", 1;
+        LOST_DISKS_SETTINGS = "Replace three lost disks", 1;
+        LOST_DISKS_RESTORE = "Replace three lost disks", 2;
+        LOST_DISKS_START = "Replace three lost disks", 3;
+        LOST_DISKS_WAIT = "Replace three lost disks", 4;
+        COPY_NAMESPACE = "One namespace", 1;
+        REPLACE_NAMESPACE = "Replace a namespace", 1;
+        REHEARSE = "Rehearse a restore", 1;
+        RECOVER = "Recover from a lost majority", 1;
+    }
+    "docs/command-line.md" {
+        KEYS = "Read and write keys", 1;
+        FILES = "Copy keys to and from files", 1;
+        INSPECT = "Inspect and change a cluster", 1;
+        SETTINGS = "Settings of a server", 1;
+    }
+    "docs/console.md" {
+        CONSOLE = "On your machine", 1;
+    }
+    "docs/etcd-settings.md" {
+        ETCD_ADDRESSES = "Several addresses", 1;
+        ETCD_LARGER_REQUESTS = "Larger requests", 1;
+        ETCD_QUOTA = "Limit the history", 1;
+        ETCD_COMPACT = "Limit the history", 2;
+    }
+    "docs/etcd.md" {
+        ETCD_START = "Programs written for etcd", 1;
+        ETCD_IMPORT = "Move from etcd", 1;
+        ETCD_PASSWORDS = "Passwords and roles", 1;
+        ETCD_CERTIFICATE = "TLS and users", 1;
+        ETCD_FIVE_VOTERS = "Members and votes", 1;
+        ETCD_SNAPSHOT = "Snapshots", 1;
+    }
+    "docs/leases.md" {
+        LEASES = "Command line", 1;
+    }
+    "docs/namespaces.md" {
+        NAMESPACES = "Namespaces", 1;
+    }
+    "docs/operations.md" {
+        ENDPOINTS = "Operations", 1;
+        GROW = "Start with one node and add others", 1;
+        MEMBERS = "Start several members together", 1;
+        CLOSED = "Start a closed cluster with a read-only user", 1;
+        REPLICAS = "Change the number of replicas", 1;
+        RESHAPE = "Split and merge by hand", 1;
+        RESTART = "Restart a node", 1;
+        REMOVE = "Remove a node", 1;
+        DEAD_NODE = "Replace a dead node", 1;
+        READMIT = "Readmit a node", 1;
+        LOST_DISK = "Replace a lost disk", 1;
+        MOVE = "Move a node to another address", 1;
+    }
+    "docs/partitions.md" {
+        ALLOW_MERGES = "When partitions are merged", 1;
+        SPLIT_AND_MERGE = "Split and merge manually", 1;
+    }
+    "docs/security.md" {
+        CERTIFICATES = "Use certificate files", 1;
+        VERIFY_CHAIN = "Which chains are accepted", 1;
+        METRICS = "Other tools", 1;
+    }
+    "docs/slow-calls.md" {
+        EXPLAIN = "Explain one call", 1;
+        TRACES = "Traces", 1;
+    }
+    "docs/transactions.md" {
+        TRANSACTIONS = "Locks", 1;
+    }
+    "docs/tutorial.md" {
+        LINKS_START = "4. Serve it from three processes", 1;
+        LINKS_CALL = "4. Serve it from three processes", 2;
+        LINKS_KILL_ONE = "5. Kill a process", 1;
+        LINKS_KILL_TWO = "5. Kill a process", 2;
+    }
+    "docs/watch.md" {
+        WATCH_ROWS = "Command line", 1;
+        WATCH_JSON = "Command line", 2;
+    }
+}

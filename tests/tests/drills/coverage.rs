@@ -1,0 +1,90 @@
+//! Checks that a test runs every shell, TOML, Rust and Python block of README.md and docs/*.md, unless the block is exempt.
+
+use super::blocks;
+use super::document::{Fence, fences, path, read};
+
+/// The blocks that no test runs, as (page, text that the blocks contain, reason).
+const EXEMPT: &[(&str, &str, &str)] = &[
+    ("README.md", "make demo", "builds the workspace and runs these tests"),
+    ("README.md", "cargo install", "compiles RocksDB; see `make install-test`"),
+    ("README.md", "cargo add", "needs a package registry; see `make install-test`"),
+    ("docs/backup.md", "AWS_ACCESS_KEY_ID", "needs S3; see `make backup-drill`"),
+    ("docs/deploy.md", "docker build", "needs a container engine"),
+    ("docs/deploy.md", "docker compose", "needs a container engine; see `make chart-drill`"),
+    ("docs/deploy.md", "kubectl", "needs Kubernetes; see `make chart` and `make chart-drill`"),
+    ("docs/embedding.md", "S3::new()", "needs S3, so it is only compiled; see `make backup-drill`"),
+    ("docs/embedding.md", "profile.dev.package.librocksdb-sys", "takes effect only when RocksDB is compiled"),
+    ("docs/embedding.md", "micromamba create", "needs conda-forge"),
+    ("docs/embedding.md", "apple_darwin", "needs macOS"),
+    ("docs/etcd.md", "--from-ca", "needs an etcd with TLS and passwords; see `make etcd-move-drill`"),
+    ("docs/grpc.md", "grpcurl", "needs grpcurl, which Debian 12 lacks; the module `grpc` checks the requests"),
+    ("docs/grpc.md", "pip install", "needs a package registry; the Python tests generate the same stubs"),
+    ("docs/operations.md", "systemctl", "needs the Debian package and systemd; see `make install-test`"),
+    ("docs/performance.md", "make bench", "needs an optimised build and an idle machine"),
+    ("docs/python.md", "pip install", "needs a package registry; see `scripts/python install`"),
+    ("docs/testing.md", "cargo add", "needs a package registry"),
+    ("docs/testing.md", "cargo test", "compiles the reader's project"),
+    ("docs/tutorial.md", "cargo new", "needs a package registry; see `make install-test`"),
+    ("docs/watch.md", "grpcurl", "needs grpcurl, which Debian 12 lacks; the module `grpc` checks the requests"),
+];
+
+fn pages() -> Vec<String> {
+    let files = std::fs::read_dir(path("docs")).expect("docs is a directory");
+    let names = files.map(|file| format!("docs/{}", file.expect("readable").file_name().to_string_lossy()));
+    names.filter(|name| name.ends_with(".md")).chain(["README.md".to_owned()]).collect()
+}
+
+/// Returns whether a file of the workspace contains the text, whatever its indentation.
+fn contains(file: &str, text: &str) -> bool {
+    let unindented = |text: &str| text.lines().map(str::trim_start).collect::<Vec<_>>().join("\n");
+    unindented(&read(file)).contains(&unindented(text))
+}
+
+/// Returns whether a Rust block is a complete program that runs as a doc test.
+fn is_doc_test(page: &str, fence: &Fence) -> bool {
+    let start = match fence.info.as_str() {
+        "rust" | "rust,standalone_crate" => "fn main(",
+        "rust,test_harness" => "#[test]",
+        _ => return false,
+    };
+    let has_hidden_lines = fence.text.lines().any(|line| line.split_whitespace().next() == Some("#"));
+    let is_included = contains("tests/src/documents.rs", &format!("#[doc = include_str!(\"../../{page}\")]"));
+    is_included && fence.text.contains(start) && !has_hidden_lines
+}
+
+/// Returns whether a block is an example that no test runs.
+fn is_untested(page: &str, fence: &Fence) -> bool {
+    let is_in_a_drill = || blocks::ALL.iter().any(|block| block.page == page && block.read().line == fence.line);
+    let is_tested = match fence.info.split(',').next().unwrap_or_default() {
+        // These show output.
+        "text" | "json" => true,
+        "sh" => is_in_a_drill(),
+        "toml" => is_in_a_drill() || contains("Cargo.toml", &fence.text),
+        "rust" => is_doc_test(page, fence) || contains("tests/examples/manual.rs", &fence.text),
+        "python" => contains("clients/python/tests/test_manual.py", &format!("examples(\"{}\")", page.replace("docs/", ""))),
+        _ => false,
+    };
+    !is_tested
+}
+
+#[test]
+fn every_example_is_run_or_exempt() {
+    let mut untested: Vec<(String, Fence)> = Vec::new();
+    for page in pages() {
+        for fence in fences(&read(&page)) {
+            if is_untested(&page, &fence) {
+                untested.push((page.clone(), fence));
+            }
+        }
+    }
+    let mut problems = Vec::new();
+    for &(exempt, text, reason) in EXEMPT {
+        let before = untested.len();
+        untested.retain(|(page, fence)| page != exempt || !fence.text.contains(text));
+        if untested.len() == before {
+            problems.push(format!("{exempt}: no block needs the exemption for `{text}` ({reason})"));
+        }
+    }
+    problems.extend(untested.iter().map(|(page, fence)| format!("{page}:{}: no test runs this block", fence.line)));
+    assert!(problems.is_empty(), "{}\ndocs/contributing.md explains how examples are tested", problems.join("\n"));
+}

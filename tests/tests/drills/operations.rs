@@ -1,0 +1,138 @@
+//! Pastes the commands that create and change a cluster of several nodes.
+
+use super::blocks;
+use super::document::Block;
+use super::shell::Shell;
+
+/// Creates the machines db1 to db3, each with its own network namespace. `hostname` and `kontiki` run on the machine `$host`.
+const MACHINES: &str = r#"(set -e
+mount -t tmpfs none /run
+for n in 1 2 3; do echo "10.0.0.$n db$n"; done > hosts
+mount --bind hosts /etc/hosts
+ip link add switch up type bridge
+for n in 1 2 3; do
+    ip netns add db$n
+    ip link add port$n up master switch type veth peer name eth0 netns db$n
+    nsenter --net=/run/netns/db$n sh -ec "ip link set lo up; ip address add 10.0.0.$n/24 dev eth0; ip link set eth0 up"
+done
+) && hostname() { echo "$host"; } && kontiki() { nsenter --net="/run/netns/$host" kontiki "$@"; }"#;
+
+/// Returns a shell in which the documented commands have grown a cluster to three nodes. It holds a key that must survive.
+async fn grown() -> Option<Shell> {
+    let mut shell = Shell::open().await?;
+    shell.paste(blocks::ENDPOINTS).await;
+    shell.paste(blocks::GROW).await;
+    shell.until("kontiki node list", &[&["n1", "active"], &["n2", "7602", "active"], &["n3", "7603", "active"]]).await;
+    // Wait until every partition has three replicas, and the ids of all data directories are registered.
+    for (what, times) in [("\"replicas\":2", "3"), ("\"store\":\"", "3")] {
+        shell.until(&format!("kontiki -o json node list | grep -o '{what}' | wc -l"), &[&[times]]).await;
+    }
+    shell.until("! kontiki partitions | grep -E 'joining|leaving'", &[]).await;
+    shell.write_a_key().await;
+    Some(shell)
+}
+
+/// Runs only that line of a block which starts the node with this data directory.
+async fn start_as_in(shell: &mut Shell, block: Block, data: &str) {
+    let (text, start) = (block.read().text, format!("kontiki server --data {data} "));
+    shell.line(text.lines().find(|line| line.starts_with(&start)).expect("it is started there")).await;
+}
+
+#[tokio::test]
+async fn three_machines_run_the_same_command() {
+    let Some(mut shell) = Shell::open().await else { return };
+    shell.line(MACHINES).await;
+    for host in ["db1", "db2", "db3"] {
+        shell.line(&format!("host={host}")).await;
+        shell.paste_with(blocks::MEMBERS, &[("/var/lib/kontiki", host)]).await;
+    }
+    shell
+        .until("kontiki status", &[&["n1", "db1:7601", "ready"], &["n2", "db2:7601", "ready"], &["n3", "db3:7601", "ready"]])
+        .await;
+}
+
+#[tokio::test]
+async fn a_cluster_is_inspected_and_grown_to_five_voters() {
+    let Some(mut shell) = grown().await else { return };
+    shell.paste(blocks::INSPECT).await;
+    shell.line("kontiki namespace create etcd --pinned").await;
+    for n in [4, 5] {
+        shell.line(&format!("kontiki server --data ./n{n} --listen 127.0.0.1:760{n} --join 127.0.0.1:7601 &")).await;
+    }
+    let said = shell.paste(blocks::ETCD_FIVE_VOTERS).await;
+    assert!(said.contains("etcd has 5 replicas"), "{said}");
+}
+
+#[tokio::test]
+async fn a_node_is_removed_and_readmitted() {
+    let Some(mut shell) = grown().await else { return };
+    shell.paste(blocks::REMOVE).await;
+    shell.until("kontiki node list", &[&["n3", "gone"], &["n4", "7604", "active"]]).await;
+    shell.until("! pgrep -f 'kontiki server --data ./n3 '", &[]).await;
+    shell.nothing_is_lost().await;
+    shell.paste(blocks::READMIT).await;
+    shell.until("kontiki node list", &[&["n3", "gone"], &["n5", "7603", "active"]]).await;
+    shell.nothing_is_lost().await;
+}
+
+#[tokio::test]
+async fn the_number_of_replicas_is_changed() {
+    let Some(mut shell) = grown().await else { return };
+    let said = shell.paste(blocks::REPLICAS).await;
+    for promised in ["the cluster has 1 replica", "orders has 3 replicas", "the cluster has 3 replicas", "3 (inherited)"] {
+        assert!(said.contains(promised), "`{promised}` is missing:\n{said}");
+    }
+    shell.nothing_is_lost().await;
+}
+
+#[tokio::test]
+async fn a_node_is_restarted_and_then_given_up() {
+    let Some(mut shell) = grown().await else { return };
+    shell.line("kontiki node can-stop 2 --wait").await;
+    shell.paste(blocks::RESTART).await;
+    shell.until("! pgrep -f 'kontiki server --data ./n2 '", &[]).await;
+    shell.nothing_is_lost().await;
+    start_as_in(&mut shell, blocks::GROW, "./n2").await;
+    shell.until("kontiki status", &[&["n2", "ready"]]).await;
+    // Add a node that can take over the second node's replicas. This time the second node does not come back.
+    start_as_in(&mut shell, blocks::REMOVE, "./n4").await;
+    shell.paste(blocks::RESTART).await;
+    shell.until("! pgrep -f 'kontiki server --data ./n2 '", &[]).await;
+    shell.paste(blocks::DEAD_NODE).await;
+    shell.until("kontiki node list", &[&["n2", "gone"], &["n4", "active"]]).await;
+    shell.nothing_is_lost().await;
+}
+
+#[tokio::test]
+async fn partitions_are_cut_and_merged() {
+    let Some(mut shell) = grown().await else { return };
+    shell.paste(blocks::RESHAPE).await;
+    shell.until("kontiki partitions", &[&["-inf .. \"import/\""], &["\"import/\" .. +inf", "ms/s"]]).await;
+    shell.until("kontiki partition settings", &[&["split-size", "1.0 GiB"]]).await;
+    shell.until("kontiki get import/zebra", &[&["striped"]]).await;
+    shell.nothing_is_lost().await;
+}
+
+#[tokio::test]
+async fn a_disk_is_lost() {
+    let Some(mut shell) = grown().await else { return };
+    shell.paste(blocks::LOST_DISK).await;
+    shell.until("kontiki node list", &[&["n3", "gone"], &["n4", "7603", "active"]]).await;
+    shell.nothing_is_lost().await;
+}
+
+#[tokio::test]
+async fn a_node_moves_to_another_address() {
+    let Some(mut shell) = grown().await else { return };
+    shell.paste(blocks::MOVE).await;
+    shell.until("kontiki node list", &[&["n2", "127.0.0.1:7612", "active"]]).await;
+    shell.until("kontiki status", &[&["n2", "127.0.0.1:7612", "ready"]]).await;
+    shell.nothing_is_lost().await;
+}
+
+#[tokio::test]
+async fn a_closed_cluster_gets_a_user_that_only_reads() {
+    let Some(mut shell) = Shell::open().await else { return };
+    shell.paste(blocks::CLOSED).await;
+    shell.until("kontiki --secret-file secret access", &[&["n1", "closed"], &["n2", "closed"], &["n3", "closed"]]).await;
+}
