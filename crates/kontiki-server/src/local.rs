@@ -240,11 +240,17 @@ impl Endpoint for Local {
         self.commit_among(route, txn, Vec::new(), timeout)
     }
 
-    fn commit_among(&self, route: Route, txn: Txn, others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
+    fn commit_among(
+        &self,
+        route: Route,
+        mut txn: Txn,
+        others: Vec<PartitionId>,
+        timeout: Duration,
+    ) -> Answer<(Branch, WriteReply)> {
         self.admitted(self.inline_write(|| txn.size_bytes()), CallError::ambiguous, |local, share| {
             Box::pin(async move {
                 let _share = share;
-                let work = pin!(local.commit_now(route, txn, others, timeout));
+                let work = pin!(local.commit_now(route, &mut txn, others, timeout));
                 local.serve("write", Some(route.partition), timeout, work, CallError::ambiguous).await
             })
         })

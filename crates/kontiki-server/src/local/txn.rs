@@ -1,12 +1,15 @@
 //! The calls of `Local` for writes and transactions.
 
+use std::mem::take;
 use std::time::Duration;
 
 use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
-use kontiki_types::{CallError, Level, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits};
+use kontiki_types::{
+    Bytes, CallError, Level, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits,
+};
 
 use super::Local;
 use crate::txn::coordinator;
@@ -15,15 +18,25 @@ use crate::txn::coordinator;
 /// not fill up the multiplexed stream.
 const PREPARE_WAITS: Duration = Duration::from_millis(250);
 
+/// Moves the conditions and operations out of a write.
+fn taken_write(write: &mut Write<Bytes>) -> Write<Bytes> {
+    Write { conditions: take(&mut write.conditions), ops: take(&mut write.ops), ..*write }
+}
+
+fn taken(txn: &mut Txn) -> Txn {
+    Txn { write: taken_write(&mut txn.write), otherwise: txn.otherwise.take(), after: txn.after }
+}
+
 impl Local {
+    /// Commits a write, and may leave `txn` empty. It is borrowed because a future would otherwise hold two more copies of it.
     pub(super) async fn commit_now(
         &self,
         route: Route,
-        mut txn: Txn,
+        txn: &mut Txn,
         others: Vec<PartitionId>,
         within: Duration,
     ) -> Result<(Branch, WriteReply), CallError> {
-        limits::check_txn(&txn)?;
+        limits::check_txn(txn)?;
         self.this.check_namespace(txn.namespace())?;
         self.authorize("write", Need::Write(&txn.write))?;
         if let Some(ops) = &txn.otherwise {
@@ -45,10 +58,10 @@ impl Local {
         // transaction.
         let is_plain = is_local && !(has_remote_lease && self.this.level().allows(Level::HARDENING));
         if is_local && !is_plain && txn.write.request.is_none() {
-            return Box::pin(self.commit_in_own_session(&group, txn, within)).await;
+            return Box::pin(self.commit_in_own_session(&group, taken(txn), within)).await;
         }
         let _ticket =
-            if self.this.tenants().is_used() { Box::pin(self.admit_write(&txn, within)).await?.map(Box::new) } else { None };
+            if self.this.tenants().is_used() { Box::pin(self.admit_write(txn, within)).await?.map(Box::new) } else { None };
         if let Some(request) = txn.write.request
             && request.session.partition != route.partition
             && !group.reader().knows_session(request.session)
@@ -60,10 +73,10 @@ impl Local {
             let _admitted = self.this.admission().write(bytes)?;
             let _in_flight = self.this.meters().write(route.partition, &txn.write, bytes);
             // Wait for locks for only half the timeout, so that a write that gives up is known not to be applied.
-            let written = group.write_after(txn.write, txn.after, within / 2).await;
+            let written = group.write_after(taken_write(&mut txn.write), txn.after, within / 2).await;
             self.with_successors(&group, route, written).map(|reply| (Branch::Then, reply))
         } else {
-            Box::pin(self.coordinate(&group, route, txn, others, within)).await
+            Box::pin(self.coordinate(&group, route, taken(txn), others, within)).await
         };
         if let Err(CallError::Reject(failed @ Reject::ConditionFailed { .. })) = &committed
             && counter::refused(failed).is_none()
