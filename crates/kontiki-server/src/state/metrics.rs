@@ -83,8 +83,7 @@ struct Inner {
     operations: Family<OperationLabels, Counter>,
     durations: Family<DurationLabels, Histogram>,
     /// The series in `operations` and `durations` that nearly every call updates. A lookup takes a lock and hashes the labels.
-    successful_reads: OnceLock<(Counter, Histogram)>,
-    successful_writes: OnceLock<(Counter, Histogram)>,
+    frequent: [OnceLock<(Counter, Histogram)>; 4],
     grpc: Family<GrpcLabels, Counter>,
     follower_reads: Counter,
     follower_redirects: Counter,
@@ -157,8 +156,7 @@ impl Metrics {
             registry,
             operations,
             durations,
-            successful_reads: OnceLock::new(),
-            successful_writes: OnceLock::new(),
+            frequent: Default::default(),
             grpc,
             follower_reads,
             follower_redirects,
@@ -259,8 +257,10 @@ impl Metrics {
             (count, self.inner.durations.get_or_create(&DurationLabels { operation }).clone())
         };
         let (count, duration) = match (operation, result) {
-            ("read", Ok(_)) => self.inner.successful_reads.get_or_init(look_up),
-            ("write", Ok(_)) => self.inner.successful_writes.get_or_init(look_up),
+            ("read", Ok(_)) => self.inner.frequent[0].get_or_init(look_up),
+            ("write", Ok(_)) => self.inner.frequent[1].get_or_init(look_up),
+            ("pinned_query", Ok(_)) => self.inner.frequent[2].get_or_init(look_up),
+            ("pinned_change", Ok(_)) => self.inner.frequent[3].get_or_init(look_up),
             _ => &look_up(),
         };
         count.inc();
