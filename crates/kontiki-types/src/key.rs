@@ -120,8 +120,7 @@ impl KeyRange {
 
     /// The internal range of a user range in `namespace`; an empty user `end` means the end of the namespace.
     pub fn in_namespace(namespace: NamespaceId, start: &[u8], end: &[u8]) -> Self {
-        let whole = Self::namespace(namespace);
-        let end = if end.is_empty() { whole.end } else { internal(namespace, end) };
+        let end = if end.is_empty() { Self::namespace(namespace).end } else { internal(namespace, end) };
         Self { start: internal(namespace, start), end }
     }
 

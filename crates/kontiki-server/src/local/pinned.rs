@@ -9,6 +9,7 @@ use kontiki_types::lease::LeaseId;
 use kontiki_types::pinned::{
     Answer, Body, Call, Change, Freshness, Import, Lease, NO_LEASE, Op, OpReply, Pair, PinnedStep, Query, Txn, TxnReply,
 };
+use kontiki_types::read::Changes;
 use kontiki_types::txn::ReadRange;
 use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, Reject, Version, key};
 
@@ -158,16 +159,17 @@ impl Local {
         if self.this.is_exempt(&self.origin) {
             return Ok(());
         }
-        let (authorize, whole) = (|need: Need<'_>| self.authorize("Pinned/Call", need), KeyRange::namespace(namespace));
+        let (authorize, whole) = (|need: Need<'_>| self.authorize("Pinned/Call", need), || KeyRange::namespace(namespace));
         let internal = |user: &KeyRange| KeyRange::in_namespace(namespace, &user.start, &user.end);
         let read = |user: &KeyRange| {
-            authorize(Need::Read(group.partition(), &ReadRange { range: internal(user), since: Version::ZERO }.first_change()))
+            let read = Read::Changes(Changes { range: internal(user), after: Version::ZERO, rows_max: 1, bytes_max: 1 });
+            authorize(Need::Read(group.partition(), &read))
         };
         let write = |user: &KeyRange, with_previous: bool| {
             authorize(Need::WriteRange(&internal(user))).and_then(|()| if with_previous { read(user) } else { Ok(()) })
         };
         let of_lease = |lease: i64| {
-            authorize(Need::WriteWithin(&whole))?;
+            authorize(Need::WriteWithin(&whole()))?;
             let (ends, lease) = (group.reader().ends(), LeaseId(lease.cast_unsigned()));
             let span = {
                 let table = ends.lock();
@@ -191,13 +193,19 @@ impl Local {
                 Op::Block(_) => Ok(()),
             })
         };
-        authorize(Need::Within(&whole))?;
+        // A permission on any range implies one in the namespace, so the most frequent calls need no separate check for that.
+        if let Call::Change(PinnedStep { change: Change::Txn(txn), .. }) | Call::Query(Query::Read(txn), _) = call
+            && txn.ops().any(|op| !matches!(op, Op::Block(_)))
+        {
+            return of_txn(txn);
+        }
+        authorize(Need::Within(&whole()))?;
         match call {
             Call::Change(PinnedStep { change, .. }) => match change {
                 Change::Txn(txn) => of_txn(txn),
-                Change::Grant { .. } => authorize(Need::WriteWithin(&whole)),
+                Change::Grant { .. } => authorize(Need::WriteWithin(&whole())),
                 Change::Revoke(lease) => of_lease(*lease),
-                Change::Compact(_) | Change::Trim | Change::Import(_) => authorize(Need::WriteRange(&whole)),
+                Change::Compact(_) | Change::Trim | Change::Import(_) => authorize(Need::WriteRange(&whole())),
                 Change::SetMember(_) | Change::RemoveMember(_) => authorize(Need::Admin),
             },
             Call::Query(Query::Read(txn), _) => of_txn(txn),
