@@ -423,7 +423,7 @@ pub fn data_prefix(encoded: &[u8]) -> Option<&[u8]> {
     }
     let mut at = 1 + NAMESPACE_PREFIX_BYTES;
     loop {
-        at += encoded.get(at..)?.iter().position(|byte| *byte == 0)? + 1;
+        at += memchr::memchr(0, encoded.get(at..)?)? + 1;
         match *encoded.get(at)? {
             END => return encoded.get(..=at),
             ESCAPED_ZERO => at += 1,
