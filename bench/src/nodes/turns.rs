@@ -18,7 +18,7 @@ use crate::processes::Servers;
 /// How long the snapshot stream runs, or is paused, at a time. It is far below the timeout after which the sender abandons the
 /// stream.
 const TURN: Duration = Duration::from_secs(3);
-/// The unmeasured time after each pause or resumption of the stream.
+/// The settling time after each pause or resumption of the snapshot stream, which is excluded from the measurement.
 const SETTLES_WITHIN: Duration = Duration::from_millis(500);
 /// The total number of running and paused periods, after which the stream runs undisturbed.
 const TURNS: usize = 20;

@@ -40,7 +40,7 @@ pub struct Prepared {
     size_bytes: usize,
 }
 
-/// The extra state that only `TxnStep::PrepareBranches` records.
+/// The leases and the rejection of a prepared transaction, which only `TxnStep::PrepareBranches` records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Terms {
     /// Leases that can neither expire nor be revoked until the transaction is resolved.

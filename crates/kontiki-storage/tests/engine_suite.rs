@@ -1,5 +1,5 @@
-//! One test suite for both engines, which must behave identically. It covers random walks compared with an ordered map,
-//! views, and disk faults. Power failures are tested in `crash`, and the simple cases are scripts (`scripts/engine`).
+//! One test suite for both engines, which must behave identically. It compares random sequences of operations with an ordered
+//! map, and tests engine snapshots and disk faults. Power failures are tested in `crash`, and simple cases in `scripts/engine`.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

@@ -40,7 +40,7 @@ impl Lineage {
         self.before.iter().copied().chain([self.newest])
     }
 
-    /// The newest start.
+    /// Returns the incarnation that the node got when it was last started.
     pub fn newest(&self) -> Incarnation {
         self.newest
     }

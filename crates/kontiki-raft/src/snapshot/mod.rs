@@ -59,8 +59,8 @@ pub struct SnapshotOptions {
     pub disk_reserve_bytes: u64,
     /// A transfer is aborted if it makes no progress for this long, in ms. Default 10 s.
     pub progress_timeout_ms: u64,
-    /// How long an interrupted transfer can be resumed, in ms. The sender's view and the received chunks are kept for that
-    /// long. Default 60 s.
+    /// How long an interrupted transfer can be resumed, in ms. The sender's engine snapshot and the received chunks are kept
+    /// for that long. Default 60 s.
     pub resume_within_ms: u64,
 }
 

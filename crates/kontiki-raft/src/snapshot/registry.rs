@@ -157,7 +157,7 @@ impl Outgoing {
         }
     }
 
-    /// Returns the first index that the targets will need from the log.
+    /// Returns the first index that the snapshot's recipients will need from the log.
     pub(crate) fn floor(&self) -> Option<u64> {
         self.held.lock().as_ref().map(|held| held.pin.last.index + 1)
     }

@@ -221,8 +221,8 @@ impl Work {
         self.keep(0, Err(failed(Reject::invalid(why))));
     }
 
-    /// Collects the responses of finished calls. It pauses while many bytes are unread, because each response may be as
-    /// large as a message.
+    /// Collects the responses of finished calls. It applies backpressure while the client has many bytes of responses left to
+    /// read, because each further response may have the maximum message size.
     fn gather(&mut self, since: Instant, cx: &mut Context<'_>) {
         while (self.ready_bytes < STREAM_BYTES_MAX || self.has_stopped_reading(cx))
             && let Poll::Ready(Some(Answered { id, bytes, result })) = self.under_way.poll_next_unpin(cx)

@@ -32,8 +32,8 @@ impl Consumer {
         self.watch = None;
     }
 
-    /// Watches the namespace of the client `own` until the copy has caught up. The namespace must not be deleted. Returns whether
-    /// the copy includes every write acknowledged before the call, or a description of a violation.
+    /// Updates this consumer's copy of a namespace by watching it through the client `own`. The namespace must still exist.
+    /// Returns whether the copy includes every write acknowledged before the call, or a description of a violation.
     pub(super) async fn catch_up(&mut self, shared: &Shared, own: &Client) -> Result<bool, String> {
         let id = own.namespace_id();
         if self.watch.as_ref().is_none_or(|(_, watched)| *watched != id) {
