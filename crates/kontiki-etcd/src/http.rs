@@ -1,6 +1,7 @@
 //! Serves gRPC, the JSON gateway and the plain HTTP endpoints on one port, over HTTP/1 and HTTP/2.
 
 mod authority;
+mod batching;
 mod gateway;
 mod grpc;
 mod health;
@@ -104,7 +105,7 @@ pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Ca
     let io = Monitored::server_without_reports(Box::new(io), KeepAlive::new(PING_EVERY, PING_TIMEOUT));
     let mut ended = {
         let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(AnyAuthority::new(io)), service));
-        match stopping.run_until_cancelled(serving.as_mut()).await {
+        match stopping.run_until_cancelled(batching::after_ready_tasks(serving.as_mut())).await {
             Some(ended) => ended,
             None => {
                 serving.as_mut().graceful_shutdown();
