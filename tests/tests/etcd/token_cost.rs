@@ -7,9 +7,10 @@ use serde_json::json;
 use super::Fronts;
 use super::wire::Etcd;
 
-const ROUNDS: usize = 9;
+/// The rounds are many and short, so that both servers meet the same noise from the rest of the machine.
+const ROUNDS: usize = 91;
 const CALLERS: usize = 64;
-const CALLS_EACH: usize = 300;
+const CALLS_EACH: usize = 30;
 const RATIO_MAX: f64 = 1.05;
 
 /// Returns the processor time of all threads of a process, in ns.
@@ -46,8 +47,9 @@ async fn a_token_costs_at_most_five_percent() {
             ratios.push(cost(&user, protected_pid, method).await / cost(&open.at[0], open_pid, method).await);
         }
         ratios.sort_by(f64::total_cmp);
-        println!("{method} with a token, as a ratio to one without: {ratios:.3?}");
-        medians.push(ratios[ROUNDS / 2]);
+        let quartiles = [1, 2, 3].map(|quarter| ratios[quarter * ROUNDS / 4]);
+        println!("{method} with a token, as a ratio to one without, by quartiles: {quartiles:.3?}");
+        medians.push(quartiles[1]);
     }
     assert!(medians.iter().all(|median| *median <= RATIO_MAX), "{medians:.3?}");
 }
