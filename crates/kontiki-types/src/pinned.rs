@@ -2,6 +2,7 @@
 //! counts changes. See `docs/design/etcd.md` for the rules. Keys here are user keys, because the partition holds exactly
 //! one namespace.
 
+mod bounded;
 mod txn;
 
 use bytes::Bytes;
@@ -99,8 +100,10 @@ pub struct Member {
     /// `None` until a node with one of `peer_urls` has started.
     pub node: Option<NodeId>,
     /// The peer URLs with which the member was announced.
+    #[serde(deserialize_with = "bounded::elements")]
     pub peer_urls: Vec<String>,
     /// The URLs of the member's etcd front end.
+    #[serde(deserialize_with = "bounded::elements")]
     pub client_urls: Vec<String>,
     /// Whether it was added as a learner, and not promoted yet.
     pub is_learner: bool,
@@ -124,15 +127,17 @@ pub enum Import {
         /// The range.
         range: KeyRange,
         /// In key order.
+        #[serde(deserialize_with = "bounded::elements")]
         pairs: Vec<Pair>,
     },
     /// Replays whole revisions of the source store.
     Follow {
         /// The changes in order, starting at the next revision.
+        #[serde(deserialize_with = "bounded::elements")]
         changes: Vec<Pair>,
     },
     /// Creates leases, or sets their TTLs in ms. No lease counts down before `Finish`.
-    Leases(Vec<(i64, u64)>),
+    Leases(#[serde(deserialize_with = "bounded::elements")] Vec<(i64, u64)>),
     /// Starts the countdown of all leases, and accepts changes from callers again.
     Finish,
 }

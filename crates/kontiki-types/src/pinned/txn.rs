@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Pair, Refusal, Revision};
+use super::{Pair, Refusal, Revision, bounded};
 use crate::limits::{
     PINNED_CHANGE_BYTES_MAX, PINNED_OPS_MAX, PINNED_RAISED_BYTES_MAX, PINNED_RAISED_OPS_MAX, PINNED_REQUEST_BYTES_MAX,
     SCAN_PAGE_BYTES_MAX,
@@ -26,17 +26,27 @@ const KEY_ZEROS_MAX: usize = 64 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
     /// The blocks, outermost first. Every other block is referenced by exactly one [`Op::Block`] in an earlier block.
+    #[serde(deserialize_with = "blocks")]
     pub blocks: Vec<Block>,
+}
+
+/// Decodes the blocks of a transaction. A nested block counts twice here, and once in [`Txn::size_bytes`].
+fn blocks<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Block>, D::Error> {
+    let items_of = |block: &Block| 1 + block.compares.len() + block.success.len() + block.failure.len();
+    from.deserialize_seq(bounded::List { items_max: 2 * (PINNED_CHANGE_BYTES_MAX / ITEM_BYTES) + 1, items_of })
 }
 
 /// One nesting level of a transaction: a list of comparisons, and the operations to run depending on their result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
     /// The comparisons. They see the keys as they were before the whole transaction.
+    #[serde(deserialize_with = "bounded::operations")]
     pub compares: Vec<Compare>,
     /// The operations that run, in order, if all comparisons hold.
+    #[serde(deserialize_with = "bounded::operations")]
     pub success: Vec<Op>,
     /// The operations that run otherwise.
+    #[serde(deserialize_with = "bounded::operations")]
     pub failure: Vec<Op>,
 }
 
