@@ -423,13 +423,27 @@ pub fn data_prefix(encoded: &[u8]) -> Option<&[u8]> {
     }
     let mut at = 1 + NAMESPACE_PREFIX_BYTES;
     loop {
-        at += memchr::memchr(0, encoded.get(at..)?)? + 1;
+        at += first_zero(encoded.get(at..)?)? + 1;
         match *encoded.get(at)? {
             END => return encoded.get(..=at),
             ESCAPED_ZERO => at += 1,
             _ => return None,
         }
     }
+}
+
+/// Returns the position of the first zero byte, testing eight bytes at a time. RocksDB needs it several times for each read. For
+/// keys of the usual length, `memchr` is no faster than a loop over the bytes.
+fn first_zero(bytes: &[u8]) -> Option<usize> {
+    let (words, rest) = bytes.as_chunks::<8>();
+    for (at, word) in words.iter().map(|word| u64::from_le_bytes(*word)).enumerate() {
+        // The lowest bit that is set lies in the first zero byte.
+        let zeros = word.wrapping_sub(0x0101_0101_0101_0101) & !word & 0x8080_8080_8080_8080;
+        if zeros != 0 {
+            return Some(8 * at + zeros.trailing_zeros() as usize / 8);
+        }
+    }
+    Some(8 * words.len() + rest.iter().position(|byte| *byte == 0)?)
 }
 
 /// Splits a data key into its key prefix and its version. The prefix is not validated.

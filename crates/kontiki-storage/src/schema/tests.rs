@@ -66,6 +66,13 @@ fn foreign_bytes_are_a_fault_that_names_them() {
 
 proptest! {
     #[test]
+    fn the_first_zero_is_found_as_by_a_loop(
+        bytes in proptest::collection::vec(prop_oneof![1 => Just(0u8), 3 => Just(1u8), 3 => Just(0x80u8), 9 => any::<u8>()], 0..40)
+    ) {
+        prop_assert_eq!(super::first_zero(&bytes), bytes.iter().position(|byte| *byte == 0));
+    }
+
+    #[test]
     fn keys_round_trip(key in any_key()) {
         prop_assert_eq!(Key::decode(&key.encode()).expect("decodes"), key);
     }
