@@ -69,7 +69,7 @@ proptest! {
     fn the_first_zero_is_found_as_by_a_loop(
         bytes in proptest::collection::vec(prop_oneof![1 => Just(0u8), 3 => Just(1u8), 3 => Just(0x80u8), 9 => any::<u8>()], 0..40)
     ) {
-        prop_assert_eq!(super::first_zero(&bytes), bytes.iter().position(|byte| *byte == 0));
+        prop_assert_eq!(first_zero(&bytes), bytes.iter().position(|byte| *byte == 0));
     }
 
     #[test]
