@@ -1,4 +1,4 @@
-//! The table of etcd's methods, shared by gRPC and the gateway. The handlers take and return encoded messages.
+//! The table of etcd's methods, shared by gRPC and the gateway. The handlers accept and return encoded messages.
 
 mod auth;
 mod call;

@@ -46,7 +46,7 @@ pub(crate) struct Store {
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     /// Cancelled when the node stops or the namespace is deleted.
     pub(crate) ended: CancellationToken,
-    /// The turns of snapshots. Each holds a page of keys, which the memory budget does not count.
+    /// Limits the number of concurrent `Snapshot` calls. Each call holds a page of keys, which the memory budget does not count.
     pub(crate) snapshots: Arc<tokio::sync::Semaphore>,
     cluster_id: u64,
     member_id: AtomicU64,
@@ -153,20 +153,20 @@ impl Store {
         self.call(client, pinned::Call::Change(PinnedStep { request: None, change })).await
     }
 
-    /// Fails during an import, which adds keys without advancing the revision. Only a change reveals that, so this proposes one
-    /// that is always rejected.
+    /// Fails during an import, which adds keys without advancing the revision. Only the reply to a write reveals an import, so
+    /// this function proposes a write that is always rejected.
     pub(crate) async fn check_not_importing(&self) -> Result<(), Status> {
         let probe = pinned::Call::Change(PinnedStep { request: None, change: Change::Compact(-1) });
         match self.ask(&self.client, probe, Some(CALL_TIMEOUT)).await {
             Ok(Answer { body: Err(pinned::Refusal::Importing), .. }) => {
                 Err(Status::unavailable("kontiki: an import is under way or was interrupted, so keys may be missing"))
             }
-            // A cluster that accepts no writes may still be readable.
+            // Ignore other failures, because a cluster that accepts no writes may still be readable.
             _ => Ok(()),
         }
     }
 
-    /// Asks the nearest replica for its status, and records it in the figures. Returns the leader.
+    /// Asks the nearest replica for its status, and records the status for metrics and health checks. Returns the leader.
     pub(crate) async fn poll_status(&self) -> Result<Option<NodeId>, CallError> {
         let call = pinned::Call::Query(Query::Status, Freshness::AtLeast(0));
         let Answer { term, body, .. } = self.ask(&self.client, call, Some(CATCH_UP_TIMEOUT)).await?;

@@ -20,9 +20,9 @@ use tracing::Span;
 thread_local! {
     /// The stage of the future that has last returned `Pending` on this thread.
     static STAGE: Cell<Stage> = const { Cell::new(Stage::Other) };
-    /// With [`Stage::Commit`]: when the write was queued.
+    /// If the stage is [`Stage::Commit`], the time at which the write was queued.
     static QUEUED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
-    /// With [`Stage::Lock`]: who holds the lock.
+    /// If the stage is [`Stage::Lock`], the holder of the lock.
     static BLOCKER: Cell<Option<Blocker>> = const { Cell::new(None) };
 }
 
@@ -30,9 +30,9 @@ thread_local! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Blocker {
-    /// This transaction holds it.
+    /// This transaction holds the lock.
     Txn(TxnId),
-    /// Some transaction holds it in this partition.
+    /// An unidentified transaction holds the lock in this partition.
     In(PartitionId),
 }
 

@@ -20,7 +20,8 @@ pub trait Propagator: Send + Sync + 'static {
     fn set_parent(&self, span: &Span, traceparent: &str);
 }
 
-/// Sets the propagator for all clients and nodes in this process. Returns `false`, and changes nothing, if one is set already.
+/// Sets the propagator for all clients and nodes in this process. Returns `false`, and changes nothing, if a propagator is
+/// already set.
 pub fn set_propagator(propagator: impl Propagator) -> bool {
     PROPAGATOR.set(Box::new(propagator)).is_ok()
 }

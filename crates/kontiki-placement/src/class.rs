@@ -33,7 +33,7 @@ const SUM_SLACK_PARTS: u128 = 16;
 /// percentage points.
 const SHARE_SLACK: u64 = 5;
 
-/// The smoothing state from which [`Classes`] are computed. The placement driver keeps one for as long as it leads the
+/// The smoothing state from which [`Classes`] are computed. The placement driver keeps one instance for as long as it leads the
 /// system partition.
 #[derive(Clone, Debug, Default)]
 pub struct Classifier {

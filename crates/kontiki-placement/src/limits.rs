@@ -36,7 +36,7 @@ pub(crate) const SIZE_BYTES: u64 = GIB / 2;
 const LOAD_US: u64 = 400_000;
 /// The highest adaptive size limit. It bounds the time that rebuilding a replica from a single sender takes.
 pub(crate) const CEILING_BYTES: u64 = 16 * GIB;
-/// A partition may be at most as large as the smallest disk divided by this, because a replica keeps its old data while it
+/// A partition may be at most as large as the smallest disk divided by this number, because a replica keeps its old data while it
 /// receives a snapshot.
 pub(crate) const DISK_PARTS: u64 = 8;
 /// No partition up to this size is split for balance, because an uneven spread of data costs less than an additional partition.
@@ -49,7 +49,7 @@ pub(crate) const BUSY_PERCENT: u64 = 60;
 pub(crate) const APPLY_US: u64 = 600_000;
 /// The CPU time of one core, in us per second.
 pub(crate) const CORE_US: u64 = 1_000_000;
-/// The number of partitions at which the planner stops splitting. The room between this and the cluster's limit on
+/// The number of partitions at which the planner stops splitting. The gap between this number and the cluster's limit on
 /// partitions is left for manual splits.
 pub const AUTOMATIC_PARTITIONS_MAX: usize = 768;
 /// The maximum number of partitions with a replica change in progress. Each copies its data to another node, on top of user

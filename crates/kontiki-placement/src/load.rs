@@ -19,8 +19,8 @@ use crate::limits;
 
 /// The number of ticks over which the load is averaged.
 const TICKS_AVERAGED: usize = 10;
-/// The number of buckets into which `Periods::peak` is divided. The reported peak load can be up to one bucket older than that
-/// period.
+/// The number of buckets into which `Periods::peak` is divided. The reported peak load may date from up to one bucket before the
+/// start of that period.
 const PEAK_PARTS: u32 = 10;
 
 /// The measurement periods. Only simulations change the defaults.
@@ -91,7 +91,7 @@ impl Gauge {
         }
     }
 
-    /// The mean load of the last ten ticks; `None` before the first.
+    /// The mean load of the last ten ticks; `None` before the first tick.
     pub fn load_us(&self) -> Option<u64> {
         let elapsed: Duration = self.ticks.iter().map(|(elapsed, _)| *elapsed).sum();
         let cost_ns: u128 = self.ticks.iter().map(|(_, cost_ns)| u128::from(*cost_ns)).sum();

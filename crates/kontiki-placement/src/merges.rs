@@ -47,8 +47,8 @@ fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us:
     let joint = |figure: fn(&Class) -> u64| figure(of_left).saturating_add(figure(of_right));
     let (limits, hot_us) = (of_left.limits, of_left.limits.least_hot_us);
     let is_cold = if view.has_adaptive_load() {
-        // A split by load requires a second host, a cluster-wide load of at least `hot_us`, and a quarter of `hot_us` in the
-        // partition. Merge only if the merged partition would be far from meeting at least one of these conditions.
+        // A split by load requires a second host, a cluster-wide load of at least `hot_us`, and a partition load of at least a
+        // quarter of `hot_us`. Merge only if the merged partition would be far from meeting at least one of these conditions.
         let keeps_its_leader = !view.has_several_hosts() || total_us <= hot_us / 2 || joint(peak_us) <= hot_us / 8;
         keeps_its_leader && joint(|class| class.peak_apply_us.max(class.apply_us)) <= APPLY_US / 2
     } else {

@@ -44,7 +44,7 @@ pub enum Refusal {
         /// The node.
         node: NodeId,
     },
-    /// It holds the only replica of a partition.
+    /// The node holds the only replica of a partition.
     OnlyReplica {
         /// The node.
         node: NodeId,
@@ -174,8 +174,8 @@ pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal>
         let named: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
         do_without(view, descriptor.id, &named, node)?;
     }
-    // A replica change may be further along than the descriptor shows, and may involve a node that it does not list. Only
-    // the leader knows the current voters. The change may also advance while this check runs.
+    // A replica change may be further along than the descriptor shows, and may involve a node that the descriptor does not list.
+    // Only the leader knows the current voters. The change may also advance while this check runs.
     for descriptor in view.by_id() {
         let partition = descriptor.id;
         if !view.leaders.contains_key(&partition) {

@@ -17,7 +17,7 @@ use crate::{CHANGES_MAX, Step, View, merges, splits};
 
 /// Cancels a replica change that would never finish. Either a joining replica's node can no longer hold it, or the replicas that
 /// would remain have no responsive majority. This does not wait for the unresponsive nodes to be declared dead, because the
-/// pending change keeps an operator from removing such a node, or from replacing it by a restart with an empty disk.
+/// pending change keeps an operator from removing such a node, or from restarting it with an empty disk.
 pub(crate) fn cancel_change(view: &View) -> Option<Step> {
     let joining = |replica: &&Replica| replica.role == Role::Joining;
     let never_ends = |descriptor: &&Descriptor| {

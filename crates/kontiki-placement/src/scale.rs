@@ -1,4 +1,4 @@
-//! Applies the rules of the `limits` module to a view, which gives the thresholds of each partition.
+//! Computes each partition's thresholds by applying the rules of the `limits` module to the cluster's state (`View`).
 
 use std::collections::BTreeMap;
 

@@ -22,8 +22,8 @@ use crate::{RESHAPES_MAX, SplitReason, Step, View};
 /// than the error of the smoothed loads, because a needless split is not undone while the load lasts.
 const UNEVEN_PERCENT: u128 = 135;
 
-/// Splits a partition between two namespaces that have different replication factors. An operator has asked for those factors,
-/// so this neither depends on the settings nor waits for a node that is down.
+/// Splits a partition between two namespaces that have different replication factors. An operator has asked for those factors, so
+/// this split neither depends on the split settings nor waits for a node that is down.
 pub(crate) fn by_factor(view: &View) -> Option<Step> {
     let bounds = view.factor_bounds();
     if bounds.is_empty() || view.unsettled.len() >= RESHAPES_MAX {

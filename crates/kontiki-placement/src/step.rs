@@ -72,9 +72,9 @@ impl Step {
 /// Why the planner splits a partition. [`SplitReason::explain`] is more precise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitReason {
-    /// It holds too much data, or too many leases.
+    /// The partition holds too much data, or too many leases.
     Size,
-    /// Another machine or CPU core can take over part of its load.
+    /// Another machine or CPU core can take over part of the partition's load.
     Load,
     /// The partition holds namespaces with different replication factors.
     Namespace,

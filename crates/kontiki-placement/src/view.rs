@@ -18,8 +18,8 @@ pub type Classes = BTreeMap<PartitionId, Class>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Class {
-    /// The smoothed size of the newest versions (live bytes). Replicas are balanced by it, because the size on disk fluctuates
-    /// with compactions.
+    /// The smoothed size of the newest versions (live bytes). Replica balancing uses this size, because the size on disk
+    /// fluctuates with compactions.
     pub size_bytes: u64,
     /// The smoothed load in us of CPU time per second, or 0 if it is too low to matter for balancing. If the load limit is
     /// adaptive, it excludes the fixed cost of Raft log entries.

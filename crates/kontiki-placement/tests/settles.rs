@@ -136,7 +136,8 @@ fn faults(view: &View) -> Vec<String> {
     for descriptor in view.map.partitions.iter().filter(|descriptor| view.leaders.contains_key(&descriptor.id)) {
         let held = nodes(descriptor);
         if descriptor.is_changing() && held.iter().any(|node| is_awaited(view, *node)) {
-            // The planner waits for the node, which may respond again or be declared dead.
+            // The replica change involves an unresponsive node. The planner waits, because that node may respond again or be
+            // declared dead.
             continue;
         }
         let free = takers.iter().any(|node| !held.contains(node));

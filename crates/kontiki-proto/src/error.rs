@@ -90,7 +90,7 @@ fn of_kind(error: &Error) -> CallError {
         ErrorKind::Denied => Denial::PermissionDenied.because(reason).into(),
         ErrorKind::NoNamespace => Denial::NoNamespace.because(reason).into(),
         ErrorKind::QuotaExceeded => Denial::QuotaExceeded.because(reason).into(),
-        // `ErrorKind` may get new variants; an unknown one is a defect.
+        // `ErrorKind` may get new variants; an unknown variant is reported as a bug.
         _ => Fault::Invariant(reason).into(),
     }
 }
@@ -141,7 +141,7 @@ fn clip(text: &str, bytes_max: usize) -> String {
     format!("{}...", &text[..end])
 }
 
-/// The same error with user keys, for the status message.
+/// Returns the error with its keys converted to user keys, for the status message.
 fn in_user_keys(error: &CallError, keys: Keys) -> CallError {
     if keys == Keys::User {
         return error.clone();

@@ -13,7 +13,7 @@ pub const NODE_METADATA: &str = "kontiki-node";
 pub const CALLER_METADATA: &str = "kontiki-caller-bin";
 
 /// The metadata key for the time, in milliseconds, that a node may work on a request once it has received all of it. Unlike
-/// `grpc-timeout`, it excludes the time on the network. A node sends progress reports to a client that sets it.
+/// `grpc-timeout`, it excludes the time on the network. A node sends progress reports to a client that sets this key.
 pub const ATTEMPT_METADATA: &str = "kontiki-attempt-ms";
 
 /// The metadata key with which a request asks for an explanation of where the call spent its time. Its value does not matter.

@@ -1,4 +1,4 @@
-//! The endpoints for probes: `/health`, `/livez` and `/readyz`, and the individual checks below the last two.
+//! The endpoints for probes: `/health`, `/livez` and `/readyz`, and the individual checks under `/livez` and `/readyz`.
 
 use http::{Response, StatusCode};
 use tonic::body::Body;
@@ -15,7 +15,7 @@ enum Check {
     Read { is_serializable: bool },
 }
 
-/// The checks under etcd's names. Those that need no other node come first.
+/// The checks, with the names that etcd uses. Checks that need no other node come first.
 const LIVE: &[(&str, Check)] = &[("serializable_read", Check::Live)];
 const READY: &[(&str, Check)] = &[
     ("data_corruption", Check::Intact),

@@ -123,8 +123,8 @@ impl Requests {
         if let Some(first) = self.text.first().filter(|first| !b"{n\xef".contains(first)) {
             return Err(no_object(*first));
         }
-        // Only a closing brace can complete an object. A long text that arrives in small chunks is parsed again only when
-        // its size has doubled.
+        // Only a closing brace can complete an object. To avoid quadratic work, a long text that arrives in small chunks is
+        // parsed again only when its size has doubled.
         let is_worth_it = self.tried < EAGER_BYTES_MAX || self.text.len() >= 2 * self.tried;
         let may_be_whole = is_over || (is_worth_it && self.text.get(self.tried..).is_some_and(|new| new.contains(&b'}')));
         if may_be_whole && self.text.len() > self.limits.objects {

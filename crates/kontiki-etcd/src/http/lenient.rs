@@ -1,5 +1,6 @@
 //! Parses one JSON request in any notation that etcd's gateway accepts. That gateway has two generations, with different parsers.
-//! Each accepts notations that the other rejects, but no notation has two meanings, so this module accepts those of both.
+//! Each accepts notations that the other rejects, but no notation has two meanings, so this module accepts the notations of both
+//! parsers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -112,7 +113,7 @@ impl<'de> Visitor<'de> for Objects<'_> {
     }
 }
 
-/// Reads the name of a field. Returns the field, if the message has it, and whether the name is its camel-case one.
+/// Reads the name of a field. Returns the field, if the message has it, and whether the name is the field's camel-case name.
 struct Name<'a>(&'a MessageDescriptor);
 
 impl<'de> DeserializeSeed<'de> for Name<'_> {

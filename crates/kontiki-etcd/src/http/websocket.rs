@@ -28,7 +28,7 @@ use tonic::body::Body;
 use super::{Connection, gateway, pages};
 use crate::services::Messages;
 
-/// The text that a server appends to the caller's key before it hashes it (RFC 6455, section 1.3).
+/// The text that a server appends to the caller's key before hashing the key (RFC 6455, section 1.3).
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// The maximum size of one message from the caller. The memory budget counts a message only once it is complete.
 const RECEIVED_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -93,7 +93,7 @@ pub(super) fn accept(connection: &Connection, mut request: Request<Incoming>, ac
     response
 }
 
-/// Turns a handshake into a call of the gateway. Returns the sender for its body, and the bytes of its response.
+/// Turns a handshake into a call of the gateway. Returns the sender for the request body, and the stream of response bytes.
 fn call(connection: Connection, mut handshake: Request<()>) -> (mpsc::Sender<Bytes>, Messages) {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
     let body = stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(|text| Ok::<_, Infallible>(Frame::data(text)));
@@ -116,7 +116,7 @@ pub(super) async fn serve(connection: Connection, mut handshake: Request<()>) ->
         tokio::select! {
             biased;
             permit = sender.reserve(), if received.is_some() => {
-                // A call that has stopped reading ignores further messages.
+                // If the call has stopped reading its request body, further messages are dropped.
                 if let (Ok(permit), Some(text)) = (permit, received.take()) {
                     permit.send(text);
                 }
@@ -125,7 +125,7 @@ pub(super) async fn serve(connection: Connection, mut handshake: Request<()>) ->
                 Some(message @ (Message::Text(_) | Message::Binary(_))) => {
                     received = Some(Bytes::from([&message.into_data()[..], &b"\n"[..]].concat()));
                 }
-                // Pongs would pile up if the caller sent pings without reading.
+                // Flush the pong. Otherwise pongs would pile up if the caller sent pings without reading.
                 Some(Message::Ping(_)) => socket.flush().await?,
                 Some(Message::Pong(_) | Message::Frame(_)) => {}
                 Some(Message::Close(_)) | None => break,

@@ -91,8 +91,8 @@ fn channel(
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-/// Returns whether an error is transient, so that another attempt may succeed.
-/// It goes by the gRPC code alone, because the error comes from etcd and has no `ErrorKind`.
+/// Returns whether an error is transient, so that another attempt may succeed. Only the gRPC code is considered, because the
+/// error comes from etcd and has no `ErrorKind`.
 pub(super) fn is_transient(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal)
 }

@@ -11,7 +11,7 @@ use kontiki_types::{Error, ErrorKind, KeyRange, Level, key};
 
 /// The total size of key-value pairs at which a batch is full.
 pub(super) const STEP_BYTES: usize = 1024 * 1024;
-/// The number of a key's bytes that an error shows.
+/// The maximum number of bytes of a key that an error message shows.
 const SHOWN_BYTES_MAX: usize = 512;
 
 /// A namespace that is being filled by an import. It rejects client writes until [`Target::finish`].
@@ -55,8 +55,8 @@ impl Target {
     /// Checks that the namespace can hold a key-value pair. The error names the key.
     pub(super) fn check(&self, pair: &Pair) -> Result<(), Error> {
         let (key_bytes, bytes, level) = (pair.key.len(), pair.key.len() + pair.value.len(), self.level);
-        // A batch also holds the bounds of its range: the successor of the previous batch's last key, and that of its own last
-        // key.
+        // A batch also holds the bounds of its range: the successor of the previous batch's last key, and the successor of this
+        // batch's last key.
         let room = self.revision_bytes_max().saturating_sub(size_of::<Pair>() + self.copied.len() + key_bytes + 1);
         let shrink = "shorten or delete it in the source, and run the command again";
         let why = if key_bytes > PINNED_REQUEST_BYTES_MAX {

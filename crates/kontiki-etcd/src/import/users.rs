@@ -87,7 +87,8 @@ fn permission(stored: &pb::Permission) -> Option<kontiki_types::logins::Permissi
     has_keys.then(|| convert::permission(&pb::Permission { key, ..stored.clone() }))
 }
 
-/// Makes a change. A change that enables authentication fails unless every member confirms it.
+/// Changes the cluster's users, roles or authentication state. A change that enables authentication fails unless every member
+/// confirms it.
 async fn change(client: &Client, change: LoginChange) -> Result<(), Error> {
     let is_protection = change == LoginChange::Protect;
     match client.change_logins(change).await?.unconfirmed.first() {
@@ -120,9 +121,9 @@ async fn check_sole_store(client: &Client) -> Result<(), Error> {
 }
 
 impl Users {
-    /// Reads the users and roles of an etcd, as far as it shows them.
+    /// Reads the users and roles of an etcd, if the import's user is allowed to list them.
     pub async fn read(source: &mut Source) -> Result<Self, Error> {
-        // A wrong password must not be mistaken for a user who may not list the others.
+        // Make a call first, so that a wrong password is not mistaken for a lack of permission to list users.
         header(source).await?;
         let mut logins = Logins::default();
         logins.enabled = has_auth(source).await.map_err(|status| source.failed(&status))?;
@@ -135,7 +136,7 @@ impl Users {
         Ok(Self { logins, is_listed, login })
     }
 
-    /// Hashes the password with which the import has logged in, so that its user keeps it. Blocking.
+    /// Hashes the password with which the import has logged in, so that the imported user keeps that password. Blocking.
     pub fn keep_password(mut self) -> Result<Self, Error> {
         if let Some((user, plain)) = self.login.take()
             && let Some(account) = self.logins.accounts.get_mut(&user)

@@ -19,7 +19,8 @@ use crate::pb::etcdserverpb::{self as pb, ResponseHeader};
 /// The token that a login gets while authentication is disabled, if the node accepts any password.
 const MEANINGLESS_TOKEN: &str = "unchecked.0";
 
-/// Returns the header of a response. This needs no permission, because a user may have no permission on any key.
+/// Returns the header of a response. It queries with the node's own client, because the caller may not have permission to read
+/// any key.
 async fn header(call: &Call) -> Result<Option<ResponseHeader>, Status> {
     Ok(call.header(Box::pin(call.store.query_near(&call.store.client, Query::Members)).await?.0))
 }
@@ -45,7 +46,7 @@ fn rejected(error: CallError) -> Status {
     }
 }
 
-/// Makes a change, and returns the header of its response.
+/// Changes the users, roles or authentication state, and returns the response header.
 async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeader>, Status> {
     check_admin(call)?;
     let (header, client) = (header(call).await?, call.caller.administrator(&call.store.client));
@@ -56,7 +57,7 @@ async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeade
     Ok(header)
 }
 
-/// Runs the hashing of a password once the caller reaches the front of the queue.
+/// Runs `work`, which hashes a password, once the caller reaches the front of the hashing queue.
 async fn hashing<T: Send + 'static>(call: &Call, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     let (sender, result) = oneshot::channel();
     call.caller.run_hashing(Box::new(move || drop(sender.send(work())))).await;
@@ -64,7 +65,7 @@ async fn hashing<T: Send + 'static>(call: &Call, work: impl FnOnce() -> T + Send
     result.await.map_err(|_| Status::unavailable("kontiki: too many logins are waiting; try again"))
 }
 
-/// Returns what to store for a new password, which a request gives in plain text or hashed.
+/// Returns what to store for a new password, which a request supplies in plain text or as a hash.
 async fn new_password(call: &Call, plain: String, hashed: &str) -> Result<Password, Status> {
     check_admin(call)?;
     if plain.is_empty() && !hashed.is_empty() {

@@ -96,7 +96,8 @@ impl Current {
             if is_public { Ok(caller.clone()) } else { identity::identify(caller.clone(), method, has_auth, headers) };
         let (caller, refusal) = match identified {
             Ok(identified) => (identified, None),
-            // As in etcd, the stream opens and its watchers are cancelled. Some clients log in again only then.
+            // As in etcd, a watch stream with an invalid token opens, and its watchers are then cancelled. Some clients log in
+            // again only after such a cancellation.
             Err(invalid) if invalid.code() == tonic::Code::Unauthenticated && has_auth && method.ends_with("/Watch") => {
                 (caller, Some(invalid))
             }
@@ -118,7 +119,7 @@ pub(crate) struct Call {
     /// A client with the caller's permissions.
     pub(super) client: Client,
     pub(super) caller: Arc<dyn Caller>,
-    /// Why a watch stream may read nothing, if its token is not valid.
+    /// For a watch stream with an invalid token, the error with which its watchers are cancelled.
     refusal: Option<Status>,
     /// Whether etcd's authentication was enabled when the call began.
     pub(super) has_auth: bool,
@@ -147,7 +148,8 @@ impl Call {
     /// Decodes a request of `method`. For a large request, the elements of its repeated fields are first counted and charged to
     /// the memory budget.
     pub(super) fn decode<M: Message + Default>(&self, method: &str, request: Bytes) -> Result<M, Status> {
-        // A call is admitted by its headers, and a stranger could hold back its request until there is something to protect.
+        // A call is admitted when its headers arrive. Without this check, an unauthenticated caller could open a call while
+        // authentication is disabled, and send the request after it has been enabled.
         if !self.has_auth && self.store.host.has_auth() {
             return Err(auth_enabled());
         }

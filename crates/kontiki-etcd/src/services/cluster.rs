@@ -14,7 +14,8 @@ use crate::store::{Listed, host_and_port};
 async fn members(call: &Call) -> Result<Vec<pb::Member>, Status> {
     let all = call.store.members(&call.client).await?;
     let mut members: Vec<_> = all.into_iter().map(|listed| call.store.member(listed)).collect();
-    // Clients that refresh their endpoints skip learners, and would be left with no endpoint if no voter served etcd's API.
+    // If no voter serves etcd's API, report the learners that do as voters. Clients skip learners when they refresh their
+    // endpoints, and would otherwise be left with none.
     if members.iter().all(|member| member.is_learner || member.client_ur_ls.is_empty()) {
         members.iter_mut().filter(|member| !member.client_ur_ls.is_empty()).for_each(|member| member.is_learner = false);
     }

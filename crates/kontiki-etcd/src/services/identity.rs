@@ -14,8 +14,8 @@ use crate::host::Caller;
 static TOKEN_HEADERS: [HeaderName; 3] =
     [HeaderName::from_static("token"), AUTHORIZATION, HeaderName::from_static("grpc-metadata-token")];
 
-/// The name prefixes of the methods that any trusted certificate may call, if the node accepts any such certificate. The other
-/// methods change the cluster itself.
+/// The name prefixes of the methods that any trusted certificate may call, if the node is configured to accept all trusted
+/// certificates. The other methods change the cluster itself.
 const OF_THE_KEYS: [&str; 12] = [
     "etcdserverpb.KV/",
     "etcdserverpb.Watch/",
@@ -57,7 +57,8 @@ pub(super) fn identify(
 ) -> Result<Arc<dyn Caller>, Status> {
     let other = if has_auth {
         let invalid = || etcd(Code::Unauthenticated, "invalid auth token");
-        // A client that only renews a lease never logs in again, and must not lose the lease when it reconnects.
+        // Accept an expired token for lease renewals. A client that only renews a lease never logs in again, and must not lose
+        // the lease when it reconnects.
         let may_be_expired = method.ends_with("/LeaseKeepAlive");
         token_of(headers).map(|token| connection.with_token(token, may_be_expired).ok_or_else(invalid)).transpose()?
     } else {

@@ -19,7 +19,7 @@ pub(super) fn check_size(call: &Call, request: &impl Message) -> Result<(), Stat
     }
 }
 
-/// Refuses a transaction that not all nodes support yet. The leader would only let it time out.
+/// Refuses a transaction that not all nodes support yet. If it were sent to the leader, the caller would get only a timeout.
 fn check_level(call: &Call, txn: &Txn) -> Result<(), Status> {
     let needed = txn.level();
     let Some(level) = (needed > Level::PINNED).then(|| call.store.host.map().level).filter(|level| *level < needed) else {

@@ -108,7 +108,7 @@ pub(super) async fn move_leader(call: &Call, request: pb::MoveLeaderRequest) -> 
     Ok(pb::MoveLeaderResponse { header: call.header(call.store.revision()) })
 }
 
-/// Checks that the namespace can serve a read: a linearizable one, or with `is_serializable` one at the nearest replica.
+/// Checks that the namespace can serve a read: a linearizable read or, with `is_serializable`, a read from the nearest replica.
 pub(crate) async fn check_health(current: &Current, is_serializable: bool) -> Result<(), Status> {
     let (store, freshness) =
         (current.store().await?, if is_serializable { Freshness::AtLeast(0) } else { Freshness::Linearizable });

@@ -1,5 +1,5 @@
-//! The series that etcd's alerting rules and dashboard read, under etcd's names. This module has those of the calls and of the
-//! namespace, and the host adds those of its disk, its peers and its process.
+//! The series that etcd's alerting rules and dashboard read, under etcd's names. This module provides the series for calls and
+//! for the namespace. The hosting node adds the series for its disk, its peers and its process.
 
 use std::fmt::{Display, Write as _};
 use std::sync::Arc;
@@ -60,7 +60,8 @@ impl Calls {
         for (labels, counts) in &all {
             for (number, count) in (0..).zip(&counts.handled) {
                 let (code, count) = (Code::from_i32(number), count.load(Relaxed));
-                // A rate misses the first events of a series that appears late, so the most important ones start at 0.
+                // Prometheus's `rate` misses the first events of a series that appears late, so the most important codes are
+                // exported even while their count is 0.
                 if count > 0 || matches!(code, Code::Ok | Code::Unavailable) {
                     page.sample("grpc_server_handled_total", &format!(r#"grpc_code="{}",{labels}"#, go_name(code)), count);
                 }
@@ -122,7 +123,7 @@ impl Handling {
         response
     }
 
-    /// Runs the handler of a stream, and counts its messages. The call then ends with the returned responses.
+    /// Runs the handler of a stream, and counts its messages. The call is counted as ended when the returned stream ends.
     pub(crate) fn stream(&mut self, requests: Messages, answer: impl FnOnce(Messages) -> Messages) -> Messages {
         let mut own = Self { counts: self.counts.clone(), since: self.since, is_running: std::mem::take(&mut self.is_running) };
         let counts = self.counts.clone();
@@ -142,7 +143,7 @@ impl Handling {
         counted.boxed()
     }
 
-    /// Counts the end of the call, unless a stream has taken it over.
+    /// Counts the end of the call, unless `stream` has passed that duty to the response stream.
     pub(crate) fn end(&mut self, error: Option<&Status>) {
         self.finish(error.map_or(Code::Ok, Status::code));
     }
@@ -187,7 +188,7 @@ impl Page {
         self.sample(name, "", value);
     }
 
-    /// Writes a series whose information is in its label.
+    /// Writes an info metric: a gauge with the value 1, whose label carries the information.
     fn info(&mut self, name: &str, help: &str, label: &str) {
         self.describe(name, "gauge", help);
         self.sample(name, label, 1);

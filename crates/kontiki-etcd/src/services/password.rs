@@ -10,7 +10,7 @@ use tonic::Status;
 const COST: u32 = 10;
 /// The bcrypt costs that are accepted in hashes from clients. Each increment doubles the time of a login.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=14;
-/// bcrypt ignores all of a password after this many bytes.
+/// bcrypt uses only this many bytes of a password, and ignores the rest.
 const BYTES_MAX: usize = 72;
 
 fn is_usable(hash: &str) -> bool {

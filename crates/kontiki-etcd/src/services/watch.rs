@@ -332,8 +332,8 @@ async fn history(call: &Call, asked: History) -> Result<Result<(Revision, Vec<It
     }
 }
 
-/// Queues the encoded events as one response based on `head`. With `may_fragment`, a response that is too large is split into
-/// fragments.
+/// Queues the encoded events as one response, whose other fields come from `head`. With `may_fragment`, a response that is too
+/// large is split into fragments.
 fn responses(mut head: WatchResponse, mut fields: &[&Bytes], may_fragment: bool, ready: &mut VecDeque<Bytes>) {
     while !fields.is_empty() {
         let (mut count, mut bytes) = (0, 0);

@@ -14,9 +14,10 @@ pub(crate) struct Figures {
     led_term: AtomicU64,
     /// The number of terms in which a leader was seen.
     pub(crate) leader_changes: AtomicU64,
-    /// The changes that this node is waiting for.
+    /// The number of writes that this node is waiting for.
     pub(crate) pending: AtomicU64,
-    /// The changes that ended without a decision, because they timed out, were cancelled or found the cluster overloaded.
+    /// The number of writes that ended without a decision, because they timed out, were cancelled or found the cluster
+    /// overloaded.
     pub(crate) failed: AtomicU64,
 }
 
@@ -33,7 +34,7 @@ impl Figures {
         self.status.lock().clone_from(status);
     }
 
-    /// If the call is a change, counts it as pending until the result is dropped.
+    /// If the call is a write, counts it as pending until the returned guard is dropped.
     pub(super) fn propose(&self, call: &Call) -> Option<Proposal<'_>> {
         matches!(call, Call::Change(_)).then(|| {
             self.pending.fetch_add(1, Relaxed);
@@ -42,7 +43,7 @@ impl Figures {
     }
 }
 
-/// A change that is under way.
+/// A guard for a write that is in progress.
 pub(super) struct Proposal<'a> {
     figures: &'a Figures,
     is_decided: bool,

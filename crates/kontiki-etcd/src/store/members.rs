@@ -64,8 +64,8 @@ impl Store {
         all
     }
 
-    /// Returns whether a node has no voting replica of the namespace. Such a node is shown to clients as a learner, because they
-    /// compute from the number of voting members how many failures the cluster survives.
+    /// Returns whether a node has no voting replica of the namespace. Such a node is shown to clients as a learner, because
+    /// clients use the number of voting members to compute how many failures the cluster survives.
     pub(crate) fn lacks_vote(&self, node: NodeId) -> bool {
         let (map, keys) = (self.host.map(), KeyRange::namespace(self.client.namespace_id()));
         map.lookup(&keys.start).is_some_and(|partition| partition.replica_on(node).is_none_or(|replica| !replica.votes()))

@@ -85,7 +85,7 @@ impl Store {
         loop {
             let before = self.compacted();
             sleep(every).await;
-            // Another node or a client has compacted in this interval.
+            // Skip this round if another node or a client has compacted the history during the interval.
             if age.is_zero() && self.compacted() > before {
                 continue;
             }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 const SAMPLES_MAX: usize = 512;
 /// The minimum number of samples for a window to be meaningful.
 const SAMPLES_MIN: usize = 16;
-/// The length to which sampled keys are truncated. Keys that differ only after it count as equal.
+/// The length to which sampled keys are truncated. Keys that differ only beyond this length count as equal.
 const KEY_BYTES_MAX: usize = 1024;
 
 /// The lowest and highest key of one request. Requests are sampled in proportion to their cost, so each sample represents
@@ -51,7 +51,7 @@ pub(super) struct SplitKeyFinder {
     /// A uniform reservoir sample of this window's requests (Vitter's algorithm R).
     samples: Vec<Sample>,
     seen: u64,
-    /// The best split key of the previous window, or its median key.
+    /// The best split key of the previous window, or the window's median key if it had no good split key.
     before: Option<Finding>,
     finding: Option<Finding>,
 }

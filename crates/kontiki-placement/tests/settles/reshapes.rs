@@ -120,7 +120,7 @@ impl World {
                     made.insert(at.clone());
                 }
                 Step::Merge { left, right } => {
-                    // The model gives the id of an absorbed partition to a later child.
+                    // Forget the absorbed partition's id, because the model may reuse it for the child of a later split.
                     merged.remove(&right.partition);
                     merged.insert(left.partition);
                     removed.extend(self.view.map.get(right.partition).map(|gone| gone.range.start.clone()))

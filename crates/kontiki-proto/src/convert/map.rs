@@ -87,7 +87,7 @@ pub fn store_id(text: &str) -> Result<Option<StoreId>, Reject> {
     Ok(Some(StoreId(id)))
 }
 
-/// Formats a store id. `None` gives empty text.
+/// Formats a store id. Returns an empty string for `None`.
 pub fn store_id_text(id: Option<StoreId>) -> String {
     id.map(|id| id.to_string()).unwrap_or_default()
 }

@@ -94,7 +94,7 @@ fn condition(space: Space, at: usize, condition: v1::Condition) -> Result<Condit
     match test {
         Test::Exists(true) => Ok(Condition::Exists { key }),
         Test::Absent(true) => Ok(Condition::Absent { key }),
-        // `exists: false` could be read as "absent"; refusing it is better than guessing.
+        // `exists: false` could be read as "absent"; reject it rather than guess what the caller meant.
         Test::Exists(false) => Err(Reject::invalid(format!("condition {at} has `exists: false`; say `absent: true`"))),
         Test::Absent(false) => Err(Reject::invalid(format!("condition {at} has `absent: false`; say `exists: true`"))),
         Test::VersionIs(version) => Ok(Condition::VersionIs { key, version: Version(version) }),

@@ -156,8 +156,8 @@ pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
     })
 }
 
-/// Decodes a detail that is a `Reject`. Returns `Ok(None)` if it is incomplete, and gives the detail back as `Err` if it is
-/// another kind.
+/// Decodes a detail that is a `Reject`. Returns `Ok(None)` if it is incomplete, and returns the detail itself as `Err` if it is
+/// of another kind.
 fn decode_reject(detail: Detail) -> Result<Option<Reject>, Detail> {
     let of = |wire: Option<v1::Session>| -> Option<SessionId> { session(wire).ok() };
     Ok(Some(match detail {

@@ -60,7 +60,8 @@ impl Acknowledged {
         }
     }
 
-    /// Of the followers that have the entry at `index`, returns the one whose acknowledgement came last, and when it came.
+    /// Of the followers that have the entry at `index`, returns the one that acknowledged last, and the time of that
+    /// acknowledgement.
     pub(crate) fn last_to_match(&self, index: u64) -> Option<(NodeId, Instant)> {
         let followers = self.followers.lock();
         let holders = followers.values().filter(|follower| follower.matched >= Some(index));

@@ -21,7 +21,7 @@ use crate::log::exec::Exec as _;
 /// A `Machine` that its replica has lent to another thread.
 pub(super) struct Lent {
     pub(super) machine: Box<Machine>,
-    /// A stopping replica waits for this watch channel to close, which happens when the machine is dropped.
+    /// A stopping replica waits for this watch channel to close, which happens when the state machine is dropped.
     pub(super) _applied: watch::Sender<u64>,
 }
 
@@ -75,7 +75,7 @@ impl Applier {
         2048 * self.disk.keys_per_survey_step()
     }
 
-    /// Applies entries and sends the machine back. If the engine stalls the batch's write, the blocking thread waits and
+    /// Applies entries and sends the state machine back. If the engine stalls the batch's write, the blocking thread waits and
     /// completes it. The exception is a batch that [needs exclusive access](Held::is_exclusive), which the caller must complete.
     pub(super) fn apply(self: &Arc<Self>, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<(Lent, Outcome)> {
         let bytes: usize = entries.iter().filter_map(|entry| entry.command.as_ref()).map(Bytes::len).sum();
@@ -109,7 +109,7 @@ impl Applier {
         outcome
     }
 
-    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, and sends the machine and the pre-scan back.
+    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, and sends the state machine and the pre-scan back.
     pub(super) fn survey(&self, mut lent: Lent, mut survey: Survey) -> oneshot::Receiver<(Lent, Survey)> {
         let (done, outcome) = oneshot::channel();
         self.spawn(move |disk| {

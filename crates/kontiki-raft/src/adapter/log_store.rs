@@ -48,7 +48,7 @@ struct State {
     /// Contiguous entries that end at `last`. The cache may start later than the log does.
     cache: VecDeque<Cached>,
     cache_bytes: usize,
-    /// The first error of a read that openraft made. openraft stops the replica after it.
+    /// The first error that a log read returned to openraft. openraft stops the replica after such an error.
     failed_read: Option<Fault>,
 }
 

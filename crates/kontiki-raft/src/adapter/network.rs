@@ -36,7 +36,8 @@ pub(crate) struct Factory {
     snapshots: SnapshotSending,
     log: GroupLog,
     links: Arc<Links>,
-    /// The Raft core owns the factory, so this is dropped when the replica stops.
+    /// Lets connections detect that the replica has stopped. The Raft core owns the factory, so this `Arc` is dropped at that
+    /// point.
     running: Arc<()>,
 }
 

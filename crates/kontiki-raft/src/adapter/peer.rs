@@ -55,7 +55,7 @@ impl Peer {
     }
 
     /// Accepts a reply only if it comes from the addressed replica and matches what this node knows about the peer. If the peer
-    /// refused the request, records that too.
+    /// refused the request, also records the refusal.
     pub(crate) fn checked(&self, answer: Result<Envelope, TransportError>) -> Result<Envelope, TransportError> {
         let checked = self.from.identity.checked(self.to_node, self.address(), answer);
         checked.inspect_err(|error| tracing::debug!(to = %self.to_node, partition = %self.from.partition, %error, "no answer"))

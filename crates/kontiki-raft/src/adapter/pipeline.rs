@@ -176,9 +176,9 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
         Poll::Ready(Some(answer))
     }
 
-    /// Fails if the follower is unresponsive and the entries in flight to it are scheduled for purging. Otherwise it would block
-    /// the purge: the connection stays healthy if only the follower's disk hangs, and openraft never purges entries that are in
-    /// flight. A missing reply alone is not an error, because the link may be slow.
+    /// Fails if the follower is unresponsive and the entries in flight to it are scheduled for purging. Otherwise this pipeline
+    /// would block the purge: the connection stays healthy if only the follower's disk hangs, and openraft never purges entries
+    /// that are in flight. A missing reply alone is not an error, because the link may be slow.
     fn poll_given_up(&mut self, context: &mut Context<'_>) -> Poll<TransportError> {
         loop {
             ready!(self.next_check.poll_unpin(context));

@@ -1,5 +1,5 @@
-//! The sending side of a snapshot transfer. openraft calls it once per attempt and retries with a pause until it succeeds.
-//! Chunks that were acknowledged in an earlier attempt are not sent again.
+//! The sending side of a snapshot transfer. openraft calls the sender once per attempt, and retries with a pause until the
+//! transfer succeeds. Chunks that were acknowledged in an earlier attempt are not sent again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,8 @@ use crate::snapshot::{WINDOW_CHUNKS, count, while_progressing};
 /// The timeout for opening the stream, including the connection.
 const SETUP: Duration = Duration::from_secs(1);
 
-/// Sends a point-in-time view of the storage engine to a replica as a snapshot. Returns that replica's vote once it has installed
-/// the snapshot, or has refused it because it knows of a newer leader.
+/// Sends an engine snapshot to a replica as a Raft snapshot. Returns that replica's vote once it has installed the snapshot, or
+/// has refused it because it knows of a newer leader.
 pub(crate) async fn send(
     peer: &Peer,
     vote: Vote,
@@ -120,7 +120,7 @@ impl Attempt<'_> {
         self.send(&mut channel, &Up::Finish { totals: end.before }, Vec::new()).await?;
         loop {
             match self.answer(&mut channel).await? {
-                // Keep the snapshot's view from expiring. It protects the log entries after the snapshot, which the receiver
+                // Keep the engine snapshot from expiring. It protects the log entries after the snapshot, which the receiver
                 // needs as soon as the installation completes.
                 Down::Installing => outgoing.touch(&self.pin),
                 Down::Ack { .. } => {}

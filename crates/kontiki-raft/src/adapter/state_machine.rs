@@ -32,7 +32,7 @@ type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotDat
 pub(crate) enum SnapshotData {
     /// No data: only the log position of the snapshot was requested.
     Nothing,
-    /// A point-in-time view of this replica, to be sent.
+    /// An engine snapshot of this replica, to be sent.
     View(Arc<Pin>),
     /// The state of another replica, received, verified and ready to install.
     Staged(Received),
@@ -75,7 +75,7 @@ pub(crate) enum Reshaped {
 
 /// One replica's state machine, as openraft drives it.
 pub(crate) struct StateMachine {
-    /// `None` only while the machine is lent to another thread.
+    /// `None` only while the state machine is lent to another thread.
     machine: Option<Box<Machine>>,
     partition: PartitionId,
     engine: Arc<dyn Engine>,
@@ -89,14 +89,14 @@ pub(crate) struct StateMachine {
     check_view: Arc<CheckView>,
     /// Held while replicas of this node are created, replaced or removed.
     replicas: Arc<tokio::sync::Mutex<()>>,
-    /// Identifies the current start of this node. It is part of each snapshot transfer id.
+    /// Identifies the current start (incarnation) of this node. It is part of each snapshot transfer id.
     start: u64,
     effects: EffectSink,
     reshaped: mpsc::UnboundedSender<Reshaped>,
     /// The log position of the last snapshot. `None` until openraft first builds or installs a snapshot, because until then
     /// openraft expects that no snapshot exists.
     snapshot_at: Option<Option<LogId>>,
-    /// The stored commit point. openraft applies the entries up to it while the replica is being opened.
+    /// The stored commit index. openraft applies the entries up to it while the replica is being opened.
     replayed_to: Option<LogId>,
 }
 
@@ -241,7 +241,7 @@ impl StateMachine {
         .await
     }
 
-    /// Runs `work` with the machine on a blocking thread.
+    /// Runs `work` with the state machine on a blocking thread.
     async fn lend<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut Machine) -> Result<T, Fault> + Send + 'static,
@@ -262,8 +262,8 @@ impl StateMachine {
         Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition))
     }
 
-    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, between two applies. Returns `None` if the machine
-    /// was lent to another thread and never came back.
+    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, between two applies. Returns `None` if the state
+    /// machine was lent to another thread and never came back.
     pub(crate) async fn survey(&mut self, survey: Survey) -> Option<Survey> {
         let lent = self.take().ok()?;
         let (lent, survey) = self.applier.survey(lent, survey).await.ok()?;
@@ -334,8 +334,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Takes a point-in-time view of the engine when a replica check begins, and releases it when the check ends. This happens
-    /// before the applied index is published, because readers of the view wait for that index.
+    /// Takes an engine snapshot when a replica check begins, and releases it when the check ends. This happens before the applied
+    /// index is published, because readers of that snapshot wait for that index.
     async fn follow_check(&mut self, effects: &[Effect]) -> Result<(), Fault> {
         if effects.contains(&Effect::CheckBegun) {
             let (engine, begun) = (self.engine.clone(), self.machine()?.applied_index());
@@ -366,7 +366,7 @@ impl StateMachine {
     }
 }
 
-/// Returns a machine's applied log position and the membership in effect there.
+/// Returns a state machine's applied log position and the membership in effect there.
 pub(crate) fn applied_state(machine: &Machine) -> Result<AppliedState, Fault> {
     let position = machine.position().map(|bytes| codec::decode_log_id(bytes, "the applied position")).transpose()?;
     let membership = machine.membership().map(codec::decode_stored_membership).transpose()?;
@@ -418,7 +418,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if self.snapshot_at.is_none() {
             return Ok(None);
         }
-        // An interrupted snapshot transfer resumes with the point-in-time view that it started with.
+        // An interrupted snapshot transfer resumes with the engine snapshot that it started with.
         let epoch = self.machine()?.descriptor().epoch;
         if let Some(pin) = self.outgoing.held(self.log.purged_index(), epoch) {
             let meta = SnapshotMeta { last_log_id: Some(pin.last), last_membership: pin.membership.clone() };

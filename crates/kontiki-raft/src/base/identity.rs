@@ -197,7 +197,7 @@ impl Identity {
     }
 
     /// Accepts a reply only if it comes from the addressed node and replica, and matches what this node knows about them. If the
-    /// peer refused the request, records that too.
+    /// peer refused the request, also records the refusal.
     pub(crate) fn checked(
         &self,
         asked: NodeId,

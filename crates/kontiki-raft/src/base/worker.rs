@@ -66,8 +66,8 @@ impl Worker {
     pub(crate) fn start(tick: Duration) -> Self {
         let ticks = Ticks { first: Instant::now(), every: tick };
         let (spawned, arriving) = mpsc::unbounded_channel();
-        // Tokio's cooperative budget is disabled, because it would wake all of the worker's tasks once some of them had used up
-        // its 128 operations. A worker iteration has its own limits.
+        // Tokio's cooperative budget is disabled, because all of the worker's tasks would be woken once some of them had used up
+        // the budget's 128 operations. A worker iteration has its own limits.
         tokio::spawn(WORKER.scope((spawned.downgrade(), ticks), unconstrained(run(arriving))));
         Self { spawned, ticks }
     }

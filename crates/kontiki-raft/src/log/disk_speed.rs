@@ -10,8 +10,8 @@ use tokio::time::Duration;
 /// The median is taken over this many fsyncs.
 const REMEMBERED: usize = 16;
 
-/// Idle disks are probed frequently only while some disk's latency exceeds this, in us. Below it, no node is considered
-/// slow.
+/// Idle disks are probed frequently only while some disk's latency exceeds this threshold, in us. Below the threshold, no node is
+/// considered slow.
 const PROBE_ABOVE_US: u64 = 10_000;
 
 /// The upper bound of the histogram's first bucket, in us. Each further bucket doubles the bound, up to 8 s. The last bucket is

@@ -209,7 +209,7 @@ impl DiskWatch {
         self.refuses_appends.store(refuses, Ordering::Relaxed);
     }
 
-    /// If appends are currently refused, returns the disk hang that causes this.
+    /// If appends are currently refused, returns the disk hang that causes the refusal.
     pub(crate) fn refusal_of_appends(&self) -> Option<DiskHang> {
         self.refuses_appends.load(Ordering::Relaxed).then(|| self.hang())?
     }

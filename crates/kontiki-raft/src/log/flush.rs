@@ -70,8 +70,8 @@ impl FlushBarrier {
 /// A replica's applied log position and the membership in effect there.
 pub(crate) type AppliedState = (Option<LogId>, StoredMembership);
 
-/// How far a replica has applied its log, and the fault that stopped it, if any. The state machine writes this. Log
-/// trimming and reopening read it.
+/// How far a replica has applied its log, and the fault that stopped it, if any. The state machine updates this record. The code
+/// that trims the log or reopens replicas reads it.
 pub(crate) struct ReplicaProgress {
     applied: Mutex<AppliedState>,
     durable: Mutex<AppliedState>,

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::log::exec::Exec;
 
-/// A read that takes longer has probably waited for a device.
+/// A read that takes longer than this has probably waited for a device.
 const QUICK_WITHIN: Duration = Duration::from_micros(80);
 /// While reads are quick, this many may be queued per thread before another thread is started. A queue that seems stuck gets
 /// another thread regardless (`FIRST_WAIT`).
@@ -50,7 +50,7 @@ pub(crate) enum ReadKind {
 pub(super) struct ReadQueue {
     exec: Arc<dyn Exec>,
     /// The node's runtime, which starts the threads. An embedding application may call from another runtime, and other callers'
-    /// reads must not depend on that one.
+    /// reads must not depend on the application's runtime.
     runtime: Handle,
     /// Tracks how long each thread has been busy with one read.
     work: Arc<CallAges>,

@@ -196,10 +196,10 @@ impl Group {
         Ok(reply)
     }
 
-    /// Checks whether an empty replica may replay the log from the group's first entry. It may only if it is a founding member
-    /// and the partition's range epoch is still the initial one. Any other replica was created under a newer descriptor, and must
-    /// not replay commands that ran under older ones. After a refusal, a leader that still has its whole log soon trims it
-    /// (`upkeep/compaction.rs`) and sends a snapshot instead.
+    /// Checks whether an empty replica may replay the log from the group's first entry. That is allowed only if the replica is a
+    /// founding member and the partition's range epoch is still the initial one. Any other replica was created under a newer
+    /// descriptor, and must not replay commands that ran under older ones. After a refusal, a leader that still has its whole log
+    /// soon trims it (`upkeep/compaction.rs`) and sends a snapshot instead.
     fn check_may_replay(&self, request: &AppendRequest) -> Result<(), TransportError> {
         let first = request.entries.first().filter(|first| first.log_id.index == 0).map(|first| &first.payload);
         if let Some(EntryPayload::Membership(founders)) = first

@@ -375,7 +375,7 @@ impl Groups {
         &self.snapshots
     }
 
-    /// Bytes that the engine has yet to compact.
+    /// Returns the number of bytes that the engine has yet to compact.
     pub fn compaction_debt_bytes(&self) -> u64 {
         self.engine_stats().compaction_debt_bytes
     }

@@ -34,8 +34,8 @@ type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotDat
 /// How often the sender is notified that the installation is still in progress. This is a quarter of the shortest timeout
 /// that a sender can have, so one or two messages may be late.
 const INSTALLING_EVERY: Duration = Duration::from_millis(PROGRESS_TIMEOUT_MS_MIN / 4);
-/// The time limit for installing a snapshot. A hung disk here must not make the sender keep its point-in-time view and its
-/// transfer slot indefinitely.
+/// The time limit for installing a snapshot. A hung disk here must not make the sender keep its engine snapshot and its transfer
+/// slot indefinitely.
 const INSTALLING_WITHIN: Duration = Duration::from_secs(600);
 
 impl Groups {
@@ -177,7 +177,8 @@ impl Session {
         }
         let metrics = self.group.raft().metrics();
         let committed = metrics.borrow_watched().local_committed;
-        // Two different histories were committed. openraft would panic on this.
+        // A snapshot with a newer log id but no higher index than the local commit means that two different histories were
+        // committed. openraft would panic on such a snapshot.
         let contradicts = committed.filter(|committed| last > committed && last.index <= committed.index);
         contradicts.map(|committed| format!("it ends at {last}, and {committed} is committed here"))
     }

@@ -23,9 +23,9 @@ impl Group {
         reply
     }
 
-    /// Returns a vote rejection if this replica knows that its leader is alive but openraft does not. That happens while
-    /// the replica is quiescent, or after it has presumed the leader dead. A quiescent leader also wakes, so that the
-    /// candidate gets its heartbeats.
+    /// Returns a vote rejection if this replica knows that its leader is alive but openraft does not. openraft lacks that
+    /// knowledge while the replica is quiescent, and after the replica has presumed the leader dead. A quiescent leader also
+    /// wakes, so that the candidate gets its heartbeats.
     pub(crate) fn refuses_to_elect(&self, options: &RaftOptions) -> Option<VoteReply> {
         let lives = if !self.quiescence().is_quiescent() {
             self.lease().holds(options.lease())

@@ -38,7 +38,8 @@ const TARGET_TIMEOUT: Duration = Duration::from_millis(500);
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long writes stay paused while waiting for the target to get the last entry, which a majority already has.
 const LAST_ENTRY_TIMEOUT: Duration = Duration::from_millis(60);
-/// How long to wait for the new leader. By then the other replicas will have held a normal election.
+/// How long to wait for the new leader. If the transfer fails, this is long enough for the other replicas to hold a normal
+/// election.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Group {
@@ -108,7 +109,7 @@ impl Group {
     }
 
     /// Waits for a voter that is nearly caught up. One round of proposals may have many entries, so a voter that lacks many
-    /// entries also qualifies if it lags behind the commit index by less time than `LAST_ENTRY_TIMEOUT`.
+    /// entries also qualifies if it trails the commit index by a time shorter than `LAST_ENTRY_TIMEOUT`.
     async fn close_target(&self, choice: (&impl Fn(NodeId) -> bool, usize), asked: Instant) -> Result<(u64, u64), CallError> {
         let committed = |now: &RaftMetrics<TypeConfig>| length(now.cluster_committed.map(|id| id.index));
         loop {

@@ -11,7 +11,7 @@ use tokio::time::{Duration, Instant};
 pub(crate) struct Lease {
     /// Whether this replica has ever revoked a leader's lease. Most replicas never do.
     was_ended: AtomicBool,
-    /// When the last message from the leader arrived after the revocation.
+    /// The arrival time of the leader's most recent message, if one has arrived since its lease was revoked.
     heard: Mutex<Option<Instant>>,
 }
 

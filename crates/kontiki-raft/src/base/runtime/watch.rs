@@ -18,7 +18,7 @@ pub(crate) struct Watched;
 
 struct Shared<T> {
     value: RwLock<T>,
-    /// Incremented while the value's write lock is held.
+    /// Counts the updates. It is incremented while the value's write lock is held.
     version: AtomicU64,
     senders: AtomicUsize,
     receivers: AtomicUsize,

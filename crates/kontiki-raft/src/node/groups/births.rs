@@ -44,7 +44,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The state that a node uses to start the replicas that splits create.
 pub(super) struct Births {
-    /// Reports applied splits and merges. The channel can be unbounded, because each message corresponds to a partition.
+    /// Reports applied splits and merges. The channel can be unbounded, because the number of partitions limits the number of
+    /// pending messages.
     pub(super) reshaped_sender: mpsc::UnboundedSender<Reshaped>,
     reshaped_receiver: Mutex<Option<mpsc::UnboundedReceiver<Reshaped>>>,
     /// Notified whenever a replica has been opened.
@@ -112,7 +113,7 @@ impl Groups {
 
     /// Returns whether the first election after a split takes the shortcuts described in the module documentation. If the first
     /// replica starts late, its campaign could disrupt an elected leader. That is prevented only if the other replicas vote in
-    /// its term before they campaign themselves, which older releases do not do.
+    /// the term of that campaign before they campaign themselves, which older releases do not do.
     fn has_quick_elections(&self) -> bool {
         self.config.level.allows(Level::FEW_PARTITIONS)
     }

@@ -1,5 +1,5 @@
-//! Recovers from damage to the engine's files. All replicas of a node share these files, and a damaged one cannot be removed
-//! alone. So the node gives up all its replicas, and then continues with an empty engine.
+//! Recovers from damage to the engine's files. All replicas of a node share these files, and a damaged file cannot be removed on
+//! its own. So the node gives up all its replicas, and then continues with an empty engine.
 //!
 //! ```text
 //!   a checksum fails ──► rebuilding: every replica reports the damage to checks, and no replica is created

@@ -108,8 +108,8 @@ impl Groups {
         Ok(open)
     }
 
-    /// Stops replicas and releases what they hold in the engine: their state, the views of outgoing snapshots, and partly
-    /// received snapshots.
+    /// Stops replicas and releases what they hold in the engine: their state, the engine snapshots that they are sending, and
+    /// partly received snapshots.
     pub(super) async fn end(&self, groups: Vec<Group>) -> Result<(), Fault> {
         join_all(groups.iter().map(Group::shutdown)).await;
         for group in groups {

@@ -148,8 +148,8 @@ impl Groups {
         self.forget(partition).await
     }
 
-    /// Returns whether a replica of the partition was removed from this node. If so, a new one is never created automatically,
-    /// only on an explicit request.
+    /// Returns whether a replica of the partition was removed from this node. If so, a new replica is never created
+    /// automatically, only on an explicit request.
     pub fn was_removed(&self, partition: PartitionId) -> Result<bool, Fault> {
         Ok(Machine::tombstone(self.engine().as_ref(), partition)?.is_some())
     }

@@ -1,6 +1,6 @@
 //! A replica's part in a [replica check](kontiki_types::check), which compares the data of a partition's replicas. The leader
-//! proposes one log entry to begin the check and one to end it. Each replica takes a point-in-time view of its data when it
-//! applies the first entry.
+//! proposes one log entry to begin the check and one to end it. Each replica takes an engine snapshot of its data when it applies
+//! the first entry.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use kontiki_types::{CallError, Command, Epoch, Fault, Reply};
 use super::{Group, unexpected};
 
 impl Group {
-    /// Makes every replica take a view of its state at one log entry. Returns the partition's `CheckState` as of that entry.
+    /// Makes every replica take an engine snapshot at the same log entry. Returns the partition's `CheckState` as of that entry.
     pub async fn begin_check(&self) -> Result<CheckState, CallError> {
         self.leads().await?;
         let begun = match self.propose_check(CheckCommand::Begin).await? {
@@ -36,7 +36,7 @@ impl Group {
         }
     }
 
-    /// Waits until this replica has applied the entry `begun`, and returns the view that it has taken there.
+    /// Waits until this replica has applied the entry `begun`, and returns the engine snapshot that it took at that entry.
     pub async fn check_view(&self, begun: u64) -> Result<Arc<dyn View>, CallError> {
         let is_applied = self.applied().wait_for(|next| *next > begun).await.is_ok();
         match self.inner.check_view.upgrade().filter(|_| is_applied) {

@@ -29,7 +29,8 @@ impl Group {
         self.inner.lease_clock.tick(|| self.lease_clock_input()).map(|timestamp| timestamp.ms)
     }
 
-    /// Returns how much of the time since the last call the lease clock was paused while this replica was the leader.
+    /// Returns how long the lease clock has been paused since the last call, counting only the time while this replica was the
+    /// leader.
     pub fn take_time_stood(&self) -> Duration {
         self.inner.lease_clock.take_paused()
     }
@@ -97,7 +98,7 @@ impl Group {
             table.has_deadlines() && Duration::from_millis(now_ms.saturating_sub(table.led_ms())) > TOLERANCE
         };
         if is_due {
-            // A failure only makes leases last longer, and must not stop the transfer.
+            // Ignore a failure. It only makes leases last longer, and must not stop the leadership transfer.
             let _ = timeout(RECORD_TIMEOUT, Box::pin(self.end_step(self.descriptor().epoch, EndStep::Time))).await;
         }
     }

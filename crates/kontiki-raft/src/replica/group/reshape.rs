@@ -86,7 +86,7 @@ impl Group {
     }
 
     async fn reshape(&self, command: Reshape) -> Result<Reply, CallError> {
-        // The first poll queues both commands, in this order.
+        // The first poll queues the command that starts recording session evictions, and then the split or merge.
         let ((), reply) = tokio::join!(biased; self.track_evictions(), self.propose(Command::Reshape(Box::new(command))));
         match reply {
             Ok(rejected @ Reply::Rejected(_)) => Err(unexpected(rejected)),

@@ -83,7 +83,7 @@ impl Group {
             TxnStep::Commit(commit) | TxnStep::CommitBranches { commit, .. } | TxnStep::CommitPage(commit) => {
                 self.check_not_far_ahead(commit.vote.version)?
             }
-            // These release locks, and are never refused.
+            // These steps release locks, and are never refused.
             TxnStep::Abort { .. } | TxnStep::Resolve { .. } | TxnStep::Forget { .. } => {}
         }
         self.propose_step(Step::Txn(epoch, Box::new(step)), Version::ZERO, wait, patience).await
