@@ -165,7 +165,7 @@ impl Wires {
         }
     }
 
-    /// Simulates connecting to a node, before anything is sent.
+    /// Simulates the connection setup that precedes sending to a node.
     fn dial(&self, to: NodeId) -> Result<(), TransportError> {
         let mut inner = self.inner.lock();
         *inner.dialled.entry(to).or_default() += 1;

@@ -11,8 +11,8 @@ type Granting = Shared<BoxFuture<'static, Result<Seen<WriteReply>, Error>>>;
 /// A guard that revokes its lease on drop.
 pub(crate) struct LeaseGuard {
     pub(crate) lease: Lease,
-    /// The write that grants the lease, while it is in progress. Revocation waits for it: if the revocation arrived first, the
-    /// write's keys would remain for a TTL.
+    /// The write that grants the lease, while it is in progress. Revocation waits for this write: if the revocation arrived
+    /// first, the write's keys would remain for a TTL.
     granting: Option<Granting>,
     is_over: bool,
 }

@@ -28,8 +28,8 @@ pub struct Live<T> {
 }
 
 impl<T: Clone + PartialEq + Send + Sync + 'static> Live<T> {
-    /// Reads the rows and starts watching them. `derive` computes the value from the rows and the previous value. An error
-    /// from its first call is returned. After a later error, the previous value is kept.
+    /// Reads the rows and starts watching them. `derive` computes the value from the rows and the previous value. If the first
+    /// call of `derive` fails, its error is returned. If a later call fails, the previous value is kept.
     pub(crate) async fn begin(
         client: &Client,
         keys: WatchOptions,

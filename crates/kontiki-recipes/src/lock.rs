@@ -52,7 +52,7 @@ impl Lock {
         Self(WaitQueue { delay, ..self.0 })
     }
 
-    /// Waits until the lock is acquired. Dropping the future leaves the wait queue.
+    /// Waits until the lock is acquired. Dropping the future removes this waiter from the wait queue.
     ///
     /// Joining the queue can fail like any write. After that, the wait survives outages of the store. It fails with
     /// `ErrorKind::LeaseEnded` if this waiter's lease expires because it was not renewed for a TTL.

@@ -88,7 +88,7 @@ impl Queue {
     /// Adds a job after all existing jobs with the same order key, and returns its number. The order key may be at most
     /// 1024 bytes long, and the body at most 1020 KiB.
     ///
-    /// It can fail like any write. After `ErrorKind::Ambiguous`, the job may have been added.
+    /// The call can fail like any write. After `ErrorKind::Ambiguous`, the job may have been added.
     pub async fn push(&self, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<u128, Error> {
         let lane = lane_of(order_key.as_ref());
         let written = self.client.write(self.pushing(order_key, body)?).await?;

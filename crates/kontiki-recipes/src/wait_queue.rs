@@ -24,7 +24,8 @@ use crate::calls::{RETRY_AFTER, home};
 use crate::lease_guard::LeaseGuard;
 use crate::mirror::{Mirror, next_update};
 
-/// The default TTL. Leases are renewed every third of the TTL, which is longer than a Raft election takes.
+/// The default TTL. Leases are renewed at intervals of a third of the TTL, and one such interval is longer than a Raft election
+/// takes.
 const TTL: Duration = Duration::from_secs(10);
 /// How long to wait for an entry to be removed before returning an error. After that, the removal continues in the
 /// background.
@@ -55,7 +56,7 @@ impl WaitQueue {
     /// Appends an entry to the queue, with a single write.
     pub(crate) async fn join(&self, value: Bytes) -> Result<Candidate, Error> {
         let prefix = self.prefix()?;
-        // Validated here, because the store sees only the sum of TTL and delay.
+        // Validate the TTL here, because the store sees only the sum of TTL and delay.
         kontiki_types::limits::check_ttl(u64::try_from(self.ttl.as_millis()).unwrap_or(u64::MAX))?;
         let lease = self.client.new_delayed_lease(prefix.clone(), self.ttl, self.delay);
         let append = WriteBatch::new().append_with(&lease, &prefix, value);

@@ -66,7 +66,8 @@ pub(crate) struct Local {
     this: ThisNode,
     /// The caller on whose behalf all calls are made.
     origin: Origin,
-    /// Whether this endpoint serves linearizable reads as a follower (`local/follower.rs`). If so, it gets no other calls.
+    /// Whether this endpoint serves linearizable reads as a follower (`local/follower.rs`). If so, the endpoint receives no other
+    /// calls.
     on_follower: bool,
 }
 
@@ -148,11 +149,12 @@ impl Local {
         Ok(reply)
     }
 
-    /// Runs a call that takes an admission slot. Without a `share` of the budget for running in the caller's task, the call gets
-    /// its own task, so that it finishes and releases its slot even if the caller stops polling. `late` builds the error if that
-    /// task is cancelled.
+    /// Runs a call that occupies an admission slot. With a `share` of the budget for inline calls, the call runs in the caller's
+    /// task. Otherwise the call gets its own task, so that it finishes and releases its slot even if the caller stops polling.
+    /// `late` builds the error if that task is cancelled.
     ///
-    /// The future that `call` returns must hold the share until it ends. Wrapping that future here would copy kilobytes.
+    /// The future that `call` returns must hold the share until the future completes. This function does not wrap the future to
+    /// hold the share, because wrapping would copy kilobytes.
     fn admitted<T: Send + 'static>(
         &self,
         share: Option<InlineShare>,

@@ -43,7 +43,7 @@ pub(crate) struct TickInput {
     pub(crate) is_sealed: bool,
     /// The index of the next entry to apply, if the log contains that entry.
     pub(crate) awaited: Option<u64>,
-    /// Whether the node's disk hangs, so that it may refuse entries.
+    /// Whether the node's disk hangs, in which case the node may refuse entries.
     pub(crate) disk_hangs: bool,
 }
 
@@ -111,8 +111,8 @@ impl LeaseClock {
         Some(timestamp)
     }
 
-    /// On a follower that is in contact with its leader: returns the clock value as of the last tick, unless it is known to
-    /// agree with the leader's.
+    /// On a follower that is in contact with its leader: returns the clock value as of the last tick, unless this clock is known
+    /// to agree with the leader's.
     pub(crate) fn to_compare(&self, term: u64) -> Option<u64> {
         let state = self.state.lock();
         let follows = state.leads.is_none() && state.heard_at.is_some_and(|at| at.elapsed() <= self.pause_after);
@@ -170,7 +170,7 @@ impl LeaseClock {
         leads.map(|leader| LeaseTimestamp { leader, ms: state.value.as_millis() as u64 })
     }
 
-    /// Returns how much of the time since the last call the clock was paused while this replica was the leader.
+    /// Returns how long the clock has been paused since the last call, counting only the time while this replica was the leader.
     pub(crate) fn take_paused(&self) -> Duration {
         std::mem::take(&mut self.state.lock().paused)
     }

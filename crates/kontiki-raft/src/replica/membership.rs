@@ -16,7 +16,8 @@
 //!
 //! **Invariant:** at every position of the log, the descriptor lists every voter, because a node deletes a replica that is not
 //! listed. A membership takes effect when it is appended, and a descriptor only when it is applied, so neither can be checked
-//! against the other while one is in flight. Changes of both therefore take turns (`Group::in_turn`).
+//! against the other while one is in flight. Membership changes and descriptor changes therefore run one at a time
+//! (`Group::in_turn`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,7 +47,8 @@ pub struct MembershipSeen {
     conf: u64,
 }
 
-/// The group as a change finds it when it is its turn. All earlier changes have been applied, and no other is in flight.
+/// The group's state at the start of a membership or descriptor change. All earlier changes have been applied, and no other
+/// change is in flight.
 struct Turn {
     /// The change must be proposed as this leader. In any other term, another leader may have changed the group in between.
     leader: LeaderId,
@@ -92,7 +94,7 @@ impl GroupMembership {
 
     /// On the leader: returns how many entries a replica lacks. Returns `None` if the replica has not reported its progress yet
     /// or is unresponsive, or if this is not the leader. A replica that is waiting for its snapshot has reported no progress, so
-    /// it gives `None` however short the log is.
+    /// the result for it is `None` however short the log is.
     pub fn lag(&self, replica: ReplicaId) -> Option<u64> {
         self.next.get(&replica).filter(|_| self.answers.contains(&replica)).map(|next| self.last_next.saturating_sub(*next))
     }
@@ -231,9 +233,9 @@ impl Group {
         self.in_turn(change).await
     }
 
-    /// Runs a change of the membership or the descriptor after the previous one has finished. From then on, it continues in a
-    /// separate task even if the caller stops waiting. Otherwise it could be left half done, or never be proposed on a partition
-    /// that applies more slowly than its callers time out.
+    /// Runs a change of the membership or the descriptor after the previous one has finished. Once started, the change continues
+    /// in a separate task even if the caller stops waiting. Otherwise it could be left half done, or never be proposed on a
+    /// partition that takes longer than its callers' timeout to apply its pending entries.
     async fn in_turn<F>(&self, change: impl FnOnce(Group, Turn) -> F + Send + 'static) -> Result<(), CallError>
     where
         F: Future<Output = Result<(), CallError>> + Send + 'static,
@@ -272,8 +274,9 @@ impl Group {
     }
 }
 
-/// Refuses to cancel a change after its voters have changed: a joining replica votes, or, if none joins, a leaving one no longer
-/// does. A descriptor that is not newer passes, because the state machine rejects it.
+/// Refuses to cancel a membership change once the voters have changed. That is the case if a joining replica already votes or, in
+/// a pure removal, if a leaving replica has lost its vote. If `next` is not newer than `current`, this check passes, because the
+/// state machine rejects `next` anyway.
 fn check_not_too_late(current: &Descriptor, next: &Descriptor, membership: &StoredMembership) -> Result<(), Reject> {
     let is_removal = current.replicas.iter().all(|replica| replica.role != Role::Joining);
     for replica in current.replicas.iter().filter(|_| next.epoch > current.epoch) {

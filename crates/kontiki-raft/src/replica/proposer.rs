@@ -49,8 +49,8 @@ const SWEEP_EVERY: Duration = Duration::from_millis(50);
 /// immediately.
 const RETRY_AFTER_MS: u64 = 200;
 
-/// The reply to a proposed operation (`Step`). If a lock blocked the operation, it is returned with the reply, so that callers
-/// need not keep a copy for the retry.
+/// The reply to a proposed operation (`Step`). If a lock blocked the operation, the operation itself is returned with the reply,
+/// so that callers need not keep a copy for the retry.
 pub(crate) type Stepped = (StepReply, Option<Box<Step<Bytes>>>);
 
 type StepAnswer = oneshot::Sender<Result<Stepped, CallError>>;
@@ -181,8 +181,8 @@ impl Proposer {
         self.hurry.notify_one();
     }
 
-    /// Proposes one operation, such as a write or a transaction step, and waits for its reply. It may be applied even if the
-    /// caller stops waiting. Returns `Overloaded` if it cannot be proposed within `patience`.
+    /// Proposes one operation, such as a write or a transaction step, and waits for its reply. The operation may be applied even
+    /// if the caller stops waiting. Returns `Overloaded` if it cannot be proposed within `patience`.
     pub(crate) async fn step(
         &self,
         step: Step<Bytes>,
@@ -222,7 +222,8 @@ impl Proposer {
             .unwrap_or_else(|_| Err(CallError::ambiguous("the replica stopped while the write was under way")))
     }
 
-    /// Proposes an internal command and waits for its reply. With `only_as`, it is refused unless that leader still leads.
+    /// Proposes an internal command and waits for its reply. If `only_as` is given, the command is refused unless this replica
+    /// still leads under that leader id.
     pub(crate) async fn command(&self, command: Command<Bytes>, only_as: Option<LeaderId>) -> Result<Reply, CallError> {
         self.level.check(command.level())?;
         let ((answer, reply), since) = (oneshot::channel(), Instant::now());

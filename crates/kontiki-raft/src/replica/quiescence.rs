@@ -28,7 +28,8 @@ use crate::adapter::raft::Raft;
 use crate::base::options::RaftOptions;
 use crate::base::type_config::LogId;
 
-/// How long a waking leader waits for a majority. Without one, its writes are refused with that reason.
+/// How long a leader that wakes from quiescence waits for a majority to reply. After that, its writes are refused for lack of a
+/// majority.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether openraft's timers are on. The diagram in the module documentation shows the transitions.

@@ -30,7 +30,7 @@ impl RangeMemory {
         self.free_kib.clone().acquire_many_owned(kib(bytes.min(self.bytes_max))).await.ok()
     }
 
-    /// Returns the rejection of an etcd transaction whose first `keys` keys already exceed the limit.
+    /// Returns the rejection of an etcd transaction whose first `keys` keys already exceed the memory budget.
     pub(crate) fn exceeded(&self, keys: usize) -> Reject {
         Reject::invalid(format!(
             "the write would delete or return at least {keys} keys, which takes more than the {} MiB of memory that the \

@@ -60,14 +60,14 @@ pub(crate) struct ReadIndex {
 }
 
 impl ReadIndex {
-    /// Returns when this replica, as the leader, may answer a linearizable read from its state machine.
+    /// Waits until this replica, as the leader, may answer a linearizable read from its state machine.
     pub(crate) async fn wait(self: &Arc<Self>) -> Result<(), CallError> {
         let _place = self.places.try_acquire().map_err(|_| overloaded())?;
         let all_before = loop {
             if let Some(all_before) = self.rounds.join(self.clone())?.await.map_err(|_| self.stopped())?? {
                 break all_before;
             }
-            // A new leader may have much to apply. Readers set their own timeouts.
+            // This wait has no timeout, because a new leader may have many entries to apply. Readers set their own timeouts.
             let mut metrics = self.raft.metrics();
             while self.leading()?.is_none() {
                 self.bypass.or(metrics.changed()).await.ok_or_else(|| self.deposed(None))?.map_err(|_| self.stopped())?;
@@ -118,7 +118,8 @@ struct Check {
 }
 
 impl Check {
-    /// Starts a check for reads that are already waiting. Returns `None` if they could be answered immediately.
+    /// Starts a check for reads that are already waiting. Returns `None` if the reads have been answered immediately, without
+    /// asking other voters.
     fn begin(index: Arc<ReadIndex>, mut reads: Vec<oneshot::Sender<Outcome>>) -> Option<Self> {
         let leading = index.leading();
         let Ok(Some((vote, members))) = leading else {

@@ -55,7 +55,7 @@ impl Group {
                 && (has_written || hang.is_of_engine() || hang.lasted() >= IDLE_AFTER)
         };
         let able: BTreeSet<u64> = others().filter(is_able).collect();
-        // This replica can still vote for its successor if only the engine hangs.
+        // This replica can still vote for its successor if the storage engine hangs but the Raft log still works.
         let votes = |id: &&u64| able.contains(*id) || (**id == now.id && !hang.is_of_log());
         let has_quorum = members.get_joint_config().iter().all(|set| set.iter().filter(votes).count() > set.len() / 2);
         let best = able.iter().copied().max_by_key(matched).filter(|_| has_quorum)?;

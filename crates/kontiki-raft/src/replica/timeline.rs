@@ -76,8 +76,8 @@ impl Timeline {
         self.recent.lock().push(Entry { last_queued_at, proposed_at: Instant::now(), commit: None, ended_at: None })
     }
 
-    /// Call this when a majority has the entry at `index`. Records its commit once it is durable on the leader too, because the
-    /// leader applies it only then.
+    /// Call this when a majority has the entry at `index`. Records the commit time once the entry is durable on the leader too,
+    /// because the leader applies the entry only then.
     pub(crate) async fn committed(&self, number: usize, index: u64) {
         let (follower, own_fsync) = (self.acknowledged.last_to_match(index), self.log.fsync_of(index));
         if own_fsync.is_none() && Box::pin(self.log.wait_durable(index)).await.is_err() {

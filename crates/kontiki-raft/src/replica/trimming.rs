@@ -46,7 +46,8 @@ impl Group {
             return Err(CallError::unavailable(format!("{} has applied nothing yet; ask again", self.partition())));
         };
         self.progress().set_durable(applied);
-        // Purge the entries that all followers have, and in any case the first entry. That one is enough to force a snapshot.
+        // Purge the entries that all followers have, and in any case the first entry. Purging the first entry is enough to make a
+        // joining replica start from a snapshot.
         let followers = self.membership().next.into_values().filter(|next| *next > 0).min().unwrap_or(1);
         self.forget_before(followers.clamp(1, last.index + 1)).await?;
         let raft = self.raft();

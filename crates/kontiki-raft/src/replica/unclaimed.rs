@@ -41,7 +41,7 @@ struct Kept {
 }
 
 impl Unclaimed {
-    /// Keeps a reply that could not be delivered, if the session table remembers it too.
+    /// Keeps a reply that could not be delivered, provided that it is a kind of reply that the session table also stores.
     pub(super) fn keep(&self, write: &Write<Bytes>, reply: StepReply) {
         let is_remembered = matches!(reply, StepReply::Written(_) | StepReply::Rejected(Reject::ConditionFailed { .. }));
         let Some(request) = request_of(write).filter(|_| is_remembered) else { return };

@@ -8,11 +8,12 @@ use tokio::time::{Duration, sleep};
 
 use crate::log::exec::{Exec, discard};
 
-/// A view is released after this long even if its check has not ended, because a view keeps overwritten data on disk.
+/// An engine snapshot (view) is released after this long even if its check has not ended, because a view keeps overwritten data
+/// on disk.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// The view of the newest check, and the log index at which it was taken. The state machine owns it, so it is released when the
-/// replica stops.
+/// The engine snapshot (view) of the newest replica check, and the log index at which it was taken. The state machine owns it, so
+/// it is released when the replica stops.
 pub(crate) struct CheckView {
     kept: Mutex<Option<(u64, Arc<dyn View>)>>,
     exec: Arc<dyn Exec>,
@@ -23,7 +24,7 @@ impl CheckView {
         Arc::new(Self { kept: Mutex::default(), exec })
     }
 
-    /// Keeps a view that was taken at log index `begun`, in place of the previous one.
+    /// Keeps an engine snapshot that was taken at log index `begun`, in place of the previous one.
     pub(crate) fn keep(self: &Arc<Self>, begun: u64, view: Arc<dyn View>) {
         self.release();
         *self.kept.lock() = Some((begun, view));
@@ -36,7 +37,7 @@ impl CheckView {
         });
     }
 
-    /// Returns the view that was taken at log index `begun`, if it is still kept.
+    /// Returns the engine snapshot that was taken at log index `begun`, if it is still kept.
     pub(crate) fn get(&self, begun: u64) -> Option<Arc<dyn View>> {
         self.kept.lock().as_ref().filter(|(kept, _)| *kept == begun).map(|(_, view)| view.clone())
     }

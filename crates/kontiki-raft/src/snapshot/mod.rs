@@ -48,19 +48,19 @@ pub struct SnapshotOptions {
     /// Default 64 MiB/s, minimum 256 KiB/s. If the default is left unchanged, the node may exceed the limit in order to send four
     /// times as fast as the log grows.
     pub bytes_per_second: u64,
-    /// The maximum number of concurrent transfers in each direction. Default 2, because more would only share the same
+    /// The maximum number of concurrent snapshot transfers in each direction. Default 2, because more would only share the same
     /// rate.
     pub concurrent: usize,
     /// The total size of the rows in one chunk, in bytes. The default and maximum is 1 MiB. A chunk always holds at least one
     /// row.
     pub chunk_bytes: usize,
-    /// The disk space in bytes that is left free while a snapshot is received. Default 256 MiB. It is reserved for the Raft
-    /// log, because a log that cannot be written stops the whole node, whereas a snapshot without space is simply retried.
+    /// The disk space in bytes that is left free while a snapshot is received. Default 256 MiB. This space is reserved for the
+    /// Raft log, because a log that cannot be written stops the whole node, whereas a snapshot without space is simply retried.
     pub disk_reserve_bytes: u64,
-    /// A transfer is aborted if it makes no progress for this long, in ms. Default 10 s.
+    /// A snapshot transfer is aborted if it makes no progress for this long, in ms. Default 10 s.
     pub progress_timeout_ms: u64,
-    /// How long an interrupted transfer can be resumed, in ms. The sender's engine snapshot and the received chunks are kept
-    /// for that long. Default 60 s.
+    /// How long an interrupted snapshot transfer can be resumed, in ms. The sender's engine snapshot and the received chunks are
+    /// kept for that long. Default 60 s.
     pub resume_within_ms: u64,
 }
 
@@ -121,7 +121,7 @@ impl SnapshotOptions {
     }
 }
 
-/// Awaits one step of a transfer with a peer. Times out once no bytes have moved for the duration of `patience`.
+/// Awaits one step of a snapshot transfer with a peer. Times out once no bytes have moved for the duration of `patience`.
 pub(crate) async fn while_progressing<T>(
     transport: &dyn Transport,
     peer: NodeId,

@@ -1,5 +1,5 @@
-//! The rate limit for sending snapshots, in bytes per second over all transfers of a node. It drops to a quarter while clients
-//! write. Each sender waits until the bytes reserved before its own have had time to be sent at that rate.
+//! The rate limit for sending snapshots, in bytes per second over all snapshot transfers of a node. The limit drops to a quarter
+//! while clients write. Each sender waits until the bytes reserved before its own have had time to be sent at that rate.
 //!
 //! The limit protects the CPU more than the network, because all data that is sent must be read, checksummed and encoded
 //! here. Client writes are detected from the load of the log, which receives the writes of all groups, including those that
@@ -75,7 +75,7 @@ impl Rate {
         sleep_until(at).await;
     }
 
-    /// Reserves bandwidth for `bytes` and returns when they may be sent.
+    /// Reserves bandwidth for `bytes` and returns the time at which they may be sent.
     fn book(&self, now: Instant, bytes: usize) -> Instant {
         let mut state = self.state.lock();
         state.sample(now, &self.log);

@@ -1,6 +1,6 @@
-//! Keeps interrupted transfers for about a minute, so that they can be resumed. The sender keeps the engine view, and the
-//! receiver keeps the chunks that have arrived. They are not kept longer, because a view retains overwritten data on disk
-//! and the chunks take extra space.
+//! Keeps interrupted snapshot transfers for about a minute, so that they can be resumed. The sender keeps the engine snapshot
+//! (called a view), and the receiver keeps the chunks that have arrived. Neither is kept longer, because a view retains
+//! overwritten data on disk and the chunks take extra space.
 //!
 //! **Invariant:** a view is released if no target makes progress with it, no matter how often a target accepts it. A receiver
 //! with a full disk keeps accepting and then failing, and the view would otherwise retain the log and the overwritten data
@@ -96,7 +96,7 @@ impl Pin {
     }
 }
 
-/// Holds the view that a group's snapshot transfers read from, while any of them is unfinished.
+/// Holds the engine snapshot (view) that a group's snapshot transfers read from, while any of them is unfinished.
 #[derive(Default)]
 pub(crate) struct Outgoing {
     held: Mutex<Option<Held>>,
@@ -110,7 +110,7 @@ struct Held {
 }
 
 impl Outgoing {
-    /// Allocates a number for the next view.
+    /// Allocates a sequence number for the next engine snapshot.
     pub(crate) fn number(&self) -> u64 {
         self.views.fetch_add(1, Ordering::Relaxed)
     }
@@ -139,7 +139,7 @@ impl Outgoing {
         }
     }
 
-    /// Records that a target has installed the view or no longer needs it.
+    /// Records that a target has installed the snapshot or no longer needs it.
     pub(crate) fn finish(&self, pin: &Arc<Pin>, target: ReplicaId) {
         let mut held = self.held.lock();
         if let Some(found) = held.as_mut().filter(|held| Arc::ptr_eq(&held.pin, pin)) {
@@ -162,12 +162,12 @@ impl Outgoing {
         self.held.lock().as_ref().map(|held| held.pin.last.index + 1)
     }
 
-    /// Releases the view.
+    /// Releases the retained engine snapshot.
     pub(crate) fn clear(&self) {
         *self.held.lock() = None;
     }
 
-    /// Releases the view if no target has made progress with it for the duration of `after`.
+    /// Releases the retained engine snapshot if no target has made progress with it for the duration of `after`.
     pub(crate) fn sweep(&self, after: Duration) {
         let mut held = self.held.lock();
         if held.as_ref().is_some_and(|held| held.used.elapsed() >= after) {
@@ -207,7 +207,8 @@ impl Incoming {
         self.staged.lock().await.take()
     }
 
-    /// Takes the received chunks if none has been added for the duration of `after`. They must be dropped on a blocking thread.
+    /// Removes and returns the received chunks if none has been added for the duration of `after`. The chunks must be dropped on
+    /// a blocking thread.
     pub(crate) fn sweep(&self, after: Duration) -> Option<Staged> {
         self.staged.try_lock().ok()?.take_if(|staged| staged.used.elapsed() >= after)
     }

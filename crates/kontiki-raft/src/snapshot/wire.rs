@@ -15,12 +15,12 @@ use crate::base::type_config::{LogId, StoredMembership, Vote};
 pub(crate) struct TransferId {
     /// Distinguishes the starts (incarnations) of the sender's node.
     pub(crate) start: u64,
-    /// `term`, `leader` and `index` form the view's log position. Two views of a replica have the same position only if
+    /// `term`, `leader` and `index` form the snapshot's log position. Two snapshots of a replica have the same position only if
     /// they hold the same state.
     pub(crate) term: u64,
     pub(crate) leader: u64,
     pub(crate) index: u64,
-    /// The sender's sequence number for the view.
+    /// The sender's sequence number for the engine snapshot that it reads from.
     pub(crate) view: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Tests that the log is kept for a lagging replica while that is cheaper than a snapshot, and no longer.
+//! Tests that the log is kept for a lagging replica only as long as that is cheaper than a snapshot.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

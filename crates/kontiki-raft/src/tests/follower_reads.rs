@@ -40,7 +40,7 @@ async fn redirects(follower: &Group) {
     assert!(matches!(found, Err(CallError::Retry(Retry::NotLeader { .. }))), "{found:?}");
 }
 
-/// Writes `old`, and returns the leader and the followers once each of them serves it.
+/// Writes the value `old`, and returns the leader and the followers once each of them serves that value.
 async fn settled(cluster: &Cluster) -> (Group, Vec<Group>) {
     cluster.write("k", "old").await;
     let leader = cluster.leader().await;

@@ -126,7 +126,8 @@ async fn an_idle_leader_with_rare_heartbeats_transfers_its_leadership() {
     let cluster = Cluster::start_timed(timers).await;
     cluster.write("k", "v").await;
     let leader = cluster.leader().await;
-    // The followers' last replies are now too old for the default timers, but recent enough to suppress a heartbeat.
+    // The followers' last replies would by now count as too old under the default timers, but they are recent enough to suppress
+    // a heartbeat.
     tokio::time::sleep(5 * crate::replica::hand_over::HEARD_BEFORE).await;
     leader.hand_over(|_| true, 0).await.expect("another voter takes over");
     assert_ne!(cluster.leader().await.node(), leader.node());

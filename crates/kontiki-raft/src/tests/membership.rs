@@ -74,7 +74,7 @@ async fn a_change_that_was_interrupted_is_finished_by_the_next_leader() {
     let at = cluster.place_of(&leader);
     drop(leader);
     cluster.crash(at).await;
-    // The new voter set has two members and needs both, so there is no leader until the crashed one is back.
+    // The new voter set has two members and needs both for a majority, so there is no leader until the crashed one is back.
     cluster.open(at).await;
     let next = cluster.leader().await;
     let left = next.membership();

@@ -128,8 +128,8 @@ async fn a_lone_replica_rests_and_wakes_at_once() {
     }
 }
 
-/// There are five voters, and one is down. The leader reaches only one follower, which reaches all the others. The leader
-/// must not keep these three of five from electing a new leader.
+/// There are five voters, and one is down. The leader reaches only one follower, which reaches all the others. The leader must
+/// not keep these three followers, a majority, from electing a new leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_reaches_a_minority_gives_way() {
     let mut cluster = Cluster::start_with(5, LogRetention::default()).await;

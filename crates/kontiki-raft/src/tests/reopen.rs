@@ -66,7 +66,7 @@ async fn a_replica_that_could_not_read_its_log_is_reopened() {
     let mut cluster = Cluster::start().await;
     let lagging = cluster.group(2).replica();
     cluster.stop(2).await;
-    // More than the log cache holds, so that the leader must read from disk for the lagging replica.
+    // Write more than the log cache holds, so that the leader must read from disk for the lagging replica.
     let value = "v".repeat(512 * 1024);
     for _ in 0..12 {
         cluster.write("k", &value).await;

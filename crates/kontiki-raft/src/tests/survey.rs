@@ -15,8 +15,8 @@ fn write_of(ops: Vec<Op<Bytes>>) -> OwnedWrite {
     OwnedWrite { ops, ..put("unused", "", None) }
 }
 
-/// Creates so many tombstones that a pre-scan needs several rounds for them, followed by one live key. Returns a write that
-/// deletes the whole range.
+/// Creates many tombstones, followed by one live key. The scan that precedes a range delete needs several rounds to pass them.
+/// Returns a write that deletes the whole range.
 async fn delete_one_by_one(leader: &Group) -> OwnedWrite {
     for thousand in 0..20 {
         let keys = || (0..1000).map(|number| user(&format!("k{thousand:02}{number:03}")));

@@ -57,7 +57,7 @@ pub(super) struct Holds {
     pub(super) node_bytes: u64,
 }
 
-/// The replicas that need entries which the retention would trim.
+/// Tracks the replicas that need log entries which the retention limits would trim.
 #[derive(Default)]
 pub(super) struct CatchUp {
     lagging: BTreeMap<(PartitionId, ReplicaId), Lagging>,
@@ -81,8 +81,8 @@ struct Lagging {
 struct Need {
     group: Group,
     next: u64,
-    /// Whether a replica or transfer is making progress with these entries. If not, they are kept only while a snapshot
-    /// would cost more.
+    /// Whether a replica or snapshot transfer is making progress with these entries. If not, the entries are kept only while a
+    /// snapshot would cost more than sending them.
     is_progressing: bool,
 }
 

@@ -145,8 +145,8 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
             continue;
         }
         let upto = wanted.min(needed_from(group, retention, pressure, groups.transfer_floor(partition)));
-        // Check for an unopened child now and for uncommitted children afterwards. A split's new partition goes through these
-        // states in that order, so it cannot be missed.
+        // A split's new partition (child) is first unopened, and then open without a committed entry. Check for the first state
+        // now and for the second afterwards, so that no child is missed.
         due.push((group, kept, upto, least, group.progress().has_unopened_child()));
     }
     let (unconfirmed, mut trims) = (unconfirmed_children(groups), Vec::new());

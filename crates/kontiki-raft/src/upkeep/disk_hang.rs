@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use crate::log::disk_watch::{CHECK_EVERY, DiskHang};
 use crate::node::groups::Groups;
 
-/// How long after its disk hangs a follower still accepts appends, even though it cannot acknowledge them. It thus stays in
-/// contact with its leader, and a short stall of all disks triggers no election.
+/// How long a follower with a hung disk keeps accepting appends, even though it cannot acknowledge them. The follower thus stays
+/// in contact with its leader, and a short stall of all disks triggers no election.
 const REFUSES_AFTER: Duration = Duration::from_secs(5);
 
 /// Checks the disk until the node stops.
@@ -38,8 +38,8 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 
 fn act(groups: &Groups, hang: Option<DiskHang>) {
     let config = groups.config();
-    // If only the engine hangs, the log still works and may be needed for a majority. The log cannot be trimmed though, so
-    // appends are refused once it is too large.
+    // If the hang affects only the storage engine, the log still works and may be needed for a majority. The log cannot be
+    // trimmed though, so appends are refused once it is too large.
     let piles_up = |hang: DiskHang| hang.is_of_log() || groups.log_reader().needed_bytes() > groups.log_bytes_max();
     groups.disk_watch().refuse_appends(hang.is_some_and(|hang| hang.lasted() >= REFUSES_AFTER && piles_up(hang)));
     for group in groups.all() {

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Two replicas may still campaign against each other. The term then has no leader, or loses one that was just elected. All
-//! replicas therefore keep trying until one is elected. A replica that is already a candidate takes part too, because it
+//! replicas therefore keep trying until a leader is elected. A replica that is already a candidate takes part too, because it
 //! follows no leader and its log may be the only one that can win.
 //!
 //! **Invariant:** safety does not depend on the leader really being dead. If only one replica is mistaken, the replicas

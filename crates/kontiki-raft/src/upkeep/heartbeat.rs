@@ -144,9 +144,9 @@ impl Group {
     /// On an idle leader: returns the heartbeat item for each follower's node. The leader quiesces once all followers are
     /// quiescent, ignoring those whose nodes are in `gone`.
     fn idle(&self, options: &RaftOptions, gone: &BTreeSet<NodeId>) -> Option<Vec<(NodeId, IdleGroup)>> {
-        // Read when a majority last confirmed this leader before reading the log's end, so that the end covers everything
-        // acknowledged by then. A leader without a majority sends nothing, so that it does not keep its followers from electing
-        // another leader.
+        // First read the time at which a majority last confirmed this leader. Read the log's end afterwards, so that it covers
+        // everything acknowledged by that time. A leader without a majority sends nothing, so that it does not keep its followers
+        // from electing another leader.
         let confirmed = self.confirmed_ago().filter(|ago| *ago < options.silent_after())?;
         let (vote, last, followers) = {
             let watched = self.raft().metrics();

@@ -52,9 +52,9 @@ const PARTS_PER_ROUND: usize = 256;
 /// A part is compacted when at least one byte in this many is garbage. Each rewritten byte then reclaims at least a third
 /// of a byte.
 const DEAD_FRACTION: u64 = 4;
-/// The SST files that overlap a part may hold mostly other partitions' data. So the part's own garbage must also be at least
-/// `reclaim_bytes_min` divided by this number. Otherwise a few old versions in the system partition would cause gigabytes to be
-/// rewritten.
+/// The SST files that overlap a part may hold mostly other partitions' data. So a part is compacted only if its own garbage is
+/// also at least `reclaim_bytes_min` divided by this number. Otherwise a few old versions in the system partition would cause
+/// gigabytes to be rewritten.
 const OWN_FRACTION: u64 = 16;
 /// How many keys at the start of each 64 MiB part are searched for a record older than the retention period.
 const SEARCHED_KEYS: usize = 16;
@@ -149,9 +149,10 @@ impl Reclaimer {
         })
     }
 
-    /// Samples a partition's clock, and returns the newest sample that is at least `age` old or, failing that, the first nonzero
-    /// sample. The horizon must not pass the result. An idle partition serves reads at the old version of its last write, and
-    /// that version must stay readable for the retention period after the next write.
+    /// Samples a partition's clock, and returns the newest sample that is at least `age` old. If no sample is that old, returns
+    /// the first nonzero sample. The horizon (the oldest readable version) must not pass the result. An idle partition serves
+    /// reads at the old version of its last write, and that version must stay readable for the retention period after the next
+    /// write.
     fn aged_clock(&mut self, partition: PartitionId, clock: Version, now: Instant, age: Duration) -> Version {
         let seen = self.clocks.entry(partition).or_default();
         seen.extend((clock > Version::ZERO).then_some((now, clock)));
@@ -164,7 +165,7 @@ impl Reclaimer {
     /// Compacts the key ranges that contain much garbage.
     async fn reclaim(&mut self, groups: &Groups) -> Result<(), Fault> {
         if groups.engine().horizons().unflushed() {
-            // Compactions may rely only on durable horizons.
+            // Flush first, because compactions may rely only on durable horizons.
             groups.flush().await?;
         }
         let mut parts = Vec::new();
@@ -191,7 +192,8 @@ fn retention_limit(groups: &Groups) -> Version {
     Version::from_ms(groups.wall_ms().saturating_sub(groups.config().history.retention_ms))
 }
 
-/// Returns whether it finds a record at or below `version` in a range. It searches only the first few keys of each 64 MiB part.
+/// Searches a range for a record at or below `version`, and returns whether one was found. Only the first few keys of each 64 MiB
+/// part are searched.
 fn finds_record_upto(engine: &dyn Engine, range: &KeyRange, version: Version) -> Result<bool, Fault> {
     let (from, to) = schema::data(range);
     let parts = engine.parts(&from, &to, PART_BYTES)?;
@@ -204,7 +206,7 @@ fn finds_record_upto(engine: &dyn Engine, range: &KeyRange, version: Version) ->
                 return Ok(true);
             }
             let Some(key) = schema::data_key(prefix) else { break };
-            // This lands on an old enough record of the key, or else on the next key.
+            // The seek lands on this key's newest record at or below `version`, or on the next key if there is no such record.
             cursor.seek(&schema::Key::Data { key, version }.encode())?;
         }
     }

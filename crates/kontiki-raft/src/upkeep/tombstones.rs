@@ -62,8 +62,8 @@ async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     if horizons.due_sweep().is_none() {
         return Ok(());
     }
-    // Flush first, because compactions use only durable horizons. An engine view that is created before the flush finishes still
-    // pins the old horizons, so check again afterwards.
+    // Flush first, because compactions use only durable horizons. An engine snapshot that is created before the flush finishes
+    // still pins the old horizons, so check again afterwards.
     groups.flush().await?;
     let Some(sweep) = horizons.due_sweep() else { return Ok(()) };
     let (engine, range) = (groups.engine().clone(), sweep.clone());

@@ -77,8 +77,8 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
     /// declared the index. It works page by page while writers continue, and can be cancelled or repeated at any time.
     ///
     /// If some rows cannot be indexed, it completes all others and then returns the error for the first such row:
-    /// `ErrorKind::ConditionFailed` for a duplicate in a unique index, `Conflict` for a row that changed during every
-    /// attempt, and otherwise `Invalid`. [`Index::check`] lists them.
+    /// `ErrorKind::ConditionFailed` for a duplicate in a unique index, `Conflict` for a row that changed during every attempt,
+    /// and otherwise `Invalid`. [`Index::check`] lists such rows.
     pub async fn rebuild(&self) -> Result<u64, Error> {
         self.table.raw.rebuild(&self.raw).await
     }

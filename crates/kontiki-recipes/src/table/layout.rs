@@ -77,7 +77,7 @@ impl RawTable {
         self.sealed.get_or_init(|| self.declared.lock().take().unwrap_or_default())
     }
 
-    /// Rejects a transaction that runs in another namespace than the table's client.
+    /// Rejects a transaction whose namespace differs from that of the table's client.
     pub(super) fn check_namespace(&self, tx: &Transaction) -> Result<(), Error> {
         let (name, own, other) = (&self.name, self.client.namespace_id(), tx.namespace_id());
         if own == other {
@@ -121,7 +121,7 @@ impl RawTable {
     }
 
     /// Returns whether a row really has the indexed value of an entry that points to it. A row that does not decode is assumed to
-    /// have it.
+    /// have that value.
     pub(super) fn confirms(&self, index: &RawIndex, row: &Row, entry_key: &Bytes) -> bool {
         self.entries(index, &row.key, &row.value).ok().is_none_or(|entries| entries.contains(entry_key))
     }

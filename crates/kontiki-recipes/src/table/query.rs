@@ -67,7 +67,7 @@ impl<K: 'static, V: 'static> Query<K, V> {
     }
 
     /// Streams the selected rows, reading one page at a time. A row that does not decode yields an error, and the stream
-    /// continues. After any other error, it ends.
+    /// continues. After any other error, the stream ends.
     pub fn stream(self) -> TableStream<(K, V)> {
         let Self { table, index, span, after } = self;
         let rows = Arc::clone(&table.raw).stream(index, after.iter().fold(span, Span::after));

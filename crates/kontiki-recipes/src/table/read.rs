@@ -15,7 +15,7 @@ use super::layout::{RawIndex, RawTable, Span};
 /// The maximum number of keys that an index lookup or an index check reads at a time.
 pub(super) const PAGE_KEYS_MAX: usize = 1024;
 
-/// Where reads get one consistent state of the store: a snapshot or a transaction.
+/// The source from which reads get one consistent state of the store: a snapshot or a transaction.
 pub(super) enum Source<'a> {
     Snapshot(&'a Client, Version),
     Transaction(&'a mut Transaction),

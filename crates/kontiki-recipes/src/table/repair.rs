@@ -133,7 +133,7 @@ impl RawTable {
             while found.len() < MISMATCHES_MAX
                 && let Some(page) = comparison.next().await?
             {
-                // Copy the keys, because each would keep the buffer of its whole page alive.
+                // Copy the keys, because each original key would keep the buffer of its whole page alive.
                 found.extend(page.into_iter().map(|RawMismatch { kind, row_key, entry_key }| RawMismatch {
                     kind,
                     row_key: row_key.to_vec().into(),

@@ -106,7 +106,7 @@ impl RawTable {
             // If the old row cannot be indexed, its index entries are unknown. Any that exist stay behind as stale entries.
             let old = old_row.as_ref().and_then(|row| self.storable_entries(index, key, &row.value).ok()).unwrap_or_default();
             if index.is_unique && old != new {
-                // Prefetch the index entries. The transaction caches them, so the loops below need no round trip for each.
+                // Prefetch the index entries. The transaction caches them, so the loops below do not need a round trip per entry.
                 let changed = old.symmetric_difference(&new).cloned().collect();
                 tx.batch_get(changed).await?;
             }

@@ -317,7 +317,7 @@ impl DataDir for LocalDir {
     fn set_aside(&self, folder: &str, files: &[String]) -> io::Result<()> {
         // The directory itself may be a mount point, so only its entries are moved.
         let (names, aside) = (names_in(&self.path)?, self.path.join(folder));
-        // Match the whole name, so that a copy that an operator has made under another suffix is kept.
+        // Match the whole name, so that an operator's copy of such a folder, with another suffix, is not deleted.
         let is_former = |name: &str| {
             let parts = name.strip_prefix(FORMER_PREFIX).and_then(|rest| rest.split_once('-'));
             parts.is_some_and(|(node, store)| node.parse::<u64>().is_ok() && uuid::Uuid::try_parse(store).is_ok())

@@ -39,7 +39,7 @@ pub struct EtcdOptions {
     /// token. By default, `Authenticate` fails in that state, as in etcd.
     pub any_password: bool,
     /// While etcd's authentication is disabled, let every client certificate from a trusted authority read and write all keys on
-    /// this port, whatever its name. Default: in a closed cluster, a certificate must name a user.
+    /// this port, whatever its name. By default, a certificate must name a user if the cluster requires authentication.
     pub any_certificate: bool,
     pub(crate) is_tls_only: bool,
     pub(crate) is_tls13_only: bool,

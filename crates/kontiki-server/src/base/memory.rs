@@ -11,10 +11,10 @@ const MIB: usize = 1024 * 1024;
 /// The part of the memory budget that is set aside for code, stacks, connections, replicas, compaction buffers, and freed memory
 /// that the allocator has not returned yet. `bench size --part budget` checks that it is enough.
 const RESERVED_BYTES: usize = 112 * MIB;
-/// The maximum size of the row cache. It is cleared rather than trimmed, so beyond this size the block cache makes better use of
-/// the memory.
+/// The maximum size of the row cache. The row cache is cleared as a whole rather than trimmed, so beyond this size the block
+/// cache makes better use of the memory.
 const ROW_CACHE_BYTES_MAX: usize = 64 * MIB;
-/// One small call may be in flight for every this many bytes of the memory budget. Each call uses about a tenth of that.
+/// The bytes of memory budget that are required for each small call in flight. A call actually uses about a tenth of this amount.
 const BYTES_PER_CALL: usize = 64 * 1024;
 
 /// The memory settings of a `NodeBuilder`.

@@ -53,9 +53,9 @@ pub struct NodeOptions {
     /// The `host:port` on which to serve `/metrics`, `/livez` and `/readyz` over HTTP. Port 0 selects any free port.
     /// Default: disabled. With the prefix `https://`, the port refuses plaintext.
     pub http_listen: Option<String>,
-    /// The founding members of the cluster and their addresses, including this node. All of them must be given the same
-    /// list. On later starts, it gives the members' current addresses and may be omitted, because the data directory
-    /// remembers them. An empty list creates a single-node cluster.
+    /// The founding members of the cluster and their addresses, including this node. All of them must be given the same list. On
+    /// later starts, the list supplies the members' current addresses and may be omitted, because the data directory remembers
+    /// them. An empty list creates a single-node cluster.
     pub members: Vec<(NodeId, String)>,
     /// Addresses of nodes in an existing cluster. A node with a new directory joins that cluster and is assigned its id. On
     /// later starts the list is optional, and is used to find members that have moved. Default: none.
@@ -79,8 +79,8 @@ pub struct NodeOptions {
     /// How the Raft log is divided into segments.
     pub log: LogOptions,
     /// How much of the Raft log is kept. Each node trims at its own threshold, between 50% and 100% of `bytes_per_group` and
-    /// `node_bytes`, so that the nodes do not all trim at once. With the default value only, extra log is kept so that a node
-    /// that is down can catch up.
+    /// `node_bytes`, so that the nodes do not all trim at once. If this option is left at its default, extra log is kept so that
+    /// a node that is down can catch up. With any other value, no extra log is kept for such a node.
     pub log_retention: LogRetention,
     /// How long old versions of the keys can be read.
     pub history: HistoryOptions,

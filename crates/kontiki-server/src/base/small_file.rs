@@ -19,8 +19,8 @@ use serde::de::DeserializeOwned;
 use crate::base::env::DataDir;
 use crate::base::layout::{new_name, storage};
 
-/// Larger than any of these files. The largest holds the access rules of a cluster with the maximum number of users and
-/// namespaces.
+/// The size limit of a small file. It exceeds the largest possible file, which holds the access rules of a cluster with the
+/// maximum number of users and namespaces.
 const BYTES_MAX: u64 = 4 << 20;
 
 type Decode<T> = fn(&[u8]) -> Result<T, encoding::DecodeError>;

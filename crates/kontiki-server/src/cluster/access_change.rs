@@ -1,5 +1,5 @@
 //! Changes access rules and namespaces. Runs on the leader of the system partition. Each change is one conditional write, which
-//! fails if the rules have changed since they authorized it.
+//! fails if the rules have changed since the change was authorized.
 
 mod logins;
 
@@ -88,7 +88,8 @@ pub(crate) async fn change_namespace(
     change_namespace_if(this, origin, change, after, |_| true).await
 }
 
-/// Deletes a namespace that was reserved for pinning, unless its name has been given to another namespace meanwhile.
+/// Deletes a namespace that was reserved to become a pinned (etcd-compatible) namespace, unless its name has been given to
+/// another namespace meanwhile.
 pub(crate) async fn release_reservation(this: &ThisNode, origin: &Origin, reserved: &Namespace) -> Result<u64, CallError> {
     let delete = NamespaceChange::Delete { name: reserved.name.clone(), now: true };
     let is_unchanged = |table: &Namespaces| table.named(&reserved.name) == Some(reserved);
@@ -113,7 +114,7 @@ async fn change_namespace_if(
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Namespaces/Change", Need::Admin)?;
-    // The tag keeps the encoding distinct from that of an `AccessChange`.
+    // The tag in the hashed value keeps its encoding distinct from that of an `AccessChange`.
     let (mut table, hash) = (policy.namespaces().clone(), hash_of(&("namespace", change)));
     if let Some(version) = made(&policy.rules().head, hash, after)? {
         return Ok(version);

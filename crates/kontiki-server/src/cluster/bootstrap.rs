@@ -58,7 +58,8 @@ pub(crate) struct Plan {
     pub inherits_cuts: bool,
     /// The target number of replicas per partition.
     pub replicas: u32,
-    /// Whether the members were given without ids. The node then also joins a cluster that was created from another list.
+    /// Whether the members were given without ids. If so, the node also joins an existing cluster that was created from a
+    /// different member list.
     pub is_list_plain: bool,
 }
 

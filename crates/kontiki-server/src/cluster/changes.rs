@@ -1,6 +1,6 @@
-//! Administrative changes to the cluster: joining, decommissioning or removing a node, and moving replicas manually. The
-//! leader of the system partition decides, or the leader of the affected partition. Each change is one conditional write,
-//! which fails if the state behind the decision has changed. All changes are idempotent.
+//! Administrative changes to the cluster: joining, decommissioning or removing a node, and moving replicas manually. Each change
+//! is decided by the leader of the system partition or of the affected partition. Each change is one conditional write, which
+//! fails if the state behind the decision has changed. All changes are idempotent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -153,7 +153,8 @@ async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &N
 }
 
 /// Returns the members that the joining node replaces: the one whose id it claims to have had, and the one at its address. Fails
-/// if one of them is alive, or if a partition needs its data for a quorum, because its disk may merely be unmounted.
+/// if such a member is alive. Also fails if a partition needs the member's data for a quorum, because the member's disk may
+/// merely be unmounted.
 async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<Vec<NodeInfo>, CallError> {
     let members = known.nodes.iter().filter(|info| info.state.is_member());
     let replaced: Vec<_> =
@@ -272,7 +273,8 @@ fn refused(refusal: Refusal) -> CallError {
 
 async fn decommission(this: &ThisNode, system: &Group, user: &str, node: NodeId) -> Result<(), CallError> {
     let known = map(this, system).await?;
-    // Poll again, so that a node that has just joined counts as a target for replicas. The factors may have just changed too.
+    // Poll again, so that a node that has just joined counts as a target for replicas. The replication factors may have just
+    // changed too.
     let factors = this.held(system).await?.replication;
     let Now { view, .. } = now(this, replication::with_factors(view(this, known.clone())?, &factors)).await;
     if let Err(refusal) = can_decommission(&view, node) {

@@ -115,8 +115,8 @@ async fn remove_stopped(this: &ThisNode) {
 
 /// While this node's data files are damaged, asks the leader of each of its replicas for a check, which then finds the damage.
 async fn give_up_damaged(this: &ThisNode) {
-    // `stopped` holds the replicas that a check has already stopped. No further check is requested for them, because it would
-    // pass without them and clear the finding.
+    // `stopped` holds the replicas that a check has already stopped. No further check is requested for them, because that check
+    // would skip them, pass, and clear the earlier check's finding.
     let (mut retries, mut stopped) = (0, BTreeSet::new());
     loop {
         let Some(groups) = this.groups() else { return };

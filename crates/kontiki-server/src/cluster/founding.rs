@@ -41,8 +41,8 @@ use crate::directory::cluster_ids::{is_derived, may_be_same, unique};
 use crate::directory::identity::Identity;
 use crate::state::this_node::ThisNode;
 
-/// Members that do not respond for this long are assumed not to have started yet. A member that still has the data and
-/// starts slightly late must get a chance to respond before members that have lost it create a new cluster.
+/// Members that do not respond for this long are assumed not to have started yet. A member that still has the cluster's data may
+/// start slightly late. It must get a chance to respond before members that have lost their data create a new cluster.
 const SILENT_FOR: Duration = Duration::from_secs(10);
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -112,8 +112,8 @@ pub(crate) async fn is_to_begin(
     }
 }
 
-/// Returns whether one of the nodes at `addrs` is in an existing cluster that is called `name`, but was created from a different
-/// member list than the one from which the id `own` is derived.
+/// Returns whether one of the nodes at `addrs` is in an existing cluster that is called `name` but has different founding
+/// members. `own` is the cluster id that is derived from this node's member list.
 pub(crate) async fn is_in_other_cluster(dial: &Arc<dyn Dial>, name: &str, own: ClusterId, addrs: &[String]) -> bool {
     let asked = addrs.iter().map(|addr| async move {
         let member = remote(dial, addr, None, &ClientOptions::default()).ok()?;

@@ -58,7 +58,7 @@ pub(crate) async fn follow(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
 }
 
 /// Activates a cluster level on this node. It first marks the data directory so that program versions without this level refuse
-/// it, because they would misread what is stored from now on. Returns `false` if the call must be retried.
+/// the directory, because they would misread what is stored from now on. Returns `false` if the call must be retried.
 async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level) -> bool {
     if this.is_excluded() {
         // The directory may have been reset, and must not get its old identity file back.

@@ -27,7 +27,7 @@ use crate::state::this_node::ThisNode;
 
 /// The bytes that non-urgent size estimates may read per tick, as counted in `Size::effort_bytes`.
 const EFFORT_BYTES_PER_TICK: u64 = 8 * 1024 * 1024;
-/// A size estimate is urgent only if the bytes written since the last one exceed the partition's size divided by this.
+/// A size estimate is urgent only if the bytes written since the last one exceed the partition's size divided by this number.
 const URGENT_PARTS: u64 = 16;
 /// A partition counts as being appended to if the versions of its last keys are at most this much older than its clock.
 const END_WRITTEN_MS_MAX: u64 = 1000;

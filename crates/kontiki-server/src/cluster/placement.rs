@@ -156,7 +156,8 @@ impl Driver {
             self.wanted = Some(step);
             return POLL_EVERY;
         }
-        // A deposed or lagging leader may know a replication factor that has since been raised.
+        // Confirm the replication factor before removing a replica, because a deposed or lagging leader may not know that the
+        // factor has been raised.
         if matches!(&step, Step::ChangeReplicas { add, .. } if add.is_empty()) {
             let is_confirmed = access_change::newest(&self.this).await.is_ok();
             if !is_confirmed || !self.this.held(system).await.is_ok_and(|now| now.replication == held.replication) {
@@ -177,7 +178,7 @@ impl Driver {
         copied.inspect_err(|error| tracing::info!(%error, "the map could not be brought up to date yet")).unwrap_or(false)
     }
 
-    /// Adds the inputs for split and merge decisions to the view.
+    /// Adds the inputs for split and merge decisions to the placement driver's view of the cluster.
     fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
         // Older program versions did not record every split key that a user requested, so the old merge rules still apply to
@@ -332,7 +333,8 @@ async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &
         if *seen == now {
             continue;
         }
-        // Every node increments its incarnation counter twice a minute. That alone must not delay placement.
+        // Every node increments its incarnation counter twice a minute. An entry that differs only in this counter must not delay
+        // placement.
         all_known &= is_counted_on(seen, &now);
         // If the entry has changed meanwhile, the next round sees the change.
         if let Err(error) = write_if(system, vec![node_is(seen)], vec![put_node(&now)]).await {

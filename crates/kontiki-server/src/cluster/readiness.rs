@@ -28,8 +28,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 const AGE_MS_MAX: u64 = 5000;
 /// How long one check waits for a replica to catch up, and for the status of the other nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a new node waits to be assigned a replica. Only the leader of the system partition knows which moves improve
-/// the balance and which nodes are dead. If it has a replica for a new node, the map shows that within this time.
+/// How long a new node waits to be assigned a replica. Only the leader of the system partition knows which moves improve the
+/// balance and which nodes are dead. If that leader assigns a replica to a new node, the map shows the assignment within this
+/// time.
 const ASSIGNED_WITHIN: Duration = Duration::from_secs(3);
 
 /// The state of the readiness checks after one start of the node.

@@ -33,7 +33,7 @@ use crate::state::this_node::ThisNode;
 
 /// The interval at which a former member asks whether it has been readmitted.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// The timeout of that request.
+/// The timeout of a request that asks whether an address has been readmitted.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Records the readmission of the former member at `addr`. This node must lead the system partition.
@@ -71,7 +71,7 @@ fn to_readmit<'a>(map: &'a PartitionMap, addr: &str) -> Result<Option<&'a NodeIn
     }
 }
 
-/// Returns the readmitted addresses that no member has.
+/// Returns the readmitted addresses that no current member uses.
 pub(crate) fn open(held: &Held) -> Vec<String> {
     let is_free = |former: &&NodeInfo| held.map.node_at(&former.addr).is_some_and(|there| !there.state.is_member());
     held.readmitted.iter().filter_map(|id| held.map.node(*id)).filter(is_free).map(|former| former.addr.clone()).collect()

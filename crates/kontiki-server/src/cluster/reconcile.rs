@@ -53,7 +53,8 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         tracing::debug!(node = %this.node(), "the map has changed");
     }
     if this.is_excluded() {
-        // Signal this only after publishing the map, from which the watchdog learns what is wrong with the directory.
+        // Signal the node's exclusion only after publishing the map, from which the watchdog learns what is wrong with the
+        // directory.
         this.note_refused();
         return;
     }
@@ -102,7 +103,7 @@ fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
     }
     let Some(Seal { into, .. }) = group.reader().seal() else { return true };
     match this.replica(into.partition).map(|left| left.descriptor()) {
-        // If the left replica has absorbed this one, `Groups` removes it by itself.
+        // If the left replica has absorbed this one, `Groups` itself removes the absorbed replica.
         Some(left) => left.epoch.bounds > into.epoch.bounds && !left.range.overlaps(&own.range),
         None => !this.is_broken(into.partition),
     }

@@ -1,5 +1,5 @@
 //! Changes the replication factors. Runs on the leader of the system partition, and only stores a factor. The placement driver
-//! then splits namespaces apart, and adds or removes replicas.
+//! then splits partitions to separate namespaces with different factors, and adds or removes replicas.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::state::origin::Origin;
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
 
-/// Returns the view with these replication factors.
+/// Returns the placement driver's view of the cluster with these replication factors.
 pub(crate) fn with_factors(view: View, factors: &Replication) -> View {
     View { factor: factors.cluster as usize, namespace_factors: factors.namespaces.clone(), ..view }
 }
@@ -66,7 +66,7 @@ pub(crate) async fn set(
     audit::write(this, &system, (&this.caller_name(origin), &change), vec![head_is(&policy.rules().head)], vec![op]).await
 }
 
-/// Checks that the splits that the `next` factors need stay within the limit on partitions.
+/// Checks that the splits required by the `next` replication factors would not exceed the maximum number of partitions.
 fn check_room(map: &PartitionMap, now: &Replication, next: &Replication) -> Result<(), Reject> {
     let is_missing = |at: &&Bytes| map.lookup(at).is_some_and(|around| around.range.start != **at);
     let needed = |factors: &Replication| map.partitions.len() + factors.bounds().iter().filter(is_missing).count();
@@ -80,7 +80,7 @@ fn check_room(map: &PartitionMap, now: &Replication, next: &Replication) -> Resu
     )))
 }
 
-/// Checks that the `next` factors let every decommission in progress finish.
+/// Checks that the `next` replication factors let every decommission in progress finish.
 fn check_leaving(map: &PartitionMap, now: &Replication, next: &Replication) -> Result<(), Reject> {
     let members = || map.nodes.iter().filter(|node| node.state.is_member());
     let may_go = |factors: &Replication, node| {

@@ -252,14 +252,14 @@ impl<'a> Reshaper<'a> {
         })
     }
 
-    /// Writes new descriptors into the map immediately. If that fails, the placement driver's next round does it.
+    /// Writes new descriptors into the map immediately. If that fails, the placement driver writes them in its next round.
     async fn record(&self, descriptors: &[Descriptor]) -> Result<(), CallError> {
         map_update::copy(self.this, self.system, &Vec::from_iter(descriptors)).await.map(drop)
     }
 }
 
 /// Returns the operations that record the reason for a split at `at`, and that remove the obsolete reasons left by merges and
-/// failed splits. A manual split has a separate record, which also protects it from merges.
+/// failed splits. A manual split has a separate record, which also protects its split key from automatic merges.
 fn reason_records(held: &Held, at: &Bytes, reason: BoundaryReason) -> Vec<Op<Bytes>> {
     let is_stale = |key: &&Bytes| *key != at && held.map.lookup(key).is_some_and(|around| around.range.start != **key);
     let stale = held.reasons.keys().filter(is_stale).map(|key| set_reason(key, None));

@@ -95,7 +95,7 @@ pub(crate) async fn appears(this: &ThisNode, members: &[(NodeId, String)]) {
     }
 }
 
-/// Stops a member that has not opened a replica yet, and resets its data directory so that it counts as new.
+/// Stops this member, which has not opened a replica yet, and resets its data directory so that it counts as new.
 pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>, why: &str) {
     let identity = this.identity().clone();
     let forget = move || note_seen(dir.as_ref()).and_then(|()| identity.forget(dir.as_ref()));

@@ -72,8 +72,8 @@ async fn follow(this: &ThisNode) {
     }
 }
 
-/// Fetches the rules from the other members when this node is behind. An unresponsive member delays nothing, because its
-/// request runs concurrently with later fetches.
+/// Fetches the rules from the other members when this node is behind. An unresponsive member delays nothing, because the request
+/// to it runs concurrently with later fetches.
 async fn fetch(this: &ThisNode, peers: &Peers) {
     let (mut asked, mut answers) = (Vec::new(), FuturesUnordered::new());
     let mut reasons = std::pin::pin!(futures::stream::repeat(()).then(|()| async {

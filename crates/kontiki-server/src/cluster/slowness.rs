@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_types::NodeId;
 
-/// A latency below this, in µs, never counts as slow, because a leadership transfer would cause more disruption.
+/// A latency below this, in µs, never counts as slow, because a leadership transfer would cause more disruption than the latency
+/// does.
 const FLOOR_US: u64 = 20_000;
 /// A node becomes slow above this multiple of the other nodes' median latency.
 const TIMES: u64 = 5;
@@ -39,9 +40,9 @@ impl Slowness {
     }
 }
 
-/// Returns the network latency of each node that responded, which is the median of its round-trip times. So one slow link
-/// makes neither end slow, but a node whose links are all slow is. If two nodes report different times for the link between
-/// them, because one is busy, the longer time counts.
+/// Returns the network latency of each node that responded, which is the median of its round-trip times. So one slow link makes
+/// neither end count as slow, but a node counts as slow if all its links are. If two nodes report different times for the link
+/// between them, because one is busy, the longer time counts.
 fn between(round_trips: &BTreeMap<NodeId, BTreeMap<NodeId, u64>>) -> BTreeMap<NodeId, u64> {
     let says = |of: NodeId, to: NodeId| round_trips.get(&of).and_then(|told| told.get(&to)).copied().unwrap_or(0);
     let line = |one: NodeId, other: NodeId| says(one, other).max(says(other, one));

@@ -47,7 +47,8 @@ pub struct Identity {
     pub members: Vec<(NodeId, String)>,
     /// Whether the node joined an existing cluster.
     pub joined: bool,
-    /// The node id in this node's options, if the node had that id before it lost its disk or before a restore.
+    /// The node's former id, which its options still contain. It is set if the node got a new id after losing its disk or through
+    /// a restore.
     pub former: Option<NodeId>,
 }
 
@@ -149,7 +150,7 @@ impl Identity {
     /// own cluster.
     pub(crate) fn check_members(&self, options: &NodeOptions, map: &PartitionMap) -> Result<(), Error> {
         if self.is_restored() && map.nodes.len() <= 1 {
-            // The other members have yet to join.
+            // The map cannot be compared with the options yet, because the other members have not joined the restored node.
             return Ok(());
         }
         let mut known: Vec<NodeId> = map.nodes.iter().map(|node| node.id).collect();

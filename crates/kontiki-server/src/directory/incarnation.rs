@@ -38,8 +38,8 @@ pub(crate) fn next(dir: &dyn DataDir, level: Level, seed: u64) -> Result<Lineage
     let mut lineage = Lineage::of(last);
     if is_there(LINEAGE_FILE) {
         let known: Lineage = small_file::read(dir, LINEAGE_FILE, REPLACE)?;
-        // If LINEAGE lacks the last incarnation, an older program version has run here since it was written, or the cluster has
-        // refused this directory.
+        // If LINEAGE lacks the last incarnation, an older program version has run here since LINEAGE was written, or the cluster
+        // has refused this directory.
         lineage = known.at(last).unwrap_or(lineage);
     }
     let lineage = lineage.next(SmallRng::seed_from_u64(seed ^ STARTS_SEED).random());

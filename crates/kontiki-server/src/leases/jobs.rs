@@ -33,8 +33,8 @@ async fn propose(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> 
     }
 }
 
-/// Proposes expiry steps that delete keys, which is possible only while no transaction locks the keys. Between steps it keeps a
-/// claim on them, which makes new transactions yield instead of locking them.
+/// Proposes expiry steps that delete keys, which is possible only while no transaction locks the keys. Between steps, the deleter
+/// keeps a claim on the keys, which makes new transactions yield instead of locking them.
 #[derive(Default)]
 struct Deleter {
     claim: Option<Claim>,
@@ -192,8 +192,8 @@ pub(super) async fn check_remote(this: &ThisNode, group: &Group, remotes: &[Leas
 }
 
 /// Deletes keys that were written before their lease was granted, because they belong to an earlier lease with the same id. All
-/// `remotes` (remote leases) are stored in the same partition. Any of its replicas may respond, because a stale grant version
-/// only deletes fewer keys.
+/// `remotes` (remote leases) are stored in the same partition. Any replica of that partition may report their grant versions,
+/// because a stale version only causes fewer keys to be deleted.
 async fn delete_superseded(this: &ThisNode, group: &Group, remotes: &[LeaseRef], asked_at: Version) -> Result<(), CallError> {
     let client = this.client(STEP_WITHIN)?;
     let Some(home) = remotes.first().and_then(|first| Some(client.map().lookup(&first.at)?.id)) else { return Ok(()) };

@@ -25,7 +25,7 @@ impl Process {
         // The user time and the system time are the 12th and the 13th field after the program's name, which may contain spaces.
         let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
         let ticks = times.map(|field| field.parse::<u64>().ok()).sum::<Option<u64>>()?;
-        // Newer kernels report the number of entries as the folder's size, which saves listing them.
+        // Newer kernels report the number of entries as the size of `/proc/self/fd`, which saves listing the entries.
         let open_files = match fs::metadata("/proc/self/fd").ok()?.len() {
             0 => fs::read_dir("/proc/self/fd").ok()?.count() as u64,
             count => count,

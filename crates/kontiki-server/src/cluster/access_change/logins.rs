@@ -21,7 +21,7 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Access/ChangeLogins", Need::Admin)?;
-    // The tag keeps the encoding distinct from that of other changes.
+    // The tag in the hashed value keeps its encoding distinct from that of other changes.
     let (before, hash) = (policy.rules(), hash_of(&("logins", change)));
     if let Some(version) = made(&before.head, hash, after)? {
         return Ok(version);
@@ -45,13 +45,14 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
     ops.extend(before.users.keys().filter(|name| !rules.users.contains_key(*name)).map(|name| set_user(name, None)));
     let next = Next { rules, table, logins, conditions, ops, hash, text: change.to_string() };
     let version = next.write(this, origin, &system, &policy).await?;
-    // Reading the change back confirms the rules. Until then, this node would answer unauthenticated callers with `Unavailable`.
+    // Read the change back to confirm that this node's access rules are current. Until then, this node would answer
+    // unauthenticated callers with `Unavailable`.
     let _ = this.held(&system).await;
     Ok(version)
 }
 
-/// Adds `found` and the reserved namespaces to the pinned namespaces of `logins`, and drops those that are gone. A namespace is
-/// thus protected as soon as it is reserved, before it can hold a key.
+/// Adds `found` and the reserved namespaces to the pinned namespaces of `logins`, and drops the namespaces that are missing from
+/// `table`. A namespace is thus protected as soon as it is reserved, before it can hold a key.
 pub(super) fn note_pinned(logins: &mut Logins, table: &Namespaces, found: impl IntoIterator<Item = NamespaceId>) {
     let mut pinned: BTreeSet<NamespaceId> = logins.pinned().iter().copied().chain(found).collect();
     pinned.extend(table.all().filter(|namespace| namespace.is_reserved()).map(|namespace| namespace.id));

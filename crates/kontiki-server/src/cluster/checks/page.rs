@@ -60,7 +60,7 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
             groups.note_fault(&fault);
             tracing::error!(%partition, %fault, "a check has found damage in this node's replica");
             // Return the fault's text only for damaged files. Other faults name a record, whose key must not appear in the
-            // finding's detail.
+            // check's reported finding.
             let is_of_files = this.engine().is_some_and(|engine| engine.is_damage(&fault));
             Ok(Err(if is_of_files {
                 fault.to_string()
@@ -72,8 +72,8 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
     }
 }
 
-/// Returns a callback that takes the number of bytes read so far, and periodically yields the processor. Otherwise the scheduler
-/// would keep a client's call waiting until the whole page is read.
+/// Returns a callback that receives the number of bytes read so far, and periodically yields the processor. Otherwise the
+/// scheduler would keep a client's call waiting until the whole page is read.
 ///
 /// The callback never yields for the large pages of a check that a caller has requested. On a saturated machine every yield takes
 /// milliseconds, so reading such a page would time out.

@@ -66,7 +66,7 @@ impl Pace {
     }
 }
 
-/// The replicas that are being compared, and the view that they have taken.
+/// The replicas that are being compared, and the engine snapshot that they have taken for the check.
 struct Comparison<'a> {
     this: &'a ThisNode,
     descriptor: &'a Descriptor,
@@ -98,7 +98,8 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     state.next = span.next.clone();
     state.done_ppm = match span.is_last() {
         true => ROUND_PPM,
-        // If estimating the progress fails, keep the old value. It only paces the checks, and failing here would lose a finding.
+        // If estimating the progress fails, keep the old value. The value only paces the checks, and failing here would lose a
+        // finding.
         false => this.read_blocking(move || share_before(engine.as_ref(), &of, &next)).await?.unwrap_or(state.done_ppm),
     };
     if is_complete {
@@ -145,7 +146,8 @@ impl Comparison<'_> {
                 (state.finding, span.finding) = (Some((finding.clone(), from)), Some(finding));
             } else if !self.descriptor.is_changing() {
                 // Clear a finding only after its stopped replicas have been replaced, because agreement among the remaining ones
-                // proves nothing new. The placement driver restores an odd number of voters, which shows that they have been.
+                // proves nothing new. The placement driver restores an odd number of voters, so an odd number shows that the
+                // replacement is complete.
                 let is_replaced = |finding: &Finding| finding.replaced.is_empty() || voters % 2 == 1;
                 state.finding.take_if(|(finding, at)| is_replaced(finding) && from <= *at && (to.is_empty() || *at < to));
             }
@@ -196,7 +198,7 @@ impl Comparison<'_> {
         })
     }
 
-    /// Logs a finding. If the replicas have read different records, each saves its own before any of them is deleted.
+    /// Logs a finding. If the replicas have read different records, each replica saves its records before any replica is deleted.
     async fn report(&self, finding: &Finding, replies: &[(Replica, PageReply)], page: (&Bytes, &Bytes)) {
         let outcome =
             if finding.replaced.is_empty() { "no majority agrees, so nothing is changed" } else { "it will be replaced" };

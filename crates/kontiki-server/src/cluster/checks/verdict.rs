@@ -58,7 +58,7 @@ mod tests {
 
     use super::*;
 
-    /// Compares one reply per character. Equal letters are equal digests, and `!` is damage.
+    /// Compares replies that are written as one character each. Equal letters stand for equal digests, and `!` for damage.
     fn compared(replies: &str, voters: usize) -> String {
         let reply = |c| {
             let mut digest = Digest::default();

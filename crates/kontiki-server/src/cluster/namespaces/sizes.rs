@@ -1,4 +1,4 @@
-//! Estimates the size of each namespace in the partitions that this node leads, whenever it may have changed.
+//! Estimates the size of each namespace in the partitions that this node leads, whenever that size may have changed.
 //!
 //! Writes are not added up between estimates. A write does not know whether it replaces a value, so a namespace that
 //! overwrites its keys would be charged for bytes that it does not hold.
@@ -17,7 +17,7 @@ use crate::state::usage::Estimate;
 
 /// The loop sleeps this many times as long as it has worked, so estimates use at most 4% of a core.
 const REST_TIMES: u64 = 25;
-/// A write is assumed to be in the engine this long after this node last saw it. The delay exists because a transaction is
+/// A write is assumed to be in the engine this long after this node last saw the write. The delay exists because a transaction is
 /// resolved after its response is sent.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// Without writes, a namespace shrinks only when keys expire. Size estimates reflect expired keys after this long.

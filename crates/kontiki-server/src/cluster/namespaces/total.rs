@@ -13,8 +13,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::state::this_node::ThisNode;
 
-/// Between two counts of a replica, the node waits up to this many times as long as the last count took. The wait gets shorter as
-/// the size approaches the quota, so that an outdated, too high size does not reach the quota.
+/// Between two counts of a replica's size, the node waits up to this many times as long as the last count took. The wait gets
+/// shorter as the size approaches the quota, so that a recount corrects an overestimate before the overestimate reaches the
+/// quota.
 const REST_TIMES: f64 = 25.0;
 /// The minimum pause between two rounds of counts.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -96,7 +97,8 @@ pub(crate) async fn measure(this: &ThisNode, group: &Group, patience: Duration) 
 /// Checks on the leader that the namespace has room for a write. Waits at most `within`.
 pub(crate) async fn check_room(this: &ThisNode, group: &Group, within: Duration) -> Result<(), CallError> {
     match measure(this, group, within.min(RECOUNT_TIMEOUT)).await {
-        // A follower may not have applied a compaction yet. It refuses the write anyway, and names the leader.
+        // Only the leader enforces the quota, because a follower may not have applied a compaction yet. A follower refuses the
+        // write later in any case, and names the leader.
         Some((bytes, quota)) if bytes >= quota && group.is_leader() => {
             let name = this.tenants().refuse_bytes(namespace_of(group));
             let why = format!(

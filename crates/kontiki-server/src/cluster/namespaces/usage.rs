@@ -86,7 +86,7 @@ pub(crate) async fn check_room(this: &ThisNode, id: NamespaceId) -> Result<(), C
         if last.is_none_or(|(began, _)| began <= arrived) {
             sleep_until(last.map_or(arrived, |(_, next)| next)).await;
             let began = Instant::now();
-            // Set the pause first, so that the next caller observes it even if this one is cancelled.
+            // Set the pause first, so that the next caller honours the pause even if this caller is cancelled.
             *last = Some((last.map_or(arrived, |(before, _)| before), began + REMEASURE_PAUSE));
             measure(this, this.tenants().all_full()).await;
             *last = Some((began, Instant::now() + REMEASURE_PAUSE.max(3 * began.elapsed())));

@@ -48,8 +48,8 @@ pub(crate) async fn change_settings(this: &ThisNode, user: &str, change: Setting
     let Held { partitioning: held, merges_unknown, .. } = this.held(&system).await?;
     let now = held.settings.unwrap_or_default();
     let settings = change.applied_to(now)?;
-    // Only a change that does nothing but enable merging allows merges across split keys of unknown origin. A change with other
-    // settings may come from a script or a recovery that merely repeats the former settings.
+    // Only a change that does nothing but enable merging allows merges across split keys of unknown origin. A change that also
+    // includes other settings may come from a script or a recovery that merely repeats the former settings.
     let is_only_merge = change == SettingsChange::default().merge(true);
     let allows_unknown = is_only_merge && !merges_unknown && this.level().allows(Level::FEW_PARTITIONS);
     if settings != now || allows_unknown {

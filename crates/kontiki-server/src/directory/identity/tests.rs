@@ -175,7 +175,7 @@ fn each_start_is_counted_and_a_copy_is_told_from_it() {
     let second = next(&dir, 8).expect("counted");
     assert_eq!((first.starts, second.starts), (1, 2));
     assert!(first.is_older_copy_of(second) && !second.is_older_copy_of(first));
-    // The directory as it was after the first start, started again elsewhere.
+    // Simulate a copy of the directory that was taken after the first start, and is started again elsewhere.
     let copy = SimulatedDir::new(2);
     small_file::write(&copy.disk, STARTS_FILE, &first).expect("copied");
     let other = next(&copy, 9).expect("counted");

@@ -30,7 +30,7 @@ const CACHE_BYTES: usize = 8 * 1024 * 1024;
 pub struct Loader {
     load: Load,
     namespaces: Namespaces,
-    /// The cluster level that the directory is marked with.
+    /// The cluster level that is recorded in the data directory.
     level: Level,
     /// Keeps the directory locked. Declared last, so that the engine is closed first.
     dir: Arc<dyn DataDir>,
