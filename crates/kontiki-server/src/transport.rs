@@ -61,15 +61,16 @@ pub(crate) const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_millis(50
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// The flow control window of one connection. It is large enough that one slow stream does not starve the others.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
-/// The flow control window of one forwarded call. It is small, because the caller decides when it is read.
+/// The flow control window of one forwarded call. It is small, because the caller may stop reading, and unread data fills the
+/// window of the shared connection.
 const CALL_WINDOW_BYTES: u32 = 256 * 1024;
 /// The maximum number of forwarded calls whose callers have stopped reading. Together they fill at most half of a
 /// connection's window.
 const PAUSED_RELAYS_MAX: usize = (CONNECTION_WINDOW_BYTES / CALL_WINDOW_BYTES / 2) as usize;
 /// A peer that does not accept a connection within this time is treated as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The hard time limit for fetching the access rules. Any traffic on the connection extends the ordinary timeout, even traffic of
-/// other calls.
+/// The hard time limit for fetching the access rules. It is needed because any traffic on the connection, even that of other
+/// calls, extends the ordinary timeout.
 const RULES_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// A channel, with its target address and the tracker of its traffic.

@@ -17,7 +17,7 @@ async fn a_relative_data_directory_stays_where_it_was_when_the_program_moves() {
     let client = node.client();
     client.put("before", "1").await.expect("written");
     std::env::set_current_dir("/").expect("there is a root");
-    // Longer than the node takes to notice a missing directory.
+    // Wait longer than the node takes to notice a missing directory.
     assert!(tokio::time::timeout(Duration::from_secs(3), node.lost()).await.is_err(), "{:?}", node.fault());
     client.put("after", "1").await.expect("written");
     node.stop().await;

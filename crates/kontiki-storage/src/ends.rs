@@ -35,8 +35,8 @@ use crate::schema::{self, Key};
 #[derive(Clone, Debug)]
 pub struct Ends(Arc<Mutex<Table>>);
 
-/// The state of the lease clock. It is stored as is, followed by the byte 1 if the partition records the versions of lease
-/// grants.
+/// The state of the lease clock. The stored record is this struct, followed by the byte 1 if the partition records the versions
+/// of lease grants.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct ClockState {
     /// The highest lease clock timestamp applied so far.
@@ -179,7 +179,8 @@ impl Table {
         !self.by_deadline.is_empty() || self.lease_clock.is_some_and(|state| state.ms < state.latest)
     }
 
-    /// Returns the number of local leases: those that have their home key in this partition and have not ended.
+    /// Returns the number of local leases: those that have their home key in this partition and have neither expired nor been
+    /// revoked.
     pub fn lease_count(&self) -> usize {
         self.by_deadline.len()
     }

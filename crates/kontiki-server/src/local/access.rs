@@ -1,4 +1,5 @@
-//! The access control calls of [`Local`], and the authorization of clock advances, which depends on more than the rules.
+//! The access control calls of [`Local`], and the authorization of clock advances, which depends on the partitions' clocks as
+//! well as on the access rules.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tokio::time::timeout;
 use super::Local;
 use crate::cluster::{access_change, changes};
 
-/// An idle stream of audit rows checks this often that its node is still the leader.
+/// An idle stream of audit rows checks at this interval that its node is still the leader.
 const STILL_LEADS_EVERY: Duration = Duration::from_secs(2);
 
 impl Local {
@@ -32,7 +33,7 @@ impl Local {
     }
 
     /// Authorizes advancing a partition's clock. A user may advance it at most a minute into the future, or up to another
-    /// partition's clock, which a scan across partitions needs.
+    /// partition's clock. A scan across partitions needs the latter.
     pub(super) async fn authorize_advance(&self, partition: PartitionId, to: Version) -> Result<(), CallError> {
         let Self { this, origin, .. } = self;
         self.authorize("advance_clock", Need::Partition(partition))?;
@@ -90,7 +91,7 @@ impl Local {
     pub(super) async fn rules_kept(&self, version: u64) -> Result<(), CallError> {
         let access = self.this.access();
         access.reach(version).await;
-        // The sender lives as long as `access`.
+        // The wait cannot fail, because the channel's sender lives as long as `access`.
         let _ = access.kept.subscribe().wait_for(|kept| *kept >= version).await;
         Ok(())
     }

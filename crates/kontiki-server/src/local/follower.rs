@@ -31,7 +31,7 @@ impl Local {
                 && group.is_following()
                 && succession::lacking(&self.this, group).is_none()
         };
-        // The version is read first, so that the checks use these rules or newer ones.
+        // Read the version of the access rules first, so that the checks use rules at least as new as that version.
         let version = self.this.access().version();
         match self.this.replica(route.partition) {
             Some(group) if is_fit(&group) => Ok(Some(version)),

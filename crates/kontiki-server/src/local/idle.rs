@@ -19,8 +19,8 @@ const MOVES_PER_RETENTION: u32 = 8;
 const MOVE_TIMEOUT: Duration = Duration::from_millis(400);
 
 impl Local {
-    /// Returns the version to which the clock should advance, if any, before this read picks the version for its later
-    /// pages.
+    /// Returns the version to which the partition's clock should advance, if any, before a scan picks the version at which it
+    /// reads all its pages.
     #[inline]
     pub(super) fn recent_version(&self, group: &Group, level: &ReadLevel, read: &Read) -> Option<Version> {
         if !matches!((level, read), (ReadLevel::Linearizable, Read::Scan(_) | Read::Clock)) {
@@ -34,8 +34,8 @@ impl Local {
     }
 }
 
-/// Advances a clock. A failure is ignored, because a partition that accepts no writes, such as one with full disks, may
-/// still be readable.
+/// Advances a partition's clock. A failure is ignored, because a partition that accepts no writes, such as one with full disks,
+/// may still be readable.
 pub(super) async fn move_clock(group: &Group, to: Version, wait: Duration) {
     let _ = timeout(MOVE_TIMEOUT.min(wait / 4), group.advance_clock(to)).await;
 }

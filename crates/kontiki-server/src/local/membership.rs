@@ -29,7 +29,7 @@ impl Local {
         }
     }
 
-    /// Returns the current content of the system partition, if its rules allow the call.
+    /// Returns the current content of the system partition, if the access rules allow the call.
     async fn newest_held(&self, method: &'static str, need: Need<'static>) -> Result<Held, CallError> {
         let system = access_change::newest(&self.this).await?;
         self.authorize(method, need)?;

@@ -37,7 +37,8 @@ impl Local {
     pub(super) async fn group_in_reach(&self, method: &'static str, route: Route) -> Result<Group, CallError> {
         let group = self.group(route).await?;
         let own = group.descriptor();
-        // After a split, the caller should get the new ranges rather than a permission error.
+        // Skip the authorization if the route is stale. After a split, the caller should get the new ranges rather than a
+        // permission error.
         if self.this.tenants().is_used() && own.epoch.bounds == route.epoch.bounds {
             self.authorize(method, Need::Within(&own.range))?;
         }

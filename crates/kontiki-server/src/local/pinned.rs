@@ -17,8 +17,8 @@ use super::Local;
 use crate::cluster::namespaces::{full, pinning, total, usage};
 use crate::state::tenants::Demand;
 
-/// How long a status query waits for a full namespace to be counted again after a compaction. The wait is short, because the etcd
-/// front end tracks the leader with these queries.
+/// How long a status query waits after a compaction for the size of a full namespace to be measured again. The wait is short,
+/// because the etcd front end tracks the leader with these queries.
 const STATUS_RECOUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Returns the number of key-value pairs in a reply, and their total size.
@@ -59,7 +59,8 @@ impl Local {
             Call::Query(query, freshness) => {
                 let again = (!self.this.is_exempt(&self.origin)).then(|| Call::Query(query.clone(), freshness));
                 let answer = self.query_pinned(&group, namespace, query, (freshness, is_small), follower_rules, wait).await?;
-                // A query may wait, and must not return data written after the caller's permission was revoked.
+                // Authorize again if the access rules have changed. A query may wait, and must not return data written after the
+                // caller's permission was revoked.
                 if let Some(call) = again.filter(|_| authorized_by != self.this.access().version()) {
                     self.authorize_pinned(&group, namespace, &call)?;
                 }
@@ -97,7 +98,7 @@ impl Local {
             Change::Txn(txn) => !txn.ops().any(|op| matches!(op, Op::Put(_))),
             change => matches!(change, Change::Revoke(_)),
         };
-        // As in etcd, a put in any branch counts, and so does a lease.
+        // As in etcd, the size limit applies to a transaction with a put in any branch, and to a lease grant.
         if grows || (!only_removes && matches!(step.change, Change::Txn(_))) {
             total::check_room(&self.this, group, wait / 4).await?;
         }
@@ -193,7 +194,8 @@ impl Local {
                 Op::Block(_) => Ok(()),
             })
         };
-        // A permission on any range implies one in the namespace, so the most frequent calls need no separate check for that.
+        // A permission on any range implies a permission in the namespace, so transactions, the most frequent calls, skip the
+        // separate namespace check.
         if let Call::Change(PinnedStep { change: Change::Txn(txn), .. }) | Call::Query(Query::Read(txn), _) = call
             && txn.ops().any(|op| !matches!(op, Op::Block(_)))
         {

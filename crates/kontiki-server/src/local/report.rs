@@ -103,7 +103,7 @@ impl Local {
         self.publish(report, call.took.saturating_sub(intended));
     }
 
-    /// Adds a report to the caller's explanation, and to the node's slow calls if `delay` is long enough.
+    /// Adds a report to the caller's explanation, and to the node's slow calls if `delay` reaches the slow-call threshold.
     pub(super) fn publish(&self, mut report: CallReport, delay: Duration) {
         (report.node, report.ended_ms) = (Some(self.this.node()), self.this.wall_ms());
         let slow_calls = self.this.slow_calls();
@@ -142,7 +142,7 @@ impl Local {
     }
 
     /// Returns a clause with a peer's round-trip time and fsync latency as measured by pings, to be appended to a sentence about
-    /// that peer. It is empty if they are unknown.
+    /// that peer. The clause is empty if these figures are unknown.
     fn about(&self, peer: NodeId) -> String {
         let Some((trip, fsync)) = self.this.round_trips().of(peer) else { return String::new() };
         format!(", its round trip is {} and its fsync {}", Millis::from(trip), Millis::from(fsync))

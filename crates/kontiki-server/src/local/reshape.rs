@@ -25,7 +25,8 @@ impl Local {
     pub(super) async fn reports_now(&self, settings: Option<PartitionSettings>) -> Result<Vec<ReplicaReport>, CallError> {
         self.authorize("Partitioning/Report", if settings.is_some() { Need::Node } else { Need::Observe })?;
         let mut own = reports::own(&self.this);
-        // An open cluster lets everyone observe it, but etcd's passwords also protect the names of keys.
+        // A cluster without authentication lets everyone read these reports. But if etcd's authentication is enabled, hide the
+        // keys of pinned (etcd-compatible) namespaces from callers without the `observe` permission.
         if self.this.access().has_logins() && self.this.as_if_closed(&self.origin, Need::Observe).is_err() {
             for report in own.iter_mut().filter(|report| report.descriptor.is_pinned()) {
                 report.finding.iter_mut().for_each(|finding| finding.span.clear());
@@ -69,7 +70,8 @@ impl Local {
                         record_time(&group, self.this.replica(right)).await?;
                     }
                     Reshape::Seal { into, .. } if group.reader().seal().is_none() => {
-                        // Both partitions of a merge are on the same nodes.
+                        // Both partitions of a merge have their replicas on the same nodes, so the left partition can be checked
+                        // locally.
                         if let Some(left) = self.this.replica(into.partition) {
                             left.reader().ends().check_room_to_merge(&group.reader().ends())?;
                         }
@@ -101,7 +103,7 @@ impl Local {
                     return Err(CallError::unavailable(format!("the replica of {partition} has stopped")));
                 }
                 groups.flush().await?;
-                // If the engine was reopened meanwhile, the flush covered an older state.
+                // Check for a fault, because if the engine was reopened meanwhile, the flush covered an older state.
                 match group.fault() {
                     Some(fault) => Err(CallError::unavailable(format!("the replica of {partition} has stopped: {fault}"))),
                     None => Ok(Reply::None),
@@ -147,8 +149,8 @@ impl Local {
 }
 
 /// Records the lease clock in the log before a split or merge, if the partition or the one it will absorb has leases or keys with
-/// a TTL. A split's new partition starts its lease clock from that timestamp, and a merge uses it to shift deadlines, so an older
-/// timestamp would make them expire early.
+/// a TTL. A split's new partition starts its lease clock from that timestamp, and a merge uses the timestamp to shift deadlines.
+/// An older timestamp would make leases and keys expire early.
 async fn record_time(group: &Group, absorbed: Option<Group>) -> Result<(), CallError> {
     if group.reader().has_ends() || absorbed.is_some_and(|right| right.reader().has_ends()) {
         group.end_step(group.descriptor().epoch, EndStep::Time).await?;

@@ -16,8 +16,8 @@ use crate::cluster::namespaces::succession;
 /// How long a call waits for a split to create the new partition, for a replica to reach the caller's epoch, or for a merge to
 /// finish.
 const WAITS: Duration = Duration::from_millis(400);
-/// The maximum number of neighbouring partitions per side that a `StaleEpoch` rejection lists, which keeps it small. A caller
-/// that needs more fetches the map.
+/// The maximum number of neighbouring partitions per side that a `StaleEpoch` rejection lists. The limit keeps the rejection
+/// small. A caller that needs more fetches the map.
 const SUCCESSORS_MAX: usize = 4;
 
 impl Local {

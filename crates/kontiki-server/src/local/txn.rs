@@ -28,7 +28,8 @@ fn taken(txn: &mut Txn) -> Txn {
 }
 
 impl Local {
-    /// Commits a write, and may leave `txn` empty. It is borrowed because a future would otherwise hold two more copies of it.
+    /// Commits a write, and may leave `txn` empty. `txn` is borrowed, because the future would otherwise hold two more copies of
+    /// the transaction.
     pub(super) async fn commit_now(
         &self,
         route: Route,
@@ -93,7 +94,7 @@ impl Local {
     /// succeed.
     async fn adopt_session(&self, group: &Group, route: Route, request: RequestId, within: Duration) -> Result<(), CallError> {
         if group.descriptor().is_pinned() {
-            // A pinned partition refuses the write itself, with a better explanation.
+            // A pinned (etcd-compatible) partition rejects the write later anyway, with a more helpful error.
             return Ok(());
         }
         let RequestId { session, sequence, .. } = request;

@@ -85,7 +85,8 @@ pub(super) fn traceparent(headers: &HeaderMap) -> Option<&str> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Explain {
     Nothing,
-    /// Only the times. Causes name other nodes' disks and other users' transactions, so they require the permission `observe`.
+    /// Only the duration of each stage. The causes of delays name other nodes' disks and other users' transactions, so they
+    /// require the permission `observe`.
     Times,
     Causes,
 }
@@ -103,7 +104,7 @@ pub(super) fn observed(
     Box::pin(async move {
         let (Ok(mut response), explanation) = kontiki_observe::explained(response).await;
         let mut metadata = MetadataMap::from_headers(std::mem::take(response.headers_mut()));
-        // A relayed response has the explanation of the node that has served it.
+        // A forwarded response already has reports from the node that served the request, so add to those.
         let mut reports = convert::explanation(&metadata);
         reports.extend(explanation.reports);
         if explain == Explain::Times {

@@ -57,7 +57,7 @@ impl Host for EtcdHost {
     fn until_auth(&self) -> BoxFuture<'static, ()> {
         let access = self.0.access().clone();
         Box::pin(async move {
-            // The sender lives as long as `access`.
+            // The wait cannot fail, because the channel's sender lives as long as `access`.
             let _ = access.adopted.subscribe().wait_for(|_| access.has_logins()).await.map(drop);
         })
     }
@@ -102,7 +102,7 @@ impl Host for EtcdHost {
     }
 }
 
-/// What the connections of the etcd port share in order to identify their callers.
+/// The state that the connections of the etcd port share in order to identify their callers.
 pub(crate) struct EtcdLogins {
     hashes: HashQueue,
     tokens: Tokens,
@@ -133,7 +133,7 @@ pub(crate) struct EtcdCaller {
     connection: Origin,
     logins: Arc<EtcdLogins>,
     verified: Mutex<Option<Verified>>,
-    /// The client that names this caller, and the version of the rules that it names.
+    /// The cached client that makes calls on behalf of this caller, and the version of the access rules when it was created.
     named: Mutex<Option<(u64, Client)>>,
     /// Whether metrics are served without authentication.
     is_http_open: bool,
@@ -153,7 +153,8 @@ impl EtcdCaller {
         Arc::new(Self { origin, lists: self.lists.clone(), ..own })
     }
 
-    /// Returns a caller with the permissions of `user`. This node vouches for the name, as an authority does in a certificate.
+    /// Returns a caller with the permissions of `user`. This node vouches for the name, as a certificate authority does for the
+    /// name in a certificate.
     fn acting_for(&self, user: String) -> Arc<dyn Caller> {
         self.acting(Origin::over(Link::new(&format!("{}:0", self.host()), Proof::of(access::Caller::Certified(vec![user])))))
     }
@@ -205,9 +206,9 @@ impl Caller for EtcdCaller {
 
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
         let Proof { caller, until_ms, .. } = &self.connection.link.as_ref().filter(|_| self.logins.any_certificate)?.proof;
-        // Outdated rules may not show that authentication has been enabled.
+        // Refuse if the access rules may be out of date, because authentication may have been enabled since.
         self.this.check_rules_age().ok()?;
-        // A node has all rights anyway.
+        // Exclude node certificates, which have all permissions anyway.
         (until_ms.is_some() && !matches!(caller, access::Caller::Node { .. })).then(|| self.acting(Origin::EMBEDDED))
     }
 
@@ -226,7 +227,7 @@ impl Caller for EtcdCaller {
     fn run_hashing(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(turn) = self.logins.hashes.turn(self.host()).await else { return };
-            // The work holds the turn, because it continues if the caller leaves.
+            // Move the permit into the closure, because the hashing continues even if the caller disconnects.
             let hashing = move || {
                 let _turn = turn;
                 work();

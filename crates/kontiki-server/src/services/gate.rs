@@ -1,5 +1,5 @@
-//! The layer in front of all gRPC services. It reads from the metadata on whose behalf a call is made, and checks the permission
-//! that the method requires. Access to keys is authorized later, where a replica is read or written (`local`).
+//! The layer in front of all gRPC services. It identifies each call's original caller from the request metadata, and checks the
+//! permission that the method requires. Access to keys is authorized later, where a replica is read or written (`local`).
 //!
 //! **Invariant:** a method without a row in [`METHODS`] is not served.
 

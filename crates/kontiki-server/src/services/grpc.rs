@@ -73,7 +73,7 @@ impl Services {
         };
         let refused = |error| Error::with_source(ErrorKind::Internal, format!("the reflection service: {error}"), error);
         let reflection_v1 = reflection().build_v1().map_err(refused)?;
-        // Tools from before 2023 know the same protocol only under this name.
+        // Tools from before 2023 know the reflection protocol only as `v1alpha`.
         let reflection_v1alpha = reflection().build_v1alpha().map_err(refused)?;
         let also_while_founding = only_this_cluster(this.clone());
         let only_this_cluster = only_this_founded_cluster(this.clone());

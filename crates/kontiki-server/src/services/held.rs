@@ -1,5 +1,5 @@
 //! Finds the versions and sessions that a caller obtained from earlier calls and includes in a request. If the request refers to
-//! its namespace by name, they may come from another namespace that had the name before.
+//! its namespace by name, those versions and sessions may come from an earlier namespace with the same name.
 
 use kontiki_proto::v1;
 use kontiki_types::namespace::Held;

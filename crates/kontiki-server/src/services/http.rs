@@ -1,6 +1,6 @@
 //! The HTTP endpoints for operators and schedulers: `/metrics`, `/livez` (the process works) and `/readyz` (the node serves
-//! everything it should, or the body says what is missing). The program may add pages at `/`. In a closed cluster, only
-//! callers with the `observe` permission get metrics, pages and failure reasons.
+//! everything it should, or the body says what is missing). The program may add pages at `/`. In a cluster that requires
+//! authentication, only callers with the `observe` permission get metrics, pages and failure reasons.
 
 use std::sync::{Arc, OnceLock};
 
@@ -59,7 +59,7 @@ pub(crate) struct Probes {
     node: Arc<OnceLock<ThisNode>>,
     pub(crate) pages: Arc<OnceLock<Pages>>,
     page_queue: Arc<PageQueue>,
-    /// Whether callers need no authentication, whatever the rules say.
+    /// Whether callers need no authentication, regardless of the access rules.
     is_open: bool,
 }
 
@@ -75,7 +75,7 @@ impl Probes {
 
     /// Switches the endpoints from the startup progress to the running node.
     pub(crate) fn hand_over(&self, this: ThisNode) {
-        // A node starts only once.
+        // This cannot fail, because a node starts only once.
         let _ = self.node.set(this);
     }
 

@@ -118,8 +118,8 @@ impl KvService {
         Ok((if names_caller(this, origin) { client.on_behalf(this.forwarded(origin)) } else { client }, place))
     }
 
-    /// Reserves memory for a write that is being forwarded. The memory is charged to the write's namespace, because that
-    /// namespace's writes may be held up by its quota.
+    /// Reserves memory for a write that is being forwarded. The memory is charged to the write's namespace, so that one namespace
+    /// cannot use up the whole pool while its quota delays its writes.
     fn count_forwarded(&self, txn: &Txn) -> Result<Option<Hold>, Status> {
         let Some(buffers) = self.local.this().buffers() else { return Ok(None) };
         // Charge for each list item as the `requests` pool does, so that the `requests` pool cannot fill up before the

@@ -123,8 +123,8 @@ pub(crate) fn only_this_cluster(this: ThisNode) -> impl tonic::service::Intercep
 }
 
 /// Like [`only_this_cluster`], for the services that have streams or data. It also rejects calls that carry a cluster id while
-/// this node's cluster id is provisional. The provisional id may also be that of a former cluster with the same members, whose
-/// clients must not open a stream that survives into the new cluster.
+/// this node's cluster id is provisional. The provisional id may also be that of a former cluster with the same members, and that
+/// cluster's clients must not open a stream that survives into the new cluster.
 pub(crate) fn only_this_founded_cluster(this: ThisNode) -> impl tonic::service::Interceptor + Clone {
     let mut check_id = only_this_cluster(this.clone());
     move |request: tonic::Request<()>| {

@@ -117,7 +117,8 @@ impl Peer for PeerService {
     }
 
     async fn record(&self, request: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
-        // Check this even in an open cluster, so that unauthenticated callers cannot write audit rows in users' names.
+        // Require a node as the caller even in a cluster without authentication, so that unauthenticated callers cannot write
+        // audit rows in users' names.
         let is_node = self.this.as_if_closed(&origin(request.extensions()), Need::Node);
         is_node.map_err(|denied| Status::permission_denied(denied.message))?;
         let asked = request.into_inner();

@@ -109,8 +109,8 @@ fn relayed(mut body: Body, paused: Arc<PausedStreams>) -> Body {
 
 /// Another node's response on its way to the caller.
 struct Relayed {
-    /// `None` marks the end of the response. If the channel closes without it, the response was aborted because too many were
-    /// paused.
+    /// `None` marks the end of the response. If the channel closes without that marker, the response was aborted because too many
+    /// callers had stopped reading.
     frames: mpsc::Receiver<Option<Result<Frame<Bytes>, Status>>>,
     _reading: AbortOnDropHandle<()>,
 }
@@ -132,7 +132,7 @@ pub(super) fn holding(answer: Response<Body>, place: OwnedSemaphorePermit) -> Re
     answer.map(|body| Body::new(Held { body, _place: place }))
 }
 
-/// The node to which a call's metadata addresses it, if any.
+/// Returns the node that a call's metadata names as the recipient, if any.
 fn meant_for(headers: &HeaderMap) -> Result<Option<NodeId>, Reject> {
     let Some(said) = headers.get(NODE_METADATA) else { return Ok(None) };
     let number = said.to_str().ok().and_then(|number| number.parse().ok());

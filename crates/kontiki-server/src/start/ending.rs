@@ -12,8 +12,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 /// small.
 static LEAVING: Mutex<Vec<CancellationToken>> = Mutex::new(Vec::new());
 
-/// Much longer than a shutdown takes. A stuck node then shows up as an error about the directory or port that it still
-/// holds.
+/// How long a start waits for other nodes to shut down, which is much longer than a shutdown takes. After this time, a stuck node
+/// shows up as an error about the directory or port that it still holds.
 const LEFT_WITHIN: Duration = Duration::from_secs(10);
 
 /// Registers a node that has begun shutting down. It counts as finished when the guard is dropped, even if that happens

@@ -54,7 +54,7 @@ const MOMENT: Duration = Duration::from_secs(1);
 /// A node with a new directory.
 pub(super) struct Newcomer<'a> {
     pub(super) env: &'a Env,
-    /// Connects without TLS.
+    /// A dialer that connects without TLS.
     pub(super) bare_dial: &'a Arc<dyn Dial>,
     pub(super) dir: &'a Arc<dyn DataDir>,
     pub(super) store: StoreId,
@@ -66,7 +66,8 @@ pub(super) struct Newcomer<'a> {
 }
 
 impl Newcomer<'_> {
-    /// Gives the directory its identity. If an unlisted node turns out to be listed after all, `options` are rewritten.
+    /// Gives the directory its identity. If the node finds its address in the list of members only at this point, `options` are
+    /// rewritten.
     pub(super) async fn settle(mut self, options: &mut NodeOptions, listening: &str) -> Result<Identity, Error> {
         let placed = match self.join_unlisted(options, listening).await? {
             Some(joined) => Some((joined, None)),
@@ -195,8 +196,9 @@ pub(super) async fn check_cluster(
     finds_itself: bool,
 ) -> Result<Identity, Error> {
     let others = options.members.iter().filter(|member| member.0 != options.node_id && !identity.members.contains(member));
-    // An empty member that has yet to join a restored cluster may be waiting to create a new one. It gives up once this node
-    // serves, so ignore it. The same applies to an empty node whose list has no ids and differs from the cluster's original list.
+    // An empty member that has yet to join a restored cluster may be waiting to create a new one. That member gives up once this
+    // node serves, so ignore the cluster id that it reports. The same applies to an empty node whose list has no ids and differs
+    // from the cluster's original list.
     let ignores_empty = if options.members.is_empty() {
         finds_itself && !is_derived(identity.cluster)
     } else {

@@ -29,7 +29,8 @@ use crate::directory::identity::Identity;
 const FIRST: NodeId = NodeId(1);
 /// How long a node that probes a listed address waits for the answer from its own port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the port waits for a request before it treats a connection as such a probe. Other callers send a request at once.
+/// How long the port waits for a request before it treats a connection as a probe by which a node looks for its own address.
+/// Other callers send a request at once.
 const SILENCE_MAX: Duration = Duration::from_millis(200);
 
 /// How a node is told which member it is.
@@ -41,7 +42,7 @@ pub(super) struct Naming {
     pub(super) is_list_plain: bool,
 }
 
-/// The list of members of a node that looks for itself in it.
+/// The list of members, in which a node without a configured id looks for its own address.
 #[derive(Clone, Debug)]
 pub(super) struct MemberList {
     /// Sorted by id.
@@ -107,7 +108,8 @@ impl MemberList {
         dial: &Arc<dyn Dial>,
         listener: &mut dyn Listener,
     ) -> Result<(), Error> {
-        // Only a directory that was created from this list remembers which entry it is. Any other must find its address.
+        // Only a directory that was created from this list remembers which entry it is. With any other directory, the node must
+        // find its own address in the list.
         let needs_address = |known: &Identity| known.is_restored() || known.former.is_some() || self.id_of(known).is_none();
         if self.own.is_none() && known.as_deref().is_none_or(needs_address) {
             let found = tokio::select! {

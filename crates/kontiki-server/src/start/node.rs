@@ -367,14 +367,14 @@ impl Node {
         Arc::new(move |interval: Duration, newest: Option<SystemTime>| gauges.set(interval, newest))
     }
 
-    /// Why the node as a whole has failed, if it has. Single replicas that have stopped are reported by
+    /// Returns why the node as a whole has failed, if it has. Individual replicas that have stopped are reported by
     /// [`Node::status`].
     pub fn fault(&self) -> Option<String> {
         self.this.fault()
     }
 
-    /// Waits until the data directory is deleted, moved or replaced while the node runs, and returns the reason. The node
-    /// then no longer takes part, and must be restarted. With an empty directory, it joins as a new node.
+    /// Waits until the data directory is deleted, moved or replaced while the node runs, and returns the reason. The node then no
+    /// longer takes part in the cluster, and must be restarted. With an empty directory, it joins as a new node.
     ///
     /// This also returns, with the kind `Unavailable`, if the next start will join the cluster as a new node. In that case, stop
     /// the node and start it again with the same options. That happens when a former member has been
@@ -436,7 +436,7 @@ struct Opened {
     readmitted: Option<Readmitted>,
 }
 
-/// If the node `finds_itself` in the list of members, its id is checked later.
+/// Opens the data directory. If the node has no configured id (`finds_itself`), the directory's node id is checked later.
 async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Result<Opened, Error> {
     let (dirs, options, seed) = (env.data_dirs.clone(), options.clone(), env.seed);
     env.blocking(move || {
@@ -478,7 +478,8 @@ impl Starting<'_> {
             ));
         }
         if let Some(system) = this.replica(PartitionId::SYSTEM) {
-            // The replica may have newer access rules than the file ACCESS. A replica that cannot be read is reported below.
+            // Read the system partition to adopt its access rules, which may be newer than those in the file ACCESS. A replica
+            // that cannot be read is reported below.
             let _ = this.held(&system).await;
         }
         let services = grpc::Services::new(this.clone(), client.clone(), metrics, peers)?;

@@ -51,10 +51,10 @@ pub(crate) struct Running {
     this: ThisNode,
     /// Loops and services.
     pub(crate) tasks: Vec<JoinHandle<()>>,
-    /// Cancelling it closes the connections and aborts any remaining work.
+    /// Cancelling this token closes the connections and aborts any remaining work.
     pub(crate) cut: CancellationToken,
     pub(crate) ground: Ground,
-    /// The node's runtime. The node may be dropped outside of it.
+    /// The node's runtime. The handle is kept because the node may be dropped outside the runtime.
     runtime: Handle,
 }
 
@@ -107,13 +107,13 @@ impl Ground {
             wall_ms: env.wall_ms.clone(),
             exec: exec.clone(),
             effects: Arc::new(move |_, effect| match effect {
-                // Either way, the node must check again which replicas it should hold.
+                // After either change, the node must check again which replicas it should hold.
                 Effect::MapChanged | Effect::DescriptorChanged(_) => changed.send_modify(|count| *count += 1),
                 // `Groups` handles these itself.
                 Effect::Born(_) | Effect::Absorbed(..) | Effect::CheckBegun | Effect::CheckEnded => {}
             }),
             options: options.raft.clone(),
-            // Trimming a log requires a flush, so stagger it across nodes.
+            // Trimming a log requires a flush, so stagger the size limits to keep the nodes from all flushing at once.
             retention: LogRetention {
                 bytes_per_group: identity.node.staggered(options.log_retention.bytes_per_group),
                 node_bytes: identity.node.staggered(options.log_retention.node_bytes),
@@ -136,7 +136,8 @@ impl Ground {
         let Self { groups, exec, engine, log, dir } = self;
         // Waiting does not help if the disk hangs.
         let patience = if groups.disk_hang().is_some() { END_TIMEOUT } else { SETTLE_TIMEOUT };
-        // A busy machine may be slow to stop the replicas. A process that exits while they use the engine can abort in RocksDB.
+        // Wait for the replicas to stop, which may be slow on a busy machine. A process that exits while they still use the
+        // engine can abort in RocksDB.
         let deadline = Instant::now() + END_TIMEOUT + patience;
         if timeout_at(deadline, groups.shutdown()).await.is_err() {
             tracing::warn!("the replicas did not stop in time; they are left to the runtime");

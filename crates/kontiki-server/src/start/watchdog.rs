@@ -13,7 +13,7 @@
 //! mistaken for the original, silently losing the writes acknowledged since. The counter detects copies older than half a minute.
 //!
 //! **Invariant:** the counter is incremented only after the cluster has registered its current value. Otherwise an older copy, or
-//! an original that a copy has replaced, could overtake the other's counter while it is cut off from the cluster.
+//! an original that a copy has replaced, could count past the registered directory while cut off from the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;

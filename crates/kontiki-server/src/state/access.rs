@@ -98,7 +98,7 @@ impl Access {
         self.is_closed() || self.has_logins()
     }
 
-    /// Whether the node has no TLS, and its cluster is open.
+    /// Whether the node has no TLS, and its cluster requires no authentication.
     pub(crate) fn is_unused(&self) -> bool {
         self.guard.is_none() && self.is_open()
     }

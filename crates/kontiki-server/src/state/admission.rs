@@ -73,7 +73,7 @@ impl Admission {
     }
 
     /// Like [`Admission::forward`], for a call in a namespace. One namespace gets at most half of the slots, because its calls
-    /// may be held up by its quota.
+    /// could otherwise fill all slots while its quota delays them.
     pub(crate) fn forward_in(&self, tenants: &Tenants, id: NamespaceId) -> Result<ForwardPlace, Retry> {
         let half = self.options.forwards_max.div_ceil(2);
         let own = tenants.is_used().then(|| tenants.join(id, Crowd::Forwarded, half));

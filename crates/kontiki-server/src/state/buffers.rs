@@ -86,7 +86,7 @@ struct State {
 }
 
 impl State {
-    /// Updates the totals for `hold` changing its size to `bytes`.
+    /// Updates the totals when the size of `hold` changes to `bytes`.
     fn note(&mut self, hold: &Hold, bytes: usize) {
         let (held, most) = (self.accounts.entry(hold.account).or_default(), hold.pool.account_bytes_max());
         let after = *held - hold.bytes + bytes;
@@ -121,8 +121,8 @@ impl Pool {
         hold.try_grow_to(bytes).map(|()| Some(hold))
     }
 
-    /// Reserves `bytes` once they fit or a quarter of the pool is free, even if the pool is then over its size. It cannot wait
-    /// for more than a quarter, because one slow caller may hold the rest.
+    /// Reserves `bytes` once they fit or a quarter of the pool is free, even if the pool is then over its size. Waiting for more
+    /// than a quarter could take indefinitely, because one slow caller may hold the rest.
     #[cfg(any(feature = "etcd", test))]
     pub(crate) async fn reserve(self: &Arc<Self>, account: Account, bytes: usize) -> Hold {
         let mut hold = self.hold(account);

@@ -90,7 +90,8 @@ struct State {
 pub(crate) struct Progress {
     /// The closed version, at or below which no further write can appear. The subscriptions have recorded every write up to it.
     pub(crate) closed: Version,
-    /// A freshness guarantee: no write that was acknowledged before this instant has a version above this one, which is closed.
+    /// A freshness guarantee, as an instant and a closed version. No write that was acknowledged before the instant has a higher
+    /// version.
     pub(crate) freshness: Option<(Instant, Version)>,
     /// Incremented when every watcher should be sent its resume token.
     pub(crate) ticks: u64,

@@ -19,7 +19,7 @@ pub(crate) struct MapCopy {
     /// The members' addresses when the cluster was created, followed by their addresses when this node last ran.
     members: Vec<(NodeId, String)>,
     current: watch::Sender<Arc<PartitionMap>>,
-    /// Members that were found at a different address, with their address in the map and their actual one.
+    /// Members that were found at a different address, each with its address in the map and its actual address.
     found: Mutex<BTreeMap<NodeId, (String, String)>>,
     /// The maps received from other members, merged into one.
     heard: watch::Sender<Arc<PartitionMap>>,
@@ -85,8 +85,8 @@ impl MapCopy {
         })
     }
 
-    /// Overrides a member's address in the map with `addr`, until a newer map brings a third address for that member. Returns
-    /// whether that changed anything.
+    /// Overrides a member's address in the map with `addr`, until a newer map lists yet another address for that member. Returns
+    /// whether the override changed anything.
     pub(crate) fn note_found(&self, node: NodeId, addr: &str) -> bool {
         self.current.send_if_modified(|current| {
             let Some(known) = current.node(node).filter(|known| known.addr != addr) else { return false };

@@ -82,7 +82,8 @@ struct Inner {
     registry: Registry,
     operations: Family<OperationLabels, Counter>,
     durations: Family<DurationLabels, Histogram>,
-    /// The series in `operations` and `durations` that nearly every call updates. A lookup takes a lock and hashes the labels.
+    /// The series in `operations` and `durations` that nearly every call updates. They are cached here, because a lookup takes a
+    /// lock and hashes the labels.
     frequent: [OnceLock<(Counter, Histogram)>; 4],
     grpc: Family<GrpcLabels, Counter>,
     follower_reads: Counter,

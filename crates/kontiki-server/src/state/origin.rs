@@ -40,7 +40,7 @@ pub(crate) struct Link {
     /// Counts this connection among its host's open connections that presented no credentials.
     pub keyless: OnceLock<Arc<()>>,
     /// Notified when the peer's certificate is refused. The node then closes the connection, because the next handshake may
-    /// present a better one.
+    /// present an acceptable certificate.
     pub refused: Notify,
     /// The slots for the connection's calls that need no authentication.
     pub public_calls: Arc<Semaphore>,
@@ -85,7 +85,7 @@ impl Origin {
         Self { link: Some(link), ..Self::EMBEDDED }
     }
 
-    /// Returns a number that is unique among the open connections, to which this connection's memory is charged.
+    /// Returns the account to which this connection's memory is charged. The number is unique among the open connections.
     pub(crate) fn account(&self) -> usize {
         self.link.as_ref().map_or(0, |link| Arc::as_ptr(link).addr())
     }

@@ -45,7 +45,7 @@ impl Reshaping {
         })
     }
 
-    /// Notes that a user waits for a merge.
+    /// Records that a user is waiting for a merge.
     pub(crate) fn note_merge_wanted(&self, of: Vec<PartitionId>) {
         *self.wanted.lock() = Some((of, Instant::now()));
     }

@@ -39,7 +39,8 @@ pub(crate) struct Held {
     pub partitioning: Arc<Partitioning>,
     /// For each split key, the reason why the cluster split there.
     pub reasons: Arc<BTreeMap<Bytes, BoundaryReason>>,
-    /// Whether an operator has allowed merges to treat split keys without a recorded reason like those that have one.
+    /// Whether an operator has allowed automatic merges to treat split keys of unknown origin like split keys with a recorded
+    /// reason.
     pub merges_unknown: bool,
 }
 

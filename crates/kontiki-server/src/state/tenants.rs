@@ -65,7 +65,7 @@ struct Tenant {
     bytes: u64,
     reads: Rate,
     writes: Rate,
-    /// A separate token bucket that admits deletes while the `writes` bucket is negative after a large write.
+    /// A separate token bucket that admits deletes while the balance of the `writes` bucket is negative after a large write.
     removals: Rate,
     /// The namespace's demand on this node since the last tick. `asked` is its demand per second in the period before.
     asking: Usage,

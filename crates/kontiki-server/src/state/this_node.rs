@@ -78,7 +78,7 @@ struct Inner {
     catching_up: Mutex<Option<String>>,
     /// The content of the system partition when it was last read here, and its version.
     held: Mutex<Option<(Version, Held)>>,
-    /// The placement driver's latest view, while the driver runs on this node.
+    /// The cluster state that the placement driver last observed, while the driver runs on this node.
     view: Mutex<Option<View>>,
     round_trips: RoundTrips,
     transactions: Transactions,
@@ -182,8 +182,8 @@ impl ThisNode {
         self.inner.founded.get().unwrap_or(&self.inner.parts.identity)
     }
 
-    /// Returns whether the cluster's id may still change. That is so while it is the id derived from the options, and this node
-    /// has neither stored nor received anything under it.
+    /// Returns whether the cluster's id may still change. The id may change as long as it is the one derived from the options,
+    /// and this node has neither stored nor received anything under that id.
     pub(crate) fn is_id_provisional(&self) -> bool {
         is_derived(self.identity().cluster)
             && self.level().now() == Level::FIRST
@@ -339,12 +339,12 @@ impl ThisNode {
         self.inner.counted.store(now.starts, Ordering::Relaxed);
     }
 
-    /// Stores the placement driver's view.
+    /// Stores the cluster state that the placement driver has observed.
     pub(crate) fn note_view(&self, view: Option<View>) {
         *self.inner.view.lock() = view;
     }
 
-    /// Returns the placement driver's latest view, or `None` if the driver does not run on this node.
+    /// Returns the cluster state that the placement driver last observed, or `None` if the driver does not run on this node.
     pub(crate) fn view(&self) -> Option<View> {
         self.inner.view.lock().clone()
     }
@@ -486,8 +486,8 @@ impl ThisNode {
         }
     }
 
-    /// Forgets each recorded failure to open a replica, unless that replica `is_missing`. A split may have created the replica
-    /// since, or a merge may have removed its partition.
+    /// Forgets each recorded failure to open a replica, unless `is_missing` returns true for that replica's partition. A split
+    /// may have created the replica since, or a merge may have removed its partition.
     pub(crate) fn forget_broken_unless(&self, is_missing: impl Fn(PartitionId) -> bool) {
         self.inner.broken.lock().retain(|partition, _| is_missing(*partition));
     }

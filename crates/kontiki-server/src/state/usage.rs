@@ -1,5 +1,5 @@
-//! The sizes of namespaces in the partitions that this node leads, and what the other nodes have last reported.
-//! `cluster/namespaces` writes both.
+//! The sizes of namespaces in the partitions that this node leads, and the usage that the other nodes last reported.
+//! `cluster/namespaces` updates both.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub(crate) struct UsageBook {
     pub(crate) remeasured: tokio::sync::Mutex<Option<(Instant, Instant)>>,
     /// Notified when a call waits for the total size of a pinned namespace to be counted again.
     pub(crate) recount: Notify,
-    /// Notifies the waiting calls after each round of such counts.
+    /// Notifies the waiting calls after each round of counting the sizes of pinned namespaces.
     pub(crate) recounted: Notify,
 }
 

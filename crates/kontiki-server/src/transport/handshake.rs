@@ -40,7 +40,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 async fn refuse_plaintext(mut io: Box<dyn Io>) -> io::Result<u64> {
     io.write_all(b"HTTP/1.1 400 This port takes only TLS\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").await?;
     io.flush().await?;
-    // Closing a socket with unread bytes resets the connection, which may discard the refusal.
+    // Drain the input, because closing a socket with unread bytes resets the connection, which may discard the refusal.
     tokio::io::copy(&mut io, &mut tokio::io::sink()).await
 }
 

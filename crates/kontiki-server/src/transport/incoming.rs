@@ -1,8 +1,8 @@
 //! Accepts incoming connections, for both gRPC and HTTP. All of them are closed when the node stops, because a peer's
 //! stream never ends by itself and a stopped node must release its files immediately.
 //!
-//! Each port has a share of the process's file descriptors. Connections beyond it wait in the kernel's queue until another
-//! one ends. So the Raft log and the engine always find descriptors for their files, and probes are served however many
+//! Each port has a share of the process's file descriptors. Connections beyond that share wait in the kernel's queue until
+//! another one ends. So the Raft log and the engine always find descriptors for their files, and probes are served however many
 //! clients are connected.
 //!
 //! On a node with TLS, each handshake runs in its own task, and unauthenticated peers cannot lock others out. Connections

@@ -201,7 +201,8 @@ impl Coordinator {
             let answer = match outcome {
                 Outcome::Applied(reply) => Ok((Branch::Then, reply)),
                 Outcome::Otherwise(reply) => Ok((Branch::Else, reply)),
-                // An expired session does not reveal the outcome of a `Commit` that got no response.
+                // The result is ambiguous, because an expired session does not reveal the outcome of a `Commit` that got no
+                // response.
                 Outcome::Rejected(expired @ Reject::SessionExpired { .. }) if is_in_doubt => {
                     Err(CallError::ambiguous(expired.to_string()))
                 }
@@ -253,7 +254,7 @@ impl Coordinator {
         let (part, own_leases) = (parts.remove(&home).unwrap_or_default(), leases.remove(&home).unwrap_or_default());
         let unexpected = self.unexpected(parts.keys().map(|at| &map.partitions[*at]));
         // The partition that stores a lease takes part even if it has none of the written keys. The caller's read token does not
-        // name it.
+        // include that partition.
         for at in leases.keys() {
             parts.entry(*at).or_insert_with(|| Part { has_else: self.txn.otherwise.is_some(), ..Part::default() });
         }
@@ -309,8 +310,8 @@ impl Coordinator {
         Ok(Ended { decision, outcome, ranges: if decision.is_some() { others } else { holders }, error, is_in_doubt })
     }
 
-    /// Returns the rejection for a caller that expects different participants. Its read token would otherwise lack a partition
-    /// that has the write, or name a version that another partition never reaches.
+    /// Returns the rejection for a caller that expects different participants. The caller's read token would otherwise lack a
+    /// partition that has the write, or name a version that another partition never reaches.
     fn unexpected<'a>(&self, participants: impl ExactSizeIterator<Item = &'a Descriptor> + Clone) -> Option<CallError> {
         let is_expected =
             participants.len() == self.expected.len() && participants.clone().all(|other| self.expected.contains(&other.id));

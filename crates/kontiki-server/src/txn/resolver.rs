@@ -57,7 +57,7 @@ pub(crate) async fn run(this: ThisNode) {
             now = ticks.tick() => {
                 let mut due = due_jobs(&this);
                 tried = due.iter().filter_map(|(job_key, ..)| Some((*job_key, *tried.get(job_key)?))).collect();
-                // Try the least recently tried first, so that jobs waiting for an unavailable partition do not starve the
+                // Start with the least recently tried jobs, so that jobs waiting for an unavailable partition do not starve the
                 // others.
                 due.sort_by_key(|(job_key, ..)| tried.get(job_key).copied());
                 for (job_key, group, job) in due {

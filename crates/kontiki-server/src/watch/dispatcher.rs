@@ -14,7 +14,8 @@ use crate::state::this_node::ThisNode;
 
 /// How often every watcher is sent its resume token and its staleness.
 const TICK: Duration = Duration::from_millis(500);
-/// How long a feed outlives its last watch. Lock waiters come and go, and a client may be reconnecting.
+/// How long a feed outlives its last watch. A new watch often follows soon, because clients that wait for a lock watch briefly,
+/// and a client may be reconnecting.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The clock of an idle watched partition is advanced once it is older than the retention period divided by this.
 const MOVES_PER_RETENTION: u32 = 8;

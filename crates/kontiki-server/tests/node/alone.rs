@@ -169,7 +169,7 @@ async fn a_raft_message_that_cannot_be_read_is_refused_by_name() {
     node.stop().await;
 }
 
-/// If the batch were decoded, each message would take a thousand times the two bytes that it has on the wire.
+/// If the batch were decoded, each message would occupy a thousand times as much memory as its two bytes on the wire.
 #[tokio::test]
 async fn more_raft_messages_at_once_than_a_node_sends_are_refused_unread() {
     let root = tempfile::tempdir().expect("a directory");

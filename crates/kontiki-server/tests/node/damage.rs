@@ -93,7 +93,7 @@ async fn with_flipped_bit(options: &[NodeOptions]) -> Damaged {
     let client = nodes[0].client().with_timeout(PATIENCE);
     try_join_all((0..KEYS).map(row).map(|(key, value)| client.put(key, value))).await.expect("put");
     eventually("the level has risen", async || nodes.iter().all(|node| node.status().cluster_level == Level::NEWEST)).await;
-    // A check also waits until every replica has applied the rows.
+    // A replica check also waits until every replica has applied the rows.
     assert_eq!(first_finding(&client).await, None);
     let before = client.refresh_map().await.expect("a map");
     drop(client);

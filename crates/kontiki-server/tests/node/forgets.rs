@@ -64,7 +64,7 @@ async fn is_forgotten(client: &Client, version: Version) {
         }
     })
     .await;
-    // The deletions since that version are no longer known.
+    // A read of changes fails too, because the deletions since the old version are no longer known.
     let changes: Result<Vec<_>, _> = client.changes(ChangesOptions::after(version)).try_collect().await;
     assert_eq!(changes.expect_err("too old").kind(), ErrorKind::Version);
 }

@@ -151,7 +151,7 @@ async fn a_stop_waits_for_what_still_uses_the_data() {
     disks.gate.close();
     let mut stopping = tokio::spawn(async move { node.stop().await });
     disks.gate.until_waited_for().await;
-    // Longer than a whole stop takes when the disk responds.
+    // This timeout is longer than a whole stop takes when the disk responds.
     let ended = timeout(Duration::from_secs(2), &mut stopping).await;
     assert!(ended.is_err(), "its last flush is under way");
     disks.gate.open();

@@ -236,7 +236,7 @@ async fn a_watch_stream_keeps_the_room_of_a_large_request_only_until_another_cal
     let mut responses = watch.stream(stream::iter([request]).chain(stream::pending())).await.expect("a stream").into_inner();
     assert!(responses.message().await.expect("taken").expect("a response").failure.is_some(), "the caller is too long");
 
-    // Together with the watch request, each of these exceeds the 2 MiB for control requests.
+    // Together with the watch request, each of the following requests exceeds the 2 MiB for control requests.
     let mut leases = LeasesClient::new(channel(node.addr()).await);
     let renew = v1::RenewRequest { namespace: "n".repeat(1 << 20), namespace_id: 1, ..Default::default() };
     assert_eq!(leases.renew(renew).await.expect_err("it is invalid").code(), Code::InvalidArgument, "a renewal needs no room");

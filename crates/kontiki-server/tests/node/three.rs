@@ -264,7 +264,7 @@ async fn a_node_that_was_away_for_long_is_caught_up_by_a_snapshot() {
         back.status().ready && applied(&back) == applied(&nodes[0])
     })
     .await;
-    // The node counts the snapshot once it has notified the sender, shortly after the state is installed.
+    // The node's metrics count the snapshot only once it has notified the sender, shortly after the state is installed.
     eventually("it came by a snapshot", async || {
         let (_, text) = http_get(back.http_addr().expect("served"), "/metrics").await;
         gauge(&text, "kontiki_snapshots_installed").is_some_and(|installed| installed > 0)

@@ -56,7 +56,7 @@ pub struct FileDisk {
     dir: PathBuf,
     /// The directory is kept open so that syncing it still works when the process has run out of file descriptors.
     opened: Arc<File>,
-    /// Locks the directory for this process as long as the disk is open.
+    /// The lock file, which reserves the directory for this process as long as the disk is open.
     _lock: Option<Arc<File>>,
 }
 

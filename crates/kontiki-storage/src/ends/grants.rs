@@ -34,8 +34,8 @@ impl Table {
         self.keys_of(lease).filter(move |key| self.lease_of(key).is_some_and(|(_, own)| own <= version))
     }
 
-    /// Returns the local leases that hold keys of an earlier lease with the same id, for example after a merge. This scans all
-    /// leased keys, so it does so only after a change that could have left such keys.
+    /// Returns the local leases that hold keys of an earlier lease with the same id, for example after a merge. The search scans
+    /// all leased keys, so it runs only after a change that could have left keys of an earlier lease.
     pub fn leases_with_older_keys(&mut self) -> Vec<LeaseRef> {
         if !self.may_have_older_keys {
             return Vec::new();

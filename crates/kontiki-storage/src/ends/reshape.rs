@@ -1,6 +1,6 @@
 //! Splits and merges the expiry table. In a split, a lease goes to the half that contains its home key. If the other half holds
-//! any of the lease's keys, it keeps the lease as a remote lease. The child starts with its parent's lease clock. A merge keeps
-//! the left partition's lease clock and shifts the right partition's deadlines to match.
+//! any of the lease's keys, that half keeps the lease as a remote lease. The child starts with its parent's lease clock. A merge
+//! keeps the left partition's lease clock and shifts the right partition's deadlines to match.
 
 use bytes::Bytes;
 use kontiki_types::limits::{LEASE_KEYS_MAX, LEASED_BYTES_MAX, LEASED_KEYS_MAX, LEASES_MAX, at_most};

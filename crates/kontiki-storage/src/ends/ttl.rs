@@ -19,7 +19,7 @@ use crate::schema::{self, Key};
 /// The maximum size of one partition's in-memory set of keys that expire soon, in bytes. Keys that do not fit are found by a
 /// later scan, once there is room.
 const SOON_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// The memory overhead of each such key, in bytes.
+/// The memory overhead of each key in the set of keys that expire soon, in bytes.
 const SOON_KEY_BYTES: usize = 128;
 /// How long a `Shift` is kept after the last deadline that it affects, in milliseconds. All the affected keys are gone by then.
 const SHIFT_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
@@ -174,7 +174,7 @@ impl Ends {
                 return Ok(false);
             }
             let (record, mut table) = (decode(on_disk, record)?, self.lock());
-            // If the key is already in memory, an applied write put it there, with a newer deadline than this cursor sees.
+            // Skip a key that is already in memory. An applied write put it there, with a newer deadline than this cursor sees.
             if table.range.contains(&key) && table.soon.as_ref().is_some_and(|soon| !soon.by_key.contains_key(&key)) {
                 let deadline = table.deadline_of(&key, record);
                 table.note_soon(&key, Some(deadline));

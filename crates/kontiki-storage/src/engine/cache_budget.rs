@@ -84,7 +84,7 @@ impl CacheBudget {
         if fits() {
             return;
         }
-        // If another thread holds this lock, it is already evicting, and will free enough for both.
+        // If another thread holds this lock, it is already evicting, and will free enough for both threads.
         let Some(caches) = self.caches.try_lock() else { return };
         self.now.fetch_add(1, Ordering::Relaxed);
         let mut caches: Vec<(u64, Arc<dyn Cache>)> =

@@ -10,9 +10,9 @@
 //! below `h` and the records above `h` are needed. The compaction filter (`Sieve`) drops a record if it has already seen a
 //! newer record of the same key at or below `h`.
 //!
-//! - **Only durable horizons are used.** A crash may lose the record that raised a horizon. If a compaction that relied on
-//!   it survived, reads between the old and the new horizon would miss data. So a horizon takes effect after the first
-//!   flush that begins after its announcement.
+//! - **Only durable horizons are used.** A crash may lose the record that raised a horizon. If the output of a compaction that
+//!   used the raised horizon survived the crash, reads between the old and the new horizon would miss data. So a horizon takes
+//!   effect after the first flush that begins after its announcement.
 //! - **A view pins the horizons.** RocksDB also runs its filter on records that only a snapshot needs. While a view exists,
 //!   compactions use the horizons from when it was created, which do not exceed the horizons stored in the view.
 //! - **A lower horizon takes effect at once**, before its data is written, so that no compaction applies the higher horizon
@@ -53,7 +53,7 @@ struct State {
     announced: Table,
     /// The announced horizons that a flush has made durable.
     durable: Arc<Table>,
-    /// For each live view, the horizons that were durable when it was created.
+    /// For each live engine snapshot (view), the horizons that were durable when it was created.
     pinned: BTreeMap<u64, Arc<Table>>,
     next_view: u64,
 }
@@ -170,7 +170,7 @@ impl Horizons {
     /// of these horizons. Returns once it has found a range for [`Horizons::due_sweep`], or after a bounded amount of work.
     /// Blocks.
     pub fn probe(&self, engine: &dyn Engine) -> Result<(), Fault> {
-        // A view's cursor does not fill the block cache.
+        // Read through an engine snapshot (`view`), because its cursors do not fill the block cache.
         let (due, view, mut cost_bytes) = (self.due_deletes(), engine.view(), 0);
         for (sampled, version) in due {
             let part = sampled.1.as_slice();
@@ -218,7 +218,8 @@ impl State {
 /// The horizons that a flush in progress will make durable.
 pub(super) struct Flushing(Table);
 
-/// A guard that keeps compactions from using horizons newer than a view, for as long as that view lives.
+/// A guard that keeps compactions from using GC horizons newer than an engine snapshot (a view), for as long as that snapshot
+/// exists.
 pub(super) struct Pin {
     horizons: Arc<Horizons>,
     number: u64,
@@ -286,7 +287,7 @@ impl Sieve {
         if matches!(record::kind(key, record), Ok(Kind::Delete)) { Verdict::Sweep } else { Verdict::Keep }
     }
 
-    /// Returns the horizon at a key: the minimum of the durable horizon and those that live views have pinned.
+    /// Returns the horizon at a key: the minimum of the durable horizon and those that live engine snapshots have pinned.
     fn horizon_of(&mut self, key: &[u8]) -> Version {
         let known = key >= self.from.as_slice() && self.to.as_deref().is_none_or(|to| key < to);
         if known && !self.from.is_empty() {

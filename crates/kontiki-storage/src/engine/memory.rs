@@ -238,8 +238,8 @@ impl Engine for MemoryEngine {
 /// A snapshot of the map.
 struct MemoryView {
     map: Arc<Map>,
-    /// Holds back the GC horizons. This view does not need that, because compactions cannot change its copy of the map. But
-    /// RocksDB's views do, and both engines must drop the same records.
+    /// Holds back the GC horizons. This snapshot does not need the protection, because compactions cannot change its copy of the
+    /// map. But RocksDB's snapshots do, and both engines must drop the same records.
     _horizons: Pin,
 }
 

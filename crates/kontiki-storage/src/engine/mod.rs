@@ -66,9 +66,9 @@ pub trait Engine: Send + Sync + 'static {
         Health::Well
     }
 
-    /// Closes the database and reopens it. Like a power failure, this loses exactly the unflushed writes. Everything that
-    /// may have seen those writes must be dropped first: state machines, readers, views and stages. If reopening fails,
-    /// every other call fails until it succeeds. Blocks.
+    /// Closes the database and reopens it. Like a power failure, this loses exactly the unflushed writes. Everything that may
+    /// have seen those writes must be dropped first: state machines, readers, views and stages. If reopening fails, every other
+    /// call fails until a later reopening succeeds. Blocks.
     fn reopen(&self) -> Result<(), Fault> {
         Ok(())
     }
@@ -192,7 +192,7 @@ pub trait View: Send + Sync {
     /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fault>;
 
-    /// A cursor over `[from, to)`. An empty `to` is no bound.
+    /// A cursor over `[from, to)`. An empty `to` means no upper bound.
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault>;
 }
 

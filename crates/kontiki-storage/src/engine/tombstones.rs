@@ -178,9 +178,10 @@ pub(super) fn sweep(engine: &dyn Engine, from: &[u8], to: &[u8]) -> Result<bool,
 /// Scans one page of records, and adds the deletions of its obsolete tombstones and their older versions to `batch`. Returns
 /// where the next page begins.
 fn sweep_page(engine: &dyn Engine, from: &[u8], to: &[u8], batch: &mut Batch) -> Result<Option<Vec<u8>>, Fault> {
-    // `to` may fall between two versions of a key, and a tombstone must not be deleted without the older versions.
+    // Extend the range to the end of its last key. `to` may fall between two versions of a key, and a tombstone must not be
+    // deleted without the older versions.
     let end = schema::data_prefix(to).map_or_else(|| to.to_vec(), schema::past);
-    // A view's cursor does not fill the block cache.
+    // Read through an engine snapshot (`view`), because its cursors do not fill the block cache.
     let (mut sieve, view) = (engine.horizons().sieve(), engine.view());
     let (mut cursor, mut read) = (view.cursor(from, &end)?, 0);
     cursor.seek(from)?;

@@ -1,4 +1,4 @@
-//! What one node keeps for the etcd clients that log in with a password: the queue for hashing, and when each token was last used.
+//! A node's state for the etcd clients that log in with a password: the queue for hashing, and when each token was last used.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 const THREADS_PER_HASH: usize = 4;
 /// The number of queues over which the callers' hosts are spread.
 const HOST_QUEUES: usize = 64;
-/// Expired tokens are dropped once the number of stored tokens exceeds twice the last count of live ones by this many.
+/// Expired tokens are dropped once the number of stored tokens exceeds this number plus twice the last count of live tokens.
 const EXPIRED_KEPT: usize = 64;
 
 /// Limits how many passwords are hashed at once. That also limits the rate of guesses, and the processor time that
 /// unauthenticated callers can use.
 pub(super) struct HashQueue {
     turns: Arc<Semaphore>,
-    /// A caller waits here first, so that a host with many attempts delays other hosts by only one round.
+    /// A caller first waits in its host's queue, so that a host with many attempts delays other hosts by only one round.
     by_host: Vec<Semaphore>,
 }
 

@@ -85,7 +85,7 @@ impl Stream for Answers {
 struct Work {
     service: Arc<KvService>,
     requests: Calls,
-    /// Whether there may be more to read.
+    /// Whether more requests may arrive on the stream.
     reading: bool,
     /// The status that ends the stream, once reading has stopped and all calls have responses.
     end: Option<Status>,

@@ -30,7 +30,8 @@ fn op_result(result: OpResult) -> v1::OpResult {
     v1::OpResult { result: Some(outcome) }
 }
 
-/// The positions of the `Add` operations in each branch of a write. A reply does not say which of its results belong to them.
+/// The positions of the `Add` operations in each branch of a write. They are recorded because a reply does not say which of its
+/// results come from `Add` operations.
 struct Adds([Vec<usize>; 2]);
 
 impl Adds {

@@ -6,7 +6,8 @@
 //!                               └─ no room, or stalled ── discarded ───> only its id, to be answered with `Overloaded`
 //! ```
 //!
-//! **Invariant:** the reader never waits for memory. A call that does not fit delays and fails no other call.
+//! **Invariant:** the reader never waits for memory. If a call does not fit into the memory budget, no other call is delayed or
+//! fails.
 
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
@@ -109,7 +110,8 @@ impl Calls {
         self.read_at
     }
 
-    /// Returns whether a large call is arriving. The reader must then be polled, so that it can release that call's memory.
+    /// Returns whether a large call is arriving. The reader must then be polled, so that it can release that call's memory if the
+    /// pool reclaims it.
     pub(crate) fn is_within_call(&self) -> bool {
         self.large.is_some()
     }
@@ -215,7 +217,7 @@ struct Large {
     left: usize,
     field_left: usize,
     upload: Option<Arc<Upload>>,
-    /// The bytes so far, or the reason why they are discarded.
+    /// The bytes received so far, or the reason why they are discarded.
     kept: Result<BytesMut, CallError>,
 }
 

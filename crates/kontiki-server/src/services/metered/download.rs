@@ -38,7 +38,7 @@ pub(crate) struct Download(Mutex<Option<Unsent>>);
 struct Unsent {
     /// The rest of the current frame.
     data: Bytes,
-    /// The frames after it.
+    /// The frames after the current one.
     body: Body,
     /// The memory reservation. It stays as large as the largest frame so far, so that an admitted scan keeps its memory.
     hold: Hold,

@@ -48,7 +48,7 @@ impl Checked {
     fn take(&mut self) -> Result<Option<Bytes>, CallError> {
         let Some(size) = announced(&self.buffer) else { return Ok(None) };
         if size > PREFIX_BYTES + MESSAGE_BYTES_MAX {
-            // The decoder rejects the oversized message because of its length prefix.
+            // Pass an oversized message on without waiting for the rest. The decoder rejects it because of its length prefix.
             return Ok(Some(std::mem::take(&mut self.buffer).freeze()));
         }
         if self.buffer.len() < size {

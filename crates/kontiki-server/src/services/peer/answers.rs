@@ -30,7 +30,7 @@ const CALLS_UNDER_WAY_MAX: usize = 16 * 1024;
 pub(super) struct Answers<Calls = Streaming<v1::PeerCalls>> {
     answer: CallHandler,
     calls: Calls,
-    /// Whether there may be more to read.
+    /// Whether more calls may arrive on the stream.
     reading: bool,
     /// The calls in flight, exempt from Tokio's cooperative budget. Tokio allows a task 128 operations per poll, and then wakes
     /// every future that attempts another one. Here that would wake all calls, over and over.
@@ -149,7 +149,7 @@ mod tests {
         let (answers, ()) = tokio::join!(answers.collect::<Vec<_>>(), opened);
         let answered: usize = answers.into_iter().map(|message| message.expect("no error").answers.len()).sum();
         assert_eq!(answered, CALLS);
-        // One poll on arrival, one when the call can finish, and some spurious wake-ups.
+        // Expect one poll when a call arrives, one when it can finish, and some spurious wake-ups.
         let polls = polls.load(Ordering::Relaxed);
         assert!(polls <= 3 * CALLS, "{polls} polls for {CALLS} answers");
     }

@@ -21,7 +21,8 @@ use crate::watch::HistoryQueue;
 
 /// The timeout for starting a watch at a replica.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// An ordered watch takes this many of the admission slots for watches without a route, because it may buffer 16 MiB.
+/// The number of admission slots that an ordered watch takes from the limit on watches without a route. It takes so many because
+/// it may buffer 16 MiB.
 const ORDERED_SLOTS: usize = 256;
 /// A watch without a route takes one more admission slot for every this many bytes of its resume token.
 const SLOT_BYTES: usize = 16 * 1024;

@@ -104,7 +104,7 @@ impl Watches {
                     }
                 }
             }
-            // The watch may have ended while a credit or cancel request was in flight.
+            // Ignore an unknown id, because the watch may have ended while a credit or cancel request was in flight.
             Some(Asked::Credit(more)) => {
                 let Some(slot) = self.slots.get_mut(&id) else { return Ok(()) };
                 slot.credit = slot.credit.map(|credit| credit.saturating_add(signed(more)));

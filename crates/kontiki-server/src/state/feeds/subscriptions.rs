@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 /// The versions at which a watched range was last written, up to the version that its feed has reached.
 #[derive(Clone, Copy)]
 pub(crate) struct Hits {
-    /// The range has no row with a version strictly between this one and `first`.
+    /// The range has no row with a version strictly between `before` and `first`.
     before: Version,
     first: Version,
     /// The range has no row above this version.

@@ -21,7 +21,8 @@ pub(super) struct AccessMetrics {
     refusals: Family<RefusalLabels, Counter>,
     closed: Gauge,
     rules_age: Gauge,
-    /// Has no sample if the node has no certificate, so that an alert on it does not fire.
+    /// The time until the certificate of the node or of its authority expires. The metric has no sample if the node has no
+    /// certificate, so that an expiry alert does not fire.
     expires: Family<[(&'static str, &'static str); 1], Gauge>,
 }
 

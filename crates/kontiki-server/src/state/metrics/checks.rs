@@ -11,12 +11,13 @@ use prometheus_client::registry::Unit;
 /// The values of one scrape.
 #[derive(Debug, Default)]
 pub(super) struct CheckMetrics {
-    /// A `(partition, node)` pair for each replica that is to be replaced because of a finding. A finding without a majority has
-    /// one pair with an empty node.
+    /// A `(partition, node)` pair for each replica that is to be replaced because of a finding (a mismatch that a replica check
+    /// has found). If no majority of the replicas agrees, the finding has one pair with an empty node.
     findings: Vec<(String, String)>,
     /// The number of partitions with a finding.
     count: usize,
-    /// The time since which every partition has been checked completely, in ms since the Unix epoch, or 0 if one never has.
+    /// The time since which every partition has been checked completely, in ms since the Unix epoch, or 0 if some partition has
+    /// never been checked completely.
     completed_ms: u64,
 }
 

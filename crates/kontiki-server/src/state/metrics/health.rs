@@ -84,7 +84,7 @@ impl HealthMetrics {
             ("disk_size", "Size of the file system of the data directory", self.capacity.disk_bytes),
             ("disk_free", "Free space on the file system of the data directory", self.capacity.disk_free_bytes),
         ];
-        // A disk that has not been measured yet must not look full.
+        // Omit unknown sizes, because a disk that has not been measured yet must not look full.
         for (name, help, bytes) in sizes {
             let Some(bytes) = bytes else { continue };
             let mut gauge = encoder.encode_descriptor(name, help, Some(&Unit::Bytes), MetricType::Gauge)?;

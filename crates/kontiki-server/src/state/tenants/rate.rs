@@ -39,7 +39,7 @@ impl Rate {
         }
     }
 
-    /// Sets this node's fraction of the quota to its fraction of the demand on all `nodes`.
+    /// Sets this node's fraction of the quota to its share of the total demand on all `nodes`.
     pub(super) fn divide(&mut self, own: u64, total: u64, nodes: usize) {
         let (nodes, reserves) = (nodes.max(1) as f64, self.quota as f64 / RESERVE_PARTS);
         self.fraction = (own as f64 + reserves / nodes) / (total.max(own) as f64 + reserves);

@@ -25,7 +25,7 @@ impl ThisNode {
     }
 
     /// Looks up a namespace by name. It must exist, not be deleted, and be visible to the caller. A namespace that the caller may
-    /// not see gives the same error as one that does not exist.
+    /// not see causes the same error as one that does not exist.
     pub(crate) fn namespace_called(&self, origin: &Origin, name: &str) -> Result<NamespaceId, CallError> {
         check_name(name)?;
         if name == DEFAULT_NAME {
@@ -45,7 +45,8 @@ impl ThisNode {
         if id < self.access().policy().namespaces().next() {
             return Ok(());
         }
-        // The caller may have got the id from the system partition's leader just before this node learns of the namespace.
+        // Fetch newer access rules, because the caller may have received the id from the system partition's leader before this
+        // node learned of the namespace.
         self.access().behind.notify_one();
         Err(CallError::unavailable(format!(
             "{} does not know namespace {id} yet; `kontiki namespace list` shows the ids",
@@ -64,7 +65,7 @@ impl ThisNode {
         match policy.namespaces().get(id) {
             Some(found) if found.gone_at_ms.is_none() => Ok(()),
             Some(_) => {
-                // Any caller may get this message, so it does not state the name.
+                // Any caller may get this message, so it does not reveal the namespace's name.
                 Err(self.no_namespace(format!(
                     "the namespace {id} is deleted or replaced; look its name up again, or find it in `kontiki namespace list` \
                      and run `kontiki namespace undelete NAME`"

@@ -36,7 +36,7 @@ pub(super) struct IteratorPool {
 }
 
 impl IteratorPool {
-    /// See `Engine::newest`. If `may_read_disk` is false, fails when it needs a block that is not cached.
+    /// See `Engine::newest`. If `may_read_disk` is false, the read fails when it needs a block that is not cached.
     pub(super) fn newest(&self, db: &Arc<DB>, from: &[u8], may_read_disk: bool) -> Result<Option<(Bytes, Bytes)>, Error> {
         match first(&self.memtables, db, ReadTier::Memtable, from)? {
             None if may_read_disk => first(&self.everywhere, db, ReadTier::All, from),

@@ -143,7 +143,7 @@ impl RocksEngine {
             if let Some(mut store) = self.store.try_write() {
                 let before = std::mem::replace(&mut *store, by);
                 drop(store);
-                // Closing can take arbitrarily long on a slow disk.
+                // Close the old database after releasing the lock, because closing can take arbitrarily long on a slow disk.
                 drop(before);
                 return Ok(());
             }
@@ -335,7 +335,7 @@ impl Engine for RocksEngine {
         // Some GC horizons may have been lost with the unflushed writes. Each replica announces its horizon again when it is
         // opened.
         self.horizons.clear();
-        // If a view or a staging area still holds the old database open, opening it a second time fails.
+        // If an engine snapshot or a staging area still holds the old database open, opening it a second time fails.
         let opened = Store::open(&self.path, &self.options, &self.horizons);
         let failed = opened.as_ref().err().cloned();
         self.replace(opened)?;
@@ -354,7 +354,7 @@ impl Engine for RocksEngine {
     fn free_obsolete(&self) -> Result<bool, Fault> {
         self.cache_budget.free_discarded();
         self.with(|store| {
-            // Compactions also start and finish while nothing is being written.
+            // Update the throttles here too, because compactions also start and finish while nothing is being written.
             store.set_pace();
             store.info_log.write();
             // Obsolete tables stay on disk while an iterator pins them.

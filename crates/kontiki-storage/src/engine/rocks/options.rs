@@ -33,7 +33,7 @@ const OPTIONS_WITHOUT_SETTER: &str = "avoid_flush_during_shutdown=true;strict_by
 
 /// Returns the options with which a database is opened.
 pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error> {
-    // These must be set first, because `get_options_from_string` does not carry over caches that were set earlier.
+    // These options must be set first, because `get_options_from_string` does not carry over caches that were set earlier.
     let mut rocks = Options::default().get_options_from_string(OPTIONS_WITHOUT_SETTER)?;
     rocks.create_if_missing(true);
     rocks.set_prefix_extractor(SliceTransform::create("kontiki.key", key_part, Some(has_key_part)));
@@ -43,7 +43,7 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     rocks.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     rocks.set_max_write_buffer_number(int(options.memtables_max.max(2)));
     rocks.set_max_background_jobs(int(options.background_jobs_max.max(2)));
-    // Only one compaction of level 0 runs at a time, and writers wait for it.
+    // Divide each compaction among threads, because only one compaction of level 0 runs at a time, and writers wait for it.
     rocks.set_max_subcompactions(compaction_threads(options));
     // Equal thresholds turn RocksDB's own slowdown off. The `throttle` module takes its place.
     rocks.set_level_zero_slowdown_writes_trigger(int(STOP_TABLES));
@@ -55,7 +55,7 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     rocks.set_bottommost_compression_type(DBCompressionType::Zstd);
     rocks.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
     rocks.set_level_compaction_dynamic_level_bytes(true);
-    // Smooths the writes of flush and compaction, so that one of them does not fill the device's queue at once.
+    // Smooths the writes of flush and compaction, so that neither fills the device's queue at once.
     rocks.set_bytes_per_sync(1024 * 1024);
     // Never scan the directory for obsolete files periodically: RocksDB holds its mutex during the scan, and reads from the cache
     // may need that mutex. RocksDB still looks for leftover files when it opens, and after a failed flush or compaction.

@@ -40,7 +40,7 @@ pub(super) fn request(path: &Path, records: &[(Bytes, Bytes)], damage: &Fault) -
         File::open(path)?.sync_all()
     };
     write().map_err(|error| Fault::io(format!("writing {}", path.join(MARKER).display()), error))?;
-    // The copy is only for inspection, and a failing or full disk may not allow it.
+    // Ignore a failure to copy the damaged table. The copy is only for inspection, and a failing or full disk may prevent it.
     if let Some(table) = named_table(&damage.to_string()).map(|name| path.join(name)).filter(|table| table.exists())
         && fs::copy(table, path.join(DAMAGED_TABLE)).is_err()
     {
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
     use crate::engine::{Batch, Engine as _, RocksEngine, RocksOptions};
 
-    /// Returns an engine whose only table has a flipped bit, and the fault that reading it gives.
+    /// Returns an engine whose only table has a flipped bit, and the fault that a read of that table returns.
     fn damaged(path: &Path) -> (std::sync::Arc<RocksEngine>, Fault) {
         let (engine, mut batch) = (RocksEngine::open(path, RocksOptions::default()).expect("opens"), Batch::new());
         batch.put(b"old", b"value");

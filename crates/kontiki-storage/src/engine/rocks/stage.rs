@@ -169,7 +169,7 @@ impl Table {
         let before = self.row_bytes;
         self.row_bytes += key.len() + value.len();
         self.writer.put(key, value).map_err(|error| write_fault(&self.path, error))?;
-        // No Raft log waits for the disk during a bulk load.
+        // A bulk load needs no intermediate syncs, because no Raft log competes for the disk.
         let is_due = !self.is_load && self.row_bytes / UNSYNCED_BYTES_MAX > before / UNSYNCED_BYTES_MAX;
         if is_due { self.sync() } else { Ok(()) }
     }

@@ -32,7 +32,7 @@ const DIRECTORY: &str = "leaving";
 const PIECE_BYTES: u64 = 8 * 1024 * 1024;
 /// Each step frees one piece (`PIECE_BYTES`) per group of this many tables that await deletion.
 const TABLES_PER_PIECE: usize = 16;
-/// With less free space than this, everything is freed at once. It is more than the input of one compaction.
+/// With less free space than this, everything is freed at once. The threshold is larger than the input of one compaction.
 const ROOM_BYTES_MIN: u64 = 4 * 1024 * 1024 * 1024;
 
 /// Manages the extra hard links to a database's tables.

@@ -1,8 +1,8 @@
 //! Views and cursors on RocksDB.
 //!
-//! A cursor pins the files that it iterates over. A view holds a RocksDB *snapshot*: a sequence number whose data is
-//! protected from overwrites, and which costs nothing until something is overwritten. Both borrow the database. So that a
-//! view can be moved around, it holds the database and its snapshot together in one self-referential cell.
+//! A cursor pins the files that it iterates over. A view holds a RocksDB *snapshot*: a sequence number whose data is protected
+//! from overwrites, and which costs nothing until something is overwritten. Cursors and snapshots borrow the database. To be
+//! movable, a view holds the database and its snapshot together in one self-referential cell.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -263,7 +263,7 @@ fn the_tables_of_a_load_cover_their_rows_and_nothing_else() {
     assert_eq!(first, Some(b"m00001".to_vec()), "a range tombstone would start at `m`");
 }
 
-/// Small namespaces could share a table, which would then overlap the table of a large namespace between them.
+/// Small namespaces must not share a table, because that table would then overlap the table of a large namespace between them.
 #[test]
 fn a_load_lands_in_the_last_level_whatever_the_order_of_its_namespaces() {
     let dir = tempfile::tempdir().expect("a directory");
