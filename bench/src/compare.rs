@@ -129,7 +129,7 @@ async fn measure(
     report: &mut Report,
     progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
-    // Removed with all its files when the block ends.
+    // The directory is removed with all its files when this function returns.
     let directory = tempfile::tempdir_in(directory).map_err(Failure::doing("making a directory for a cluster"))?;
     let mut store = Store::start(plan, block, directory.path()).await?;
     let device = Device::under(directory.path());

@@ -80,7 +80,7 @@ impl Device {
         device.written_bytes().map(|_| device)
     }
 
-    /// Bytes written to it since the machine started.
+    /// Returns the bytes written to the device since the machine started.
     pub fn written_bytes(&self) -> Option<u64> {
         written(&std::fs::read_to_string(&self.figures).ok()?)
     }

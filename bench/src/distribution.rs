@@ -25,14 +25,14 @@ const THETA: f64 = 0.99;
 /// Chooses among the numbers below `count`; the most popular is 0.
 #[derive(Clone, Debug)]
 pub enum Chooser {
-    /// All alike.
+    /// Every number is equally likely.
     Uniform(u64),
-    /// By Zipf's law.
+    /// The numbers follow Zipf's law.
     Zipfian(Zipf<f64>),
 }
 
 impl Chooser {
-    /// Chooses among `count` numbers, at least 1.
+    /// Creates a chooser for the numbers below `count`, which must be at least 1.
     pub fn new(distribution: Distribution, count: u64) -> Result<Self, Failure> {
         Ok(match distribution {
             Distribution::Uniform => Self::Uniform(count.max(1)),
@@ -59,7 +59,7 @@ mod tests {
 
     use super::*;
 
-    /// How often each of `count` numbers is chosen in `draws`.
+    /// Returns how often each of `count` numbers is chosen in `draws` random draws.
     fn counts(distribution: Distribution, count: u64, draws: usize) -> Vec<usize> {
         let (chooser, mut rng) = (Chooser::new(distribution, count).expect("a chooser"), SmallRng::seed_from_u64(3));
         let mut counts = vec![0; count as usize];
@@ -77,7 +77,7 @@ mod tests {
         for rank in [1_u64, 2, 3, 10, 100, 1000] {
             let expected = draws as f64 * (rank as f64).powf(-0.99) / sum;
             let seen = counts[rank as usize - 1] as f64;
-            // Five standard deviations of a count.
+            // Allow the count to differ from its expected value by five standard deviations.
             assert!((seen - expected).abs() < 5.0 * expected.sqrt(), "rank {rank}: {seen} times, {expected:.0} expected");
         }
     }

@@ -23,7 +23,7 @@ const LEADER_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// The size limit of etcd's database. By default it rejects writes beyond 2 GiB.
 const QUOTA_BYTES: u64 = 8 * 1024 * 1024 * 1024;
-/// The most operations in a transaction. The default of 128 makes loading millions of keys slow.
+/// The maximum number of operations in a transaction. etcd's default of 128 makes loading millions of keys slow.
 pub(crate) const TXN_OPS_MAX: u64 = 1024;
 
 /// The message shown when etcd is not installed.
@@ -39,7 +39,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Finds the given program, or `etcd` on the path. Returns `None` if it does not run.
+    /// Finds the given program, or `etcd` on the path. Returns `None` if the program cannot be run.
     pub fn find(given: Option<PathBuf>) -> Option<Self> {
         let binary = given.unwrap_or_else(|| PathBuf::from("etcd"));
         let output = Command::new(&binary).arg("--version").output().ok().filter(|output| output.status.success())?;
@@ -78,7 +78,7 @@ impl EtcdServers {
         let all: Vec<String> = self.peers.all().iter().map(|(node, addr)| format!("n{node}=http://{addr}")).collect();
         let name = format!("n{node}");
         let mut command = Command::new(&self.binary);
-        // etcd would treat variables such as ETCD_NAME as settings.
+        // Remove inherited variables such as ETCD_NAME, which etcd would treat as settings.
         for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
             command.env_remove(variable);
         }

@@ -3,7 +3,7 @@
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 
-/// What a figure is compared with. Limits are never asserted, and the table only shows whether they are met.
+/// What a figure is compared with. A missed limit never fails the run, and is only shown in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Limit {

@@ -25,18 +25,19 @@ struct Written {
 }
 
 impl Keyspace {
-    /// The first `loaded` keys, each with a value of `value_bytes`. The caller writes them.
+    /// Creates a keyspace that starts with `loaded` keys, each with a value of `value_bytes` bytes. The caller must write these
+    /// keys to the store.
     pub fn new(loaded: u64, value_bytes: usize) -> Self {
         let written = Mutex::new(Written { below: loaded, above: BTreeSet::new() });
         Self { loaded, value_bytes, ordered: OnceLock::new(), taken: AtomicU64::new(loaded), written }
     }
 
-    /// How many keys are there from the start.
+    /// Returns the number of keys that exist from the start.
     pub fn loaded(&self) -> u64 {
         self.loaded
     }
 
-    /// Bytes of every value.
+    /// Returns the size of every value in bytes.
     pub fn value_bytes(&self) -> usize {
         self.value_bytes
     }

@@ -85,7 +85,8 @@ pub struct Tally {
 
 /// The highest latency that histograms resolve. The client gives up earlier.
 const LATENCY_NS_MAX: u64 = 60_000_000_000;
-/// The histograms' precision of 1%, which keeps them small enough to give every caller its own.
+/// The histograms' precision in significant digits. A precision of 1% keeps them small enough for every caller to have its own
+/// histogram.
 const DIGITS: u8 = 2;
 /// The pause after an error. Without it, a caller that is rejected immediately would saturate the CPU.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -111,7 +112,8 @@ impl Load<'_> {
         self.run_with(caller).await
     }
 
-    /// Like `run`, but each caller runs custom work instead of `self.operation`. `work` creates it from the caller's index.
+    /// Like `run`, but each caller runs custom work instead of `self.operation`. `work` creates that work from the caller's
+    /// index.
     pub(crate) async fn run_with<W: Work + 'static>(&self, work: impl Fn(usize) -> W) -> Result<Tally, Failure> {
         let begins = Instant::now();
         let times = Times { opens: begins + self.warm_up, closes: begins + self.warm_up + self.window };

@@ -52,7 +52,7 @@ pub enum Step {
 }
 
 impl Operation {
-    /// The word for it in tables.
+    /// Returns the operation's label in tables.
     pub fn name(self) -> &'static str {
         match self {
             Self::Put => "put",

@@ -16,7 +16,7 @@ use crate::children::Children;
 
 /// Name of the server binary.
 const BINARY: &str = "kontiki";
-/// The time limit for a cluster to serve.
+/// The time limit for a cluster to start serving.
 const SERVES_WITHIN: Duration = Duration::from_secs(30);
 
 /// Returns the given server binary, or the one next to this program. One `cargo build` builds both.

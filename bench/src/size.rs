@@ -120,22 +120,22 @@ pub enum Part {
     FiveNodes,
 }
 
-/// A run: its plan, where it takes place, and where its progress is reported.
+/// A run of `bench size`: its plan, the programs and the directory that it uses, and its progress callback.
 pub struct Run<'a> {
     /// What to measure.
     pub plan: &'a Plan,
-    /// The program `kontiki`.
+    /// The path of the `kontiki` binary.
     pub server: PathBuf,
-    /// Where the data lies.
+    /// The directory for the clusters' data.
     pub directory: PathBuf,
     /// The etcd that the experiments `keys` and `grown` compare with. Without it, Kontiki is measured alone.
     pub etcd: Option<Etcd>,
-    /// Takes lines of progress.
+    /// The callback that receives progress messages.
     pub say: &'a dyn Fn(&str),
 }
 
 impl Run<'_> {
-    /// Measures the parts of the plan.
+    /// Runs the experiments that the plan selects.
     pub async fn measure(&self) -> Result<Vec<Figure>, Failure> {
         let (mut figures, mut filled) = (Vec::new(), None);
         for part in Part::value_variants().iter().filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part)) {
@@ -190,8 +190,8 @@ impl Run<'_> {
             window,
             servers: &[],
             device: None,
-            // Each caller adds its number to the seed. A round that repeated the previous round's keys would find them
-            // cached.
+            // Give each round different seeds, or it would repeat the previous round's keys and find them cached. The shift
+            // leaves room for the number that each caller adds to the seed.
             seed: self.plan.seed.wrapping_add(round << 16),
         }
     }

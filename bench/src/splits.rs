@@ -81,20 +81,20 @@ pub(crate) fn gigabytes(typed: &str) -> Result<f64, String> {
     typed.parse().ok().filter(|gigabytes| (0.001..=1000.0).contains(gigabytes)).ok_or_else(|| "give 0.001 to 1000".to_owned())
 }
 
-/// A run: its plan, where it takes place, and who hears of its progress.
+/// A run of `bench splits`: its plan, the server binary, the data directory and the progress callback.
 pub struct Run<'a> {
     /// What to measure.
     pub plan: &'a Plan,
-    /// The program `kontiki`.
+    /// The path of the `kontiki` binary.
     pub server: PathBuf,
-    /// Where the data lies.
+    /// The directory for the clusters' data.
     pub directory: PathBuf,
-    /// Takes lines of progress.
+    /// The callback that receives progress messages.
     pub say: &'a dyn Fn(&str),
 }
 
 impl Run<'_> {
-    /// Measures the parts of the plan.
+    /// Runs the experiments that the plan selects.
     pub async fn measure(&self) -> Result<Vec<Figure>, Failure> {
         let mut figures = Vec::new();
         for part in Part::value_variants().iter().filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part)) {
@@ -103,7 +103,8 @@ impl Run<'_> {
                 Part::Import => import::measure(self).await.map_err(Failure::doing("measuring imports")),
                 Part::Zipf => zipf::measure(self).await.map_err(Failure::doing("measuring a Zipfian load")),
             }?;
-            // The standstill experiment has already reported its figures, after measuring each of its two clusters.
+            // The write stall experiment (`Standstill`) has already reported its figures, after measuring each of its two
+            // clusters.
             if *part != Part::Standstill {
                 measured.iter().for_each(|figure| (self.say)(&figure.line()));
             }

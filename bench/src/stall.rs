@@ -40,9 +40,10 @@ pub struct Stall {
 
 /// Writers per partition.
 const WRITERS: usize = 4;
-/// How long to write before the kill, so that the gap has a start.
+/// How long to write before the kill, so that acknowledged writes precede the outage.
 const STEADY: Duration = Duration::from_millis(700);
-/// How long to write after the last partition recovers, so that the gap has an end and a second outage would show.
+/// How long to write after the last partition recovers, so that acknowledged writes follow the outage and a second outage would
+/// be detected.
 const AFTER: Duration = Duration::from_millis(500);
 /// A partition that does not recover within this time is reported as an error.
 const BACK_WITHIN: Duration = Duration::from_secs(15);
@@ -55,7 +56,7 @@ struct Acknowledged {
     first_error: Option<String>,
 }
 
-/// Kills the node that leads the most user partitions, measures, starts it again and waits until it serves.
+/// Kills the node that leads the most user partitions, measures the write outage, restarts the node and waits until it serves.
 pub async fn kill_a_leader(servers: &mut Servers, addrs: &[String], nodes: usize, seed: u64) -> Result<Stall, Failure> {
     let client = processes::connect(servers, addrs, &ClientOptions { seed: Some(seed), ..ClientOptions::default() }).await?;
     processes::wait_until_served(servers, &client, nodes).await?;

@@ -37,7 +37,7 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// What to measure.
 pub struct Plan {
-    /// The program `kontiki`.
+    /// The path of the `kontiki` binary.
     pub server: PathBuf,
     /// The parent directory for the data.
     pub directory: PathBuf,
@@ -192,7 +192,8 @@ pub(crate) async fn among_other_keys(
     Ok((Spread::of(&rates).median, theirs.map(|_| Spread::of(&ratios).median)))
 }
 
-/// Returns the median latency, in microseconds, of writes that put one key for each byte in `firsts`. That byte begins the key.
+/// Returns the median latency, in microseconds, of writes that put one key for each byte in `firsts`. Each key begins with its
+/// byte.
 async fn latency_us(client: &Client, firsts: &[u8]) -> Outcome<f64> {
     let mut took = Vec::new();
     for number in 0..WRITES {

@@ -77,7 +77,8 @@ impl Plan {
         Duration::from_millis(self.window)
     }
 
-    /// Returns whether to run a part. The parts that first write many keys take minutes, so they run only on request.
+    /// Returns whether to run an experiment. The experiments that first write many keys take minutes, so they run only on
+    /// request.
     fn includes(&self, part: Part) -> bool {
         if self.part.is_empty() { !matches!(part, Part::EtcdList | Part::EtcdKeys) } else { self.part.contains(&part) }
     }
@@ -121,7 +122,7 @@ impl Part {
         }
     }
 
-    /// Returns the flags of Kontiki's servers, if the part calls its etcd-compatible API.
+    /// Returns the flags for Kontiki's servers if this experiment calls the etcd-compatible API, and otherwise `None`.
     fn front_flags(self) -> Option<&'static [&'static str]> {
         match self {
             Self::Etcd | Self::EtcdList => Some(&[]),
@@ -131,22 +132,23 @@ impl Part {
     }
 }
 
-/// A run.
+/// A run of `bench watch`: its plan, the programs and the directory that it uses, and its progress callback.
 pub struct Run<'a> {
     /// What to measure.
     pub plan: &'a Plan,
-    /// The program `kontiki`.
+    /// The path of the `kontiki` binary.
     pub server: PathBuf,
-    /// Where the data lies.
+    /// The directory for the clusters' data.
     pub directory: PathBuf,
-    /// What to compare with.
+    /// The etcd to compare with, if any.
     pub etcd: Option<Etcd>,
     /// Receives each measurement and each result as a line of text, as soon as it is known.
     pub say: &'a dyn Fn(&str),
 }
 
 impl Run<'_> {
-    /// Runs the selected experiments. One that fails yields no results and does not stop the others; the returned error names it.
+    /// Runs the selected experiments. An experiment that fails yields no results and does not stop the others. The returned error
+    /// names the failed experiment.
     pub async fn measure(&self) -> (Vec<Figure>, Result<(), Failure>) {
         if self.etcd.is_none() {
             (self.say)(HOW_TO_INSTALL);

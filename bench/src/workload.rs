@@ -6,9 +6,9 @@ use rand::{Rng, SeedableRng};
 
 use crate::distribution::Chooser;
 
-/// Bytes of a value.
+/// The size of a value in bytes.
 pub const VALUE_BYTES: usize = 256;
-/// Bytes of a key.
+/// The size of a key in bytes.
 pub const KEY_BYTES: usize = 16;
 /// Writers choose among this many keys.
 pub const KEYS: u64 = 100_000;

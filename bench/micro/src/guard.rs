@@ -33,7 +33,7 @@ pub(crate) fn count(path: &Path) -> Result<String, Failure> {
     Ok(format!("{} {}", allocated.allocations, allocated.bytes))
 }
 
-/// Measures the hot paths whose names contain one of `only`, or all of them if it is empty. The callgrind profiles are kept in
+/// Measures the hot paths whose names contain one of `only`, or all paths if `only` is empty. The callgrind profiles are kept in
 /// `profiles`.
 pub(crate) fn figures(only: &[String], profiles: &File) -> Result<Figures, Failure> {
     let mut figures = Figures { counted_with: counted_with()?, paths: Vec::new() };
@@ -45,7 +45,7 @@ pub(crate) fn figures(only: &[String], profiles: &File) -> Result<Figures, Failu
     Ok(figures)
 }
 
-/// Returns the hot paths whose names contain one of `only`, or all of them if it is empty.
+/// Returns the hot paths whose names contain one of `only`, or all paths if `only` is empty.
 pub(crate) fn chosen(only: &[String]) -> Result<Vec<&'static Path>, Failure> {
     let wanted = |path: &&Path| only.is_empty() || only.iter().any(|part| path.name.contains(part.as_str()));
     let chosen: Vec<_> = ALL.iter().filter(wanted).collect();

@@ -14,8 +14,8 @@ use std::fmt::{self, Write as _};
 /// A cost that exceeds the recorded one by more than this percentage is a regression.
 pub const WORSE_PERCENT: f64 = 15.0;
 
-/// The noise floor per operation for instructions, allocations and bytes. Work that happens once in a few hundred
-/// operations may or may not fall within a count.
+/// The noise floor per operation for instructions, allocations and bytes. Work that happens once in a few hundred operations may
+/// or may not fall within the measured operations.
 const CHANCE: [f64; 3] = [0.0, 0.02, 1.0];
 
 /// What one operation costs.

@@ -29,7 +29,7 @@ use clap::{Args, Parser, Subcommand};
 use kontiki_bench::Failure;
 use kontiki_micro::{Figures, compare};
 
-// The simulated nodes need this. Outside a simulation, it passes all calls through.
+// The simulated nodes need the hooks that this macro installs. Outside a simulation, the hooks pass all calls through.
 kontiki_testing::deterministic!();
 
 /// Measures the cost of one operation on each hot path.

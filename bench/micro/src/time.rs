@@ -9,7 +9,7 @@ use kontiki_bench::Failure;
 use crate::guard::chosen;
 use crate::paths::Kind;
 
-/// Times the paths whose names contain one of `only`, or all paths if it is empty. The counting allocator adds a nanosecond
+/// Times the paths whose names contain one of `only`, or all paths if `only` is empty. The counting allocator adds a nanosecond
 /// or two to each allocation.
 pub(crate) fn run(only: &[String]) -> Result<(), Failure> {
     let mut criterion = Criterion::default()

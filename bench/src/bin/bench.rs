@@ -396,7 +396,7 @@ fn main() -> ExitCode {
 }
 
 /// Awaits `run` until it finishes, `give_up_after` seconds have passed, or SIGINT or SIGTERM arrives. In each case `run` is
-/// dropped, which kills its servers.
+/// dropped, which kills the servers that it started.
 async fn bounded(give_up_after: u64, run: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::doing("listening for SIGTERM"))?;
     tokio::select! {

@@ -62,17 +62,17 @@ impl Way {
 pub struct Cell {
     /// How callers reach the store.
     pub way: Way,
-    /// What they do.
+    /// The operation that the callers run.
     pub operation: Operation,
     /// The distribution from which callers choose keys.
     pub distribution: Distribution,
-    /// How many callers.
+    /// The number of concurrent callers.
     pub clients: usize,
     /// The number of connections that the callers share. For `Way::Client`, it is the number of library clients.
     pub connections: usize,
-    /// User partitions; etcd has one.
+    /// The number of user partitions. etcd counts as having one.
     pub partitions: u32,
-    /// Bytes of a value.
+    /// The size of a value in bytes.
     pub value_bytes: usize,
     /// The requests per second of an open loop, or `None` for a closed loop.
     pub rate: Option<u32>,
@@ -138,7 +138,7 @@ pub struct Measurement {
     pub resident_bytes: u64,
     /// Operations that failed.
     pub errors: u64,
-    /// The first of them.
+    /// The error of the first failed operation.
     pub first_error: Option<String>,
     /// Requests of an open loop that were never sent.
     pub unsent: u64,
@@ -172,7 +172,7 @@ pub struct Row {
     /// What was measured.
     #[serde(flatten)]
     pub cell: Cell,
-    /// Each round.
+    /// The measurement of each round.
     pub rounds: Vec<Measurement>,
 }
 

@@ -93,7 +93,7 @@ impl Choices {
     }
 }
 
-/// Returns one copy of each configuration for each of `values`, which `set` applies to it.
+/// Returns one copy of each configuration for each of `values`. `set` stores the value in the copy.
 fn vary<T: Copy>(cells: Vec<Cell>, values: &[T], set: impl Fn(&mut Cell, T)) -> Vec<Cell> {
     let mut varied = Vec::with_capacity(cells.len() * values.len());
     for (cell, value) in cells.iter().flat_map(|cell| values.iter().map(move |value| (cell, value))) {

@@ -112,8 +112,8 @@ const DRAWN: [Drawn; 3] = [
     ("CPU of all servers for one operation, us", |round| round.server_cpu_us),
 ];
 
-/// Returns whether a row belongs in the charts over the number of clients, which is the case if all its other parameters are the
-/// defaults.
+/// Returns whether a row belongs in the charts that have the number of clients on the x-axis. That is the case if all the row's
+/// other parameters are the defaults.
 fn is_plain(row: &Row) -> bool {
     let cell = &row.cell;
     !cell.operation.is_mix() && cell.rate.is_none() && cell.partitions == 1 && cell.value_bytes == crate::workload::VALUE_BYTES

@@ -18,7 +18,7 @@ use crate::machine::Machine;
 /// A write outage.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Wait {
-    /// Identifies the measured system by any one of its access paths.
+    /// The measured system, identified by one of the access paths (`Way`) that lead to it.
     pub way: Way,
     /// The event that began the outage.
     pub after: After,
@@ -126,8 +126,8 @@ impl Report {
         }
     }
 
-    /// Returns the row that has the same workload as `row` but the access path `way`. Of several, it picks the one with the
-    /// fewest partitions.
+    /// Returns the row that has the same workload as `row` but the access path `way`. If several rows match, returns the one with
+    /// the fewest partitions.
     pub(super) fn beside(&self, row: &Row, way: Way) -> Option<&Row> {
         let same = self.rows.iter().filter(|other| other.cell.way == way && row.cell.is_beside(&other.cell));
         same.min_by_key(|other| other.cell.partitions)

@@ -167,7 +167,7 @@ async fn floor(value_bytes: usize, directory: &Path) -> Result<(Running, Option<
         children.spawn(*node, &mut command, file.with_extension("log"))?;
     }
     first_put(Instant::now(), || children.check(), || Connection::etcd(&leader)).await?;
-    // This baseline has no elections, and no catalogue or store to open, so its startup time is meaningless.
+    // The baseline (`Floor`) has no elections, and no catalogue or store to open, so its startup time is meaningless.
     Ok((Running::Floor { children, addr: leader }, None))
 }
 

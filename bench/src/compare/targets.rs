@@ -69,7 +69,7 @@ const STEADY_GAP_MS_MAX: f64 = 250.0;
 const STEADY_P999_MS_MAX: f64 = 50.0;
 /// The limit on the time from starting three nodes on empty disks to the first acknowledged put.
 const COLD_START_MS_MAX: f64 = 1000.0;
-/// The limits on the median and the worst time from killing a leader to the first put.
+/// The limits on the median and the worst time from killing a leader to the first acknowledged put.
 const KILL_MS_MAX: f64 = 200.0;
 const KILL_WORST_MS_MAX: f64 = 500.0;
 /// The CPU and memory limits for each of three idle nodes. The second number is the highest partition count to which the limit

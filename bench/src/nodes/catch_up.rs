@@ -46,7 +46,7 @@ struct CatchUp {
     took: Duration,
     /// The times of the first and the last poll at which the snapshot stream had made progress.
     stream: Option<(Instant, Instant)>,
-    /// The bytes of rows that had been sent by the last of those polls.
+    /// The bytes of rows that had been sent by the last poll at which the snapshot stream had made progress.
     streamed_bytes: u64,
     sender: Memory,
     receiver: Memory,
@@ -76,7 +76,8 @@ impl Memory {
     }
 }
 
-/// The sender (`leader`) and the receiver (`victim`) of the snapshot, by the numbers that this harness gives their processes.
+/// The sender (`leader`) and the receiver (`victim`) of the snapshot. They are identified by the process numbers of this harness,
+/// not by node ids.
 #[derive(Clone, Copy)]
 struct Roles {
     leader: u64,

@@ -22,7 +22,7 @@ const VALUE_BYTES: usize = 1024;
 const WRITE_KEYS: u64 = 50;
 /// The number of concurrent writes.
 const WRITERS: u64 = 32;
-/// How long old versions are kept. It is only seconds, so that a run shows both retention and garbage collection.
+/// How long old versions are kept. The period is only a few seconds, so that a run shows both retention and garbage collection.
 const RETENTION: &str = "10s";
 /// The limit on a node's data at the end: the newest versions, plus garbage that is not worth a compaction.
 const SETTLED_BYTES_MAX: u64 = 8 * 1024 * 1024;

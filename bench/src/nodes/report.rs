@@ -16,7 +16,7 @@ pub struct Report {
     /// The conditions of the run.
     #[serde(flatten)]
     pub machine: Machine,
-    /// Bytes of the replica that was wiped.
+    /// The size in bytes of the replica that was wiped.
     pub bytes: u64,
     /// How many leaders were stopped, and how many restarts of each kind were measured.
     pub rounds: usize,

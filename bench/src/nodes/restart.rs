@@ -14,7 +14,8 @@ use crate::processes::{self, Servers};
 const NODE: u64 = 1;
 /// The ratio of the large data set to the small one.
 const SMALL_PART: u64 = 100;
-/// The factor by which a restart with much data may be slower than one with little. It equals the variation between runs.
+/// The factor by which a restart with much data may be slower than one with little. The factor equals the normal variation
+/// between runs.
 const TOLERANCE: f64 = 1.25;
 /// The design target for the time until a node serves, regardless of data size.
 const READY_MS_MAX: f64 = 2000.0;

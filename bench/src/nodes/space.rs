@@ -13,11 +13,11 @@ const BESIDE_ROWS: u64 = 1_200_000_000;
 /// Returns an experiment's peak disk usage in bytes.
 fn need(experiment: Experiment, plan: &Plan) -> u64 {
     match experiment {
-        // Three replicas, the files of the plain copy or of the incoming snapshot, and compaction output.
+        // Space for three replicas, for the files of the plain copy or of the incoming snapshot, and for compaction output.
         Experiment::CatchUp => 9 * plan.bytes / 2 + 3 * BESIDE_ROWS.min(2 * plan.bytes + BESIDE_ROWS / 4),
-        // One replica of twice `plan.bytes`, and compaction output.
+        // Space for one replica of twice `plan.bytes`, and for compaction output.
         Experiment::Restart => 3 * plan.bytes + BESIDE_ROWS,
-        // The data written within the retention period, which is at most all of it, and compaction output.
+        // Space for the data written within the retention period (at most all the data), and for compaction output.
         Experiment::Overwrite => 3 * (BESIDE_ROWS + 2 * 1024 * plan.overwrites),
         Experiment::Grow | Experiment::HandOver => 2 * BESIDE_ROWS,
     }

@@ -15,8 +15,8 @@ use super::writers::Writers;
 use crate::Failure;
 use crate::processes::Servers;
 
-/// How long the snapshot stream runs, or is paused, at a time. It is far below the timeout after which the sender abandons the
-/// stream.
+/// How long the snapshot stream runs, or is paused, at a time. This time is far below the timeout after which the sender abandons
+/// the stream.
 const TURN: Duration = Duration::from_secs(3);
 /// The settling time after each pause or resumption of the snapshot stream, which is excluded from the measurement.
 const SETTLES_WITHIN: Duration = Duration::from_millis(500);
@@ -64,7 +64,7 @@ impl Turns {
         if let Some(turn) = self.now.take() {
             self.ended.push(Turn { to: now, bytes: sent - turn.bytes, ..turn });
         }
-        // The last switch leaves the stream flowing.
+        // Running and paused periods alternate, in an order that leaves the stream running after the last switch.
         let flows = self.ended.len().is_multiple_of(2);
         if flows { servers.go_on(self.receiver) } else { servers.hold(self.receiver) }?;
         self.now = Some(Turn { flows, from: now, to: now, bytes: sent });

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::processes::Servers;
 
-/// Bytes on the disk of one node.
+/// The disk space that one node uses, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Used {
     pub(super) data: u64,
@@ -33,7 +33,7 @@ fn bytes_below(folder: &Path) -> u64 {
     bytes
 }
 
-/// Returns the maximum over all nodes.
+/// Returns the maximum disk usage over all nodes.
 pub(super) fn most(servers: &Servers) -> Used {
     let nodes = servers.settings().members.all().iter();
     nodes.map(|(node, _)| Used::of(&servers.settings().data_dir(*node))).fold(Used::default(), Used::max)

@@ -99,7 +99,7 @@ pub(crate) fn is_settled(map: &PartitionMap, replicas: usize) -> bool {
         })
 }
 
-/// Returns the number of a node's replicas that are not leaving it.
+/// Returns the number of replicas on a node, excluding those that are being moved off it.
 pub(crate) fn holds(map: &PartitionMap, node: NodeId) -> usize {
     let on_it = map.partitions.iter().filter_map(|partition| partition.replica_on(node));
     on_it.filter(|replica| replica.role != Role::Leaving).count()

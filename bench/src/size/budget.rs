@@ -16,7 +16,7 @@ const BUDGET_MIB: u64 = 256;
 const LARGE_PUTS: usize = 1600;
 const LARGE_PUT_BYTES: usize = 512 * 1024;
 
-/// Runs the experiment, and leaves its filled cluster in `kept` for a later one to reuse.
+/// Runs the experiment, and leaves its filled cluster in `kept` for a later experiment to reuse.
 pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result<Vec<Figure>, Failure> {
     let cluster = run.start(&["--memory", &format!("{BUDGET_MIB}MiB"), "--retention", "1m"]).await?;
     let (keyspace, library) = (run.large_rows(), cluster.library());

@@ -67,8 +67,8 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
     Ok(figures)
 }
 
-/// Attributes the bytes that a node has received in snapshots to partitions. Its metrics have only the total, so this reads its
-/// log.
+/// Attributes the bytes that a node has received in snapshots to partitions. The node's metrics have only the total, so this
+/// reads the node's log output.
 fn by_partition(log: &str, received_bytes: u64) -> Vec<(String, u64)> {
     let mut installed = BTreeMap::<&str, Vec<u64>>::new();
     for (_, fields) in log.lines().filter_map(|line| line.split_once("a snapshot was installed")) {

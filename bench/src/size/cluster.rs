@@ -69,7 +69,7 @@ impl Run<'_> {
     }
 
     /// Returns a cluster that holds the data set with large values and runs with these flags. Filling a cluster is slow, so this
-    /// reuses the one that an earlier experiment has left in `kept`, if any.
+    /// reuses the cluster that an earlier experiment has left in `kept`, if any.
     pub(super) async fn filled<'c>(&self, kept: &'c mut Option<Cluster>, flags: &[&str]) -> Result<&'c mut Cluster, Failure> {
         let cluster = match kept.take() {
             Some(cluster) => kept.insert(cluster),
@@ -101,7 +101,7 @@ impl Cluster {
         self.servers.settings().data_dir(node).with_extension("log")
     }
 
-    /// The address of a node's metrics and readiness.
+    /// Returns the HTTP address at which a node serves its metrics and its readiness.
     pub(super) fn http(&self, node: u64) -> String {
         self.servers.settings().http.as_ref().and_then(|http| http.addr(node)).unwrap_or_default().to_owned()
     }

@@ -83,8 +83,8 @@ async fn library_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>
     Ok(rates[0].median())
 }
 
-/// Writes the keys from number `from` on, and waits for the compactions that they cause. Those would otherwise use CPU time
-/// during the following measurements, of either store.
+/// Writes the keys from number `from` on, and waits for the compactions that they cause. The compactions would otherwise use CPU
+/// time during the following measurements of Kontiki or etcd.
 async fn fill_and_settle(run: &Run<'_>, cluster: &Cluster, keyspace: &Keyspace, from: u64) -> Result<(), Failure> {
     fill(run, &cluster.library()[0], keyspace, from).await?;
     cluster.await_compactions(run).await

@@ -1,4 +1,4 @@
-//! Measures what it costs to see inside a cluster: sampled traces, replica checks, and the pages of the console.
+//! Measures the cost of the observability features: sampled traces, replica checks, and the pages of the console.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const CONSOLE_PARTITIONS: u16 = 200;
 const CONSOLE_PAGES: [&str; 9] =
     ["overview", "nodes", "partitions", "slow", "keys", "leases", "transactions", "namespaces", "audit"];
 
-/// Compares a cluster that traces one call in a hundred with one that traces none, in turns.
+/// Compares a cluster that traces one call in a hundred with one that traces none, measuring them alternately.
 pub(super) async fn tracing(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let (mut tasks, batches) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
     let collector = start_collector(&mut tasks, batches.clone())?;
@@ -63,7 +63,7 @@ pub(super) async fn tracing(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     Ok(figures)
 }
 
-/// Starts a collector that counts the requests to it and discards their spans. Returns its URL.
+/// Starts a trace collector that counts the requests it receives and discards their spans. Returns the collector's URL.
 fn start_collector(tasks: &mut JoinSet<()>, batches: Arc<AtomicU64>) -> Result<String, Failure> {
     let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).map_err(Failure::doing("starting a collector"))?;
     let url = format!("http://{}", incoming.local_addr().map_err(Failure::doing("starting a collector"))?);
@@ -100,8 +100,8 @@ pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     for operation in OPERATIONS {
         rates.push(LOAD_SHARE * rate(&run.turn(&library, &keyspace, operation, 0).run().await?)?);
     }
-    // A much shorter period would also shrink the key ranges (spans) that are checked in one step, and each step costs two log
-    // entries.
+    // Choose a period of about half the time that one pass over the data takes. A much shorter period would also shrink the key
+    // ranges (spans) that are checked in one step, and each step costs two log entries.
     let period = format!("{}s", (bytes / TWICE_THE_PACE).max(1));
     // For each operation, the 99th percentile latencies of all rounds without a check, and of those with one.
     let mut latencies: [[Vec<f64>; 2]; 2] = Default::default();

@@ -24,7 +24,8 @@ const WORST_SECONDS: usize = 10;
 const SCRAPE_WITHIN: Duration = Duration::from_millis(500);
 /// The log lines to keep: a node's slow calls, and RocksDB's write stalls.
 const LOGGED: [&str; 3] = ["slow call: ", "Stalling writes", "Stopping writes"];
-/// The heading of each column, its metric, the factor to its unit, and whether it shows the increase instead of the value.
+/// For each column: its heading, its metric, the factor that converts the metric to the column's unit, and whether the column
+/// shows the metric's increase instead of its value.
 const METRICS: [(&str, &str, f64, bool); 7] = [
     ("debt MB", "data_compaction_debt_bytes", 1e-6, false),
     ("fsync ms", "log_fsync_seconds_sum", 1e3, true),
@@ -56,7 +57,8 @@ struct Putter {
 
 impl Work for Putter {
     async fn next(&mut self) -> Result<u64, String> {
-        // An open loop sends its requests in the order in which they are due.
+        // An open loop sends its requests in the order in which they are due, so the number already sent determines when this one
+        // was due.
         let due = self.begins + Duration::from_secs_f64(self.puts.sent.fetch_add(1, Relaxed) as f64 / self.rate);
         let (key, value, sent) = (self.source.key(self.keys), self.source.bytes(SMALL_VALUE_BYTES), Instant::now());
         let bytes = (key.len() + value.len()) as u64;
@@ -72,7 +74,7 @@ impl Work for Putter {
 #[derive(Default)]
 pub(super) struct Second {
     worst_ms: u64,
-    /// Headings and values.
+    /// The heading and the value of each column.
     cells: Vec<(&'static str, String)>,
     logged: Vec<String>,
 }
@@ -105,7 +107,7 @@ async fn sample(cluster: &Cluster, puts: &Puts, is_done: &Cell<bool>) -> Result<
             [&puts.completed, &puts.worst_since_due_ms, &puts.worst_since_sent_ms].map(|count| count.swap(0, Relaxed));
         let mut cells = vec![("at s", format!("{:.1}", at.as_secs_f64())), ("puts", completed.to_string())];
         cells.extend([("worst ms", worst_ms.to_string()), ("since sent", sent_ms.to_string())]);
-        // A missing reading is shown as `?`, and its increase counts towards the next one.
+        // A missing reading is shown as `?`, and the increase in that second is included in the next reading.
         let mut column = |heading, is_increase: bool, values: Vec<Option<f64>>| {
             let shown = values.into_iter().enumerate().map(|(index, value)| match value {
                 Some(now) if is_increase => format!("{:.0}", now - totals.insert((heading, index), now).unwrap_or(now)),
@@ -137,7 +139,7 @@ async fn sample(cluster: &Cluster, puts: &Puts, is_done: &Cell<bool>) -> Result<
         }
         seconds.push(Second { worst_ms, cells, logged });
         if is_last {
-            // The first sample only sets the totals from which the increases count.
+            // Drop the first sample, which only sets the totals from which the increases are computed.
             return Ok(seconds.split_off(1));
         }
         sleep_until(begins + Duration::from_secs(begins.elapsed().as_secs() + 1)).await;
@@ -164,7 +166,8 @@ fn sum(metrics: &str, name: &str) -> Option<f64> {
     values.reduce(|all: f64, one| all + one)
 }
 
-/// Returns the indexes of the median second and of the worst ones, by their worst latency. The latter are in the order of time.
+/// Ranks the seconds by their highest latency. Returns the index of the median second, and the indexes of the worst seconds in
+/// chronological order.
 fn select(seconds: &[Second]) -> (Option<usize>, Vec<usize>) {
     let mut ranked = Vec::from_iter(0..seconds.len());
     ranked.sort_by_key(|index| seconds[*index].worst_ms);
@@ -187,7 +190,7 @@ fn text(seconds: &[Second], rows: impl Iterator<Item = usize>, shows_log: impl F
 /// Prints a typical second and the worst ones, and writes the whole timeline to a file.
 pub(super) fn report(run: &Run<'_>, seconds: &[Second]) {
     let (median, worst) = select(seconds);
-    // A node logs one slow call a second, so the line about a stall may belong to a neighbouring second.
+    // A node logs at most one slow call per second, so the line about a stall may belong to a neighbouring second.
     let shown = text(seconds, median.iter().chain(&worst).copied(), |index| worst.iter().any(|bad| bad.abs_diff(index) <= 1));
     (run.say)(&format!("steady: a typical second, and then the worst ones\n{shown}"));
     let path = run.directory.join("steady-timeline.txt");

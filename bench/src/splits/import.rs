@@ -92,7 +92,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Outcome<Vec<Figure>> {
 }
 
 /// Returns the difference between the most and the fewest user partitions that any node leads. Leader balancing also counts the
-/// system partition, so this may be 2 in a balanced cluster.
+/// system partition, so the difference may be 2 in a balanced cluster.
 fn unevenness(led: &Led) -> u64 {
     let heads = per_node(led, |_| 1);
     heads.iter().max().unwrap_or(&0) - heads.iter().min().unwrap_or(&0)

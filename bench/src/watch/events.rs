@@ -18,11 +18,12 @@ use crate::workload::VALUE_BYTES;
 const SHARING: u64 = 10;
 /// The puts per second when every watcher receives every put. Both systems keep up with this rate.
 const FANNED_RATE: u32 = 20;
-/// The interval for polling, and between puts while a leader is killed. It determines the precision of the measured outage.
+/// The polling interval, and the interval between puts while a leader is killed. It determines the precision of the measured
+/// outage.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// The time limit for watchers to receive an event.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
-/// The value size while memory is measured. Small values would take minutes.
+/// The value size while memory is measured. Writing enough data in small values would take minutes.
 const LARGE_BYTES: usize = 16 * 1024;
 /// Writing stops when the three nodes together use this much memory, before the kernel kills one.
 const MEMORY_BYTES_MAX: u64 = 4_000_000_000;
@@ -61,7 +62,7 @@ async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, shares
     audience.take()?;
     let (began, puts, used) = (Instant::now(), writers.done()?, Usage::of(&store.pids())?);
     sleep(plan.window()).await;
-    // On a busy machine, a short measurement window may see no put or event, so extend it until it does.
+    // On a busy machine, a short measurement window may see no put or event, so extend the window until they occur.
     let mut heard = audience.take()?;
     while writers.done()? == puts || (links > 0 && heard.events == 0) {
         if began.elapsed() > plan.window() + HEARD_WITHIN {

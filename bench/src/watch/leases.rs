@@ -30,7 +30,7 @@ const RENEWAL_GROUPS: u32 = 32;
 const SESSION_SECONDS: i64 = 3600;
 
 enum Granted {
-    /// Renewed until it is dropped.
+    /// A Kontiki lease, which is renewed until it is dropped.
     Kontiki(#[expect(dead_code, reason = "held, not read")] Lease),
     Etcd(i64),
 }
@@ -53,7 +53,7 @@ async fn grant(link: &Link, key: String, seconds: u32) -> Outcome<Granted> {
     }
 }
 
-/// Renews etcd's leases every third of their TTL over one stream, as its own client does. Returns only on an error.
+/// Renews etcd's leases every third of their TTL over one stream, as etcd's own client does. Returns only on an error.
 async fn keep(link: &Link, granted: &[Granted], ttl: Duration) -> Outcome<()> {
     let Link::Etcd(channel) = link else { return std::future::pending().await };
     let ids: Vec<_> = granted.iter().filter_map(|it| if let Granted::Etcd(id) = it { Some(*id) } else { None }).collect();

@@ -43,12 +43,12 @@ pub(super) enum At {
 
 enum Nodes {
     Kontiki(Servers),
-    /// Kontiki servers, with the addresses of their etcd front ends.
+    /// Kontiki servers, with the addresses of their etcd-compatible APIs.
     Front(Servers, Members),
     Etcd(EtcdServers),
 }
 
-/// Three nodes that serve. They are killed, and their data is removed, when this is dropped.
+/// Three running nodes. They are killed, and their data is removed, when this is dropped.
 pub(super) struct Store {
     nodes: Nodes,
     _directory: TempDir,
@@ -56,7 +56,7 @@ pub(super) struct Store {
 
 impl Store {
     /// Starts etcd if it is given, and otherwise Kontiki. With `front_flags`, Kontiki's servers get those flags, and clients
-    /// connect to its etcd-compatible API.
+    /// connect to their etcd-compatible API.
     pub(super) async fn start(
         server: &Path,
         etcd: Option<&Etcd>,

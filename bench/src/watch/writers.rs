@@ -23,7 +23,7 @@ pub(super) fn stamp(at: Instant) -> u64 {
     at.saturating_duration_since(*BEGAN).as_micros() as u64
 }
 
-/// The time that a value carries.
+/// Returns the timestamp at the start of a value.
 pub(super) fn stamp_of(value: &[u8]) -> u64 {
     value.first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
 }

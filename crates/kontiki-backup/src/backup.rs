@@ -89,7 +89,7 @@ impl Backup {
         Self { checks_chain: false, ..self }
     }
 
-    /// Sets the size at which a new part file begins. For tests, like the hidden flag `--part-bytes`.
+    /// Sets the size at which a new part file begins. Like the hidden flag `--part-bytes`, this method is meant for tests.
     #[doc(hidden)]
     pub fn part_bytes(self, part_bytes: u64) -> Self {
         Self { part_bytes, ..self }
@@ -107,7 +107,8 @@ impl Backup {
         self
     }
 
-    /// Stops the backup when `cancel` completes. Unlike dropping the future, this waits until the location is released.
+    /// Stops the backup when `cancel` completes. Unlike dropping the future, this waits until another backup can use the
+    /// location.
     pub fn cancel_on(self, cancel: impl Future<Output = ()> + Send + 'static) -> Self {
         Self { cancel: Box::pin(cancel), ..self }
     }
@@ -137,11 +138,12 @@ async fn check(
     checks_chain: bool,
 ) -> Result<(ClusterId, Option<Arc<Stored>>), Error> {
     let base = match base {
-        // Resolved once, because a symbolic link may be changed while the backup runs.
+        // Resolve the base's path only once, because a symbolic link may be changed while the backup runs.
         Some(dir) => Some(blocking(move || Stored::open(&dir.check().and_then(|()| dir.resolved())?)).await?),
         None => None,
     };
-    // The backup's contents depend on the cluster level in the map, and an embedded client's map is empty before its first call.
+    // Refresh the partition map, because the backup's contents depend on the cluster level (feature version) in it. An embedded
+    // client's map is empty before its first call.
     client.refresh_map().await?;
     let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
     if let Some(base) = &base {

@@ -71,7 +71,7 @@ pub(crate) struct Found {
     pub has_files: bool,
     pub has_manifest: bool,
     pub has_writer: bool,
-    /// Whether a part was written after the manifest. Such a part is not the one that the backup verified.
+    /// Whether a part file was modified after the manifest was written. If so, the file is not the one that the backup verified.
     pub is_modified: bool,
     /// When any of its files was last written, in ms since the Unix epoch.
     pub modified_ms: u64,
@@ -126,7 +126,7 @@ fn problem_of(error: Error, dir: &Location) -> Result<String, Error> {
     }
 }
 
-/// Describes one folder, without regard to its base.
+/// Describes the backup in one folder, without checking its base.
 fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<Stored>, Error>>) -> Result<Found, Error> {
     let manifest = files.items.get(MANIFEST);
     let (backup, mut problem) = match opened {
@@ -201,7 +201,7 @@ fn of_chain(dir: &Location, bases: &[Location]) -> Result<Vec<Found>, Error> {
     Ok(inherit_problems(found))
 }
 
-/// Surveys one location. It caches the manifests, and rereads only those that have changed.
+/// Lists the backups in one location. It caches the manifests, and rereads only those that have changed.
 #[derive(Default)]
 pub(crate) struct Catalog {
     known: HashMap<String, (Item, Arc<Stored>)>,

@@ -12,7 +12,7 @@ pub enum Cause {
     Io,
     /// A location holds something other than expected, such as a damaged or incomplete backup. The kind is `Storage`.
     Contents,
-    /// The request does not fit the backup or the cluster. The kind is `Invalid`.
+    /// The request is invalid for this backup or cluster. The kind is `Invalid`.
     Usage,
     /// The future that was passed to `cancel_on` has completed. The kind is `Stopped`.
     Cancelled,
@@ -38,12 +38,12 @@ impl fmt::Display for Cause {
 
 impl std::error::Error for Cause {}
 
-/// An I/O operation failed.
+/// Creates the error for a failed I/O operation.
 pub(crate) fn io_error(action: impl fmt::Display, error: &io::Error) -> Error {
     Error::with_source(ErrorKind::Storage, format!("{action} failed: {error}"), Cause::Io)
 }
 
-/// An I/O operation on a file of a backup failed. Adds advice if the disk is full.
+/// Creates the error for a failed I/O operation on a file of a backup. Adds advice if the disk is full.
 pub(crate) fn failed(action: &str, place: impl fmt::Display, error: &io::Error) -> Error {
     let failure = io_error(format!("{action} {place}"), error);
     if error.kind() == io::ErrorKind::StorageFull {
@@ -52,22 +52,22 @@ pub(crate) fn failed(action: &str, place: impl fmt::Display, error: &io::Error) 
     failure
 }
 
-/// A file or directory has invalid or unexpected contents.
+/// Creates the error for a file or directory with invalid or unexpected contents.
 pub(crate) fn bad_file(message: impl Into<String>) -> Error {
     Error::with_source(ErrorKind::Storage, message, Cause::Contents)
 }
 
-/// The request is invalid.
+/// Creates the error for an invalid request.
 pub(crate) fn usage(message: impl Into<String>) -> Error {
     Error::with_source(ErrorKind::Invalid, message, Cause::Usage)
 }
 
-/// The caller has cancelled the operation.
+/// Creates the error for an operation that the caller has cancelled.
 pub(crate) fn cancelled() -> Error {
     Error::with_source(ErrorKind::Stopped, "interrupted", Cause::Cancelled)
 }
 
-/// An internal error, which indicates a bug.
+/// Creates an internal error, which indicates a bug.
 pub(crate) fn internal(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Internal, message)
 }

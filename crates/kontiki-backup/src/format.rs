@@ -27,7 +27,8 @@ mod tenancy;
 pub(crate) const MANIFEST: &str = "MANIFEST";
 /// The file that lets an interrupted backup resume.
 pub(crate) const PROGRESS: &str = "PROGRESS";
-/// The file that reserves a location for one run. Its name sorts after `MANIFEST`, so a listing reports it after that file.
+/// The file that reserves a location for one run. Its name sorts after `MANIFEST`, so a listing reports `WRITER` after
+/// `MANIFEST`.
 pub(crate) const WRITER: &str = "WRITER";
 /// The subfolder of a backup that holds its data files, which are called parts.
 pub(crate) const PARTS: &str = "parts";

@@ -89,7 +89,7 @@ pub use store::Location;
 pub use store::s3::S3;
 pub use summary::Summary;
 
-/// What `kontiki recover`, `import` and `export` share with backups.
+/// The items that `kontiki recover`, `import` and `export` share with backups.
 #[doc(hidden)]
 pub mod shared {
     pub use crate::format::row::{SavedRow, lifetimes};

@@ -44,8 +44,8 @@ pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Repor
         (None::<(NamespaceId, Batch)>, FuturesUnordered::<Writing>::new(), Copied::default());
     while let Some((namespace, row)) = rows.next().await? {
         if let Some(import) = imports.get_mut(&namespace) {
-            // Finish the writes in flight first. Nothing would poll them while this row is pushed to the import, and they could
-            // time out.
+            // Finish the writes in flight first. Nothing would poll them while this row is pushed to the import of its pinned
+            // (etcd-compatible) namespace, and they could time out.
             while let Some(written) = under_way.next().await {
                 copied += written?;
             }

@@ -16,9 +16,9 @@ const NANOS_PER_ROW: u64 = 12_000;
 const NANOS_PER_BYTE: u64 = 40;
 /// The pause, as a multiple of the time that the cluster took to return a page.
 const PAUSE_PER_WAIT: u32 = 9;
-/// Verifying rows is estimated to cost this many times less than reading them from the cluster and writing them.
+/// Verifying rows is estimated to be cheaper by this factor than reading them from the cluster and writing them.
 const VERIFYING_IS_CHEAPER_BY: u32 = 4;
-/// The longest pause after a page. Pages that are read ahead must not time out meanwhile.
+/// The longest pause after a page. It is short, so that requests for prefetched pages do not time out during the pause.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The speed of a backup. The default is full speed.
@@ -28,7 +28,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// A backup that is slow for `time`, and then runs at full speed.
+    /// Returns a pace that throttles a backup for `time`, and then lets it run at full speed.
     pub(crate) fn slow_for(time: Duration) -> Self {
         Self { until: Instant::now().checked_add(time) }
     }

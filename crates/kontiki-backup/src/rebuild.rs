@@ -230,7 +230,8 @@ impl<'a> Rebuild<'a> {
         let targets = Targets::create(&self.client, self.plan.namespaces.clone(), self.plan.pinned.clone()).await?;
         self.add_users(&targets).await?;
         self.set_partitioning(&targets).await?;
-        // Quotas do not limit rows in table files, so the settings have to be postponed only if there are pinned namespaces.
+        // Quotas do not limit rows that are written directly into table files. Quotas and the other final settings must therefore
+        // be postponed only if there are pinned (etcd-compatible) namespaces, whose rows go through the Raft log.
         if self.plan.pinned.is_empty() {
             self.finish_settings(&targets).await?;
         }
@@ -239,7 +240,8 @@ impl<'a> Rebuild<'a> {
         Ok((cluster, targets))
     }
 
-    /// Writes the rows that were set aside, and returns their number. `loaded` is the progress so far.
+    /// Writes the rows that were set aside because they must go through the Raft log, and returns their number. `loaded` is the
+    /// progress so far.
     async fn write_rest(&self, targets: &mut Targets, rest: Option<Spool>, loaded: Copied) -> Result<u64, Error> {
         self.node.ready(NODE_TIMEOUT).await?;
         targets.reconnect(&self.client);
@@ -273,8 +275,8 @@ impl<'a> Rebuild<'a> {
         Ok(())
     }
 
-    /// Waits until every partition has had a leader, which the loader requires. A split returns before the new partition has
-    /// elected its leader.
+    /// Waits until every partition has had a leader, which is required for loading rows into its table files. A split returns
+    /// before the new partition has elected its leader.
     async fn until_all_are_led(&self) -> Result<(), Error> {
         let groups = self.node.groups().ok_or_else(|| internal("the new node has stopped"))?;
         let (map, until) = (self.client.refresh_map().await?, Instant::now() + NODE_TIMEOUT);

@@ -65,7 +65,7 @@ pub(crate) fn show_bytes(bytes: u64) -> String {
     }
 }
 
-/// Converts a time in ms since the Unix epoch.
+/// Converts a time in ms since the Unix epoch to a `SystemTime`.
 pub(crate) fn time_of(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX))
 }

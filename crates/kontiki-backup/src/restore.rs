@@ -38,9 +38,9 @@ impl Restore {
         Self { from: from.into(), bases: Vec::new(), at_ms: None, reporter: Reporter::default() }
     }
 
-    /// Chooses the newest whole backup whose [time](Summary::time) is at or before `time`. With this option, the location may
-    /// hold several backups, as a schedule's location does. If the location is itself a backup, the choice is made within its
-    /// chain.
+    /// Chooses the newest whole (restorable) backup whose [time](Summary::time) is at or before `time`. With this option, the
+    /// location may hold several backups, as a schedule's location does. If the location is itself a backup, the choice is made
+    /// within its chain.
     ///
     /// A note and the result name the chosen backup. If all backups are newer than `time`, the error states the range of their
     /// times.
@@ -53,7 +53,7 @@ impl Restore {
         Self { at_ms: Some(LATEST), ..self }
     }
 
-    /// Gives the new location of an earlier backup in the chain that has been moved. Call this once for each moved backup.
+    /// Sets the new location of an earlier backup in the chain that has been moved. Call this once for each moved backup.
     pub fn base(mut self, base: impl Into<Location>) -> Self {
         self.bases.push(base.into());
         self

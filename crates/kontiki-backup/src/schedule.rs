@@ -88,7 +88,8 @@ impl Schedule {
         }
     }
 
-    /// Sets the interval between backups, at least 100 ms. Incremental backups need an interval well below the retention.
+    /// Sets the interval between backups, at least 100 ms. Incremental backups need an interval well below the cluster's
+    /// retention of old versions.
     pub fn every(self, every: Duration) -> Self {
         Self { every, ..self }
     }
@@ -108,8 +109,9 @@ impl Schedule {
         Self { keep: Keep::For(period), ..self }
     }
 
-    /// Tells the schedule the retention of the cluster's nodes, if that is not the default of one hour. The schedule does not try
-    /// to build on a backup that is older than the retention, and it throttles a backup for at most a quarter of the retention.
+    /// Tells the schedule how long the cluster's nodes retain old versions, if the retention is not the default of one hour. The
+    /// schedule does not try to build on a backup that is older than the retention, and it throttles a backup for at most a
+    /// quarter of the retention.
     pub fn retention(self, retention: Duration) -> Self {
         Self { retention, ..self }
     }

@@ -1,6 +1,6 @@
 //! The checkpoint from which an interrupted import resumes: a small JSON file, replaced atomically. It records a hash of the
-//! input consumed so far, and the ids of the cluster and namespace. It is therefore never used with another input file, or with a
-//! store that lacks the imported rows.
+//! input consumed so far, and the ids of the cluster and namespace. A checkpoint is therefore never used with another input file,
+//! or with a store that lacks the imported rows.
 
 use std::path::{Path, PathBuf};
 

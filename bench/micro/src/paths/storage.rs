@@ -109,7 +109,7 @@ impl Operation for Apply {
         let command = self.commands.pop_front().ok_or_else(|| Failure::new("no command was prepared"))?;
         self.index += 1;
         match apply_one(&mut self.machine, self.index, &command)? {
-            // A rejected write would be cheap, and would look like an improvement.
+            // Fail if a write was rejected, because a rejected write is cheap and would look like an improvement.
             Some(Reply::Writes(outcomes)) if outcomes.iter().all(Result::is_ok) => Ok(()),
             other => Err(Failure::new(format!("the writes were answered with {other:?}"))),
         }
@@ -210,7 +210,7 @@ pub(super) fn get() -> Result<Box<dyn Operation>, Failure> {
 pub(super) fn get_kept() -> Result<Box<dyn Operation>, Failure> {
     let filled = Filled::new()?;
     let reads = Filled::gets();
-    // The row cache admits a key on only a fraction of its reads, but holds all keys after this many passes.
+    // The row cache admits a key on only a fraction of its reads, so many passes are needed until it holds all keys.
     for read in reads.iter().cycle().take(64 * reads.len()) {
         filled.read(read, None)?;
     }

@@ -67,7 +67,8 @@ fn px(number: f64) -> String {
     format!("{number:.1}")
 }
 
-/// Draws a line chart over the number of clients. An error bar at each point shows the range of the results over all rounds.
+/// Draws a line chart with the number of clients on the x-axis. An error bar at each point shows the range of the results over
+/// all rounds.
 pub(super) fn lines(name: &str, lines: &[Curve]) -> Markup {
     let points = || lines.iter().flat_map(|line| &line.points);
     let counts: Vec<usize> = points().map(|(clients, _)| *clients).collect::<BTreeSet<_>>().into_iter().collect();

@@ -104,8 +104,8 @@ async fn version_from(client: Client, least: Version, reporter: Reporter) -> Res
     }
 }
 
-/// Returns etcd's accounts and roles. If etcd's authentication is enabled and the caller may not see them, records the cluster as
-/// closed in `users` instead, so that a restore does not expose the keys.
+/// Returns etcd's accounts and roles. If etcd's authentication is enabled and the caller may not see them, records in `users`
+/// that the cluster requires authentication instead, so that a restore does not expose the keys.
 async fn logins_of(client: &Client, users: &mut Option<Users>, reporter: &Reporter) -> Result<Logins, Error> {
     if client.map().level < Level::LOGINS {
         return Ok(Logins::default());
@@ -153,13 +153,14 @@ async fn namespaces(client: &Client, only: Option<&str>, reporter: &Reporter) ->
     Ok(in_use)
 }
 
-/// Returns whether the namespace of elections is also used for something else, and must therefore be backed up.
+/// Returns whether the namespace for the elections of backup schedules also holds other keys, and must therefore be backed up.
 async fn holds_other_keys(client: Client) -> Result<bool, Error> {
     for around in [ScanOptions::range("", ELECTION_PREFIX), ScanOptions::range(key::prefix_end(ELECTION_PREFIX.as_bytes()), "")] {
         match client.scan(around.keys_only().limit(1)).try_next().await {
             Ok(None) => {}
             Ok(Some(_)) => return Ok(true),
-            // A backup job with grants on just the users' namespaces must keep working after a schedule adds this namespace.
+            // Skip the namespace if it is missing or access is denied. A backup job with grants on just the users' namespaces
+            // must keep working after a schedule adds this namespace.
             Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::NoNamespace) => return Ok(false),
             Err(error) => return Err(error),
         }
@@ -196,8 +197,8 @@ async fn users_of(client: &Client, reporter: &Reporter) -> Result<Option<Users>,
     if only_mode.mode == Mode::Closed {
         reporter.note("the backup is not encrypted");
     }
-    // Test the permission by reading the audit log. That needs the same permission as listing all users, but returns an error
-    // without it.
+    // Test the permission by reading the audit log. That call needs the same permission as listing all users, but unlike the
+    // listing it fails if the permission is missing.
     match client.audit(u64::MAX, false).try_next().await {
         Ok(_) => Ok(Some(client.users().await?)),
         Err(error) if error.kind() == ErrorKind::Denied => {
@@ -209,7 +210,7 @@ async fn users_of(client: &Client, reporter: &Reporter) -> Result<Option<Users>,
 }
 
 /// Warns about non-default split limits, which a restored cluster would lack. The merge setting alone causes no warning, because
-/// `kontiki partitions` gives advice on it in the restored cluster. A failure here does not affect the backup.
+/// `kontiki partitions` advises the operator on merging in the restored cluster. A failure here does not affect the backup.
 async fn mention_settings(client: &Client, reporter: &Reporter) {
     if client.map().level >= Level::SPLITS
         && let Ok(settings) = client.partition_settings().await

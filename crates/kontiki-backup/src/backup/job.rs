@@ -132,7 +132,8 @@ impl Job {
         let (folder, part_bytes) = (self.target.dir.join(PARTS), self.part_bytes);
         let writing = self.target.run(move |destination| write(destination, &folder, progress, part_bytes, receiver));
         let read = self.read(pages, sender).await;
-        // If the writer failed, it closed the channel, so its error takes precedence.
+        // Check the writer's result first. A writer that fails closes the channel, so its error is the cause of any error in
+        // sending.
         let manifest = writing.await?;
         read.map(|()| manifest)
     }
@@ -179,7 +180,7 @@ impl Job {
             ErrorKind::NoNamespace => {
                 failure.with_advice("it was deleted during the backup; if another namespace has its name now, run the backup again")
             }
-            // File errors already carry advice.
+            // File errors already include advice.
             ErrorKind::Storage => failure,
             _ if self.target.is_resumable => {
                 failure.with_advice(format!("the finished parts are in {}: the same command resumes from there", self.target.dir))
@@ -212,7 +213,7 @@ fn check_selection(base: &Stored, manifest: &Manifest) -> Result<(), Error> {
     }
 }
 
-/// Whether resuming would only fail in the same way.
+/// Returns whether a failure is permanent, so that resuming the backup would only fail in the same way.
 fn is_permanent(failure: &Error) -> bool {
     failure.is_bad_file() || matches!(failure.kind(), ErrorKind::Version | ErrorKind::NoNamespace)
 }

@@ -11,8 +11,8 @@ use crate::store::Location;
 /// The time that selects the newest backup.
 pub(crate) const LATEST: u64 = u64::MAX;
 
-/// Returns the newest whole backup whose time is at or before `at_ms`. The candidates are the backups below `location`, or its
-/// chain if it is a backup.
+/// Returns the newest whole (restorable) backup whose time is at or before `at_ms`. The candidates are the backups below
+/// `location`, or its chain if it is a backup.
 pub(crate) async fn choose(location: &Location, bases: &[Location], at_ms: u64, reporter: &Reporter) -> Result<Location, Error> {
     let found = Catalog::default().around(location, bases).await?;
     among(&found, location, at_ms, reporter)

@@ -56,7 +56,7 @@ impl Stored {
     /// Reads every byte and checks it.
     pub(crate) async fn verify(self: &Arc<Self>, pace: Pace) -> Result<(), Error> {
         let mut last = Bytes::new();
-        // One part at a time, so that a caller that is cancelled leaves little work behind.
+        // Verify one part at a time, so that little work keeps running if the caller is cancelled.
         for (at, part) in self.manifest.parts.iter().enumerate() {
             let backup = Arc::clone(self);
             last = blocking(move || {
@@ -77,7 +77,7 @@ impl Stored {
     }
 }
 
-/// Returns the location at which the base of the incremental backup in `dir` is expected, or `None` if that is in another
+/// Returns the location at which the base of the incremental backup in `dir` is expected, or `None` if the base is in another
 /// bucket.
 ///
 /// Older Kontiki versions could record a symbolic link, which may now point to another backup. In that case, the siblings of the
@@ -166,7 +166,7 @@ impl Chain {
         Self::open_advising(dir, bases, "; say where it is with --base DIR")
     }
 
-    /// Opens and checks a snapshot. Returns `None` unless the location is a local file.
+    /// Opens and checks a snapshot (a backup in one file). Returns `None` unless the location is a local file.
     pub(crate) fn of_file(file: &Location) -> Result<Option<Self>, Error> {
         let Some(length) = file.local().and_then(local::file_bytes) else { return Ok(None) };
         let (manifest, manifest_crc32) = snapshot::load(file, length)?;

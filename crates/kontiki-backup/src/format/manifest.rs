@@ -19,7 +19,7 @@ use super::{MANIFEST, PROGRESS, WRITER};
 use crate::error::{bad_file, internal};
 use crate::store::{Location, local};
 
-/// The name of a cluster that was not given one.
+/// The default cluster name.
 const DEFAULT_NAME: &str = "kontiki";
 /// The newest supported backup format. Only a backup with etcd's accounts and roles, or with the quota `total_bytes`, uses it.
 const FORMAT: u32 = 7;
@@ -63,7 +63,7 @@ pub(crate) struct Manifest {
     format: u32,
     /// The Kontiki release that made the backup.
     pub made_by: String,
-    /// The cluster.
+    /// The id of the cluster that was backed up.
     #[serde(with = "as_uuid")]
     pub cluster: ClusterId,
     /// The cluster's name, unless it is the default name.
@@ -265,7 +265,7 @@ impl Manifest {
         }
     }
 
-    /// Returns the text of the manifest's file.
+    /// Returns the text of the manifest file, including its checksum.
     pub(super) fn sealed(&self) -> Result<String, Error> {
         seal(self)
     }

@@ -16,8 +16,8 @@ use super::row::{Found, SavedRow};
 use super::spool::Spool;
 use crate::error::cancelled;
 
-/// The maximum number of increments that are read at once. Its square exceeds the length of any chain, so one round of
-/// temporary files is enough.
+/// The maximum number of increments that are read at once. The square of this number exceeds the length of any chain, so one
+/// round of temporary files is enough.
 const SOURCES_MAX: usize = 64;
 
 /// An iterator over the entries of one backup, with keys in internal form (prefixed with the namespace id).
@@ -74,7 +74,7 @@ pub(super) fn merged<'a>(
     Merged::of(sources)
 }
 
-/// Converts an entry with an internal key. Returns `None` for a deletion.
+/// Converts an entry with an internal key to a namespace id and a row. Returns `None` for a deletion.
 pub(crate) fn row_of(Entry { key, value, ttl_ms, .. }: Entry) -> Option<(NamespaceId, SavedRow)> {
     Some((key::namespace_of(&key), SavedRow::new(key.slice(key::NAMESPACE_PREFIX_BYTES..), value?, ttl_ms)))
 }
@@ -108,7 +108,7 @@ impl Eq for Head {}
 
 /// The newest entry of each key, deletions included. The iterator ends after an error.
 pub(super) struct Merged<'a> {
-    /// Oldest first.
+    /// The entries of each backup, oldest backup first.
     sources: Vec<Source<'a>>,
     heads: BinaryHeap<Head>,
 }
@@ -122,7 +122,7 @@ impl<'a> Merged<'a> {
         Ok(Self { sources, heads })
     }
 
-    /// Returns the entry of the greatest head, and advances its source.
+    /// Returns the next entry in merge order, which is that of the greatest `Head`, and advances the source that it came from.
     fn pop(&mut self) -> Result<Option<Entry>, Error> {
         let Some(mut head) = self.heads.peek_mut() else { return Ok(None) };
         Ok(Some(match self.sources[head.source].next().transpose()? {

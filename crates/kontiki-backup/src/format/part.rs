@@ -36,8 +36,8 @@ const PUT: u8 = 1;
 const REMOVED: u8 = 2;
 /// The entry kind of a put with a TTL. It requires manifest format 3 or later.
 const PUT_WITH_TTL: u8 = 3;
-/// The maximum combined size of a key and its value. The limit is combined because a pinned (etcd-compatible) namespace does not
-/// limit them separately.
+/// The maximum combined size of a key and its value. There is one limit for both because a pinned (etcd-compatible) namespace
+/// does not limit them separately.
 const ROW_BYTES_MAX: usize = limits::PINNED_CHANGE_BYTES_MAX;
 
 /// A backup's entry for one key.
@@ -56,7 +56,7 @@ pub(crate) struct Entry {
 /// The header of a part. Only `number` differs between the parts of one backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// The cluster.
+    /// The id of the cluster that was backed up.
     pub cluster: ClusterId,
     /// The backup contains only writes after this version. Zero for a full backup.
     pub after: Version,

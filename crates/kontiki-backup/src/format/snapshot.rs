@@ -116,7 +116,7 @@ pub(super) fn load(file: &Location, length: u64) -> Result<(Manifest, u32), Erro
     let length_at = checksum_at - LENGTH_BYTES;
     let manifest_bytes = <[u8; 8]>::try_from(read(file, length_at, LENGTH_BYTES)?).map_or(u64::MAX, u64::from_le_bytes);
     let Some(latest_start) = length_at.checked_sub(manifest_bytes) else { return Err(damaged("it has no manifest")) };
-    // A manifest neither begins nor ends with a zero, so the zeros before the length are the padding.
+    // A manifest neither begins nor ends with a zero byte, so the zero bytes before the manifest's length are the padding.
     let padded = read(file, length_at.saturating_sub(SECTOR_BYTES), length_at.min(SECTOR_BYTES))?;
     let zeros = padded.iter().rev().take_while(|byte| **byte == 0).count() as u64;
     let (manifest, crc32) = Manifest::unseal(file, read(file, latest_start.saturating_sub(zeros), manifest_bytes)?)?;

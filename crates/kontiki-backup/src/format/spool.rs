@@ -24,7 +24,7 @@ impl Spool {
         Ok(Self { writer: PartWriter::over(sink, &HEADER)?, reader })
     }
 
-    /// Appends an entry. Version 0, which the entries of pinned namespaces may have, is stored as version 1.
+    /// Appends an entry. Version 0, which the entries of pinned (etcd-compatible) namespaces may have, is stored as version 1.
     pub(crate) fn push(&mut self, entry: Entry) -> Result<(), Error> {
         self.writer.push(&Entry { version: entry.version.max(Version(1)), ..entry })
     }

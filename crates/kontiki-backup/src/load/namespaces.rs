@@ -23,7 +23,7 @@ pub(crate) async fn create(client: &Client, name: &str, is_pinned: bool) -> Resu
 }
 
 impl Targets {
-    /// Sends the rows of the old namespace `old` to an existing namespace.
+    /// Creates a mapping that directs the rows of the old namespace `old` to an existing namespace.
     pub(crate) fn one(old: NamespaceId, client: &Client, pinned: Pinned) -> Self {
         Self { default: client.clone(), old: Vec::new(), pinned, clients: BTreeMap::from([(old, client.clone())]) }
     }
@@ -86,7 +86,8 @@ impl Targets {
     pub(crate) async fn finish(&self) -> Result<(), Error> {
         for Namespace { id, name, quotas, gone_at_ms, .. } in &self.old {
             let mut quotas = *quotas;
-            // If all replicas of a namespace are lost, a recovery cannot know that it was pinned, which `total_bytes` requires.
+            // Only a pinned (etcd-compatible) namespace may have the quota `total_bytes`. Drop the quota otherwise: if all
+            // replicas of a namespace are lost, a recovery cannot know that the namespace was pinned.
             if !self.pinned.contains_key(id) {
                 quotas.total_bytes = Quotas::UNLIMITED;
             }

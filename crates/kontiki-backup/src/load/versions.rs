@@ -11,7 +11,7 @@ use kontiki_types::pinned::{Call, Freshness, Query, Revision};
 use kontiki_types::{Error, Version, key};
 
 /// A restored pinned (etcd-compatible) namespace starts at a revision equal to the Unix time in ms multiplied by this factor. No
-/// namespace is written that fast, and the result stays below 2^53, so JavaScript clients can represent it.
+/// namespace gains that many revisions per millisecond, and the result stays below 2^53, so JavaScript clients can represent it.
 const REVISIONS_PER_MS: i64 = 1000;
 /// A wall clock that shows less than this Unix time (September 2001) is assumed to be unset.
 const PLAUSIBLE_MS_MIN: i64 = 1_000_000_000_000;

@@ -25,9 +25,9 @@ const REPORT_EVERY_BYTES: u64 = 1024 * 1024;
 /// Receives the rows of a new data directory. Its methods block.
 pub struct Intake {
     loader: Loader,
-    /// Maps the old id of each namespace that the loader fills to its new id.
+    /// Maps the old id to the new id of each namespace whose rows are written directly into table files.
     ids: BTreeMap<NamespaceId, NamespaceId>,
-    /// The rows of all other namespaces, if there are any.
+    /// The rows of the namespaces that are not in `ids`, if there are any.
     rest: Option<Spool>,
     scratch: PathBuf,
     copied: Copied,

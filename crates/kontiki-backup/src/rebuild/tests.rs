@@ -13,7 +13,7 @@ async fn rows_whose_namespace_has_lost_its_name_are_kept_among_the_others() {
     let (lost, named) = (NamespaceId(5), NamespaceId(9));
     let mut plan = Plan::new("test".to_owned(), Version(1000));
     plan.namespaces = vec![Namespace::new(named, "orders")];
-    // The child of this split must have had a leader before rows can be loaded.
+    // The partition that this split creates must have had a leader before rows can be loaded into it.
     plan.partitioning.cuts = [key::internal(named, b"k")].into_iter().collect();
     let reported = Arc::new(AtomicU64::new(0));
     let reporting = Arc::clone(&reported);

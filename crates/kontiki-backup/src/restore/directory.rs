@@ -79,7 +79,7 @@ impl DirectoryRestore {
         Self { cluster_name: Some(name.into()), ..self }
     }
 
-    /// Builds the directory at this cluster level instead of the newest, for nodes that run with a `level_max`.
+    /// Builds the directory at this cluster level (feature version) instead of the newest, for nodes that run with a `level_max`.
     pub fn level_max(self, level: Level) -> Self {
         Self { level_max: Some(level), ..self }
     }

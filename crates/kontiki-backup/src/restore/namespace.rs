@@ -57,11 +57,12 @@ pub struct RestoredNamespace {
     pub source: String,
     /// Whether an existing namespace was replaced.
     pub replaced: bool,
-    /// The members that have not confirmed the new name. They learn of it when they reconnect.
+    /// The cluster members that have not confirmed that they know the namespace's new name. They learn the name when they
+    /// reconnect.
     pub unconfirmed: Vec<NodeId>,
 }
 
-/// Checks that the cluster denies unauthenticated callers access to the keys of pinned namespaces.
+/// Checks that the cluster denies unauthenticated callers access to the keys of pinned (etcd-compatible) namespaces.
 async fn check_protected(client: &Client) -> Result<(), Error> {
     let level = client.refresh_map().await?.level;
     if (level >= Level::LOGINS && client.logins().await?.enabled) || client.users().await?.mode == Mode::Closed {
@@ -154,7 +155,7 @@ impl NamespaceRestore {
 }
 
 /// Checks that the name can be used, and removes what earlier runs have left. Returns this run's temporary name, and the
-/// namespace to replace, if any. Raises the revisions in `pinned` to at least that namespace's revision.
+/// namespace to replace, if any. Raises the revisions in `pinned` to at least the revision of the namespace to replace.
 async fn prepare(client: &Client, name: &str, replace: bool, pinned: &mut Pinned) -> Result<(String, Option<Replaced>), Error> {
     let existing = client.list_namespaces(Selection::All).await?.namespaces;
     let old = existing.iter().find(|namespace| namespace.is_called(name));

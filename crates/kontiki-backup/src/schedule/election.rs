@@ -1,5 +1,5 @@
 //! Elects the node that carries out a schedule. The election's keys have a namespace of their own, so they appear in no user's
-//! scan or watch, count toward no user's quota, and need nothing that older nodes lack.
+//! scan or watch and count toward no user's quota. They need no feature that nodes of older Kontiki releases lack.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::store::Location;
 /// The lower and upper bound on the time after which an unresponsive leader is replaced.
 const TTL_MIN: Duration = Duration::from_secs(2);
 const TTL_MAX: Duration = Duration::from_secs(30);
-/// The polling interval while a new cluster waits for a member.
+/// The polling interval while a new cluster waits for an absent member.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// Waits until this node leads the schedule for the location `to`.
@@ -43,7 +43,7 @@ async fn may_give_way(client: &Client) -> Result<bool, Error> {
     Ok(client.namespace_of(only).snapshot_version().await? == Version::ZERO)
 }
 
-/// Returns a client for the namespace of elections, which is created if it is missing.
+/// Returns a client for the namespace that holds the elections. Creates the namespace if it is missing.
 async fn namespace(client: &Client) -> Result<Client, Error> {
     match client.namespace(ELECTIONS).await {
         Err(error) if error.kind() == ErrorKind::NoNamespace => {}

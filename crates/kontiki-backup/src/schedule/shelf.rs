@@ -58,7 +58,8 @@ impl Shelf {
     }
 
     /// Whether the schedule may rely on a backup. The backup and the earlier ones in its chain must be whole, and unchanged since
-    /// they were verified. Each must also have its `WRITER`, because its removal may otherwise have begun.
+    /// they were verified. Each must also have its `WRITER` file, because a backup without that file may be in the process of
+    /// being removed.
     fn is_sound(&self, at: usize) -> bool {
         let is_intact = |link: usize| {
             let Found { problem, has_writer, is_modified, .. } = &self.found[link];
@@ -93,7 +94,7 @@ impl Shelf {
         let full = self.fulls().next().filter(|(full, _)| *full == self.root(at));
         let (_, full_ms) = full.ok_or("the newest backup is not in the newest chain")?;
         let links = chain_of(&self.found, at).count();
-        // The chain's length gives an estimate of its age even if the clock has gone back.
+        // Also estimate the chain's age from its length, which works even if the clock has gone back.
         let age_ms = self.now_ms.saturating_sub(full_ms).max(millis(every).saturating_mul(links as u64));
         if age_ms >= millis(full_every) {
             Err("a full backup is due")
@@ -142,7 +143,7 @@ impl Shelf {
             } else if blocking(move || remove_unfinished(&removed)).await? {
                 tracing::info!("the unfinished backup {dir} is removed");
             } else {
-                // The backup was completed after the listing, and may build on a chain that seems to have expired.
+                // Stop pruning. The backup was completed after the listing, and may build on a chain that seems to have expired.
                 return Ok(());
             }
         }

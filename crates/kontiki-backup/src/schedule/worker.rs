@@ -42,7 +42,8 @@ pub(super) struct Worker {
     newest: watch::Sender<Option<Summary>>,
     /// The number of failures since the last success.
     failures: u32,
-    /// The notes that were logged since the last full backup. Most recur with every backup.
+    /// The notes that were logged since the last full backup. They are remembered because most notes recur with every backup, and
+    /// should not be logged each time.
     noted: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -93,7 +94,7 @@ impl Worker {
         let mut was_listed = true;
         loop {
             let listed = self.look().await;
-            // A cluster that is unavailable is reported elsewhere.
+            // Report only failures of the backup location, because an unavailable cluster is reported elsewhere.
             let failure = listed.err().filter(|error| error.kind() == ErrorKind::Storage);
             if let Some(error) = failure.as_ref().filter(|_| was_listed) {
                 tracing::warn!(%error, "this node cannot list the scheduled backups");
@@ -130,7 +131,7 @@ impl Worker {
     async fn turn(&mut self, is_due: bool) -> Result<Duration, Error> {
         let (since, every) = (Instant::now(), self.schedule.every);
         let shelf = self.look().await?;
-        // Pruning first frees the space that a killed node has left occupied.
+        // Prune first, to free the space that a killed node's unfinished backup occupies.
         self.prune(&shelf).await;
         let age = shelf.newest().map_or(every, |(_, started_ms)| Duration::from_millis(shelf.now_ms.saturating_sub(started_ms)));
         if !is_due && age < every {
@@ -197,10 +198,11 @@ impl Worker {
                 tracing::info!("{note}");
             }
         });
-        // The listing has shown that no backup in the chain has changed since it was verified.
+        // Skip the chain check, because the listing has shown that no backup in the chain has changed since it was verified.
         let backup = base.into_iter().fold(backup, Backup::base).skip_chain_check();
         let mut backup = backup.part_bytes(if to.local().is_some() { LOCAL_PART_BYTES } else { PART_BYTES });
-        // A backup must finish before its version is older than the retention, so it is throttled only for a limited time.
+        // A backup must finish before its snapshot version is older than the retention period, so the backup is throttled only
+        // for a limited time.
         (backup.is_scheduled, backup.pace) = (true, Pace::slow_for(*retention / 4));
         Ok(backup)
     }

@@ -13,9 +13,9 @@ use super::{Item, Opened, Sink, Store};
 use crate::error::{ErrorExt as _, failed, io_error};
 use crate::report::millis;
 
-/// The buffer of an open file. Blocks of rows are larger, and bypass it.
+/// The buffer size of an open file. Blocks of rows are larger, and bypass the buffer.
 const BUFFER_BYTES: usize = 16 * 1024;
-/// How many levels are listed: the backups of a schedule, their files, and their parts.
+/// The number of directory levels that are listed: the backups of a schedule, their files, and their parts.
 const LEVELS: u32 = 3;
 
 /// The local file system.
@@ -238,7 +238,7 @@ impl Sink for Unnamed {
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), Error> {
-        // The reader shares this handle's file offset.
+        // Rewind for the reader, which shares this handle's file offset.
         self.0.rewind().map_err(spill_failed)
     }
 }

@@ -48,7 +48,7 @@ pub(crate) struct Client {
     pub deadline: Duration,
     /// The size of the chunks of an upload. A smaller file is written with a single request.
     pub chunk_bytes: usize,
-    /// The texts to remove from errors.
+    /// The credentials, which must be removed from error messages.
     pub secrets: Arc<[String]>,
 }
 
@@ -98,7 +98,7 @@ fn converted(error: &object_store::Error, secrets: &[String]) -> io::Error {
     while let Some(source) = deepest.source() {
         deepest = source;
     }
-    // The message of a failed connection leaves out the reason.
+    // Append the root cause, because the message of a failed connection omits it.
     let reason = deepest.to_string();
     if !text.contains(&reason) {
         text = format!("{text}: {reason}");

@@ -25,7 +25,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRIES_MAX: usize = 8;
 /// The size of the chunks of an upload. S3 requires at least 5 MiB.
 const CHUNK_BYTES: usize = 8 * 1024 * 1024;
-/// The address of a machine's instance metadata, which no proxy can reach.
+/// The address of the instance metadata service. A proxy cannot reach it, so requests to it bypass the proxy.
 const METADATA_ADDRESS: &str = "169.254.169.254";
 
 #[derive(Clone)]
@@ -168,7 +168,8 @@ impl S3 {
     /// Returns the authorities to trust, or `None` for those of the system.
     fn trusted(&self) -> Result<Option<Vec<Certificate>>, String> {
         let Some(pem) = &self.authorities else {
-            // A machine that has no certificates can still reach a server without TLS.
+            // Do not load the system's certificates if no request uses TLS, so that a machine without certificates can still
+            // reach the server.
             let is_plain = self.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
             return Ok((is_plain && !matches!(self.credentials, Some(Credentials::WebIdentity { .. }))).then(Vec::new));
         };
@@ -186,7 +187,8 @@ impl S3 {
     /// Builds the HTTP client. The client that `object_store` builds would read its proxy from the environment.
     fn http(&self, timeout: Duration) -> Result<reqwest::Client, String> {
         let builder = reqwest::Client::builder().no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
-        // Other users of reqwest in the program may have enabled decompression, which hides the length of a response.
+        // Disable decompression, which other users of reqwest in the program may have enabled, and which hides the length of a
+        // response.
         let builder = builder.no_gzip().no_brotli().no_zstd().no_deflate();
         let mut builder = builder.timeout(timeout).connect_timeout(CONNECT_TIMEOUT.min(timeout)).user_agent("kontiki");
         if let Some(authorities) = self.trusted()? {

@@ -60,7 +60,8 @@ impl Claimed {
         if create_once(&dir.join(WRITER), &claimed.token)? { Ok(claimed) } else { Err(taken(dir, WRITER)?) }
     }
 
-    /// Like `claim`, for a location that may also be given to a second backup. Warns if the store cannot lock that backup out.
+    /// Like `claim`, but for a location that a second backup might try to use at the same time. Warns if the store cannot lock
+    /// the second backup out.
     pub(super) fn claim_contested(dir: &Location, reporter: &Reporter) -> Result<Self, Error> {
         let claimed = Self::claim(dir)?;
         if dir.join(WRITER).create_new(&claimed.token)? {
@@ -131,8 +132,8 @@ impl Destination for Claimed {
         if is_own && has_base {
             return Ok(());
         }
-        // Withdraw the manifest only if the backup is certainly lost. If the remover has seen the manifest, it leaves the backup
-        // whole, and another backup may already build on this one.
+        // Withdraw the manifest only if the backup is certainly lost. If the schedule that is removing this backup has seen the
+        // manifest, it leaves the backup whole, and another backup may already build on this one.
         let parts = parts(&self.dir)?;
         if !has_base || manifest.parts.iter().any(|part| parts.binary_search(&part.file).is_err()) {
             self.dir.join(MANIFEST).remove()?;
@@ -192,7 +193,7 @@ pub(crate) fn remove_folders(dir: &Location) -> Result<(), Error> {
     Ok(())
 }
 
-/// Removes a complete backup. If that is interrupted, an unfinished backup is left.
+/// Removes a complete backup. An interrupted removal leaves an unfinished backup behind.
 pub(crate) fn remove_complete(dir: &Location) -> Result<(), Error> {
     dir.join(MANIFEST).remove()?;
     remove_parts(dir)?;

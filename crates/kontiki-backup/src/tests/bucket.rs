@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::Location;
 use crate::store::objects::{Client, Objects};
 
-/// Larger files are uploaded in chunks.
+/// The chunk size of uploads. A file above this size is uploaded in chunks.
 pub(super) const CHUNK_BYTES: usize = 256;
 
 /// What happens to a request.
@@ -37,7 +37,7 @@ pub(super) enum Fate {
     Pauses,
 }
 
-/// Decides on a request, given its number and a text such as `put a/MANIFEST`.
+/// Decides what happens to a request, given the request's number and a text such as `put a/MANIFEST`.
 type Plan = Box<dyn Fn(usize, &str) -> Fate + Send + Sync>;
 
 /// One client's requests.

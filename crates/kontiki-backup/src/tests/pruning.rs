@@ -30,12 +30,13 @@ async fn scheduled(root: &Location, ms: u64, base: Option<&String>) -> String {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Full,
-    /// An increment of the chain this many places before the newest. A former leader may continue an older chain.
+    /// An incremental backup that continues the chain this many positions before the newest chain. A former leader may continue
+    /// an older chain.
     Increment(usize),
     /// A full backup whose part file has been lost.
     Damaged,
     Killed,
-    /// An increment that an operator has made of one of the schedule's backups.
+    /// An incremental backup that an operator has based on one of the schedule's backups.
     ByHand(usize),
     OfOtherCluster,
 }
@@ -52,7 +53,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     proptest::collection::vec(event, 1..12)
 }
 
-/// What the events have left in a location.
+/// The backups that the test's events have left in a location.
 #[derive(Default)]
 struct History {
     /// The whole chains, oldest first.

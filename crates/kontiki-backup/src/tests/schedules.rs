@@ -62,7 +62,7 @@ async fn the_election_is_hidden_from_users_and_from_backups() {
     assert!(node.metrics().contains("kontiki_backup_interval_seconds 0.1\n"));
     scheduler.stop().await;
 
-    // A namespace of that name that holds other keys belongs to a user.
+    // If the namespace for elections holds other keys too, it belongs to a user.
     client.namespace(ELECTIONS).await.expect("there").put("mine", "1").await.expect("put");
     assert_eq!(Backup::new(&client, at("manual")).run().await.expect("made").namespaces, ["default", ELECTIONS]);
     for bad in [Schedule::new(&client, at("x")).keep(0), Schedule::new(&client, at("x")).every(Duration::ZERO)] {

@@ -101,7 +101,7 @@ fn lease(typed: &str) -> Result<LeaseId, String> {
     bare(typed).parse().map_err(reason)
 }
 
-/// The TTL of a key or a lease.
+/// Parses the TTL of a key or a lease.
 pub fn ttl(typed: &str) -> Result<Duration, String> {
     let ttl = amounts::duration(typed)?;
     limits::check_ttl(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)).map_err(reason)?;

@@ -27,7 +27,7 @@ use crate::values::addresses::Addresses;
 
 /// The default log filter of a server. At `info`, openraft would log every action of every Raft group.
 const SERVER_LOG: &str = "info,openraft=error";
-/// The default log filter of the other commands. It names openraft because a restore also runs a node.
+/// The default log filter of the other commands. It includes a level for openraft because a restore also runs a node.
 const CLIENT_LOG: &str = "warn,openraft=error";
 
 /// The validated arguments of one invocation.
@@ -181,7 +181,7 @@ pub enum Task {
         /// Whether to remove the node even if it responds.
         force: bool,
     },
-    /// Let a former member return.
+    /// Let a node that was decommissioned or removed rejoin the cluster.
     Readmit(NodeName),
     /// Change the number of replicas, or show it if `None`.
     Replicas(Option<ReplicasChange>),
@@ -246,7 +246,7 @@ pub struct Export {
 pub enum Expiry {
     /// The key never expires.
     Never,
-    /// After this TTL.
+    /// The key expires after this TTL.
     After(Duration),
     /// The key keeps the expiry that it had before the put.
     Kept,

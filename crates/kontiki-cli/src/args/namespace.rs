@@ -1,4 +1,4 @@
-//! The command `namespace`, and the names and quotas that it takes.
+//! The command `namespace`, and the names and quotas that it accepts.
 
 use clap::{Args, Subcommand};
 use kontiki::namespace::check_name;
@@ -74,7 +74,7 @@ pub struct QuotaArgs {
     weight: Option<u32>,
 }
 
-/// The name of a namespace.
+/// Parses the name of a namespace.
 pub fn name(typed: &str) -> Result<String, String> {
     match check_name(typed.trim()) {
         Ok(()) => Ok(typed.trim().to_owned()),

@@ -64,7 +64,7 @@ pub struct SettingsArgs {
 /// The validated arguments of `partition`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PartitionTask {
-    /// Show them.
+    /// Show the partitions.
     List,
     /// Split at these user keys, which are in ascending order.
     Split(Vec<Bytes>),

@@ -64,7 +64,7 @@ fn without_empty_variables(command: Command) -> Command {
     command.mut_args(settle).mut_subcommands(without_empty_variables)
 }
 
-/// Whether an option takes a key or a value, which may be any text.
+/// Returns whether an option accepts a key or a value, which may be any text.
 fn takes_any_text(arg: &Arg) -> bool {
     let name = arg.get_value_names().and_then(<[_]>::first);
     !arg.is_positional() && name.is_some_and(|name| ["KEY", "KEYS", "PREFIX", "START", "VALUE"].contains(&name.as_str()))

@@ -65,7 +65,8 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Goes through the key space instead of a list of partitions, so that no split or merge makes it miss keys.
+    /// Checks all partitions. Iterates over the key space instead of a list of partitions, so that a concurrent split or merge
+    /// cannot cause keys to be missed.
     async fn all(&mut self) -> Result<(), Error> {
         let mut next = Bytes::new();
         loop {
@@ -77,7 +78,7 @@ impl Check<'_> {
             match self.partition(partition).await {
                 Ok(end) if end.is_empty() => return Ok(()),
                 Ok(end) => next = end,
-                // It was merged into its neighbour, which now holds the next keys.
+                // The partition was merged into its neighbour, which now holds the next keys.
                 Err(error) if error.kind() == ErrorKind::Invalid && self.client.map().get(partition).is_none() => {}
                 Err(error) => return Err(error),
             }
@@ -95,7 +96,7 @@ impl Check<'_> {
         if outcome.error.is_none() {
             let compared = async {
                 let mut check = client.check_partition(partition).await?;
-                // The call has refreshed the map.
+                // Read the range's end again, because `check_partition` has refreshed the partition map.
                 end = range_end().or(end.take());
                 while let Some(span) = check.next().await? {
                     if span.partition != outcome.partition {
@@ -145,7 +146,7 @@ impl Check<'_> {
 #[derive(Default)]
 struct Outcome {
     partition: PartitionId,
-    /// The lowest number of replicas that were compared in any span.
+    /// The lowest number of replicas that were compared in any of the partition's key ranges (spans).
     replicas: Option<u32>,
     records: u64,
     bytes: u64,

@@ -287,7 +287,7 @@ pub fn leader_of(descriptor: &Descriptor, statuses: &Statuses) -> Option<NodeId>
     View::new(descriptor, statuses).leader()
 }
 
-/// Id, range and epoch of a partition.
+/// Returns the id, key range and epoch of a partition as JSON.
 pub fn bounds_json(descriptor: &Descriptor, encoding: Encoding) -> Map<String, Value> {
     let mut object = Map::new();
     object.insert("partition".to_owned(), descriptor.id.0.into());
@@ -383,7 +383,7 @@ fn capacities_json(reports: &[ReplicaReport]) -> Value {
 }
 
 /// Prints advice on merging away partition boundaries of unknown origin, which come from an older Kontiki release or a restore.
-/// Prints nothing if the cluster already merges them.
+/// Prints nothing if the cluster already merges across such boundaries.
 async fn advise_merging(client: &Client, unknown: usize, merges_unknown: bool) {
     if let Ok(settings) = client.partition_settings().await
         && !(settings.merge && merges_unknown)

@@ -54,7 +54,7 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
     if asked.from_cert.is_none() && asked.from_user.as_ref().is_none_or(String::is_empty) {
         return None;
     }
-    // A node's status shows whether it requires authentication. A node that denies the request requires it too.
+    // A node's status shows whether it requires authentication. A node that denies the request also requires authentication.
     let statuses = client.status().await.unwrap_or_default();
     let is_open = statuses.iter().any(|(_, status)| status.as_ref().is_ok_and(|status| status.access.mode != Mode::Closed));
     Some(if is_open {
@@ -66,8 +66,8 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
     })
 }
 
-/// Copies etcd's users and roles, and enables authentication in the cluster if etcd requires passwords. Returns `None` if the
-/// caller lacks permission to copy them, provided that the cluster already protects the keys if etcd does.
+/// Copies etcd's users and roles, and enables authentication in the cluster if etcd requires passwords. If the caller lacks
+/// permission to copy the users and roles, returns `None`, or fails if etcd protects the keys and the cluster does not.
 async fn import_users(source: &mut Source, client: &Client) -> Result<Option<Users>, Failure> {
     let users = Users::read(source).await?;
     let hashed = tokio::task::spawn_blocking(move || users.keep_password()).await;
@@ -189,7 +189,7 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
             "etcd no longer answers, and has reported nothing newer: switch its clients to the nodes' --etcd addresses".to_owned()
         }
     };
-    // An import may run for hours, so the notes are repeated.
+    // Repeat the notes at the end, because the import may have run for hours since they were first printed.
     let repeated: String = notes.iter().map(|note| format!("{note}\n")).collect();
     let (user_count, role_count) = users.as_ref().map_or((0, 0), Users::counts);
     output.confirm(

@@ -1,5 +1,5 @@
-//! Presents the findings of replica checks for `check`, `status` and `partitions`. Their text comes from nodes, so its control
-//! characters are escaped.
+//! Presents the findings of replica checks for `check`, `status` and `partitions`. The text of a finding comes from a node, so
+//! control characters in it are escaped.
 
 use futures::future::join_all;
 use kontiki::{Client, Finding, Level, PartitionId, ReplicaReport};
@@ -20,7 +20,7 @@ fn replaced_nodes(finding: &Finding) -> String {
     finding.replaced.iter().map(|replica| replica.node.to_string()).collect::<Vec<_>>().join(" and ")
 }
 
-/// Says what was found, where, and what the cluster does about it, in one line each.
+/// Returns three lines: what was found, where it was found, and what the cluster does about it.
 pub fn describe(finding: &Finding) -> [String; 3] {
     let nodes = replaced_nodes(finding);
     let outcome = match finding.replaced.len() {
@@ -32,7 +32,7 @@ pub fn describe(finding: &Finding) -> [String; 3] {
     [text(&finding.detail), format!("in the span {}", text(&finding.span)), outcome]
 }
 
-/// Says what the operator should do.
+/// Returns advice on what the operator should do about a finding.
 pub fn advice(partition: PartitionId, finding: &Finding) -> String {
     let repair = if finding.replaced.is_empty() {
         "repair the partition as \"Without a majority\" in docs/replica-checks.md describes".to_owned()
@@ -43,7 +43,7 @@ pub fn advice(partition: PartitionId, finding: &Finding) -> String {
     format!("{repair}; then run `kontiki check --partition {partition}`")
 }
 
-/// Returns the warning of `status` about a finding.
+/// Returns the warning that `status` prints about a finding.
 pub fn warning(partition: PartitionId, finding: &Finding) -> String {
     format!(
         "kontiki: a replica check of {partition} failed at {}: {}. This is listed until a later check passes that span. What to do: {}",

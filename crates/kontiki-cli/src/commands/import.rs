@@ -58,7 +58,7 @@ impl ByteWindow {
         line.key.len() + line.value.len()
     }
 
-    /// One row is always admitted, whatever its size.
+    /// Returns whether a row fits into the limit. One row is always admitted, whatever its size.
     fn admits(&self, line: &InputRow) -> bool {
         self.in_flight == 0 || self.in_flight + Self::size_of(line) <= self.limit
     }
@@ -112,7 +112,7 @@ impl Progress {
     }
 }
 
-/// Returns a progress bar on standard error, which is hidden unless that is a terminal.
+/// Returns a progress bar on standard error. The bar is hidden unless standard error is a terminal.
 pub fn bar(size_bytes: Option<u64>) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -204,7 +204,7 @@ fn putter(client: Client, patience: Duration) -> impl Fn(SavedRow) -> futures::f
                     Ok(_) => return Ok(()),
                     Err(error) => error,
                 };
-                // Narrower than `Error::is_retryable`: a storage fault is reported immediately.
+                // This is narrower than `Error::is_retryable`, so that a storage fault is reported immediately.
                 let is_transient = matches!(
                     error.kind(),
                     ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Ambiguous | ErrorKind::Session

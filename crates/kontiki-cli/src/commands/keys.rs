@@ -16,7 +16,7 @@ use crate::values;
 /// The number of rows formatted together as one table: enough for even columns, yet few enough to buffer.
 const TABLE_ROWS: usize = 1000;
 
-/// Prints a value, or fails with exit code 1.
+/// Prints a key's value. Fails with exit code 1 if the key does not exist.
 pub async fn get(client: &Client, output: Output, key: Bytes, raw: bool, level: ReadLevel) -> Result<(), Stop> {
     let seen = client.get_with(key.clone(), level).await?;
     let row = seen.value.ok_or_else(|| missing(output, &key))?;
@@ -90,7 +90,7 @@ pub async fn add(
     )
 }
 
-/// Prints when a key expires, or fails with exit code 1.
+/// Prints when a key expires. Fails with exit code 1 if the key does not exist.
 pub async fn ttl(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> {
     let (human, left_ms, lease) = match client.ttl(key.clone()).await?.ok_or_else(|| missing(output, &key))? {
         Ttl::Remaining(left) => (format!("{:.1} s", left.as_secs_f64()), Some(left.as_millis() as u64), None),

@@ -17,7 +17,7 @@ use crate::settings::{Credentials, LocalServer};
 
 /// The options of the command.
 pub struct Asked<'a> {
-    /// The addresses from `--endpoints`, its variable or its default.
+    /// The addresses from `--endpoints`, from its environment variable, or from its default.
     pub endpoints: &'a [String],
     /// Whether the addresses come from the command line.
     pub has_endpoints: bool,
@@ -78,7 +78,7 @@ pub async fn run(
 
 async fn is_ready(address: &str, name: &str, options: &ClientOptions, until: Instant) -> Result<bool, CallError> {
     let left = until.saturating_duration_since(Instant::now());
-    // A node that is slow to answer may still be ready.
+    // Let the connection use all the remaining time, because a node that is slow to answer may still be ready.
     let options = ClientOptions { connect_timeout: left, keep_alive_timeout: left, ..options.clone() };
     let answer = Remote::new(name, Arc::new(DialTo(address.to_owned())), &options)?.handle(NodeRequest::Health, left).await?;
     Ok(matches!(answer, NodeResponse::Health(true)))

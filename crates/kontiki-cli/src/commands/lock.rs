@@ -205,8 +205,8 @@ impl Supervisor<'_> {
             // The command has already received this signal from the terminal.
             _ if is_typed => {}
             Signal::SIGHUP | Signal::SIGINT | Signal::SIGQUIT | Signal::SIGTERM => self.job.signal_all(signal),
-            // Other signals, such as SIGUSR1, go only to the command. Their meaning is specific to it, and they would kill its
-            // descendants.
+            // Other signals, such as SIGUSR1, go only to the command. Their meaning is specific to the command, and they would
+            // kill its descendants.
             _ => self.job.signal_command(signal),
         }
     }

@@ -8,7 +8,7 @@ use tikv_jemalloc_ctl::{Access as _, AsName as _, arenas};
 use crate::settings::Budget;
 
 /// A memory budget below this counts as small: it has no room for the unused parts of huge pages, or for freed memory that the
-/// allocator retains. Each of the two can waste about 100 MB.
+/// allocator retains. Each of these two overheads can waste about 100 MB.
 const SMALL_BELOW_BYTES: usize = 512 << 20;
 
 /// Returns the default memory budget: half of the memory that the process may use. The rest is left for the page cache, through

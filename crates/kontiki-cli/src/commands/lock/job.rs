@@ -16,7 +16,7 @@ use crate::failure::{Exit, Failure};
 const NUMBER: &str = "KONTIKI_LOCK_NUMBER";
 /// The longest wait in [`Job::changed`].
 pub const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// How long to keep sending SIGKILL. A process may survive that if it belongs to another user or is blocked on disk I/O.
+/// How long to keep sending SIGKILL. A process may survive SIGKILL if it belongs to another user or is blocked on disk I/O.
 const KILLING_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A running command and its descendants. This process must have no other children.
@@ -70,7 +70,7 @@ impl Job {
         self.command.ended
     }
 
-    /// The command's own process group, as the negative id that `kill` takes.
+    /// The command's own process group, as the negative id that `kill` accepts.
     fn group(&self) -> Option<Pid> {
         self.has_group.then(|| Pid::from_raw(-self.command.pid.as_raw()))
     }
