@@ -129,8 +129,8 @@ pub enum Role {
     Get,
     /// Increments a counter by reading it and then using compare-and-swap on its version.
     Count,
-    /// Increments a counter that no other caller writes, and never reads it. It knows the version of its last write, so if a
-    /// retry is applied twice, the next condition fails. It stops when the outcome of a write is unknown.
+    /// Increments a counter that no other caller writes, and never reads it. The caller knows the version of its last write, so
+    /// if a retry is applied twice, the next condition fails. It stops when the outcome of a write is unknown.
     CountAlone,
     /// Uses its key as a prefix, and writes each key with that prefix once, on the condition that it is absent.
     Claim,
@@ -139,14 +139,14 @@ pub enum Role {
 /// The running callers.
 #[derive(Debug, Default)]
 pub struct Callers {
-    /// What they have seen so far.
+    /// The calls recorded so far.
     pub history: Arc<History>,
     stopping: Arc<AtomicBool>,
     running: JoinSet<()>,
 }
 
 impl Callers {
-    /// Starts a caller whose calls count for `partition`. Callers are numbered from 1.
+    /// Starts a caller whose calls are attributed to `partition` in the history. Callers are numbered from 1.
     pub fn spawn(&mut self, client: &Client, partition: u64, role: Role, key: String) {
         let (history, stopping) = (Arc::clone(&self.history), Arc::clone(&self.stopping));
         let id = self.running.len() as u64 + 1;

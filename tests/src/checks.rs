@@ -1,4 +1,5 @@
-//! Compares the history of a test with a store: with the one that it ran on ([`judge`]), or with a copy ([`kept`]).
+//! Compares the history of a test either with the store that the test ran on ([`judge`]), or with a copy of that store
+//! ([`kept`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 

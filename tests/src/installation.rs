@@ -35,7 +35,7 @@ pub enum Moment {
 pub struct Receiver {
     http: String,
     log: PathBuf,
-    /// The length of the node's log file before it was started.
+    /// The length of the node's log file before the node was started.
     before: usize,
     partition: String,
 }

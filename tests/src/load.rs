@@ -15,7 +15,7 @@ use crate::checks::kept::Rows;
 use crate::checks::{Finals, LONE_COUNTER, SHARED_COUNTER, judge};
 use crate::processes::{Cluster, Cuts, DEADLINE};
 
-/// Fewer acknowledged writes than this prove little.
+/// The minimum number of acknowledged writes for a test to be meaningful.
 const ENOUGH: usize = 200;
 /// The key prefix for each of the three partitions, which are split at `b` and `c`.
 const PREFIXES: [&str; 3] = ["a/", "b/", "c/"];
@@ -24,7 +24,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 /// The longest tolerated gap between acknowledged writes when no node has crashed. It allows for a leadership handover or
 /// two on a busy machine.
 const GOES_ON_WITHIN_MS: u128 = 5_000;
-/// The longest tolerated gap when nodes have crashed, which also costs one or more elections.
+/// The longest tolerated gap when nodes have crashed, which also allows for one or more elections.
 const RECOVERS_WITHIN_MS: u128 = 10_000;
 /// The maximum number of violations shown.
 const SHOWN: usize = 20;
@@ -68,7 +68,7 @@ impl Load {
     ///
     /// # Panics
     ///
-    /// If a partition does not in time.
+    /// If a partition acknowledges no write in time.
     pub async fn start(cluster: &Cluster) -> Self {
         Self::of(cluster.client().await, patient(cluster).await).await
     }
@@ -139,7 +139,7 @@ impl Load {
     ///
     /// # Panics
     ///
-    /// If a client does not in time.
+    /// If a client does not discover them in time.
     pub async fn knows(&self, nodes: usize) {
         let until = Instant::now() + DEADLINE;
         while [&self.client, &self.patient].iter().any(|client| client.map().nodes.len() < nodes) {
@@ -152,7 +152,7 @@ impl Load {
     ///
     /// # Panics
     ///
-    /// If they are not in time.
+    /// If the writes are not acknowledged in time.
     pub async fn writes(&self, more: u64) {
         let done = self.history().writes();
         self.history().written(done + more, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));

@@ -277,7 +277,7 @@ impl Server {
     ///
     /// # Panics
     ///
-    /// If it does not in time.
+    /// If neither text appears in time.
     pub async fn says(&self, words: &str, or: &str) {
         self.logs(&format!("`{words}` or `{or}`"), |log| log.contains(words) || log.contains(or)).await;
     }
@@ -286,7 +286,7 @@ impl Server {
     ///
     /// # Panics
     ///
-    /// If it does not in time.
+    /// If that does not happen in time.
     pub async fn says_often(&self, words: &str, times: usize) {
         self.logs(&format!("`{words}` {times} times"), |log| log.matches(words).count() >= times).await;
     }
@@ -355,7 +355,7 @@ pub fn figure(metrics: &str, name: &str) -> u64 {
     line.and_then(|line| line.split_whitespace().last()).and_then(|value| value.parse::<f64>().ok()).unwrap_or(0.0) as u64
 }
 
-/// Several servers that are one cluster.
+/// Several servers that form one cluster.
 #[derive(Debug)]
 pub struct Cluster {
     servers: Vec<Server>,
@@ -411,7 +411,7 @@ impl Cluster {
     /// Starts one more server and waits until it is ready.
     ///
     /// # Panics
-    /// If it is not in time.
+    /// If the server does not become ready in time.
     pub async fn add(&mut self, mut server: Server) {
         server.start();
         let ready = server.ready().await;
@@ -448,7 +448,7 @@ impl Cluster {
     /// Waits until every node is ready.
     ///
     /// # Panics
-    /// If one is not in time.
+    /// If a node does not become ready in time.
     pub async fn all_ready(&mut self) {
         for server in &mut self.servers {
             if let Err(why) = server.ready().await {

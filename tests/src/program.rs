@@ -28,7 +28,7 @@ pub fn kontiki() -> PathBuf {
 /// The output and exit status of a command.
 #[derive(Clone, Debug)]
 pub struct Said {
-    /// The exit code; `None` if a signal ended it.
+    /// The exit code; `None` if a signal ended the command.
     pub code: Option<i32>,
     /// Standard output.
     pub out: String,
@@ -45,7 +45,7 @@ impl Said {
     /// Standard output of a command that must have succeeded.
     ///
     /// # Panics
-    /// If it did not.
+    /// If the command failed.
     #[track_caller]
     pub fn expect_ok(self) -> String {
         assert_eq!(self.code, Some(0), "the command failed\n--- out\n{}\n--- err\n{}", self.out, self.err);
@@ -55,7 +55,7 @@ impl Said {
     /// Checks the exit code, and that standard error holds each of the words.
     ///
     /// # Panics
-    /// If not.
+    /// If either check fails.
     #[track_caller]
     pub fn expect_failure(&self, code: i32, words: &[&str]) {
         assert_eq!(self.code, Some(code), "another exit code was expected\n--- out\n{}\n--- err\n{}", self.out, self.err);

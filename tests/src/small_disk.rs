@@ -1,4 +1,4 @@
-//! A file system of a few MiB that a test can fill, without filling the machine's. It lives in memory.
+//! A file system of a few MiB that a test can fill, without filling the machine's disk. It lives in memory.
 
 use std::path::Path;
 use std::process::Command;

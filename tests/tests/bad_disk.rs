@@ -168,7 +168,8 @@ async fn a_damaged_log_is_named_and_nothing_else_is_lost() {
         node.refused_without(&node.path("log"), &["node-1/log", "its segments are missing"]).await;
     }
 
-    // A directory that has only its identity file left must not be mistaken for a new node. Try twice, for the same reason.
+    // A directory that has only its identity file left must not be mistaken for a new node. Try twice, because the first failed
+    // start must not leave files behind that let the second succeed.
     let away = |name: &str| node.server.data().with_file_name(format!("{name}.away"));
     for name in ["log", "data"] {
         fs::rename(node.path(name), away(name)).expect("it can be moved");
@@ -319,7 +320,8 @@ async fn a_taken_port_is_named() {
         assert!(said.contains(bad) && said.contains("a port is a number up to 65535"), "{said}");
     }
     node.server.set("--listen", &free);
-    // The harness probes readiness at the server's original HTTP port, which has changed, so check only that it serves.
+    // The harness probes readiness at the server's original HTTP port, which has changed, so check only that the server answers
+    // calls.
     node.server.start();
     let client = connect_when_up(&free).await;
     assert_eq!(everything(&client).await, node.rows);

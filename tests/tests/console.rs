@@ -46,7 +46,7 @@ async fn page(console: &Console, link: &str, status: u16) -> String {
     text
 }
 
-/// Returns the targets of the links whose `href` follows the attribute `marked`.
+/// Returns the targets of the links whose `href` comes directly after the HTML text `marked`.
 fn links(page: &str, marked: &str) -> Vec<String> {
     let start = format!("{marked} href=\"");
     page.split(&start).skip(1).filter_map(|rest| Some(rest.split_once('"')?.0.replace("&amp;", "&"))).collect()

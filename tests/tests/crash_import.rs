@@ -46,7 +46,7 @@ fn noted(checkpoint: &Path) -> Option<u64> {
     serde_json::from_str::<serde_json::Value>(&text).ok()?["rows"].as_u64()
 }
 
-/// Waits until the checkpoint exceeds `rows`, and fails if the import ends first.
+/// Waits until the checkpoint records more than `rows` rows, and fails if the import ends first.
 async fn noted_above(import: &mut Child, checkpoint: &Path, rows: u64) -> u64 {
     let until = Instant::now() + DEADLINE;
     loop {

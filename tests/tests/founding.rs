@@ -232,7 +232,7 @@ fn a_member_that_returns_with_the_disk_of_the_former_cluster_stays_out_of_the_ne
         sleep(PATIENCE).await;
         let returned = cluster.status(3)?.ok_or("it runs")?;
         assert!(returned.cluster == former && !returned.ready && returned.fault.is_none(), "{returned:?}");
-        // Its data is left for `kontiki recover`.
+        // Node 3 keeps its data for `kontiki recover`.
         assert!(may_vote(&cluster, NodeId(3))?, "{}", cluster.situation().await);
         for node in [1, 2] {
             let old = cluster.on(node, |node| async move { node.client().get("old").await }).await??;

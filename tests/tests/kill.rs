@@ -15,7 +15,7 @@ use kontiki_tests::load::{Group, Load, finals, patient};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::progress;
 
-/// Fewer acknowledged writes than this prove little.
+/// The minimum number of acknowledged writes for a test to be meaningful.
 const ENOUGH: u64 = 1000;
 
 /// One group of keys per partition: partition 2 holds the keys before `b`, 3 those from `b`, and so on.

@@ -87,7 +87,7 @@ fn a_namespace_has_its_own_factor_until_it_inherits_or_is_removed() {
         let orders = client.create_namespace("orders", QuotaChange::default()).await?;
         orders.put("k", "v").await?;
         client.set_namespace_replicas("orders", Some(5)).await?;
-        // The partitions hold the system keys, `default`, `orders`, and any future namespaces.
+        // In key order, the four partitions hold the system keys, `default`, `orders`, and any future namespaces.
         until(&client, |map| counts(map) == [5, 3, 5, 3]).await?;
         orders.split_at("m").await?;
         until(&client, |map| counts(map) == [5, 3, 5, 5, 3]).await?;

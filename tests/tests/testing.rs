@@ -48,7 +48,7 @@ fn fail_over() {
     });
     let wall = begun.elapsed();
     println!("fail-over: {busy:?} of CPU in {wall:?}, for {simulated:?} of simulated time; {without_writes:?} without writes");
-    // On an idle machine, the CPU time equals the wall time.
+    // Check the CPU time, which equals the wall time on an idle machine but does not depend on other load.
     assert!(busy < Duration::from_secs(1), "a fail-over is to take a tenth of a second, and took {busy:?} of CPU");
     assert!(without_writes < Duration::from_secs(4), "an election takes a second or two, not {without_writes:?}");
 }
@@ -460,7 +460,7 @@ fn a_wiped_node_joins_as_a_new_one_also_if_the_others_answer_late() {
         cluster.wipe(wiped).await?;
         cluster.hold([wiped], cluster.others(wiped)).await?;
         cluster.restart(wiped).await?;
-        // Meanwhile the node keeps asking the others for its identity.
+        // While its messages are held back, the wiped node keeps asking the others for its identity.
         sleep(Duration::from_secs(3)).await;
         cluster.heal().await;
         cluster.ready().await?;
@@ -519,7 +519,7 @@ fn what_hangs_panics_elsewhere_or_makes_no_sense_fails_too() {
     assert!(unfit.expect_err("options that make no sense").why().contains("cannot start"));
 }
 
-/// Not a test itself, but the simulation that the next test runs in separate processes to compare the traces.
+/// This is not a test itself. The next test runs this simulation in separate processes, and compares the traces.
 #[test]
 #[ignore = "the next test starts it"]
 fn traced() {

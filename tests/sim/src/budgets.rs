@@ -74,8 +74,8 @@ impl Budgets {
 /// How often the nodes of a run have reached their limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reached {
-    /// The number of times that a log entry stayed uncommitted for two consecutive samples, although a follower had the entry. It
-    /// counts only if that follower had a backlog of entries to apply.
+    /// The number of times that a log entry stayed uncommitted for two consecutive samples, although a follower had the entry. An
+    /// entry is counted only if that follower had a backlog of entries to apply.
     pub delayed_commits: u64,
     /// Writes that were answered with `Overloaded`.
     pub refused_writes: u64,

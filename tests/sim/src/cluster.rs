@@ -140,7 +140,7 @@ impl Cluster {
         self.shared.replication.lock().clone()
     }
 
-    /// Returns the number of calls that have asked to readmit an address.
+    /// Returns the number of calls that have asked to readmit the former member at an address.
     pub(crate) fn readmits(&self, addr: &str) -> usize {
         self.shared.readmits.lock().get(addr).copied().unwrap_or(0)
     }
@@ -275,7 +275,7 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     let away_max = plan.seed.is_multiple_of(2).then(|| Duration::from_millis(plan.dead_after_ms));
     host.serve(Arc::new(move |node: Arc<Node>| {
         // Make the node keep extra log for lagging replicas. A node enables this by itself only with the default log retention,
-        // whose limits no run is long enough to reach.
+        // which runs do not use because they are too short to reach its limits.
         if let Some((groups, away_max)) = node.groups().zip(away_max) {
             groups.keep_log_for_catch_up(away_max);
         }

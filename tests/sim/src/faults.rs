@@ -118,7 +118,7 @@ pub struct Fault {
     pub at_ms: u64,
     /// The duration. For a crash, the time until the processes restart.
     pub for_ms: u64,
-    /// What it does.
+    /// What the fault does.
     pub what: What,
 }
 
@@ -138,8 +138,8 @@ pub struct Faults {
     operator: Operator,
     dice: Dice,
     healed: bool,
-    /// The earliest start of the next disk hang, in µs on the simulator's global clock. It applies only if hangs are the plan's
-    /// only faults.
+    /// The earliest start of the next disk hang, in µs on the simulator's global clock. It is ignored if the plan has any faults
+    /// other than disk hangs.
     next_hang_us: u64,
     /// The number of faults started so far.
     pub count: usize,
@@ -344,7 +344,7 @@ impl Faults {
                 may_lose(cluster, node, false)?;
                 let ends = ends(cluster);
                 // Cut the power first, so that no unsynced writes remain. A later power cut could otherwise undo the bit flip, or
-                // lose the log frames from which the node detects it.
+                // lose the log frames from which the node detects the damage.
                 cluster.kill(node, Death::PowerCut, false);
                 let Some(place) = rot::flip(&cluster.hosts()[node].log, &mut self.dice) else {
                     cluster.revive(node);
@@ -436,7 +436,7 @@ impl Faults {
     }
 }
 
-/// The machine that leads the partition of a user key, in the newest term.
+/// Returns the machine that leads a user key's partition. If several claim to lead it, the newest term wins.
 fn leader_of(cluster: &Cluster, user_key: &str) -> Option<usize> {
     let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
     let term = |node: usize| {

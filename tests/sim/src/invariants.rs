@@ -26,7 +26,7 @@ use crate::watch::Seen;
 
 /// A property that must always hold. An implementation may keep state between checks.
 pub trait Invariant {
-    /// Its name.
+    /// Returns the invariant's name.
     fn name(&self) -> &'static str;
 
     /// Checks the current state of all nodes.

@@ -62,7 +62,7 @@ pub enum Extra {
 }
 
 impl Extra {
-    /// All of them.
+    /// All optional workloads and settings.
     pub const ALL: [Self; 7] =
         [Self::Watchers, Self::Ends, Self::Recipes, Self::Namespaces, Self::Etcd, Self::Backups, Self::SmallBudgets];
 
@@ -205,7 +205,7 @@ impl Plan {
             let chances = [(Kind::Split, 3), (Kind::Merge, 3), (Kind::Ambush, 4), (Kind::Automatic, 1)];
             own.extend(chances.into_iter().filter(|(_, of_four)| dice.chance(*of_four, 4)).map(|(kind, _)| kind));
             if dice.chance(1, 2) {
-                // With so short a log, a replica that briefly misses a split needs a snapshot.
+                // Keep the log so short that a replica that briefly misses a split needs a snapshot.
                 (plan.retention.entries_per_group, plan.retention.every_ms) = (16, 100);
             }
             if dice.chance(1, 2) {
@@ -238,7 +238,7 @@ impl Plan {
         }
         let mut dice = Dice::of(seed, "rest");
         if dice.chance(1, 3) {
-            // With rare client calls, groups quiesce and wake up constantly.
+            // Make client calls rare, so that Raft groups constantly quiesce and wake up.
             plan.raft.rest_after_ms = *dice.pick(&[0, 100, 500]);
             plan.think_ms_max = *dice.pick(&[1_000, 3_000]);
         }
@@ -279,7 +279,8 @@ impl Plan {
         self.ttl_ms = *dice.pick(&[1_500, 3_000]);
         if self.extras.iter().any(|extra| matches!(extra, Extra::Ends | Extra::Recipes)) {
             if dice.chance(1, 3) {
-                // The latest time at which a lease may expire is known only if all leader changes are orderly handovers.
+                // Keep only faults that change leaders by orderly handovers, because only then can the checker know the latest
+                // time at which a lease may expire.
                 kinds.retain(|kind| {
                     matches!(kind, Kind::Split | Kind::Merge | Kind::Transfer | Kind::ClockJump | Kind::ClockDrift)
                 });
@@ -399,8 +400,8 @@ impl Plan {
     }
 
     /// Returns each node's CPU capacity in millicores, if this run tests automatic splits and merges with the default settings.
-    /// The capacity is so low that the few calls of a run make a node busy. A quarter of the seeds from `SMALL_BUDGETS_FROM` on
-    /// have such nodes.
+    /// The capacity is so low that the few calls of a run make a node busy. Among the seeds that are at least
+    /// `SMALL_BUDGETS_FROM`, a quarter have such nodes.
     pub fn millicores(&self) -> Option<u32> {
         self.draw_millicores().filter(|_| self.kinds.contains(&Kind::Automatic))
     }

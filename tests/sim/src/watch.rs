@@ -2,10 +2,10 @@
 //! hash whole replicas or read disks are checked less often. More frequent checks would leave time for fewer seeds, and more
 //! seeds find more bugs.
 //!
-//! Periodic checks are enough, because a violation leaves traces. Each invariant compares the current state with what it
-//! has seen before, and examines every log entry since the last check. It misses only violations that heal within 10 ms and
-//! leave no trace in a log, on a disk or at a client. A violation is reported up to one interval late, so read the event
-//! log backwards from there.
+//! Periodic checks are enough, because a violation leaves traces. Each invariant compares the current state with what it has seen
+//! before, and examines every log entry since the last check. An invariant misses only violations that heal within 10 ms and
+//! leave no trace in a log, on a disk or at a client. A violation is reported up to one interval late, so read the event log
+//! backwards from there.
 //!
 //! Checks happen at fixed intervals whereas faults start at any time, so a crash can fall anywhere between two checks.
 

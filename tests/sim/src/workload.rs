@@ -77,7 +77,7 @@ pub enum Phase {
     Preparing,
     /// Clients work while faults are injected.
     Working,
-    /// Everything was repaired; clients still work.
+    /// All faults have been healed, and the clients keep working.
     Healed,
     /// Clients finish their current calls and stop.
     Stopping,
@@ -158,7 +158,7 @@ pub struct Shared {
     pub(crate) asked: Mutex<Asked>,
     /// The replication factors, if the run changes them. The operator keeps reading them in the final phase.
     pub(crate) replication: Mutex<Option<Replication>>,
-    /// The number of calls that have asked to readmit each address.
+    /// The number of calls that have asked to readmit the former member at each address.
     pub(crate) readmits: Mutex<BTreeMap<String, usize>>,
     violations: Mutex<Vec<String>>,
 }
@@ -205,7 +205,7 @@ impl Shared {
         }
     }
 
-    /// Whether clients can begin.
+    /// Returns whether the operator's preparations are done, so that the clients can begin.
     pub fn is_prepared(&self) -> bool {
         self.is_prepared.load(Ordering::Relaxed)
     }

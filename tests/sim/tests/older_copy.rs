@@ -46,8 +46,8 @@ fn an_older_copy_is_refused_for_good_from_when_it_knows_what_it_is() {
     restart_a_copy_at(Level::NEWEST);
 }
 
-/// At the first cluster level, the cluster does not track which earlier starts a data directory descends from. The copy is
-/// therefore detected only because its start count is reset.
+/// At the first cluster level, the cluster does not track which earlier starts a data directory descends from. An older copy of a
+/// data directory is therefore detected only because its start count is reset.
 #[test]
 fn an_older_copy_is_refused_for_good_at_the_first_level() {
     restart_a_copy_at(Level::FIRST);
@@ -66,8 +66,8 @@ fn restart_a_copy_at(level_max: Level) {
         until(&mut cluster, "the start after the copy is known", settled);
         cluster.kill(0, Death::Killed, false);
         cluster.hosts()[0].replace_disks(Some(&copy));
-        // The time that the node needs to durably record that it is a copy, once it has detected that. It may be busy checking
-        // its directory.
+        // The time that the node needs to durably record that it is a copy, once it has detected that. The time allows for the
+        // node being busy with a check of its directory.
         let written_after_ms = 2 * (plan.pace.work_ms_max + plan.pace.sync_ms_max) + 10;
         for attempt in 1..=4 {
             cluster.revive(0);

@@ -232,7 +232,7 @@ fn a_transaction_is_explained_by_its_coordinator_and_its_participant() {
     });
 }
 
-/// The message of a failed condition quotes the key.
+/// A report must omit the error message, because the message of a failed condition quotes the key.
 #[test]
 fn a_refused_write_is_reported_with_only_the_kind_of_its_error() {
     run(|_, client| async move {

@@ -53,7 +53,8 @@ fn the_spans_of_a_call_are_below_the_applications_span_and_background_work_is_no
         let has_chain = |line: &str| ["checkout:call{", "}:attempt{", "}:serve{"].iter().all(|part| line.contains(part));
         assert!(text.lines().any(has_chain), "{text}");
 
-        // The first write has opened a session and started the client's background tasks, which must not inherit its span.
+        // The first write has opened a session and started the client's background tasks, which must not inherit that write's
+        // span.
         sleep(Duration::from_secs(120)).await;
         let text = log.take();
         assert!(!text.contains("checkout"), "{text}");

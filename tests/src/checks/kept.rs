@@ -6,7 +6,7 @@
 //!   recover   for each partition, a prefix of the log that ends where recover reported
 //! ```
 //!
-//! The history must contain no deletes, so a missing key means that it had not been written yet.
+//! The history must contain no deletes, so a missing key is one that had not been written yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 
-/// Much longer than it takes for the first garbage collection of old versions to run.
+/// The timeout for old versions to be garbage-collected. The first collection runs much sooner.
 const FORGETS_WITHIN: Duration = Duration::from_secs(30);
 
 /// A test case's client and key prefix. The cluster is split at `<prefix>h` and `<prefix>p`, so key names starting with `a`, `h`
@@ -18,7 +18,7 @@ const FORGETS_WITHIN: Duration = Duration::from_secs(30);
 pub struct Case {
     /// The client under test.
     pub client: Client,
-    /// What all keys start with.
+    /// The prefix of all keys of this test case.
     pub prefix: &'static str,
 }
 

@@ -218,7 +218,8 @@ async fn plain_grpc_has_results_reasons_ttls_and_clocks() -> Outcome {
     let ttl = LeasesClient::new(connect(node.addr()).await).ttl(v1::TtlRequest { key: "z".into(), ..Default::default() }).await?;
     assert!(matches!(ttl.get_ref().end, Some(v1::ttl_response::End::LeftMs(3_000_000..=3_600_000))), "{ttl:?}");
 
-    // `Validate` with a lookup's `clock` reports the key as unchanged until it is written, whether or not it had a value.
+    // Given the `clock` that a read of a key returned, `Validate` reports that key as unchanged until the key is written, whether
+    // or not the read found a value.
     let keys = ["b", "i", "z"].map(Bytes::from).to_vec();
     node.client().write(WriteBatch::new().put("i", "").delete("i")).await?;
     let lookups = kv.batch_get(v1::BatchGetRequest { keys: keys.clone(), ..Default::default() }).await?.into_inner().lookups;

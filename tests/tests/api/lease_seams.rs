@@ -107,7 +107,7 @@ fn a_lease_that_does_not_exist_refuses_the_same_writes_wherever_the_cuts_are() {
             it.write(fill.chain([it.grant((6, "z"), HOUR_MS)]).collect()).await?;
             assert_eq!(it.write_if(vec![], vec![it.put("a")], Some(too_many)).await?.0, Branch::Then);
 
-            // The client behaves the same way when it knows that its own lease has ended.
+            // A lease in the branch that is not taken causes no error, even if the client knows that the lease has been revoked.
             let lease = it.0.lease("z", PATIENCE).await?;
             lease.end().await?;
             let written = it.0.write_or_else(WriteBatch::new().put("a", "v"), WriteBatch::new().put_with(&lease, "k", "v"));
@@ -381,13 +381,13 @@ fn a_merge_is_refused_at_once_if_it_would_leave_too_little_room_for_leases() {
 /// The ways in which a replica becomes leader after it has lost track of the lease clock, which measures TTLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Succession {
-    /// Leadership is transferred to it immediately, in a cluster that is not fully upgraded.
+    /// Leadership is transferred to the replica immediately, in a cluster that is not fully upgraded.
     Transfer,
     /// Both followers restart, one after the other, and then the leader crashes.
     Election,
     /// Like `Election`, but the followers are isolated from the network instead of restarted.
     AfterIsolation,
-    /// The leader restarts, and only it has the newest entry of the log.
+    /// The leader restarts, and no other replica has the newest log entry.
     OldLeader,
 }
 

@@ -59,7 +59,7 @@ async fn timed_keys(case: &Case) {
     assert_eq!(case.lifetimes(case.client.snapshot_version().await.expect("a version")).await, [long("k/later")]);
 }
 
-/// Revoking a lease deletes its keys in all partitions, except those that were overwritten without it.
+/// Revoking a lease deletes its keys in all partitions, except those that were overwritten without the lease.
 async fn ended_by_a_call(case: &Case, other: &Client) {
     let lease = case.client.lease(case.key("k/lease"), LONG).await.expect("granted");
     let heir = case.client.lease(case.key("k/heir"), LONG).await.expect("granted");

@@ -1,4 +1,4 @@
-//! Tests what each read level guarantees, and the error that it returns when it cannot.
+//! Tests what each read level guarantees, and the error that it returns when it cannot meet that guarantee.
 
 use std::time::Duration;
 
@@ -43,12 +43,12 @@ async fn at_least(case: &Case) {
     refused(waited, ErrorKind::Unavailable, "unavailable: no answer within 600ms, after * attempts; the last: *");
 }
 
-/// A bounded-staleness read reports a staleness within the bound, and sees every write that was acknowledged longer ago than
-/// that.
+/// A bounded-staleness read reports a staleness within the bound, and sees every write that was acknowledged longer ago than the
+/// reported staleness.
 async fn bounded_stale(case: &Case) {
     let first = case.put("q/stale", "1").await;
     let level = || ReadLevel::BoundedStale { age_ms_max: 30_000 };
-    // Every replica soon has the write. A read with the token waits for it.
+    // Every replica soon has the write. A read with the read token waits until its replica has the write.
     case.client.get_with(case.key("q/stale"), ReadLevel::AtLeast(case.client.token())).await.expect("get");
     for _ in 0..20 {
         let seen = case.client.get_with(case.key("q/stale"), level()).await.expect("get");

@@ -1,5 +1,5 @@
 //! Tests automatic splits and merges with the default settings, in simulated clusters. The nodes have so little CPU, and measure
-//! load over such short periods, that a few thousand calls make one busy.
+//! load over such short periods, that a few thousand calls make a node busy.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -63,8 +63,8 @@ async fn until_boundaries(client: &Client, count: usize) -> Outcome<Vec<(String,
     }
 }
 
-/// Deletes the records that mark these initial split keys as requested. A cluster that an older version created has no such
-/// records.
+/// Deletes the records that mark these initial split keys as requested by a user. A cluster that an older version created has no
+/// such records.
 async fn forget_cuts(cluster: &Cluster, client: &Client, keys: &[&str]) -> Outcome {
     let reports = client.replica_reports().await?;
     let leads = reports.iter().find(|report| report.descriptor.id == PartitionId::SYSTEM && !report.boundaries.is_empty());
@@ -98,8 +98,8 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
             Outcome::Ok(())
         };
         let observer = async {
-            // The load may look even in one window by chance before rebalancing has finished, so require three even windows in a
-            // row with the same partitions.
+            // The load may look balanced in one measurement window by chance before rebalancing has finished, so require three
+            // balanced windows in a row with the same partitions.
             let (mut partitions, mut even_windows) = (Vec::new(), 0);
             loop {
                 counts.take();

@@ -272,7 +272,8 @@ fn a_node_reports_the_cluster_level_right_after_a_blackout() {
     Cluster::builder().partitions(2).run(|cluster| async move {
         let level = progress::level_risen(&cluster.client().await?, PATIENCE).await?;
         cluster.blackout().await;
-        // Without a quorum, the node cannot reapply the log entries whose effects its storage engine has lost.
+        // Restart only one node. Without a quorum, that node cannot reapply the log entries whose effects its storage engine has
+        // lost.
         cluster.restart(1).await?;
         assert_eq!(cluster.client().await?.refresh_map().await?.level, level);
         Ok(())

@@ -310,7 +310,7 @@ async fn transactions(scene: Scene) {
     assert_eq!([fresh.get("a").await, fresh.get("y").await], [Some("new".to_owned()), None]);
 }
 
-/// Transaction coordinators have died, and left locks and commit decisions on both sides of the split key.
+/// Tests transactions whose coordinators have died and left locks and commit decisions on both sides of the split key.
 async fn locks(scene: Scene) {
     let Scene { fresh, stale, .. } = &scene;
     let outside = |name: &str| format!("0/{}", fresh.key(name));

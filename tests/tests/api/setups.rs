@@ -25,7 +25,7 @@ pub type PairCheck = for<'a> fn(&'a Case, &'a Client) -> LocalBoxFuture<'a, ()>;
 /// A test case that calls one node directly, with generated gRPC code.
 pub type DoorCheck = for<'a> fn(&'a Door, &'a Case) -> LocalBoxFuture<'a, ()>;
 
-/// Declares the tests of functions that take a [`Case`].
+/// Declares the tests of functions that accept a [`Case`].
 macro_rules! with_every_client {
     ($($name:ident),+) => {$(
         mod $name {
@@ -56,7 +56,7 @@ macro_rules! with_every_client {
     )+};
 }
 
-/// Declares the tests of functions that need watches or leases, which [`Unrouted`] does not offer. A function takes a
+/// Declares the tests of functions that need watches or leases, which [`Unrouted`] does not offer. Each function accepts a
 /// [`Case`], and optionally a second client.
 macro_rules! with_streaming_clients {
     ($($name:ident($case:ident $(, $other:ident)?)),+) => {$(
@@ -224,8 +224,8 @@ pub async fn at_both_doors(check: DoorCheck) {
     }
 }
 
-/// Creates a namespace with the split keys for a test case with this prefix, and returns its client. It shares partitions with
-/// two other namespaces that have similar keys.
+/// Creates a namespace with the split keys for a test case with this prefix, and returns its client. The namespace shares
+/// partitions with two other namespaces that have similar keys.
 async fn second_namespace(client: &Client, prefix: &str) -> Client {
     let second = client.create_namespace("second", QuotaChange::default()).await.expect("created");
     let third = client.create_namespace("third", QuotaChange::default()).await.expect("created");

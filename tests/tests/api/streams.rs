@@ -212,8 +212,8 @@ async fn times(door: &Door, case: &Case) {
     talk.end().await;
 }
 
-/// A caller that does not read its responses blocks no other caller. Its writes, which use sequence numbers of the node's
-/// own session, still complete.
+/// A caller that does not read its responses blocks no other caller. That caller's writes, which use sequence numbers of the
+/// node's own session, still complete.
 async fn unread(door: &Door, case: &Case) {
     let (talk, kv) = (Talk::begin(door).await, kv(connect(&door.addr).await));
     let (large, small) = (Bytes::from(case.key("a/stream/large")), Bytes::from(case.key("a/stream/small")));

@@ -40,7 +40,7 @@ fn kind<T>(result: Result<T, Error>) -> Option<ErrorKind> {
     result.err().map(|error| error.kind())
 }
 
-/// Makes every call that takes a version, and returns the error kind of each.
+/// Makes every call that accepts a version, and returns the error kind of each.
 async fn errors_at(client: &Client, version: Version) -> Outcome<[Option<ErrorKind>; 6]> {
     let level = || ReadLevel::Snapshot(version);
     let older_mark = Mark::new(client.cluster().ok_or("it is connected")?, Frontier::even(version), None);
@@ -73,8 +73,8 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
             let copy = root.create_namespace("copy", QuotaChange::default()).await?;
             copy.put("k", "copied").await?;
             if seed % 2 == 0 {
-                // Move `copy`, which will take over the name, to its own partition, and advance the old namespace's clock far
-                // ahead.
+                // Move the namespace `copy`, which will take over the name, to its own partition, and advance the old namespace's
+                // clock far ahead.
                 copy.split_at("a").await?;
                 old.advance_clock("", Version::from_ms(old.snapshot_version().await?.ms() + 600_000)).await?;
             }

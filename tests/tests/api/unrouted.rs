@@ -142,8 +142,8 @@ impl Shared {
         Ok(ReadReply { clock, age_ms: 0, data: ReadData::Changes { changes, resume: None } })
     }
 
-    /// Emulates one page with a whole scan that has the page's row limit. Scans that name no partition have no paging, and stream
-    /// rows until their limit.
+    /// Emulates a request for one page by running a complete scan with the page's row limit. Scans that name no partition have no
+    /// paging, and stream rows until their limit.
     async fn page(&self, route: Route, level: &ReadLevel, scan: Scan, timeout: Duration) -> Result<ReadReply, CallError> {
         let failed = |status: tonic::Status| from_status(&status, false);
         let request = v1::ScanRequest { route: None, ..convert::scan_request(route, level, &scan)? };

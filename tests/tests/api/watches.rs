@@ -16,7 +16,7 @@ use super::setups::with_streaming_clients;
 /// A watch that checks every update against the earlier ones, and keeps a copy of the rows.
 pub struct Reader {
     watch: Watch,
-    /// The events that were delivered but not yet taken.
+    /// The events that were delivered but not yet returned to the test.
     waiting: Vec<Event>,
     /// The latest event for each key.
     pub copy: BTreeMap<Bytes, Event>,

@@ -20,11 +20,11 @@ use super::unrouted::{connect, kv};
 
 /// A node to call directly, and its role for the keys used here.
 pub struct Door {
-    /// Its id.
+    /// The node's id.
     pub node: u64,
-    /// Its address.
+    /// The node's address.
     pub addr: String,
-    /// Whether it leads the partition of the case's keys that start with `a`.
+    /// Whether the node leads the partition of the case's keys that start with `a`.
     pub leads: bool,
 }
 

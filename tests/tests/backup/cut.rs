@@ -42,7 +42,7 @@ async fn restored(from: &str) -> (Cluster, Rows) {
     (cluster, rows)
 }
 
-/// Checks that `rows` contains the filler rows `fill`, and returns it without them.
+/// Checks that `rows` contains the filler rows `fill`, and returns the remaining rows.
 fn without(fill: &Rows, mut rows: Rows) -> Rows {
     for (key, value) in fill {
         assert_eq!(rows.remove(key).as_ref(), Some(value), "{key}");

@@ -1,4 +1,4 @@
-//! A copy of a store never makes an expiring key permanent. Keys with a TTL keep it, and leased keys are left out.
+//! A copy of a store never makes an expiring key permanent. Keys with a TTL keep their TTL, and leased keys are left out.
 
 use std::path::Path;
 use std::time::Duration;

@@ -118,7 +118,7 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
     let timed = timed.namespace_id();
     node.stop().await;
 
-    // Reading a remaining TTL needs a newer level.
+    // Restart at the newest cluster level, because the earlier level does not support reading a remaining TTL.
     let (node, client) = start(folder.path(), Level::NEWEST).await;
     let timed = client.in_namespace(timed);
     assert!(matches!(timed.ttl("for ever").await.expect("ttl"), Some(Ttl::Unlimited)));

@@ -59,8 +59,8 @@ async fn members_that_wait_to_create_a_cluster_join_the_restored_one() {
     cluster.node(3).start();
     assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
 
-    // The original options still work for a restart. They also work for a node that has lost its disk and whose configured id now
-    // belongs to another node.
+    // The nodes' original command-line options still work for a restart. They also work for a node that has lost its disk and
+    // whose configured id now belongs to another node.
     cluster.kill_all().await;
     cluster.start_all();
     assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);

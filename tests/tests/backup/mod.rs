@@ -141,8 +141,8 @@ async fn interrupted(cluster: &Cluster, to: &Path) -> serde_json::Value {
     json(again)
 }
 
-/// Runs a workload against a restored or recovered cluster while two more nodes join and the first one is killed, and checks its
-/// history.
+/// Runs a workload against a restored or recovered cluster while two more nodes join and the original node is killed, and checks
+/// its history.
 async fn goes_on(cluster: &mut Cluster, held: &Rows) {
     let load = Load::start_beside(cluster).await;
     for id in [2, 3] {

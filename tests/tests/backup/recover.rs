@@ -125,8 +125,8 @@ async fn recover_finishes_the_transactions_that_were_under_way() {
 
 /// Polls the commit index of each partition.
 struct Looking {
-    /// The number of running nodes, or 0 to stop polling. The highest reported index is the commit index only if all of
-    /// them responded.
+    /// The number of running nodes, or 0 to stop polling. The highest reported index is the commit index only if all running
+    /// nodes responded.
     running: Arc<AtomicUsize>,
     looks: JoinHandle<BTreeMap<u64, Vec<Look>>>,
 }
@@ -204,7 +204,7 @@ fn check(operations: &[Operation], rows: &Rows, looks: &BTreeMap<u64, Vec<Look>>
 /// nodes, the one that dies last must be listed last. A new cluster is recovered from these disks, checked and used.
 async fn a_majority_is_lost(nodes: u64, deaths: &[&[u64]], left: &[u64]) -> Share {
     let mut cluster = Cluster::prepare(nodes, cuts());
-    // A cluster of fewer than five nodes gets one replica of each partition on every node.
+    // With this replication factor, every node of a cluster of up to five nodes gets a replica of each partition.
     cluster.each_with("--replicas", "5");
     cluster.start_all();
     cluster.all_ready().await;

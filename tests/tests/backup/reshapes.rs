@@ -96,7 +96,7 @@ async fn start(nodes: u64) -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// Overwrites a key in each partition and adds one, and returns all rows.
+/// In each partition, overwrites one key and adds a new key. Returns all rows.
 async fn put_all(client: &Client, value: &'static str) -> State {
     for key in KEYS {
         client.write(WriteBatch::new().put(key, value).put(format!("{key}/{value}"), value)).await.expect("write");

@@ -15,7 +15,7 @@ async fn a_second_restore_removes_only_what_the_first_has_left() {
     let at = |name: &str| cluster.folder().join(name);
     json(run(&cluster, "backup --to full").await);
     json(run(&cluster, "restore --from full --data volume").await);
-    // This is the state just before the last step of a restore.
+    // Recreate the state of the directory just before the last step of a restore.
     fs::create_dir_all(at("volume/restoring/node")).expect("made");
     fs::rename(at("volume/IDENTITY"), at("volume/restoring/node/IDENTITY")).expect("moved");
 
@@ -68,7 +68,7 @@ async fn a_failed_restore_into_a_namespace_leaves_no_draft() {
     run(&cluster, "namespace rename replaced-ns2 other").await.expect_ok();
     run(&cluster, replace).await.expect_ok();
 
-    // The quotas are set after all rows are written, and a weight of 0 is rejected.
+    // Make the restore fail late: it sets the quotas after all rows are written, and a quota weight of 0 is rejected.
     let path = cluster.folder().join("orders/MANIFEST");
     let manifest = fs::read_to_string(&path).expect("readable");
     let body = manifest.rsplit_once("crc32 ").expect("a checksum").0.replace("\"weight\": 1", "\"weight\": 0");

@@ -14,7 +14,7 @@ async fn hosts(shell: &mut Shell, data: &[&str]) {
             "kontiki server --data {data} --node-id {id} --listen 10.0.0.{id}:7601 --members {} --replicas {replicas} &",
             members.join(",")
         );
-        // A member does not serve on its own, so do not wait for it.
+        // Do not wait for this member to respond, because it cannot serve until the others have started.
         assert_eq!(shell.try_line(&line).await.0, 0);
     }
     shell.line("export KONTIKI_ENDPOINTS=10.0.0.1:7601").await;
@@ -85,7 +85,7 @@ async fn three_disks_are_lost() {
     shell.paste(blocks::LOST_DISKS_WAIT).await;
     let nodes: [&[&str]; 3] = [&["n1", "10.0.0.1", "active"], &["n2", "10.0.0.2", "active"], &["n3", "10.0.0.3", "active"]];
     shell.until("kontiki node list", &nodes).await;
-    // The other two nodes must have all the data, so kill the first.
+    // Kill the first node, to check that the other two have all the data.
     shell.line("kill -KILL $(pgrep -f 'kontiki server --config ./1.toml'); export KONTIKI_ENDPOINTS=10.0.0.2:7601").await;
     shell.nothing_is_lost().await;
 }

@@ -1,7 +1,7 @@
 //! The shell and TOML blocks of the manual that drills use.
 //!
-//! **Invariant:** a block is listed only if a drill uses it. The list that `coverage` reads does not refer to the constants, so
-//! an unused constant is dead code, and `make check` fails.
+//! **Invariant:** a block is listed only if a drill uses it. The list that `coverage` reads does not refer to the constants, so a
+//! constant that no drill uses is reported as dead code, which fails `make check`.
 
 use super::document::Block;
 

@@ -56,7 +56,7 @@ fn is_doc_test(page: &str, fence: &Fence) -> bool {
 fn is_untested(page: &str, fence: &Fence) -> bool {
     let is_in_a_drill = || blocks::ALL.iter().any(|block| block.page == page && block.read().line == fence.line);
     let is_tested = match fence.info.split(',').next().unwrap_or_default() {
-        // These show output.
+        // Blocks of these types show output, so there is nothing to run.
         "text" | "json" => true,
         "sh" => is_in_a_drill(),
         "toml" => is_in_a_drill() || contains("Cargo.toml", &fence.text),

@@ -20,7 +20,7 @@ pub(crate) fn read(name: &str) -> String {
 
 /// A fenced code block.
 pub(crate) struct Fence {
-    /// The number of the line that opens it.
+    /// The number of the line that opens the block.
     pub(crate) line: usize,
     heading: String,
     /// The language and its attributes, such as `rust,no_run`.

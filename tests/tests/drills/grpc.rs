@@ -1,4 +1,4 @@
-//! Checks the `grpcurl` examples against the API's definition, because the tests do not have that program.
+//! Checks the `grpcurl` examples against the API's definition, because `grpcurl` is not available to the tests.
 
 use prost_reflect::{DescriptorPool, DynamicMessage};
 use serde_json::Value;

@@ -17,7 +17,8 @@ for n in 1 2 3; do
 done
 ) && hostname() { echo "$host"; } && kontiki() { nsenter --net="/run/netns/$host" kontiki "$@"; }"#;
 
-/// Returns a shell in which the documented commands have grown a cluster to three nodes. It holds a key that must survive.
+/// Returns a shell in which the documented commands have grown a cluster to three nodes. The cluster holds a key that must
+/// survive.
 async fn grown() -> Option<Shell> {
     let mut shell = Shell::open().await?;
     shell.paste(blocks::ENDPOINTS).await;

@@ -101,7 +101,8 @@ async fn any_password_gets_a_token_only_until_authentication_is_enabled() {
     anyone.add_root_and_app().await;
     let long = anyone.call("Auth.UserAdd", json!({ "name": "long", "password": "p".repeat(73) })).await.unwrap_err();
     assert!(long["code"] == 3 && long.to_string().contains("73 bytes, the limit is 72"), "{long}");
-    // The node asks for the body once it has admitted the call.
+    // Hold back the body of a call until authentication is enabled. The node's `100 Continue` shows that it has already admitted
+    // the call.
     let (mut held, body) = (BufReader::new(TcpStream::connect(&anyone.addr).await.unwrap()), r#"{"key":"YQ=="}"#);
     let head =
         format!("POST /v3/kv/range HTTP/1.1\r\nHost: node\r\nExpect: 100-continue\r\nContent-Length: {}\r\n\r\n", body.len());

@@ -170,7 +170,7 @@ async fn a_namespace_that_is_not_pinned_is_left_alone() {
     healthy(&etcd).await;
 }
 
-/// Applies a watch's updates to the key set `copy` until it contains `last`, and returns its keys.
+/// Applies a watch's updates to the key set `copy` until that set contains `last`, and returns the set's keys.
 async fn keys_until(watch: &mut Watch, copy: &mut BTreeSet<Bytes>, last: &str) -> Vec<Bytes> {
     until(last, async || {
         let update = watch.next().await.unwrap().unwrap();
@@ -192,7 +192,8 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
     for watch in [&mut with_rows, &mut without] {
         until("the watch has caught up", async || watch.next().await.unwrap().unwrap().age.is_some()).await;
     }
-    // One write of the import has room for only one such pair, so `a` is written when `b` is pushed.
+    // One write of the import has room for only one key-value pair of this size, so `a` is written when `b` is added to the
+    // import.
     let large = |key: &'static str| Pair {
         key: key.into(),
         value: vec![0; 600_000].into(),

@@ -118,7 +118,8 @@ async fn replay(addr: &str, case: &Value) {
     }
     assert_eq!(json!(status), case["status"], "{case}\n{got:?}");
     let expected: Vec<_> = case["response"].as_array().unwrap().iter().map(|line| essence(line.as_str().unwrap())).collect();
-    // The gateway's own refusals may be worded differently, but the request must not have reached the store.
+    // If the gateway itself rejects a request, its message may differ from etcd's, but the request must not have reached the
+    // store.
     if status >= 400 && expected[0].is_string() {
         return assert!(got[0].is_string(), "{case}\n{got:?}");
     }

@@ -136,8 +136,8 @@ async fn large_requests_of_grpc_streams_and_gateway_streams_are_counted() {
     let mut first = etcd.open("Watch.Watch", Some(json!({ "create_request": { "key": key } }))).await.unwrap();
     first.next().await.unwrap();
 
-    // The first stream holds more than half of the 2 MiB that streams may use. It is closed once it has been idle for two seconds
-    // and a stream on another connection needs the memory.
+    // The first stream holds more than half of the 2 MiB that streams may use. The server closes that stream once it has been
+    // idle for two seconds and a stream on another connection needs the memory.
     let text = format!(r#"{{"unknown":"{key}"#);
     let pressing = async {
         loop {

@@ -19,7 +19,7 @@ use tonic_prost::ProstCodec;
 use super::wire::{Etcd, revision};
 use super::{Fronts, healthy, until};
 
-/// The settings that lnd's manual asks for.
+/// The raised etcd limits that the manual of lnd (the Lightning Network Daemon) recommends.
 const RAISED: [(&str, &str); 2] = [("--etcd-max-txn-ops", "16384"), ("--etcd-max-request-bytes", "104857600")];
 
 /// Calls a method of `KV` without converting to JSON, which is slow for large messages.
@@ -70,7 +70,8 @@ async fn the_limits_are_those_of_the_called_node_and_all_replicas_apply_what_it_
         assert_eq!(value_bytes(etcd, "largest").await, 33_000_000);
     }
 
-    // Concurrent small calls share a stream to the leader, which cannot carry these responses.
+    // Concurrent small requests share one stream to the leader. These requests are small, but their responses are too large for
+    // that stream.
     let keys = ["a", "b", "c"];
     for key in keys {
         put(raised, key, 5_000_000).await.unwrap();

@@ -111,7 +111,7 @@ async fn keys_that_passwords_protect_do_not_move_into_an_open_cluster() {
     let restored = program::run_at(&addrs, &["restore", "--from", &file, "--into", "copy"]).await;
     restored.expect_failure(2, &["every caller could read them"]);
 
-    // Importing a second etcd is refused, because its users would get permissions on the keys of the first.
+    // Importing a second etcd cluster is refused, because its users would get permissions on the keys imported from the first.
     to.at[0].put("app/1", "of the first").await;
     let url = format!("http://{}", from.at[0].addr);
     let import = ["-n", "second", "etcd", "import", "--once", "--from", &url, "--from-user", "root:rootpw"];

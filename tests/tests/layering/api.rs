@@ -58,7 +58,8 @@ pub fn check_recorded(recorded: &BTreeSet<String>, now: &Listing) -> Vec<String>
     now.to_record.difference(recorded).map(|fact| format!("not recorded, run `make api`: {fact}")).collect()
 }
 
-/// The number of methods of the trait `Endpoint`. It is final, because a released method can never be removed.
+/// The number of methods of the trait `Endpoint`. The number must not grow, because a released method can never be removed. New
+/// calls go through `Endpoint::handle` instead.
 const ENDPOINT_METHODS: usize = 48;
 
 /// Returns a violation unless the trait `Endpoint` has exactly [`ENDPOINT_METHODS`] methods.

@@ -151,7 +151,8 @@ const ROCKSDB: [(&str, &str, &str); 6] = [
     ("kontiki-storage", "rocksdb", "dep:rocksdb"),
 ];
 
-/// The feature that lets backups use S3, as (crate, feature, what it enables): the store's client, and the HTTP client beneath it.
+/// The feature that lets backups use S3, as (crate, feature, what it enables): the object store's client, and the HTTP client
+/// beneath it.
 const S3: (&str, &str, [&str; 2]) = ("kontiki-backup", "s3", ["dep:object_store", "dep:reqwest"]);
 
 /// The feature that re-exports the console.
@@ -163,8 +164,8 @@ const RECIPES: (&str, &str, &str) = ("kontiki", "recipes", "dep:kontiki-recipes"
 /// The feature that re-exports the test kit to applications. It enables nothing but that dependency.
 const TESTING: (&str, &str, &str, &str) = ("kontiki", "testing", "kontiki-testing", "dep:kontiki-testing");
 
-/// The crates with their own lint settings. Each needs `unsafe` in one file (`tests/chaos/src/kernel.rs`), and `forbid`
-/// allows no exceptions.
+/// The crates with their own lint settings. They need `unsafe` in one file (`tests/chaos/src/kernel.rs`), and the workspace's
+/// `forbid(unsafe_code)` allows no exceptions.
 const OWN_LINTS: &[&str] = &["kontiki-chaos"];
 
 /// The parts of a crate's manifest that the rules check.

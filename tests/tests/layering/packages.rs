@@ -1,5 +1,5 @@
 //! Rules for external packages: the licences and bans in `deny.toml`, the registry, and the transitive dependencies of each
-//! crate. They use `cargo metadata`, so CI needs no tool other than cargo.
+//! crate. The checks use `cargo metadata`, so CI needs no tool other than cargo.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -114,7 +114,8 @@ impl Graph {
         serde_json::from_str(json).expect("cargo metadata prints what it documents")
     }
 
-    /// Keeps the packages that `cargo tree` prints. The metadata also lists optional ones that no feature switches on.
+    /// Keeps only the packages that `cargo tree` prints, because `cargo metadata` also lists optional packages that no feature
+    /// switches on.
     pub fn only_compiled(mut self, tree: &str) -> Self {
         let compiled: BTreeSet<_> = tree.lines().filter_map(|line| line.split(" (").next()?.split_once(" v")).collect();
         self.packages.retain(|package| compiled.contains(&(package.name.as_str(), package.version.as_str())));

@@ -26,8 +26,8 @@ const HOMES: &[(&str, &str, usize)] = &[
 /// The benchmark that compares an embedded node with RocksDB, and so calls it directly.
 const COMPARES_WITH_ROCKSDB: &str = "bench/src/size/embedded.rs";
 
-/// The paths that may suppress the lints against direct use of clocks, randomness, threads, files and sockets. They are the
-/// implementations of Kontiki's interfaces to those, and programs outside the library.
+/// The paths that may suppress the lints against direct use of clocks, randomness, threads, files and sockets. These paths hold
+/// Kontiki's own wrappers for those facilities, and programs outside the library.
 const SEAMS: &[&str] = &[
     "bench/",
     "tests/",

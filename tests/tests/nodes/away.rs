@@ -12,7 +12,7 @@ use super::{ASK_EVERY, Load, cuts, metric};
 /// The number of values written to one partition, which is more than its log retains.
 const VALUES: u64 = 160;
 
-/// Log truncation no longer waits for a node that has been unreachable this long: ten seconds, plus the time to detect it.
+/// Log truncation stops waiting for a node that has been unreachable this long: ten seconds, plus the time to detect the outage.
 const SILENT: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,8 +28,8 @@ async fn what_a_node_missed_is_trimmed_and_it_comes_back_by_a_snapshot() {
     let bulk = Bulk::put(&load.client, VALUES).await;
     let until = Instant::now() + DEADLINE;
     for id in [1, 2] {
-        // Wait until at least one value has been trimmed from the log. That is enough, because node 3 lacks all of them. How many
-        // remain depends on when the trimming ran.
+        // Wait until at least one value has been trimmed from the log. That is enough, because node 3 lacks all the values. How
+        // many remain in the log depends on when the trimming ran.
         while metric(cluster.node(id), "kontiki_log_entries_bytes").await >= bulk.bytes() {
             assert!(Instant::now() < until, "node {id} does not trim its log:\n{}", cluster.node(id).log_tail(30));
             sleep(ASK_EVERY).await;

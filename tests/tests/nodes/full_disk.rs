@@ -1,5 +1,5 @@
-//! When a disk fills up while a snapshot is being received, the node reports it and keeps running, and its Raft log keeps
-//! the space that it needs. The snapshot arrives once there is room.
+//! When a disk fills up while a snapshot is being received, the node reports the problem and keeps running, and its Raft log
+//! keeps the space that it needs. The snapshot arrives once there is room.
 
 use kontiki_tests::bulk::Bulk;
 use kontiki_tests::processes::{Cluster, Server};

@@ -1,5 +1,5 @@
-//! One RocksDB flush hangs on a disk that otherwise works. The test puts a named pipe at the path of its table file, and
-//! opening a pipe blocks until there is a reader.
+//! One RocksDB flush hangs on a disk that otherwise works. The test puts a named pipe at the path of the table file that the
+//! flush will write, and opening a pipe blocks until there is a reader.
 #![allow(clippy::disallowed_types, reason = "the test makes the pipes with mkfifo")]
 
 use std::time::Duration;

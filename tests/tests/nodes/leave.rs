@@ -78,7 +78,7 @@ async fn two_nodes_that_are_emptied_at_once_do_not_hinder_each_other() {
     load.went_on("two nodes emptied at once", from_us);
     let is_left = |map: &PartitionMap| is_redundant(map, 3) && holders(map) == [3, 4, 5].into();
     until("three nodes hold everything", &cluster, &load.client, is_left).await;
-    // A third node cannot be decommissioned, because its replicas have nowhere to go.
+    // None of the three remaining nodes can be decommissioned, because its replicas would have nowhere to go.
     program::run_at(&addrs, &["node", "decommission", "3"]).await.expect_failure(2, &["n3 cannot go", "add a node first"]);
     until_tidy(&cluster, &load.client).await;
     load.end().await;

@@ -44,7 +44,7 @@ async fn who_does_not_fit_is_told_why() {
         "{code:?}: {said}"
     );
 
-    // Use a copy of a directory that was made before the node's later restarts.
+    // Copy the node's data directory, and use that copy after the node has restarted on the original.
     let copy = cluster.folder().join("copy");
     assert!(cluster.node(3).stop().await.success());
     copy_all(cluster.node(3).data(), &copy);
@@ -58,8 +58,8 @@ async fn who_does_not_fit_is_told_why() {
     until("and another one", &cluster, &client, |map| starts(map) == Some(3)).await;
     cluster.node(3).kill().await;
     cluster.node(3).set("--data", &copy.to_string_lossy());
-    // The copy's start count is two behind the one that the cluster has recorded. Starting the copy repeatedly must not let it
-    // catch up.
+    // The copy's start count is two behind the one that the cluster has recorded. Starting the copy repeatedly must not let its
+    // count catch up.
     for attempt in 1..=4 {
         cluster.node(3).start();
         cluster.node(3).says_often("the start count is reset", attempt).await;
@@ -84,7 +84,7 @@ async fn an_older_copy_that_is_put_in_the_place_of_a_running_nodes_directory_is_
     std::fs::rename(&copy, &data).expect("put in its place");
     assert_eq!(cluster.node(3).ended().await.code(), Some(5), "a failure of its storage");
     let said = cluster.node(3).log_text();
-    // The node may have checked between the two renames, when there was no directory.
+    // The node may have checked its data directory between the two renames, when the directory did not exist.
     assert!(said.contains("was replaced by an older copy of itself") || said.contains("was deleted or moved"), "{said}");
     load.end_beside(&[last].into()).await;
 }
@@ -101,7 +101,7 @@ async fn a_copy_that_was_taken_while_the_node_ran_is_refused_too() {
     // Pause the node, as a disk snapshot would. Files copied at different times would be refused as damaged.
     cluster.node(3).frozen(|node| copy_all(node.data(), &copy));
     let copied = starts(&client.refresh_map().await.expect("a map"));
-    // All writes of this load are acknowledged after the copy.
+    // All writes of this load are acknowledged after the data directory was copied.
     let load = Load::start(&cluster).await;
     until("the original was counted on", &cluster, &client, |map| starts(map) > copied).await;
     cluster.node(3).kill().await;

@@ -1,6 +1,6 @@
-//! The other nodes reach one node through a relay that tampers with snapshots. It corrupts, reorders, cuts off and
-//! duplicates a large chunk, once each, and forwards everything else unchanged. The node rejects the bad transfers,
-//! receives correct ones, and ends up with all the data.
+//! The other nodes reach one node through a relay that tampers with snapshots. It corrupts, reorders, cuts off and duplicates a
+//! large chunk, once each, and forwards everything else unchanged. The node rejects the bad snapshot transfers, receives correct
+//! ones, and ends up with all the data.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

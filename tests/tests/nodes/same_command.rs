@@ -79,7 +79,7 @@ async fn a_plain_list_in_any_order_creates_joins_and_replaces_lost_disks() {
     let client = start(&mut cluster).await;
     client.put("k", "v").await.expect("put");
     until_member(&mut cluster, &client, 4, 4).await;
-    // A listed server, an unlisted one, and the listed one again, whose id has changed.
+    // Wipe a server that is in the member list, then one that is not, and then the first again, which has a new node id by then.
     for (server, id) in [(2, 5), (4, 6), (2, 7)] {
         restart_empty(cluster.node(server)).await;
         until_member(&mut cluster, &client, server, id).await;

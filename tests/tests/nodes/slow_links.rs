@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
-/// 2 Mbit/s. A value of [`VALUE_BYTES`] takes 4 s, which is twice the attempt timeout and the keepalive timeout.
+/// 2 Mbit/s. Sending a value of [`VALUE_BYTES`] takes 4 s, which is twice the attempt timeout and the keepalive timeout.
 const SLOW_BYTES_PER_SECOND: u64 = 250_000;
 const FAST_BYTES_PER_SECOND: u64 = u64::MAX;
 const VALUE_BYTES: usize = 1_000_000;

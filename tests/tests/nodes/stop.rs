@@ -10,8 +10,8 @@ use super::{Load, cuts, groups, until_spread};
 
 /// The time limit for a stop.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
-/// The limit on the write stall. An election after a timeout takes longer, at least 0.95 s. On an idle machine the stall is
-/// below 100 ms, as `bench nodes` measures.
+/// The limit on the write stall. It is below the 0.95 s or more that an election after a timeout would take. On an idle machine
+/// the stall is below 100 ms, as `bench nodes` measures.
 const STALL_MS_MAX: u128 = 700;
 
 #[tokio::test(flavor = "multi_thread")]

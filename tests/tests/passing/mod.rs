@@ -1,5 +1,5 @@
-//! Tests a real server under transient machine problems. It survives them, resumes by itself, and keeps every acknowledged
-//! write.
+//! Tests a real server under transient machine problems. The server survives them, resumes by itself, and keeps every
+//! acknowledged write.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test: it starts servers and looks at their files")]
 
 mod busy;

@@ -198,7 +198,8 @@ fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
         assert_eq!(mail.push("4", "4").await.map_err(|error| error.kind()), Err(ErrorKind::QuotaExceeded));
 
         let held = Lock::new(&client, "drain").acquire().await?;
-        // Both the result and the error are larger than the job that they replace, so the namespace grows either way.
+        // A job's result and its error are each larger than the job itself, so the namespace grows whether the job succeeds or
+        // fails.
         let work = mail.work(2, async |job| match &job.body[..] {
             b"poison" => Err("e".repeat(2000).into()),
             _ => Ok(WriteBatch::new().append("sent/", vec![0; 1000])),

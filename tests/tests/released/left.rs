@@ -71,7 +71,7 @@ pub(crate) struct Left {
     /// Whether [`check`] ran in the first half of the test data, and again after [`reshape`].
     #[serde(default)]
     pub(crate) is_checked: bool,
-    /// The address that [`membership`] has readmitted, if it ran after [`reshape`].
+    /// The address of the node that [`membership`] has readmitted, if that function ran after [`reshape`].
     #[serde(default)]
     pub(crate) readmitted: Option<String>,
     /// Whether [`super::pinned::logins`] ran before the incremental backup.
@@ -283,7 +283,7 @@ pub(crate) async fn counters(client: &Client, half: &str) -> SessionId {
 }
 
 /// Sends or retries the requests of [`counters`]. After the second request, the first would no longer be rejected if it were
-/// executed again.
+/// applied again.
 async fn count(client: &Client, half: &str, session: SessionId) {
     let (timed, request) = (format!("b/timed/{half}"), |sequence| Some(RequestId { session, sequence, acknowledged_below: 0 }));
     let error = client.write_with(WriteBatch::new().add(timed.clone(), 1), request(1)).await.expect_err("it held text");
@@ -324,7 +324,8 @@ async fn has_reasons(client: &Client) {
     assert_eq!(all[&key::internal(NamespaceId::DEFAULT, b"b")], BoundaryReason::Manual);
 }
 
-/// Runs a replica check on all partitions. Each must have `replicas` replicas, and they must not differ. Needs cluster level 14.
+/// Runs a replica check on all partitions. Each partition must have `replicas` replicas with identical data. Needs cluster level
+/// 14.
 pub(crate) async fn check(client: &Client, replicas: usize) {
     let (mut check, mut records) = (client.check_replicas(), 0);
     while let Some(span) = check.next().await.expect("checked") {
@@ -350,7 +351,7 @@ async fn is_checked(client: &Client) {
 }
 
 /// Raises the replication factors of the cluster and of the remaining namespace above the number of nodes, so that no replica
-/// moves. Then adds a node that never runs, removes it, and readmits it. Returns its address. Needs cluster level 15.
+/// moves. Then adds a node that never runs, removes it, and readmits it. Returns that node's address. Needs cluster level 15.
 pub(crate) async fn membership(client: &Client) -> String {
     client.set_replicas(5).await.expect("set");
     client.set_namespace_replicas("kept", Some(5)).await.expect("set");
@@ -441,7 +442,7 @@ pub(crate) fn folder() -> PathBuf {
 
 /// Packs the entries `names` of a directory into an archive.
 pub(crate) fn pack(archive: &Path, folder: &Path, names: &[&str]) {
-    // Omit RocksDB's info log, which later versions never read. Raft log segments are sparse files.
+    // Omit RocksDB's info log, which later versions never read. Pass `--sparse`, because Raft log segments are sparse files.
     let mut tar = Command::new("tar");
     tar.args([
         "--exclude=LOG",

@@ -202,7 +202,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs the released program: make upgrade"]
 async fn a_cluster_is_created_by_released_and_present_programs_together() {
-    // The first member chooses the cluster's id.
+    // The first member chooses the cluster's id, so test it with both the released and the current program.
     for older in [&[1][..], &[3], &[2, 3]] {
         let mut cluster = Cluster::prepare(3, load::cuts());
         for id in older {

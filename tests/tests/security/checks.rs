@@ -11,7 +11,7 @@ async fn only_an_administrator_checks_replicas() {
     let cluster = Closed::start(3, |node| node).await;
     let observer = cluster.user("observer", &[Right::Read, Right::Write, Right::Observe].map(Right::everywhere)).await;
     let admin = cluster.user("admin", &[Right::Admin.everywhere()]).await;
-    // Try the embedded client of every node, because the one on the leader's node calls the leader without a connection.
+    // Try the embedded client of every node, because the client on the leader's node calls the leader without a connection.
     let embedded = |name: &'static str| cluster.nodes.iter().map(move |node| node.client().acting_as(name));
     for (number, client) in embedded("observer").chain([cluster.client(&observer).await]).enumerate() {
         let error = client.with_timeout(DEADLINE).check_replicas().next().await.unwrap_err();

@@ -80,7 +80,7 @@ async fn callers_have_their_rights_at_every_node() {
     let all = Query::Read(Op::Range(Range { range: KeyRange::all(), ..Range::default() }).into());
     assert!(matches!(beside.pinned(Call::Query(all, Freshness::Linearizable)).await, Err(CallError::Denied(_))));
 
-    // A lease determines how long its keys last, so only a user who may write all of them can use, renew or revoke it.
+    // A lease determines how long its keys last, so only a user who may write all of them can use, renew or revoke the lease.
     let reader = channel_to(cluster.nodes[1].etcd_addr().unwrap(), reader);
     assert_eq!(call(&root, "Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: 600, id: 5 }).await, '.');
     assert_eq!(call(&root, "KV/Put", pb::PutRequest { lease: 5, ..put("b/2") }).await, '.');

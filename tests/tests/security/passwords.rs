@@ -14,7 +14,7 @@ use super::files::{give_files, shell};
 use super::{Closed, channel_to, until};
 use crate::etcd::wire::Etcd;
 
-/// Starts a closed cluster that serves etcd, and returns it with the root's client of that namespace.
+/// Starts an authenticated cluster with etcd front ends, and returns it with the user `root`'s client for the namespace `etcd`.
 async fn start(count: u64) -> (Closed, Client) {
     let cluster = Closed::start(count, |node| node.etcd("127.0.0.1:0")).await;
     let keys = cluster.root.with_timeout(DEADLINE).pin_namespace("etcd").await.unwrap();
@@ -108,7 +108,8 @@ async fn backups_and_replaced_namespaces_keep_the_protection() {
     app.put("app/1", "secret").await;
     run_as_root(&cluster, &["backup", "--to", &at("all")]).await.expect_ok();
 
-    // A user who may only read cannot see password hashes, so a restore of that user's backup must require authentication.
+    // A user who may only read cannot see password hashes, so that user's backup lacks them. A cluster restored from it must
+    // still require authentication.
     let reader = cluster.user("reader", &[Right::Read.on_namespace(keys.namespace_id())]).await;
     let mut backup = program::command(["--endpoints", cluster.nodes[0].addr(), "-n", "etcd", "backup", "--to", &at("one")]);
     backup.env("KONTIKI_TOKEN", reader.expose());
@@ -146,7 +147,7 @@ async fn no_stranger_reads_during_the_import_of_a_protected_etcd() {
     from.ok("Auth.AuthEnable", json!({})).await;
     let import = ["etcd", "import", "--once", "--from", from.addr.as_str(), "--from-user", "root:rootpw"];
 
-    // Without credentials, the import could not write once the keys are protected.
+    // An import without credentials is refused, because it could not write once the imported roles protect the keys.
     let addrs = [cluster.nodes[0].addr().to_owned()];
     program::run_at(&addrs, &import).await.expect_failure(2, &["this caller would be locked out"]);
     assert!(!cluster.root.logins().await.unwrap().is_used(), "a refused import changes nothing");

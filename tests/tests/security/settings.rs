@@ -23,7 +23,8 @@ async fn an_https_address_for_etcd_never_serves_plaintext() {
     embedded.options().etcd = embedded.options().etcd.clone().tls_only();
     assert_eq!(embedded.start().await.err().map(|error| error.kind()), Some(ErrorKind::Config));
 
-    // An unauthenticated cluster accepts both plaintext and TLS on its other ports.
+    // An `https` etcd port must refuse plaintext even in an unauthenticated cluster, whose other ports accept both plaintext and
+    // TLS.
     let secret = shell(&cluster, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt").await.expect_ok();
     cluster.node(1).set_env("KONTIKI_SECRET", secret.trim());
     cluster.node(1).add("--etcd", &format!("https://{etcd}"));

@@ -1,4 +1,4 @@
-//! Watches and leases show only what their caller may read, and only while it has that right.
+//! Watches and leases show only what their caller may read, and only while the caller has that permission.
 
 use std::time::Duration;
 
@@ -74,8 +74,8 @@ async fn the_number_of_a_lease_gives_no_right_on_it() {
     let ann = cluster.client(&cluster.user("ann", &[Right::Write.on_prefix("b/")]).await).await;
     let lease = cluster.root.new_lease("a", Duration::from_secs(600));
     cluster.root.write(WriteBatch::new().put_with(&lease, "a", "").put_with(&lease, "z", "")).await.unwrap();
-    // Try to revoke the lease under false home keys that `ann` may write. `b/a` is in the lease's own partition, and `b/z` is in
-    // the partition of the leased key `z`.
+    // Try to revoke the lease by naming a key that `ann` may write as its home key, which determines the lease's partition and
+    // permissions. `b/a` is in the lease's own partition, and `b/z` is in the partition of the leased key `z`.
     for at in ["b/a", "b/z"] {
         assert!(!ann.end_lease(lease.id(), at).await.unwrap_or(false));
     }

@@ -28,10 +28,10 @@ pub const STALE_MS_MAX: u64 = 2_000;
 
 /// One process of the history. It makes one call at a time.
 pub trait Caller: Send + Sync {
-    /// Its number in the history.
+    /// Returns this caller's process number in the history.
     fn process(&self) -> u64;
 
-    /// The client that makes its calls.
+    /// Returns the client through which this caller makes its calls.
     fn client(&self) -> &Client;
 
     /// Waits until the next call is due. Returns `false` when the workload ends.
@@ -83,7 +83,7 @@ pub trait Caller: Send + Sync {
     }
 }
 
-/// Returns the outcome of a write that got an error. Only a few kinds of error guarantee that it was not applied.
+/// Returns the outcome of a write that got an error. Only a few kinds of error guarantee that the write was not applied.
 pub fn failed_write(error: &Error) -> Outcome {
     let text = format!("{}: {error}", error.kind().name());
     match error.kind() {

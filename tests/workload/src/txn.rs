@@ -44,7 +44,7 @@ async fn lists(caller: &mut impl Caller) -> Result<(), Error> {
         ops.push(ListOp::Read(key.clone(), vec![]));
     }
     on_lists(caller, ops).await?;
-    // Read again at once, because the read may then reach its partition before that partition has learned of the commit.
+    // Read again at once, so that the read may reach a partition that has not yet learned of the commit.
     on_lists(caller, keys.into_iter().max().map(|key| ListOp::Read(key, vec![])).into_iter().collect()).await
 }
 

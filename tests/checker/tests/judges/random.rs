@@ -48,7 +48,8 @@ fn the_checker_agrees_with_trying_every_order() {
         let report = check(&history, Budget::default());
         let verdict = if expected { Verdict::Linearizable } else { Verdict::Violated };
         assert_eq!(report.verdict(), verdict, "seed {seed}: {report}\n{}", timeline::render(&history));
-        // Repeat the check with a padded history, because in longer histories the checker treats all unread values as equal.
+        // Repeat the check with a padded history, because in longer histories the checker treats all values that no call has read
+        // as equal.
         let late = (0..12).map(|number| late(number, &history[0]));
         let longer: Vec<_> = history.iter().cloned().chain(late).collect();
         let report = check(&longer, Budget::default());
@@ -68,7 +69,7 @@ fn long_linearizable_executions_are_accepted() {
     for seed in 0..200 {
         let mut dice = Dice::new(seed);
         let kind = KINDS[(seed % 4) as usize];
-        // Without versions, every order of overlapping writes is possible, so use fewer processes.
+        // Without versions, every order of overlapping writes is possible, so use fewer processes to keep the search small.
         let versions = dice.percent(50);
         let processes = if versions || kind != Kind::Register { 8 } else { 5 };
         let plan = Plan { kind, keys: 1 + dice.below(3), processes, calls: 400, lost: dice.below(20), versions, long: 12 };

@@ -54,7 +54,7 @@ pub(crate) struct Plan {
 /// A generated call whose result is not yet computed.
 struct Made {
     operation: Operation,
-    /// When it takes effect, or `None` for never.
+    /// The time at which the call takes effect, or `None` if it never does.
     at: Option<u64>,
     tie: u64,
 }
@@ -70,7 +70,7 @@ pub(crate) fn execution(plan: Plan, dice: &mut Dice) -> Vec<Operation> {
         free[process as usize] = end + 1 + dice.below(2);
         let fate = dice.below(100);
         let (outcome, at) = if fate < plan.lost {
-            // It may take effect long after the process has given up.
+            // A call whose response is lost may take effect long after its caller has given up.
             let at = dice.percent(60).then(|| start + dice.below(4 * plan.long + 4));
             (Outcome::Unknown { error: String::new() }, at)
         } else if fate < plan.lost + 3 {

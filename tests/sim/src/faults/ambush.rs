@@ -37,9 +37,9 @@ pub enum Victims {
     Leader,
     /// The follower at this index, modulo the number of followers.
     Follower(usize),
-    /// All but the leader.
+    /// All replicas except the leader.
     Followers,
-    /// All.
+    /// All replicas.
     All,
 }
 
@@ -52,7 +52,7 @@ pub enum Harm {
     Cut,
     /// Their replicas of the partition stop applying entries.
     Stall,
-    /// Like `Stall`, and the first victim's replica is also moved to another node.
+    /// Like `Stall`, and the replica on the first of these nodes is also moved to another node.
     Evict,
 }
 
@@ -69,7 +69,7 @@ pub struct Ambush {
     pub after_ms: u64,
     /// The nodes that the fault hits.
     pub victims: Victims,
-    /// What it does.
+    /// What the fault does to those nodes.
     pub harm: Harm,
 }
 

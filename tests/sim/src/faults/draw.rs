@@ -27,8 +27,8 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
             continue;
         }
         if *kind == Kind::Automatic {
-            // Nodes with very little CPU (`millicores`) need no change of settings, because they split and merge with the
-            // defaults.
+            // Nodes with very little CPU (`millicores`) need no change of settings, because the default settings already make
+            // their partitions split and merge.
             faults.extend(plan.millicores().is_none().then(|| Fault {
                 at_ms: 0,
                 for_ms: 0,
@@ -168,7 +168,8 @@ fn merge(dice: &mut Dice) -> Order {
 fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
     let entry = *dice.pick(&[Entry::Split, Entry::Split, Entry::Split, Entry::Seal, Entry::Absorb]);
     let order = match entry {
-        // Split at a register's key, because most checks of a new child partition (see `heirs`) need a register in it.
+        // Split at a register's key, because most checks of the split's new partition (see `heirs`) need that partition to hold a
+        // register.
         Entry::Split if dice.chance(2, 3) => Order::Split(format!("{}/r/{}", dice.pick(&plan.letters()), dice.below(plan.keys))),
         Entry::Split => split(plan, dice),
         Entry::Seal | Entry::Absorb => merge(dice),
@@ -183,8 +184,8 @@ fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
         Harm::Stall if entry == Entry::Split => *dice.pick(&[Victims::Leader, Victims::Leader, follower]),
         _ => *dice.pick(&[Victims::Leader, Victims::Leader, follower, follower, Victims::Followers, Victims::All]),
     };
-    // A stall of the apply loop must start before its victims apply the triggering entry. Other faults start at any time up to
-    // the child partition's first write.
+    // A stall of the apply loop must start before the affected replicas apply the triggering entry. Other faults start at any
+    // time up to the child partition's first write.
     let is_early = matches!(harm, Harm::Stall | Harm::Evict) || dice.chance(1, 4);
     let round_ms = 2 * plan.latency_ms_max + plan.pace.sync_ms_max + 2;
     let after_ms = if is_early { 0 } else { dice.below(4 * round_ms) };

@@ -110,7 +110,7 @@ impl Kind {
         matches!(self, Self::Wipe | Self::OldCopy | Self::Rot | Self::Remove)
     }
 
-    /// Whether it makes disk calls hang.
+    /// Returns whether this kind of fault makes disk calls hang.
     pub(crate) fn hangs(self) -> bool {
         matches!(self, Self::SyncHang | Self::WriteHang | Self::ReadHang)
     }
@@ -135,7 +135,7 @@ impl Kind {
         Self::LIST.iter().find(|(kind, _, _)| *kind == self).map_or("?", |(_, name, _)| name)
     }
 
-    /// The kind of this name.
+    /// Returns the kind of fault with this name.
     pub fn parse(name: &str) -> Option<Self> {
         Self::LIST.iter().find(|(_, known, _)| *known == name).map(|(kind, _, _)| *kind)
     }

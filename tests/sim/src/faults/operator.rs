@@ -1,6 +1,6 @@
 //! The simulated operator. It restarts nodes that report being broken, and wipes nodes that report that they cannot continue with
-//! their data directory. In half of the runs it readmits former members instead of wiping them. It then checks that each machine
-//! rejoins at most once per readmission of its address.
+//! their data directory. In half of the runs it readmits former members instead of wiping them. In those runs it checks that each
+//! readmission lets the machine at that address rejoin at most once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,8 +95,8 @@ impl Operator {
             }
         }
         if (may_not_go_on || is_damaged || has_returned) && cluster.lost.is_removed(id) {
-            // Record the loss again with the current log indexes, because the removed node may have restarted and acknowledged
-            // more entries before the cluster refused it.
+            // Record the loss of the node's disk again with the current log indexes, because the removed node may have restarted
+            // and acknowledged more entries before the cluster refused it.
             let ends = ends(cluster);
             lose(cluster, node, ends);
         }

@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::host::Host;
 use crate::shapes;
 
-/// A group with fewer voters cannot tolerate the loss of any.
+/// The smallest number of voters with which a group tolerates the loss of one.
 const VOTERS_MIN: usize = 3;
 
 /// The nodes that have lost their data or their cluster membership, or soon will.
@@ -79,7 +79,7 @@ pub(super) fn ends(cluster: &Cluster) -> BTreeMap<PartitionId, u64> {
     next
 }
 
-/// Records that a node's disk is lost from now on. It may have held all entries before the indexes in `ends`.
+/// Records that a node's disk is lost from now on. The disk may have held all entries before the indexes in `ends`.
 pub(super) fn lose(cluster: &mut Cluster, node: usize, ends: BTreeMap<PartitionId, u64>) {
     let id = cluster.hosts()[node].who().node;
     cluster.lost.disks.insert(id, ends);
@@ -135,7 +135,7 @@ fn known(cluster: &Cluster, node: usize, by_all: bool, running: &[(usize, Group)
             let is_unknown = || Err(format!("{} does not know it", host.name));
             match held_map(host)? {
                 _ if by_all && host.start() > 0 => return is_unknown(),
-                // An initial member that has not learned of the cluster yet could bootstrap it again.
+                // An initial member that has not learned of the cluster yet could bootstrap a second cluster.
                 None if begins_clusters(host) && !had_map(host)? => return is_unknown(),
                 Some(map) if map.node(who.node).is_none_or(|known| known.store != who.store) => return is_unknown(),
                 _ => continue,

@@ -27,7 +27,8 @@ struct Frame {
     length: usize,
 }
 
-/// Flips a bit of the log and describes its location. Returns `None` if the log has no frame whose damage must be detected.
+/// Flips a bit of the log and returns a description of the bit's location. Returns `None` if the log has no frame whose damage
+/// must be detected.
 pub(super) fn flip(log: &SimulatedDisk, dice: &mut Dice) -> Option<String> {
     let segments: Vec<(String, Vec<u8>)> = segments(log)?;
     let mut places = Vec::new();
@@ -53,7 +54,7 @@ pub(super) fn flip(log: &SimulatedDisk, dice: &mut Dice) -> Option<String> {
     Some(format!("bit {bit} of frame {} in {name}", frame.number))
 }
 
-/// Name and bytes of each segment that recovery reads, oldest first. A power cut can bring back other segments, whose
+/// Returns the name and bytes of each segment that recovery reads, oldest first. A power cut can bring back other segments, whose
 /// removal was not durable yet.
 fn segments(log: &SimulatedDisk) -> Option<Vec<(String, Vec<u8>)>> {
     let mut names: Vec<String> = log.list().ok()?.into_iter().filter(|name| name.ends_with(".segment")).collect();

@@ -51,7 +51,7 @@ struct Platter {
 
 impl Platter {
     fn of(node: &NodeSeen, store: StoreId) -> Result<Self, String> {
-        // Opening a log is expensive. If everything is durable, the node's own view of the log is enough.
+        // Opening a log is expensive. If the disk has no unsynced writes, read the log that the node already has open.
         if let Some(log) = node.log.clone().filter(|_| node.disk.is_durable()) {
             let purged = |group: &GroupStatus| Some((group.partition, group.purged_next.checked_sub(1)?));
             return Ok(Self { log, purged: node.groups.iter().filter_map(purged).collect(), _opened: None });
@@ -113,8 +113,9 @@ impl Invariant for Durable {
 }
 
 impl Durable {
-    /// Requires an entry of the new voters if one of its voters has been removed, and may have deleted its log. `note` misses such a
-    /// move if all the partition's replicas stop before the next check.
+    /// Makes a partition's new voters responsible for the recorded entry once one of the old voters has been removed, because
+    /// that voter may have deleted its log. `note` misses such a replica move if all the partition's replicas stop before the
+    /// next check.
     fn follow_moves(&mut self, seen: &Seen) {
         for (partition, applied) in &mut self.applied {
             let maps = seen.nodes.iter().filter_map(|node| node.map.as_ref()).chain([&self.map]);
@@ -144,7 +145,8 @@ impl Durable {
             self.applied.remove(&partition);
         }
         // Skip joint consensus: it has two sets of voters, and the replica's status does not say which voter belongs to which. A
-        // raised replication factor also adds voters, but in that case a settled descriptor lists exactly these voters.
+        // raised replication factor also adds voters, but in that case a descriptor with no membership change in progress lists
+        // exactly these voters.
         let shapes = seen.shapes().filter(|(of, _)| of.node == node.node).flat_map(|(_, shapes)| shapes);
         let own = shapes.map(|shape| &shape.descriptor).find(|descriptor| descriptor.id == partition);
         let is_settled = own.is_some_and(|own| {

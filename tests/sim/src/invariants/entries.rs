@@ -42,7 +42,7 @@ pub(crate) fn command(bytes: &[u8]) -> Option<Command<&[u8]>> {
 }
 
 /// Returns the entries of `[from, to)` that are in the log. Returns no entries on a disk error, since other invariants detect
-/// faults.
+/// such errors.
 pub(crate) fn read(log: &LogReader, group: PartitionId, from: u64, to: u64) -> Vec<(u64, Mark)> {
     let found = log.read(group, from..to, usize::MAX).unwrap_or_default();
     found.iter().map(|(index, bytes)| (*index, Mark::of(bytes))).collect()

@@ -1,8 +1,8 @@
 //! A reachable voter is removed from a partition only after it has applied the partition's last split. Otherwise the data of the
 //! child partition would be deleted together with the voter's replica of the parent.
 //!
-//! An unresponsive voter may be removed at any time. This invariant therefore checks only replicas that ran without a
-//! fault, with a complete log, a working disk and healthy links, until they left.
+//! An unresponsive voter may be removed at any time. This invariant therefore checks only replicas that ran without a fault, with
+//! a complete log, a working disk and healthy links, until they were removed.
 //!
 //! Source: `docs/design/partitions.md`.
 

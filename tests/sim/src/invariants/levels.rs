@@ -1,8 +1,8 @@
 //! No log has an entry that requires a higher cluster level (feature version) than the cluster has reached, and no node uses a
 //! level that its binary does not support.
 //!
-//! The level is read from the log of the system partition, so it counts as reached once it is proposed, which is before any
-//! node may use it.
+//! The level is read from the log of the system partition, so a level counts as reached as soon as it is proposed, which is
+//! before any node may use that level.
 //!
 //! Source: `kontiki_types::level`.
 

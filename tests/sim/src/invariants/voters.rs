@@ -1,4 +1,5 @@
-//! A partition's descriptor lists every voter. A node deletes a replica that is not listed, and the group would lose that vote.
+//! A partition's descriptor lists every voter. A node deletes a replica that is not listed, so the group would lose the vote of
+//! an unlisted voter.
 //!
 //! A membership takes effect when it is appended, and a descriptor when it is applied. The two are therefore compared only on a
 //! leader that has applied its whole log.

@@ -1,6 +1,6 @@
 //! Tests access control in a cluster that requires authentication. The user of the ordinary workloads may read and write
-//! everything. A guest user is granted permission to read one prefix and then loses it. The guest calls each node, both directly
-//! and through the other nodes. No node may answer:
+//! everything. A guest user is granted permission to read one prefix, and the permission is then revoked. The guest calls each
+//! node, both directly and through the other nodes. No node may answer:
 //!
 //! - a call without credentials, a call for a key outside the prefix, or a write that is conditional on the value of such a key;
 //! - a call from a node that it knows to be removed;

@@ -1,6 +1,6 @@
-//! Reads full and incremental copies of the default namespace the way `kontiki backup` does. It advances the partitions' clocks
-//! to the present and chooses one version. It then scans at that version, or reads the changes since the previous backup, and
-//! resumes after an error. After each backup, the copy must equal a scan at that version.
+//! Reads full and incremental copies of the default namespace the way `kontiki backup` does. Each backup advances the partitions'
+//! clocks to the present and chooses one version. It then scans at that version, or reads the changes since the previous backup,
+//! and resumes after an error. After each backup, the copy must equal a scan at that version.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ const PAGE_BYTES: u32 = 64 * 1024;
 struct Point {
     version: Version,
     /// When the version was requested, or `None` if the partitions' clocks could not be advanced to that time. The version stays
-    /// readable for the retention period from then on.
+    /// readable for one retention period after the request.
     asked_us: Option<u64>,
 }
 

@@ -128,7 +128,7 @@ impl Holder<'_> {
         self.note(|life, now_us| life.touched_us = now_us + CALL_TIMEOUT.as_micros() as u64);
     }
 
-    /// Makes a call that restarts the TTL. `renews` determines from the response whether it did.
+    /// Makes a call that restarts the TTL. `renews` determines from the response whether the TTL was restarted.
     async fn touch<T>(&self, call: impl Future<Output = Result<T, Error>>, renews: fn(&T) -> bool) -> Result<(), Error> {
         let sent_us = clock::now_us();
         self.note_touched();
@@ -227,7 +227,7 @@ impl Holder<'_> {
     async fn by_client(&mut self) -> Result<(), Error> {
         let client = self.caller.client.clone();
         let lease = client.new_lease(self.keys[0].clone(), self.ttl());
-        // The client may renew it at any time from now on.
+        // The client may renew the lease at any time from now on.
         self.note(|life, _| life.touched_us = u64::MAX / 2);
         let sent_us = clock::now_us();
         let held = self.keep(&lease, sent_us).await;

@@ -1,6 +1,6 @@
 //! Tests the keys that a split or merge moves to another partition. As soon as any replica has applied a split or merge, one
-//! client is given the new partition descriptors, as if that replica had rejected its call, and writes a moved key. Clients with
-//! the old partition map then access that key, and may reach replicas that still believe they own it.
+//! client is given the new partition descriptors, as if that replica had rejected its call. That client then writes a moved key.
+//! Clients with the old partition map then access that key, and may reach replicas that still believe they own it.
 //!
 //! - A read with the writer's read token must see the write.
 //! - A linearizable read must see the write.

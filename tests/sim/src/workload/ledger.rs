@@ -1,4 +1,5 @@
-//! The observations of the optional workloads, such as watches, leases, locks and queues, in the forms that their checkers take.
+//! The observations of the optional workloads, such as watches, leases, locks and queues, in the forms that their checkers
+//! accept.
 
 use kontiki_checker::ends::Ends;
 use kontiki_checker::turns::Turns;
@@ -26,7 +27,7 @@ pub struct Ledger {
     pub backups: usize,
     /// The number of retried writes in the `retries` workload that got their original response.
     pub retries_answered: usize,
-    /// The number of such retries that were refused because the partition had evicted the session.
+    /// The number of retried writes in the `retries` workload that were refused because the partition had evicted the session.
     pub retries_expired: usize,
 }
 

@@ -1,5 +1,5 @@
-//! The namespace workload. Each caller creates a namespace with a unique name, uses it, renames, replaces and deletes it,
-//! and starts again. A watch maintains a copy of it throughout.
+//! The namespace workload. Each caller creates a namespace with a unique name, uses it, renames, replaces and deletes it, and
+//! starts again. A watch maintains a copy of the namespace throughout.
 //!
 //! A caller uses the same keys as the registers in the namespace `default`, so a write that lands in the wrong namespace also
 //! shows in the registers' history. Each caller is the only writer of its namespace, so it knows which values each key may have.

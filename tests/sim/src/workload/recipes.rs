@@ -31,7 +31,8 @@ fn ttl(shared: &Shared) -> Duration {
     Duration::from_millis(shared.plan.ttl_ms)
 }
 
-/// Returns a key in the last initial partition. If there are several partitions, that one holds neither the lock nor the queue.
+/// Returns a key in the last initial partition. If there are several partitions, the last one holds neither the lock nor the
+/// queue.
 fn far(shared: &Shared, rest: &str) -> String {
     format!("{}/{rest}", shared.plan.letters().last().unwrap_or(&'a'))
 }

@@ -58,7 +58,7 @@ pub(super) async fn automate(client: &Client, split_load_ms: u64) -> Result<Stri
 }
 
 pub(super) async fn evict(client: &Client, node: NodeId, partition: PartitionId) -> Result<String, Error> {
-    // The split or merge entry is already in the leader's log, so the membership change follows it.
+    // The split or merge entry is already in the leader's log, so the membership change comes after that entry in the log.
     sleep(Duration::from_millis(20)).await;
     let map = client.refresh_map().await?;
     let no = |why: &str| Error::new(ErrorKind::Invalid, why);

@@ -31,8 +31,8 @@ const CAUGHT_UP_WITHIN_US: u64 = 10_000_000;
 /// The interval between comparisons of a copy with a scan.
 const COMPARE_EVERY_US: u64 = 700_000;
 
-/// After a node's clock leaps, watches may report a wrong staleness for this long. It is the longest leap, plus one second until
-/// a client receives its next timestamp.
+/// After a node's clock leaps, watches may report a wrong staleness for this long. The value is the longest leap, plus one second
+/// until a client receives its next timestamp.
 const LEAP_MISLEADS_US: u64 = 7_000_000;
 
 /// Value and version of each key.
@@ -156,8 +156,9 @@ impl Watcher {
 
     fn may_end_with(&self, error: &Error, state: &WatcherState) -> bool {
         match error.kind() {
-            // A watch with an initial snapshot restarts by itself when its history is gone, so it can fail like this only before
-            // its first resume token. A watch without one needs no history until it has a token, so it can fail only afterwards.
+            // A watch with an initial snapshot restarts by itself when its history is gone, so it can return this error only
+            // before its first resume token. A watch without an initial snapshot needs no history until it has a resume token, so
+            // it can return this error only afterwards.
             ErrorKind::Version => {
                 let needed = state.mark.as_ref().map(|mark| mark.clone().into_parts().1.lowest());
                 state.rows_first != needed.is_some() && has_outlived_history(&self.caller.shared, error, needed)
@@ -287,8 +288,8 @@ impl WatcherState {
     }
 }
 
-/// Returns whether the error is a legitimate `VersionTooOld`: the rejected version is not below `needed`, the oldest version that
-/// the watcher needs, and the cluster was allowed to discard it.
+/// Returns whether the error is a legitimate `VersionTooOld`: the cluster was allowed to discard the rejected version, and that
+/// version is not below `needed` (the oldest version that the watcher needs).
 pub(super) fn has_outlived_history(shared: &Shared, error: &Error, needed: Option<Version>) -> bool {
     let cause = std::error::Error::source(error).and_then(|source| source.downcast_ref());
     let Some(CallError::Reject(Reject::VersionTooOld { version, oldest })) = cause else { return false };

@@ -26,12 +26,13 @@ enum Found {
     OnRequest,
 }
 
-/// Returns a cluster in which nothing moves, so that the first node stays the leader.
+/// Returns a cluster with rebalancing disabled, so that the first node stays the leader.
 fn steady() -> Builder {
     Cluster::builder().options(|options| options.balance = false)
 }
 
-/// Changes the record on the replicas at these positions, where 0 is the leader, and expects exactly those to be replaced.
+/// Corrupts a record on the replicas at these positions, where 0 is the leader, and expects exactly those replicas to be
+/// replaced.
 fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found) {
     let period = if found == Found::InBackground { Duration::from_secs(2) } else { Duration::MAX };
     run(builder.machines(move |host| host.set_check_period(period)), move |scene| async move {
@@ -238,7 +239,8 @@ fn a_view_is_released_when_its_check_ends_or_is_abandoned() {
                 views.push(Arc::downgrade(&scene.replica(node).ok_or("no replica")?.check_view(state.begun).await?));
             }
             let kept = || views.iter().filter(|view| view.strong_count() > 0).count();
-            // A background check takes 25 s for one span, so the views must be kept for longer than that.
+            // A background check takes 25 s for one part (span) of a partition, so the engine snapshots must be kept for longer
+            // than that.
             sleep(Duration::from_secs(if is_abandoned { 30 } else { 1 })).await;
             assert_eq!(kept(), 3);
             let since = scene.cluster.now();

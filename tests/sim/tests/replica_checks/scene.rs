@@ -29,7 +29,7 @@ pub(super) fn internal(user: &str) -> Bytes {
     key::internal(NamespaceId::DEFAULT, user.as_bytes())
 }
 
-/// Runs a test once all replicas hold the keys. The partition's first replica leads it at first.
+/// Runs a test once all replicas hold the keys. The partition's first replica is the initial leader.
 pub(super) fn run<R: Future<Output = Outcome> + 'static>(builder: Builder, test: impl FnOnce(Scene) -> R + Send + 'static) {
     builder.run(move |cluster| async move {
         let scene = Scene { client: cluster.client().await?, cluster };
@@ -80,7 +80,7 @@ impl Scene {
         Ok(engine.write(&batch).and_then(|()| engine.flush())?)
     }
 
-    /// Reads [`KEY`] from one node's replica, at the weakest level. Returns `None` if the replica refuses.
+    /// Reads [`KEY`] from one node's replica, at the weakest read level. Returns `None` if the replica refuses.
     pub(super) async fn read_on(&self, node: NodeId) -> Outcome<Option<String>> {
         let route = self.descriptor_on(node).ok_or("the node has no replica")?.route();
         let (level, read) = (ReadLevel::AtLeast(Token::default()), Read::Get { keys: vec![internal(KEY)] });

@@ -12,8 +12,8 @@ use syn::{Attribute, Fields, FnArg, Generics, ImplItem, Item, Signature, TraitIt
 use super::tokens::text;
 use super::tree::{Target, Tree, has_attribute, is_public};
 
-/// The crates that applications use directly. `kontiki_types` is one, because remote callers import from it the types in the
-/// client's signatures.
+/// The crates that applications use directly. They include `kontiki_types`, because the types in the client's signatures are
+/// defined there, and remote callers import them.
 const PUBLIC_CRATES: [&str; 7] =
     ["kontiki", "kontiki_backup", "kontiki_client", "kontiki_console", "kontiki_recipes", "kontiki_testing", "kontiki_types"];
 
@@ -240,8 +240,9 @@ fn collect_facts(tree: &Tree, paths: &BTreeMap<Target, Vec<String>>) -> Vec<Fact
             None => collector.inherent_members(&block.items),
             Some(_) if named.iter().any(is_private) => {}
             Some(implemented) => {
-                // Record a trait implementation for the bare type in the same form as a derived one. It exposes no further types,
-                // because a caller must already have the types that it mentions.
+                // If a trait is implemented for the type itself, without references or type arguments, record that in the same
+                // form as a `derive`. A trait implementation exposes no further types, because a caller must already have the
+                // types in it.
                 let plain = tree.named_by(module, of_type) == [owner] && text(of_type).chars().all(char::is_alphanumeric);
                 let of_type = if plain { String::new() } else { format!(" for {}", text(of_type)) };
                 collector.facts.signatures.push(format!(" impl {}{of_type}", text(implemented)));

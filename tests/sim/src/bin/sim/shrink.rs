@@ -62,7 +62,8 @@ impl Shrinking {
         Plan::draw(self.seed, &self.cuts)
     }
 
-    /// Runs the seed with the plan overrides `cuts`, and adopts them if it still fails in the same way. Returns whether it did.
+    /// Runs the seed with the plan overrides `cuts`, and adopts them if the run still fails in the same way. Returns whether they
+    /// were adopted.
     fn keeps(&mut self, cuts: Cuts) -> bool {
         if self.begun.elapsed() > SHRINK_WITHIN {
             return false;

@@ -125,7 +125,7 @@ fn wait(mut child: Child) -> Result<(bool, String), String> {
     }
 }
 
-/// Extracts the number at the start of a report's line about `what`.
+/// Extracts the number at the start of the line about `what` in a run's report.
 fn figure(output: &str, what: &str) -> u64 {
     let line = output.lines().find(|line| line.contains(what));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)

@@ -14,7 +14,7 @@ use crate::workload::Shared;
 use crate::workload::ledger::text;
 use crate::workload::watchers::{follows_leap, has_outlived_history};
 
-/// How long the consumer waits to catch up. Faults may prevent it from doing so.
+/// How long the consumer waits to catch up. Faults may prevent it from catching up.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(3);
 
 /// The copy, and the watch that feeds it.
@@ -43,8 +43,8 @@ impl Consumer {
             Ok(has_caught_up) => Ok(has_caught_up),
             // The watch may have been running while the namespace was deleted. Its resume token stays valid.
             Err(error) if error.kind() == ErrorKind::NoNamespace || is_transient(&error) => Ok(false),
-            // Only the first page of the initial snapshot can fail because its version is no longer retained. After that page,
-            // the watch restarts by itself in this case.
+            // Only the first page of the initial snapshot can fail because its version is no longer retained. If that happens on
+            // a later page, the watch restarts by itself.
             Err(error) if self.stored.is_none() && has_outlived_history(shared, &error, None) => Ok(false),
             Err(error) => Err(format!("the watch of {id} ends with: {error}")),
         }
