@@ -1,4 +1,4 @@
-//! The process's limit on open files, which includes connections. A process that has reached it can create neither a log
+//! The process's limit on open files, which includes connections. A process that has reached the limit can create neither a log
 //! segment nor a table file.
 
 use std::io;

@@ -58,8 +58,8 @@ const DATA: u8 = 0x10;
 const TIMED: u8 = 0x11;
 const LEASED: u8 = 0x12;
 
-/// The records that sort after a partition's sessions have this value where a session key has the session's partition id. No
-/// partition has this id.
+/// A placeholder for the partition id of a session. It is used in the keys of the metadata records that sort after a partition's
+/// sessions. No partition has this id.
 const NO_SESSION: [u8; 8] = [0xff; 8];
 
 /// Follows every `00` inside a user key.
@@ -364,8 +364,8 @@ fn by_key(kind: u8, range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
 /// A function that returns the engine range holding one kind of record for the keys in a range.
 pub type ByKey = fn(&KeyRange) -> (Vec<u8>, Vec<u8>);
 
-/// Returns one range function for each kind of record that is indexed by key, in sort order. That is only the data, unless
-/// `has_ends` says that the partition has had leases or TTLs.
+/// Returns one range function for each kind of record that is indexed by key, in sort order. The only such kind is data records,
+/// unless `has_ends` says that the partition has had leases or TTLs.
 pub fn kinds_by_key(has_ends: bool) -> &'static [ByKey] {
     if has_ends { &[data, timed, leased] } else { &[data] }
 }
@@ -432,8 +432,8 @@ pub fn data_prefix(encoded: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Returns the position of the first zero byte, testing eight bytes at a time. RocksDB needs it several times for each read. For
-/// keys of the usual length, `memchr` is no faster than a loop over the bytes.
+/// Returns the position of the first zero byte, testing eight bytes at a time. RocksDB causes several calls of this function for
+/// each read. For keys of the usual length, `memchr` is no faster than a loop over the bytes.
 fn first_zero(bytes: &[u8]) -> Option<usize> {
     let (words, rest) = bytes.as_chunks::<8>();
     for (at, word) in words.iter().map(|word| u64::from_le_bytes(*word)).enumerate() {

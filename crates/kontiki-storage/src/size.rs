@@ -25,8 +25,7 @@ const WHOLE_READ_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The range is bisected until each slice holds at most `1 / SLICES` of its bytes on disk. This bounds the error of the middle
 /// key.
 const SLICES: u64 = 48;
-/// The maximum number of bisections. Without a limit, keys that branch off a common prefix one by one would take one
-/// bisection each.
+/// The maximum number of bisections. Without a limit, keys such as `ab`, `aab` and `aaab` would need one bisection each.
 const HALVINGS_MAX: usize = 512;
 /// The maximum number of runs of consecutive records that are sampled.
 const RUNS: u64 = 16;
@@ -196,7 +195,8 @@ impl Survey<'_> {
         let (mut begin, mut bytes) = (0, 0);
         for (at, slice) in slices.iter().enumerate() {
             bytes += slice.table_bytes;
-            // A slice that is filled by the versions of one key is not representative of its neighbours.
+            // A slice that is filled by the versions of one key is not representative of its neighbours, so it is sampled
+            // separately.
             let is_apart = slice.is_one_key || slices.get(at + 1).is_none_or(|next| next.is_one_key);
             if is_apart || bytes > table_bytes / RUNS {
                 stretches.extend(self.in_tables(&slices[begin..=at])?);

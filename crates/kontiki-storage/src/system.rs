@@ -58,7 +58,7 @@ pub fn node_key(node: NodeId) -> Bytes {
     numbered(NODE, node.0)
 }
 
-/// The key of the cluster level.
+/// The key of the cluster level (the cluster's feature version).
 pub fn level_key() -> Bytes {
     key::internal(NamespaceId::SYSTEM, LEVEL)
 }

@@ -95,7 +95,7 @@ fn run(engine: &Arc<dyn Engine>, history: &History, flushed: &[usize]) -> Vec<Se
         apply(&mut machine, history, index);
         sessions.push(machine.sessions().clone());
         if flushed.contains(&index) {
-            // A compaction begins with a flush.
+            // A compaction begins with a flush, so either call makes the writes durable.
             if index % 2 == 0 { engine.compact(b"", b"") } else { engine.flush() }.expect("flushes");
         }
     }
@@ -177,7 +177,7 @@ fn rocks_that_flushes_by_itself_keeps_whole_entries() {
     assert!(survivors.iter().any(|survived| *survived > 0), "background flushes happened: {survivors:?}");
 }
 
-/// An engine fault stops the machine. None of the entries in the failed batch is visible, and the disk is unchanged.
+/// An engine fault stops the state machine. None of the entries in the failed batch is visible, and the disk is unchanged.
 #[test]
 fn a_failed_write_stops_the_machine_and_changes_nothing() {
     let history = history(&[Plan::Open { stamp_ms: 5 }, Plan::Open { stamp_ms: 6 }]);

@@ -89,7 +89,7 @@ fn a_view_keeps_what_it_may_be_asked_for() {
         let export = Machine::export(engine.view(), machine.partition()).expect("exports").expect("is there");
         horizon(&mut machine, 10);
         engine.compact(b"", b"").expect("compacts");
-        // The horizon that the view has pinned keeps versions 4 to 10 of three keys.
+        // The export's engine snapshot has pinned the older GC horizon, so versions 4 to 10 of the three keys are kept.
         let seen = |export: &kontiki_storage::machine::Export| {
             let (mut from, mut rows) = (Bytes::new(), 0);
             while let Some(chunk) = export.chunk(&from, 100).expect("reads") {
@@ -208,7 +208,7 @@ fn a_snapshot_brings_its_own_horizon() {
     }
 }
 
-/// RocksDB's own compactions use only horizons that a crash cannot lose.
+/// RocksDB's background compactions use a GC horizon only once it is durable.
 #[test]
 fn compactions_in_the_background_do_not_run_ahead_of_a_crash() {
     let dir = tempfile::tempdir().expect("a directory");

@@ -112,8 +112,8 @@ impl Run {
 
 const STEPS: u64 = 60;
 
-/// For each disk call of a workload, cuts the power at that call, cuts it again during the recovery, and then continues the
-/// workload.
+/// For each disk call of a workload, cuts the power at that call, cuts the power again during the recovery, and then continues
+/// the workload.
 fn cut_everywhere(seed: u64) -> u64 {
     let mut complete = Run::new(seed);
     complete.whole(STEPS).expect("nothing fails without faults");
@@ -130,7 +130,8 @@ fn cut_everywhere(seed: u64) -> u64 {
         } else {
             run.disk.crash();
         }
-        // Cut the power again during or just after recovery. If the log opened, that state must survive from now on.
+        // Cut the power again during or just after recovery. If the log opened, the state that it recovered must survive from now
+        // on.
         run.disk.cut_power_after(again);
         if let Ok((log, recovered)) = open(&run.disk, &run.options) {
             run.check(&log, &recovered, &format!("{context}, then opened with a cut ahead"));
@@ -191,7 +192,7 @@ fn a_failed_sync_ends_the_log_and_loses_nothing_that_was_synced() {
     }
 }
 
-/// A full disk rejects whole writes. The log is unchanged, and continues once there is room.
+/// On a full disk, a write fails before any of it is written. The log is unchanged, and continues once there is room.
 #[test]
 fn a_full_disk_ends_nothing_that_it_refused_whole() {
     let (mut refused, mut ended) = (0, 0);

@@ -41,7 +41,7 @@ fn scripts() {
     assert!(scripts.len() >= 10, "scripts are missing");
     for script in scripts {
         eprintln!("{}", script.display());
-        // The seed matters for failed syncs only: `crash` here loses everything that was not synced.
+        // The seed matters only for failed syncs, because the script command `crash` loses everything that was not synced.
         let options = LogOptions { segment_bytes: 1040, spare_segments: 1, ..LogOptions::default() };
         let mut runner = Runner { disk: SimulatedDisk::new(1), options, store: StoreId::default(), log: None };
         goldenscript::run(&mut runner, &script).unwrap_or_else(|error| panic!("{}: {error}", script.display()));
@@ -186,7 +186,7 @@ fn group(text: &str) -> Result<PartitionId, Box<dyn Error>> {
     Ok(PartitionId(text.strip_prefix('p').ok_or("a group such as p1")?.parse()?))
 }
 
-/// `v@100` is a hundred times `v`.
+/// Parses a value from a script, where `v@100` means `v` repeated a hundred times.
 fn value(text: &str) -> Result<Bytes, Box<dyn Error>> {
     let repeated = text.split_once('@').map(|(unit, count)| count.parse().map(|count| unit.repeat(count))).transpose()?;
     Ok(Bytes::from(repeated.unwrap_or_else(|| text.to_owned())))

@@ -307,7 +307,8 @@ impl Walk {
 
     fn hand_in(&mut self) {
         let txn = self.draw();
-        // With a stale partition map, the client may pick a session that the deciding partition has inherited or does not know.
+        // With a stale partition map, the client may pick a session that the deciding partition has inherited in a split or
+        // merge, or one that it does not know.
         let known = self.some_map().lookup(txn.anchor()).and_then(|home| self.sessions.get(&home.id).copied());
         let home = self.node.holder(txn.anchor()).partition();
         if known.is_none() {
@@ -414,7 +415,7 @@ impl Walk {
         match self.below(64) {
             0 if pick < 64 => self.node.move_by_snapshots(),
             0 => self.node.reopen(home.id),
-            // The partition evicts all sessions that it has.
+            // Make the partition evict all its sessions.
             1 if pick < 128 => {
                 self.open_session(home.id, self.node.machines[&home.id].reader().clock().ms() + SESSION_AGE_MS_MAX + 1)
             }

@@ -297,7 +297,7 @@ fn with_sources(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(behind) = source {
-        // Many errors include their source in their text.
+        // Many errors already include their source's message, so append it only if it is missing.
         let said = behind.to_string();
         if !text.contains(&said) {
             text = format!("{text}: {said}");

@@ -232,7 +232,7 @@ impl Cluster {
 
 /// Communication between the test and the simulation driver.
 impl Cluster {
-    /// Has the simulation driver run the closure `order` between two steps of simulated time, and returns its result.
+    /// Asks the simulation driver to run the closure `order` between two steps of simulated time, and returns its result.
     async fn order<T: Send + 'static>(&self, order: impl FnOnce(&mut Stage) -> T + Send + 'static) -> T {
         let (done, ended) = oneshot::channel();
         self.shared.orders.lock().push(Box::new(move |stage| {

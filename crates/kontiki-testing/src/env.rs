@@ -209,7 +209,7 @@ impl DataDir for Dir {
         Ok(self.host.engine())
     }
 
-    /// The simulated disks have no subdirectories, so the data is dropped.
+    /// Deletes the data instead of moving it to a folder, because the simulated disks have no subdirectories.
     fn set_aside(&self, _folder: &str, files: &[String]) -> io::Result<()> {
         self.host.drop_data();
         let (root, there) = (&self.host.root, self.host.root.list()?);

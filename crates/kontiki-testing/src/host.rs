@@ -296,7 +296,7 @@ impl Host {
         }
     }
 
-    /// Cleans up. Called after the process's tasks were dropped.
+    /// Releases the directory lock and clears the dead process's state. Called after the process's tasks were dropped.
     pub(crate) fn died(&self) {
         self.locked.store(false, Ordering::Relaxed);
         *self.running.lock() = std::sync::Weak::new();
@@ -369,7 +369,7 @@ impl Host {
         self.locked.store(false, Ordering::Relaxed);
     }
 
-    /// The speed of the healthy disk.
+    /// Returns the disk's latencies when it is healthy.
     pub fn own_pace(&self) -> Pace {
         self.own_pace
     }

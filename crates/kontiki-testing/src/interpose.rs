@@ -33,8 +33,8 @@ thread_local! {
     static TIMED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Simulates this thread's clocks, and derives its entropy from the seed. With `None`, it keeps the system's entropy.
-/// Returns whether the program has replaced the libc functions. If it has not, this call has no effect.
+/// Simulates this thread's clocks, and derives its entropy from the seed. If `seed` is `None`, the thread keeps the system's
+/// entropy. Returns whether the program has replaced the libc functions. If the program has not, this call has no effect.
 pub fn begin(seed: Option<u64>) -> bool {
     SEEDED.set(seed);
     TIMED.set(true);
@@ -108,7 +108,7 @@ macro_rules! deterministic {
             flags: $crate::interpose::libc::c_uint,
         ) -> $crate::interpose::libc::ssize_t {
             if !buffer.is_null() && length > 0 {
-                // SAFETY: the caller gives a buffer of that length.
+                // SAFETY: the caller passes a buffer of `length` bytes.
                 let bytes = unsafe { ::core::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
                 if $crate::interpose::fill(bytes) {
                     return length as $crate::interpose::libc::ssize_t;
@@ -153,7 +153,7 @@ macro_rules! deterministic {
             let mut shown: $crate::interpose::libc::timespec = unsafe { ::core::mem::zeroed() };
             shown.tv_sec = seconds as _;
             shown.tv_nsec = nanoseconds as _;
-            // SAFETY: the caller gives a pointer to a `timespec`.
+            // SAFETY: the caller passes a pointer to a `timespec`.
             unsafe { time.write(shown) };
             0
         }

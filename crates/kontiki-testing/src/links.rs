@@ -5,7 +5,7 @@ use turmoil::Sim;
 /// A set of machines, in which bit `n` stands for the machine with index `n`.
 pub type Set = u64;
 
-/// Whether a set has this machine.
+/// Returns whether a set contains this machine.
 pub fn has(set: Set, machine: usize) -> bool {
     set >> machine & 1 == 1
 }
@@ -49,7 +49,7 @@ struct Link {
     b_to_a_cut: bool,
     held: bool,
     delay_ms_max: u64,
-    /// One in this many messages is lost; 0: none.
+    /// One in this many messages is lost. 0 means no loss.
     loss_one_in: u64,
 }
 

@@ -72,7 +72,7 @@ impl Seen {
         Self { nodes: nodes.collect() }
     }
 
-    /// Each replica that runs, with its node.
+    /// Returns each running replica, with its node.
     pub fn replicas(&self) -> impl Iterator<Item = (&NodeSeen, &GroupStatus)> {
         self.nodes.iter().flat_map(|node| node.groups.iter().map(move |group| (node, group)))
     }

@@ -1,5 +1,5 @@
-//! Records panics on a run's thread. tokio catches panics in tasks, so without this a node with a panicked task would only
-//! look slow.
+//! Records panics on a run's thread. tokio catches panics in tasks, so without this module, a node with a panicked task would
+//! only look slow.
 
 use std::cell::RefCell;
 use std::panic::{self, PanicHookInfo};
@@ -39,7 +39,7 @@ pub fn noted() -> Vec<String> {
 
 /// Records a panic of a run, and returns whether it should be ignored.
 fn is_known(info: &PanicHookInfo<'_>) -> bool {
-    // An exiting thread may have dropped its list already, and a panic in the hook would abort the process.
+    // An exiting thread may have dropped its list already, so use `try_with`. A panic in the hook would abort the process.
     let known = NOTED.try_with(|noted| {
         let mut noted = noted.try_borrow_mut().ok()?;
         let text = info.to_string();

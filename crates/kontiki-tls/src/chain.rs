@@ -99,8 +99,8 @@ impl<'a> Search<'a> {
                      depend on from its file"
                 ));
             }
-            // A certificate in the trusted list is accepted regardless of its signature algorithm. Its issuer only adds
-            // constraints.
+            // A certificate in the trusted list is accepted regardless of its signature algorithm. The certificate is trusted on
+            // its own, and its issuer is needed only for the constraints that the issuer adds.
             match is_signed_by(last, issuer, self.algorithms).or_else(|why| if is_listed { Ok(true) } else { Err(why) }) {
                 Ok(true) if last.claims_self_signature() => {
                     *obstacle =

@@ -71,7 +71,7 @@ fn named(common_name: &str) -> DistinguishedName {
 fn authority(public_key: &[u8]) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = named(&authority_name(public_key));
-    // A machine without a hardware clock boots with the date set to 1970.
+    // The certificate is valid from 1970, because a machine without a hardware clock boots with that date.
     params.not_before = date_time_ymd(1970, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];

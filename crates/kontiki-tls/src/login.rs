@@ -20,7 +20,8 @@ pub fn sign(key: &[u8; 32], user: &str, stamp: u64, issued_ms: u64) -> String {
     format!("{claims}.{}", URL_SAFE_NO_PAD.encode(signature.as_ref()))
 }
 
-/// Returns the user and the time of a genuine token. `stamp_of` returns the stamp of a user's current password.
+/// Returns the user and the issue time of a token, or `None` if the token is not genuine. `stamp_of` returns the stamp of a
+/// user's current password.
 pub fn verify(key: &[u8; 32], token: &str, stamp_of: impl FnOnce(&str) -> Option<u64>) -> Option<(String, u64)> {
     let mut parts = token.split('.');
     let user = String::from_utf8(URL_SAFE_NO_PAD.decode(parts.next()?).ok()?).ok()?;

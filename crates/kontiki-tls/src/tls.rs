@@ -78,7 +78,7 @@ struct Built {
 }
 
 impl Built {
-    /// Checks that this configuration may replace `former`. It must not replace a node certificate that clients accept with one
+    /// Checks that this configuration may replace `former`. A node certificate that clients accept must not be replaced by one
     /// that they would reject.
     fn instead_of(self, former: &Self, now_ms: u64) -> Result<Self, Error> {
         if former.is_named && !self.is_named {
@@ -173,7 +173,8 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock) -> 
     let (key, is_from_file) = (leaf.as_ref().map(Parsed::fingerprint), files.is_some_and(|files| files.identity.is_some()));
     let mut node_names = credentials.node_names.clone();
     if credentials.secret.is_some() && !node_names.is_empty() {
-        // While a cluster migrates from a secret to certificate files, it has nodes of both kinds.
+        // While a cluster migrates from a secret to certificate files, some nodes still present certificates generated from the
+        // secret, so accept their host name too.
         node_names.push(NODE_HOST.to_owned());
     }
     let mut trust = Trust::new(&trusted(credentials, files)?, &node_names, key.filter(|_| credentials.node.is_some()))?;

@@ -31,8 +31,8 @@ struct Content {
 
 impl UserToken {
     /// Generates a token with a new key. `authority` is the public key of the cluster's certificate authority. If it is empty,
-    /// the client also needs the authority's certificate. The expiry is enforced by the cluster. The token contains it only so
-    /// that the client can warn before the token expires.
+    /// the client also needs the authority's certificate. The expiry is enforced by the cluster. The token contains the expiry
+    /// only so that the client can warn before the token expires.
     pub fn generate(authority: &[u8], expires_ms: Option<u64>) -> Result<Self, Error> {
         Ok(Self::from_bytes(line::random()?, authority, expires_ms))
     }
@@ -71,7 +71,7 @@ impl UserToken {
         Ok(self.read()?.authority)
     }
 
-    /// Returns the same credential as a certificate and key in PEM, for tools that take files.
+    /// Returns the same credential as a certificate and key in PEM, for tools that read credentials from files.
     pub fn to_pem(&self) -> Result<Issued, Error> {
         issue::self_signed(&self.read()?.key)
     }

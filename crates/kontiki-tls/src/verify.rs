@@ -26,8 +26,8 @@ use crate::names::{Name, Verdict};
 use crate::path::{Path, Usage, check_verdict, is_for};
 use crate::x509::{Parsed, quoted};
 
-/// How long nodes still accept each other after the earliest expiry on a certification path. The cluster keeps its quorums
-/// while an operator replaces the certificate.
+/// How long nodes still accept each other after the earliest expiry on a certification path. This grace period lets the cluster
+/// keep its quorums while an operator replaces the certificate.
 const GRACE_MS: u64 = 7 * DAY_MS;
 /// The maximum number of a certificate's names that are tried as user names. They are sent with each forwarded call.
 const USER_NAMES_MAX: usize = 8;
@@ -91,7 +91,8 @@ impl Trust {
         let presented = Presented::read(chain).ok()?;
         let path_expires_ms =
             self.paths(&presented).and_then(|paths| first_valid(&paths, |path| path.check(usage).map(|()| path.expires_ms())));
-        // A client need not trust the authority of its own certificate.
+        // A client need not trust the authority of its own certificate, so there may be no valid path. In that case, use the
+        // earliest expiry in the chain as presented.
         path_expires_ms.ok().or_else(|| presented.above.iter().chain([&presented.leaf]).map(|one| one.expires_ms).min())
     }
 
@@ -136,7 +137,8 @@ impl Trust {
             Some(as_node) => as_node.or_else(|why| first_valid(&paths, as_user).map_err(|_| why)),
             None => first_valid(&paths, as_user),
         };
-        // A valid client certificate that names no user still has an expiry, which shows that an authority vouches for it.
+        // A valid client certificate that names no user still gets an expiry in its proof. That expiry shows that an authority
+        // vouches for the certificate.
         let as_client =
             |path: &Path<'_>| path.check_dates(now_ms, 0).and_then(|()| path.check(Usage::Client)).map(|()| path.expires_ms());
         proof.unwrap_or_else(|why| flawed(why, first_valid(&paths, as_client).ok()))
@@ -184,7 +186,7 @@ impl Trust {
         })
     }
 
-    /// Returns whether the certificate has this node's own key and `node_names` is empty. It then identifies a node
+    /// Returns whether the certificate has this node's own key and `node_names` is empty. Such a certificate identifies a node
     /// regardless of its names.
     fn is_own(&self, leaf: &Parsed) -> bool {
         self.node_names.is_empty() && self.own_node == Some(leaf.fingerprint())
@@ -217,7 +219,7 @@ impl Trust {
     ///
     /// The constraints do not restrict a name without a dot, or a type of name that they do not mention, so such a name is
     /// accepted. The exception is a name that would confer all rights, from an authority whose constraints exclude this node's
-    /// hosts. It is rejected, because such an authority was created for something other than this cluster.
+    /// hosts. That name is rejected, because such an authority was created for something other than this cluster.
     fn check_role_name(&self, path: &Path<'_>, text: &str, gives_all_rights: bool) -> Result<(), String> {
         let name = Name::by_appearance(text);
         let is_single_label = matches!(&name, Name::Dns(name) if !name.contains('.'));

@@ -13,9 +13,9 @@
 //!
 //! The checksum covers the segment's id, so stale bytes in a recycled segment never validate.
 //!
-//! `synced` distinguishes corruption from a torn write. Frames written since the last fsync may survive a power failure in
-//! any combination, each complete, torn or missing. So an invalid frame followed by valid ones may be a torn write. But if
-//! a later valid frame says that the invalid one was already durable, its bytes have changed since, which is corruption.
+//! `synced` distinguishes corruption from a torn write. Frames written since the last fsync may survive a power failure in any
+//! combination, each complete, torn or missing. So an invalid frame followed by valid ones may be a torn write. But if a later
+//! valid frame says that the invalid one was already durable, the invalid frame's bytes have changed since, which is corruption.
 
 use super::record::{Cursor, Record};
 
@@ -40,7 +40,7 @@ impl FrameHeader {
         Some(Self { crc: cursor.u32()?, length: cursor.u32()?, sequence: cursor.u64()?, synced: cursor.u64()? })
     }
 
-    /// Bytes of the frame in the segment, with its padding.
+    /// Returns the size of the frame in the segment, in bytes, including its padding.
     pub(crate) fn total_bytes(&self) -> u64 {
         align(FRAME_HEADER_BYTES as u64 + u64::from(self.length))
     }

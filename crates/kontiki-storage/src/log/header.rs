@@ -37,7 +37,7 @@ pub(crate) const FORMAT: u8 = 2;
 /// The size of the fixed part of the header, which precedes the groups.
 const FIXED_BYTES: u32 = 88;
 const MAGIC: &[u8; 7] = b"KTKLOG\n";
-/// The bytes up to and including the length field, which tell how much more to read.
+/// The size of the header's start, up to and including the length field. That field says how much more to read.
 pub(crate) const PREFIX_BYTES: usize = 16;
 /// A longer header is treated as corrupt. A header for 1024 groups with the largest hard states is smaller than this.
 const HEADER_BYTES_MAX: u32 = 64 * 1024 * 1024;

@@ -10,10 +10,10 @@
 //!
 //! - **Order.** Records become durable in the order in which they were written, across all groups. Recovery always finds a
 //!   prefix of the written frames, which includes everything written before the last successful `sync`.
-//! - **A failed fsync poisons the log** permanently, because the kernel may have dropped the dirty pages and will not
-//!   report the error again (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020). So does any other
-//!   failure, with one exception: the disk was full, or file descriptors ran out, before anything was written. The log is
-//!   then unchanged, and the write may be retried.
+//! - **A failed fsync poisons the log** permanently, because the kernel may have dropped the dirty pages and will not report the
+//!   error again (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020). Any other failure poisons it too,
+//!   with one exception: the disk was full, or file descriptors ran out, before anything was written. The log is then unchanged,
+//!   and the write may be retried.
 //! - **A frame never spans segments.** A frame that does not fit goes to the next segment, which is made as large as
 //!   necessary. An oversized segment is deleted, not recycled.
 //! - **Torn writes.** Any number of frames may be written between two syncs (a large `write` produces several). After a
@@ -21,8 +21,8 @@
 //!   drops the rest, even valid frames, because they were never acknowledged. Each frame records the last frame that was
 //!   durable when it was written. If a later frame shows that the invalid one was durable, the log is corrupt and does not
 //!   open. Corruption of the last frame written before a crash cannot be distinguished from a torn write.
-//! - **A segment is recycled** when neither it nor an earlier segment holds a live entry of any group. Its votes, commit
-//!   points and purge points are in the header of every later segment. The decision is made when the log rolls to a new
+//! - **A segment is recycled** when neither it nor an earlier segment holds a live entry of any group. Its votes, commit points
+//!   and purge points are in the header of every later segment. The decision to recycle is made when the log rolls to a new
 //!   segment, and is recorded in that segment's header, so a missing file is never mistaken for a recycled one.
 //!
 //! The byte layouts are described in `header`, `frame` and `record`, and together in `docs/formats/raft-log.md`.

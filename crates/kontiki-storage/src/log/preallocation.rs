@@ -1,6 +1,6 @@
-//! Preallocates spare files that become the next segments. A spare is as long as a segment, and has been written from end
-//! to end once. Writing a frame into it changes neither its length nor its block map, so `fdatasync` needs no file system
-//! journal commit, which would take half of its time.
+//! Preallocates spare files that become the next segments. A spare is as long as a segment, and has been written from end to end
+//! once. Writing a frame into it changes neither its length nor its block map, so `fdatasync` needs no file system journal
+//! commit, which would account for half of the sync's duration.
 //!
 //! ```text
 //!   prepare (any thread, ahead) ─┐                    ┌─► rename to the next segment
@@ -13,9 +13,9 @@
 //! without reading the file, and the newest segment's after copying its frames to a fresh file.
 //!
 //! **Invariant:** a spare that is put to use holds no valid frame of a future segment. While the log runs, a segment receives
-//! frames only after its name is durable, so no future segment can get the id that those frames carry. Recovery, however, writes
-//! the frames before it renames the file, so an interrupted recovery may leave them in a spare. A spare is therefore used only by
-//! the process that created it, and the next process removes it.
+//! frames only after its name is durable, so the segment's id, which those frames' checksums cover, is never given to a future
+//! segment. Recovery, however, writes the frames before it renames the file, so an interrupted recovery may leave valid frames in
+//! a spare. A spare is therefore used only by the process that created it, and the next process removes it.
 
 use std::io;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use parking_lot::Mutex;
 use super::segment::{FileKind, Segment};
 use crate::disk::{Disk, DiskFile};
 
-/// The bytes of zeros written and synced at once. The log's own syncs queue behind earlier writes to the device. A piece of
-/// this size delays them by a few milliseconds, whereas a whole 64 MiB segment on each of three nodes delays them by up to
-/// half a second (measured).
+/// The bytes of zeros written and synced at once. The log's own syncs queue behind earlier writes to the device. A piece of this
+/// size delays those syncs by a few milliseconds, whereas a whole 64 MiB segment on each of three nodes delays them by up to half
+/// a second (measured).
 const PIECE_BYTES: u64 = 1024 * 1024;
 
 /// The preallocated spare files that will become a log's next segments. Cheap to clone, so that another thread can prepare them.
@@ -46,7 +46,8 @@ struct State {
     ready: Vec<u64>,
     next_number: u64,
     preparing: Preparing,
-    /// How many bytes of zeros are due to be written to the next spare file. Each byte written to the log adds two.
+    /// How many bytes of zeros are due to be written to the next spare file. Each byte written to the log adds two bytes to this
+    /// amount.
     due: u64,
 }
 
@@ -228,7 +229,7 @@ impl Preallocation {
         Ok(())
     }
 
-    /// Returns whether there are more spares than should be kept. If so, [`Preallocation::prepare`] removes one.
+    /// Returns whether there are more spare files than should be kept. If so, [`Preallocation::prepare`] removes one.
     pub fn has_surplus(&self) -> bool {
         self.state.lock().ready.len() > self.keep
     }
@@ -240,7 +241,8 @@ impl Preallocation {
 }
 
 impl State {
-    /// Takes a spare file that is ready. The next one is prepared in step with the log's growth from now on.
+    /// Removes a spare file from the ready list and returns its number. The next spare is then prepared gradually, as the log
+    /// grows.
     fn take_ready(&mut self) -> Option<u64> {
         let ready = self.ready.pop()?;
         self.due = 0;

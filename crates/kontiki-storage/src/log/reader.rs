@@ -153,8 +153,8 @@ impl LogReader {
 
     /// Returns the total bytes of the segments that are still needed: the active one, and those from the oldest live entry on.
     ///
-    /// Compare this, not [`Self::size_bytes`], with a limit that purging should restore. Older segments are recycled only when
-    /// the active one is full, which can take days if few writes arrive.
+    /// Use this figure, not [`Self::size_bytes`], to decide whether to purge. A purge lowers this figure at once, whereas the
+    /// unneeded segments are recycled only when the active one is full, which can take days if few writes arrive.
     pub fn needed_bytes(&self) -> u64 {
         let state = self.shared.state.read();
         let oldest = state.index.oldest().map(|(_, segment)| segment).or(state.segments.keys().next_back().copied());

@@ -96,7 +96,7 @@ pub(crate) const ENTRY_HEADER_BYTES: usize = 25;
 const ENTRY_CRC_AT: usize = 21;
 
 impl Record {
-    /// The group that it belongs to.
+    /// Returns the Raft group that the record belongs to.
     pub fn group(&self) -> PartitionId {
         match self {
             Self::Entry { group, .. }
@@ -108,7 +108,7 @@ impl Record {
         }
     }
 
-    /// Bytes of the record in a frame.
+    /// Returns the size of the encoded record, in bytes.
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Entry { head, body, .. } => ENTRY_HEADER_BYTES + head.len() + body.len(),

@@ -14,8 +14,9 @@
 //!   is synced and then renamed. As a result, nothing is ever appended after a torn tail. Data that was read only from the
 //!   page cache is durable before anything depends on it, even if an fsync of the old file had failed. And repeated
 //!   restarts do not accumulate segments.
-//! - The new id may have been used before, by a recovery that lost power before the name was durable. That file is then a
-//!   spare again, or an old segment outside the chain. Both are removed, so the fresh file contains no other frames.
+//! - The new id may have been used before, by a recovery that lost power before the name was durable. That recovery's file is
+//!   then a spare again, or an old segment outside the chain. It is removed in either case, so the fresh file contains no other
+//!   frames.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

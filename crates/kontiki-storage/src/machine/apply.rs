@@ -1,5 +1,6 @@
-//! Applies a slice of log entries as one engine batch. `write`, `txn`, `ends` and `reshape` run the individual steps. This
-//! file handles the order of entries, the remaining commands, writing the batch, and publishing the result to readers.
+//! Applies a slice of log entries as one engine batch. The modules `write`, `txn`, `expiry` and `reshape` apply the individual
+//! steps. This file handles the order of entries, the remaining commands, writing the batch, and publishing the result to
+//! readers.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -78,8 +79,8 @@ pub(super) struct Changed {
     pub(super) replicas: Vec<Effect>,
 }
 
-/// A batch that [`Machine::apply_now`] could not write without blocking. The machine applies nothing else until the batch is
-/// passed to [`Machine::finish`].
+/// A batch that [`Machine::apply_now`] could not write without blocking. The state machine applies nothing else until the batch
+/// is passed to [`Machine::finish`].
 #[must_use]
 #[derive(Debug)]
 pub struct Held(Done);
@@ -93,7 +94,7 @@ impl Held {
     }
 }
 
-/// The result of running entries, before it is written to the engine.
+/// The result of applying entries, before it is written to the engine.
 #[derive(Debug, Default)]
 struct Done {
     batch: Batch,
@@ -136,7 +137,7 @@ impl Machine {
         self.settle(done, written)
     }
 
-    /// Like [`Machine::apply_now`] for several machines of one engine, in a single engine batch. Returns one result per
+    /// Like [`Machine::apply_now`] for several state machines of one engine, in a single engine batch. Returns one result per
     /// machine, in order. A fault in one machine's entries stops only that machine.
     pub fn apply_together(work: &mut [(&mut Self, Vec<Entry<'_>>)]) -> Vec<Result<Result<Applied, Held>, Fault>> {
         Self::apply_all(work, None).into_iter().flatten().collect()
@@ -171,15 +172,15 @@ impl Machine {
         work.iter_mut().zip(done).map(|((machine, _), done)| done.map(|done| machine.settle(done?, written.clone()))).collect()
     }
 
-    /// Runs entries, unless a fault has stopped the machine. If `keys_max` is set, returns `None` until the pre-scan of their
-    /// ranges for tombstones has finished.
+    /// Applies entries in memory, unless a fault has stopped the state machine. If `keys_max` is set, returns `None` until the
+    /// pre-scan of their ranges for tombstones has finished.
     fn run_next(&mut self, entries: &[Entry<'_>], keys_max: Option<usize>) -> Result<Option<Done>, Fault> {
         if let Some(fault) = &self.fault {
             return Err(fault.clone());
         }
         let Some(last) = entries.last() else { return Ok(Some(Done::default())) };
-        // A panic must not affect the other machines of the batch. Recording a fault keeps the half-updated state from
-        // being used.
+        // A panic must not affect the other state machines that share the engine batch. Recording a fault keeps the half-updated
+        // state from being used.
         let done = catch_unwind(AssertUnwindSafe(|| self.survey_and_run(entries, last, keys_max)));
         let panicked =
             |_| Err(Fault::Invariant(format!("{} has panicked before entry {} was applied", self.partition(), last.index)));
@@ -294,8 +295,8 @@ impl Machine {
             self.published.total.write().follow(self.state.clock, self.state.horizon, changed.pinned.written_bytes);
         }
         if changed.pinned.skips_history {
-            // If the event buffer were kept, watchers would silently skip the imported key-value pairs. Resetting it makes them
-            // find that their version is compacted.
+            // If the event buffer were kept, watchers would silently skip the imported key-value pairs. With the buffer reset,
+            // watchers get an error that their version is compacted.
             self.published.replace(&self.state);
         } else {
             self.published.publish(&self.state, &batch);
@@ -374,7 +375,7 @@ fn of_writes(replies: Vec<StepReply>) -> Reply {
 }
 
 impl<'e> ApplyContext<'_, 'e> {
-    /// Estimates the memory that the entries run so far will occupy until their batch is written.
+    /// Estimates the memory that the entries applied so far will occupy until their batch is written.
     fn memory_bytes(&self) -> usize {
         self.batch.size_bytes() + CHANGE_OVERHEAD_BYTES * self.batch.len() + self.changed.pinned.previous_bytes
     }

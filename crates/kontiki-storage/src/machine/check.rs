@@ -10,15 +10,15 @@ use super::apply::ApplyContext;
 use crate::schema::Key;
 
 impl Machine {
-    /// Returns whether the finding of a replica check has stopped this machine.
+    /// Returns whether this state machine has stopped because it failed a replica check (a comparison of the replicas' data).
     pub fn has_failed_check(&self) -> bool {
         self.fault.is_some() && self.state.check.stops(self.replica)
     }
 }
 
 impl ApplyContext<'_, '_> {
-    /// Runs the command of log entry `index`. Returns a fault if the command stops this replica. The entry is then not applied,
-    /// so the replica stops at the same entry after a restart.
+    /// Applies the replica check command of log entry `index`. Returns a fault if the command stops this replica. The entry is
+    /// then not applied, so the replica stops at the same entry after a restart.
     pub(super) fn check_step(&mut self, index: u64, command: &CheckCommand) -> Result<Reply, Fault> {
         let partition = self.state.descriptor.id;
         let refused = |why: String| Ok(Reply::Rejected(Reject::invalid(why)));

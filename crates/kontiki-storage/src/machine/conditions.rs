@@ -105,7 +105,7 @@ impl ApplyContext<'_, '_> {
             match stored.peek() {
                 Some(Err(_)) => return stored.next(),
                 Some(Ok((key, ..))) if key < next => return stored.next(),
-                // The pending record is the newer one.
+                // The key also has a pending write in this batch, which is newer, so skip the stored record.
                 Some(Ok((key, ..))) if key == next => drop(stored.next()),
                 _ => {}
             }

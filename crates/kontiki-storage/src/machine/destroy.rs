@@ -17,8 +17,8 @@ use crate::engine::{Engine, Stage};
 use crate::schema::{self, Key};
 
 impl Machine {
-    /// Removes a partition's replica with its data, sessions and metadata, leaving only the tombstone. The removal is
-    /// durable when this returns. The replica's readers must be retired first, and its machine must no longer be used.
+    /// Removes a partition's replica with its data, sessions and metadata, leaving only the tombstone. The removal is durable
+    /// when this returns. The replica's readers must be retired first, and its state machine must no longer be used.
     ///
     /// Returns the replica's descriptor, or `None` if there was no replica. The disk space is freed by the next compaction
     /// of the descriptor's range, which the caller may request.
@@ -37,8 +37,8 @@ impl Machine {
         Ok(Some(descriptor))
     }
 
-    /// Removes all replicas by [resetting](Engine::reset) a damaged engine. It then holds only tombstones: one for each of
-    /// `replicas`, and the earlier ones that can still be read.
+    /// Removes all replicas by [resetting](Engine::reset) a damaged engine. The engine then holds only tombstones (records of
+    /// removed replicas): one for each of `replicas`, and the earlier tombstones that can still be read.
     pub fn destroy_all(engine: &dyn Engine, replicas: &[(PartitionId, ReplicaId)], damage: &Fault) -> Result<(), Fault> {
         let mut records = BTreeMap::new();
         let mut read_earlier = || {
@@ -53,7 +53,7 @@ impl Machine {
         };
         match read_earlier() {
             Ok(()) | Err(Fault::Corrupt { .. }) => {}
-            // An earlier attempt may have left the engine closed.
+            // An earlier attempt may have left the engine closed, so reopen it before returning the fault.
             Err(fault) => return engine.reopen().and(Err(fault)),
         }
         for (partition, replica) in replicas {

@@ -1,7 +1,7 @@
 //! Reads the records that must be equal on all replicas that have applied the same entries, to compare or to save them.
 //!
-//! These are all records of a snapshot, except the versions that a compaction may have dropped. Of a key's versions at or below
-//! the GC horizon, only the newest counts, and only if it is a put.
+//! These are all the records that a Raft snapshot contains, except the versions that a compaction may have dropped. Of a key's
+//! versions at or below the GC horizon, only the newest counts, and only if it is a put.
 
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -59,8 +59,8 @@ impl Export {
         Ok(digest)
     }
 
-    /// Returns the records of the same page as text with one line each, so that `diff` can compare two replicas. A fault ends
-    /// the text, and is its last line.
+    /// Returns the records that `digest` covers for the same arguments as text, one line each, so that `diff` can compare two
+    /// replicas. If a fault occurs, its message is the last line of the text.
     pub fn page_as_text(&self, from: &[u8], to: &[u8], bytes_max: usize) -> String {
         let header = self.header();
         let mut text = format!("clock {}, horizon {}, {:?}\n", header.clock, header.horizon, header.descriptor);
@@ -80,8 +80,8 @@ impl Export {
     }
 
     /// Returns a key's prefix if `position` lies among the key's obsolete versions, because a newer version is at or below the GC
-    /// horizon. Otherwise returns an empty vector. Such a position arises when a check continues in a later view, in which the
-    /// horizon has advanced.
+    /// horizon. Otherwise returns an empty vector. Such a position arises when a replica check resumes in a later engine
+    /// snapshot, in which the horizon has advanced.
     fn settled_before(&self, position: &[u8]) -> Result<Vec<u8>, Fault> {
         let Some(prefix) = schema::data_prefix(position) else { return Ok(Vec::new()) };
         let at_horizon = [prefix, &(!self.header().horizon.0).to_be_bytes()].concat();
@@ -93,7 +93,7 @@ impl Export {
         Ok(if newer.valid() { prefix.to_vec() } else { Vec::new() })
     }
 
-    /// Visits the records in order, and returns the position at which it has stopped.
+    /// Visits the records in order, and returns the position at which the next page starts.
     fn walk(&self, from: &[u8], to: &[u8], bytes_max: usize, mut visit: impl FnMut(&[u8], &[u8])) -> Result<Bytes, Fault> {
         let mut read_bytes = 0;
         for (start, end) in ranges(self.header()) {
@@ -110,7 +110,8 @@ impl Export {
                 let old = schema::split_data(key).filter(|(_, version)| *version <= self.header().horizon);
                 let is_obsolete = old.is_some_and(|(prefix, _)| prefix == settled);
                 if read_bytes >= bytes_max.max(1) {
-                    // Skip the key's obsolete versions, so that the next page does not end among them on other replicas.
+                    // Start the next page after the key's obsolete versions. Replicas drop those versions at different times, so
+                    // on a replica that still has many, the next page could otherwise reach `bytes_max` and end among them.
                     let position = if is_obsolete { schema::past(&settled) } else { key.to_vec() };
                     return Ok(Bytes::copy_from_slice(end.min(&position)));
                 }
@@ -132,7 +133,7 @@ impl Export {
     }
 }
 
-/// Describes the span between two positions for a person.
+/// Returns a human-readable description of the span between two positions.
 pub fn describe_span(from: &[u8], to: &[u8]) -> String {
     let describe =
         |position: &[u8], empty: &str| match (schema::data_prefix(position).and_then(schema::data_key), Key::decode(position)) {

@@ -40,7 +40,7 @@ impl EventBuffer {
         bytes.reserve_exact(records().map(|(part, .., record)| part.len() + record.len()).sum());
         for (part, version, on_disk, record) in records() {
             let start = bytes.len();
-            // Decoding cannot fail, because this machine has just encoded these records.
+            // Decoding cannot fail, because this state machine has just encoded these records.
             let (Some(()), Ok(kind)) = (schema::put_data_key(&mut bytes, part), mvcc::kind(on_disk, record)) else { continue };
             let key = start..bytes.len();
             bytes.extend_from_slice(mvcc::value(record));

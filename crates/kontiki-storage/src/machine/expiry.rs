@@ -1,7 +1,7 @@
 //! Applies the leader's expiry and renewal steps for leases and keys with a TTL.
 //!
-//! **Invariant:** a step carries no deadlines. Apply checks each deadline against the lease clock again, because a renewal
-//! or a put may have been applied first, and the proposer may no longer have been the leader.
+//! **Invariant:** a step carries no deadlines. The state machine checks each deadline against the lease clock again, because a
+//! renewal or a put may have been applied first, and the proposer may already have lost its leadership.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,7 @@ use crate::mvcc::Flags;
 use crate::schema::Key;
 
 impl ApplyContext<'_, '_> {
-    /// Runs one expiry or renewal step.
+    /// Applies one expiry or renewal step.
     pub(super) fn expiry_step(&mut self, stamp_ms: u64, epoch: Epoch, step: &EndStep) -> Result<StepReply, Stop> {
         self.check_epoch(epoch)?;
         match step {
@@ -63,8 +63,8 @@ impl ApplyContext<'_, '_> {
         }
     }
 
-    /// Drops leases and deadline records. The leader has already deleted their keys. A lease that still has keys remains as a
-    /// remote lease, without a deadline.
+    /// Drops leases and deadline records. The leader has already deleted their keys. If a lease still has keys in this partition,
+    /// it is kept without a deadline, like a lease whose home key is in another partition.
     fn purge(&mut self, range: &KeyRange, leases: &[LeaseId], keys: &[Bytes]) -> StepReply {
         let (range, mut table) = (range.intersect(&self.state.descriptor.range), self.state.ends.lock());
         let mut dropped = (0, 0);
@@ -83,8 +83,8 @@ impl ApplyContext<'_, '_> {
         StepReply::Ended { leases: dropped.0, keys: dropped.1 }
     }
 
-    /// Expires a lease whose deadline has passed, before a transaction locks it. Otherwise a series of overlapping
-    /// transactions would keep it alive without a renewal.
+    /// Expires a lease whose deadline has passed, before a transaction locks it. A locked lease cannot expire, so a series of
+    /// overlapping transactions would otherwise keep the lease alive without a renewal.
     pub(super) fn expire_if_due(&mut self, stamp_ms: u64, lease: LeaseId) -> Result<(), Stop> {
         let table = self.state.ends.lock();
         if !table.is_expired(lease) {
@@ -121,8 +121,8 @@ impl ApplyContext<'_, '_> {
         }
     }
 
-    /// Removes a lease and deletes its keys, unless a transaction has locked the lease or one of the keys. Returns whether
-    /// it did.
+    /// Removes a lease and deletes its keys, unless a transaction has locked the lease or one of the keys. Returns whether the
+    /// lease was removed.
     fn remove_lease(&mut self, lease: LeaseId, version: Version) -> Result<bool, Fault> {
         if self.state.pinned.is_some() {
             return self.revoke(lease).map(|()| true);

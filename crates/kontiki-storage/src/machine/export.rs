@@ -8,8 +8,8 @@
 //!                 ─► ... ─► None                                   cover all ranges of the state
 //! ```
 //!
-//! Everything is read from one view, so the export is consistent however long it takes. No state is kept between chunks, so
-//! an interrupted transfer resumes at the first chunk that the receiver lacks.
+//! Everything is read from one engine snapshot (`View`), so the export is consistent however long it takes. No state is kept
+//! between chunks, so an interrupted snapshot transfer resumes at the first chunk that the receiver lacks.
 
 use std::sync::Arc;
 
@@ -57,7 +57,7 @@ pub(super) fn ranges(header: &Header) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 impl Machine {
-    /// Exports a partition's replica from a view of the engine. Returns `None` if the view has no such replica.
+    /// Exports a partition's replica from an engine snapshot. Returns `None` if the snapshot has no such replica.
     pub fn export(view: Arc<dyn View>, partition: PartitionId) -> Result<Option<Export>, Fault> {
         let loaded = header::load(&|key| view.get(key), partition)?;
         Ok(loaded.map(|(header, _)| Export { view, header: Arc::new(header) }))

@@ -27,7 +27,7 @@ pub struct Header {
     pub has_ends: bool,
 }
 
-/// A function that reads a record, from an engine or from a view.
+/// A function that reads a record, from an engine or from an engine snapshot.
 pub(super) type Get<'a> = &'a dyn Fn(&[u8]) -> Result<Option<Bytes>, Fault>;
 
 /// The stored form of the applied position: index, clock, position (`None` before the first entry), membership and horizon.

@@ -226,7 +226,7 @@ impl Machine {
     }
 }
 
-/// The parts of an old range of records that lie outside of a new one.
+/// Returns the parts of an old range of engine keys that lie outside the new range.
 fn beyond((from, to): (Vec<u8>, Vec<u8>), (new_from, new_to): (Vec<u8>, Vec<u8>)) -> Vec<(Vec<u8>, Vec<u8>)> {
     let before = (from.clone(), to.clone().min(new_from));
     let after = (from.max(new_to), to);

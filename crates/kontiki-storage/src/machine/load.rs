@@ -5,7 +5,8 @@
 //!                  staged apart from the data          each step is atomic and durable
 //! ```
 //!
-//! After a failure before the last step, no row is visible. A raised clock and a deadline without its row are harmless.
+//! After a failure before the last step, no row is visible. The earlier steps may leave behind an advanced clock, or a deadline
+//! without its row, and both are harmless.
 //!
 //! **Invariant:** a load changes the state without changing the applied position. So no other replica of these partitions may
 //! exist, and none may later be built from their logs.
@@ -22,7 +23,8 @@ use crate::engine::{Batch, Change, Engine, Stage};
 use crate::mvcc::{self, Flags};
 use crate::schema::{self, ByKey, Key};
 
-/// The maximum number of rows that share a version. An ordered watch holds all events of a version in memory.
+/// The maximum number of rows that share a version. It is limited because an ordered watch holds all events of a version in
+/// memory.
 const VERSION_ROWS_MAX: usize = 2048;
 /// A new version begins once the rows of the current one have this many bytes.
 const VERSION_BYTES_MAX: usize = 512 * 1024;
@@ -40,7 +42,7 @@ pub struct Load {
     key: Vec<u8>,
     /// The version of the last row.
     version: Version,
-    /// How many more rows and bytes may get that version.
+    /// How many more rows and bytes may be written at `version`.
     room: (usize, usize),
     /// A reused buffer for encoding records.
     buffer: Batch,
@@ -79,7 +81,8 @@ impl Load {
         if states.is_empty() || !starts.eq(ends) {
             return Err(Reject::invalid(format!("some partitions have no replica here; {ADVICE}")).into());
         }
-        // A transaction that holds locks could later commit a row below the version of a loaded one.
+        // Reject the load if a transaction holds locks, because it could later commit a row at a version below that of a loaded
+        // row.
         if let Some(locked) = states.iter().find(|state| !state.locks.is_empty()) {
             return Err(Reject::invalid(format!("a transaction holds keys of {}; {ADVICE}", locked.descriptor.id)).into());
         }
@@ -200,8 +203,8 @@ impl Staged {
     /// Stages the last record of a batch.
     fn put_last(&mut self, namespace: NamespaceId, batch: &Batch) -> Result<(), Fault> {
         if self.namespace != Some(namespace) {
-            // Only adjacent namespaces may share a table file. Otherwise the file could overlap another one, and the two could
-            // not both be placed in the last level.
+            // Only adjacent namespaces may share a table file. Otherwise the file could overlap another file, and the two could
+            // not both be placed in the last level of the LSM tree.
             if self.namespace.and_then(|last| last.0.checked_add(1)) != Some(namespace.0) {
                 self.stage.seal()?;
             }

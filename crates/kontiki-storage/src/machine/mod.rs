@@ -1,5 +1,5 @@
-//! The state machine of one replica. It takes log entries and returns replies and effects. Replicas that apply the same
-//! entries hold the same data and give the same replies.
+//! The state machine of one replica. It applies log entries and returns replies and effects. Replicas that apply the same entries
+//! hold the same data and return the same replies.
 //!
 //! ```text
 //!            entries                      ┌─ records of the keys written
@@ -10,8 +10,8 @@
 //!   reads ◄── MachineReader, on any thread, concurrently with apply
 //! ```
 //!
-//! - `apply` decodes and runs entries (with `write`, `txn`, `plan`, `expiry`, `conditions`, `reshape`, `pinned`). It sees its
-//!   own earlier writes through `overlay`. Running one slice of entries is called *an apply*.
+//! - `apply` decodes and applies entries (with `write`, `txn`, `plan`, `expiry`, `conditions`, `reshape`, `pinned`). It sees its
+//!   own earlier writes through `overlay`. One call that applies a slice of entries is called *an apply*.
 //! - `export` and `import` transfer a whole replica to another node, and `destroy` removes one.
 //! - `load` writes rows into the replicas of a stopped node, without log entries.
 //! - `check` applies the entries of a replica check, and `digest` reads what the replicas then compare.
@@ -155,7 +155,7 @@ impl std::fmt::Debug for Machine {
 }
 
 impl Machine {
-    /// Creates an empty replica and returns its machine. Like every write, this is durable after the next `Engine::flush`,
+    /// Creates an empty replica and returns its state machine. Like every write, this is durable after the next `Engine::flush`,
     /// which the caller must run before the replica votes.
     ///
     /// Returns a fault if this engine already holds a replica of the partition, has removed this replica or a newer one
@@ -269,15 +269,15 @@ impl Machine {
         Self { engine, replica, state, published, fault: None, prefetcher: None, survey: None, batch_bytes_max: usize::MAX }
     }
 
-    /// Sets the prefetcher. After the first cache miss in a slice of entries, it reads all the keys that those entries need in
-    /// parallel. Without a prefetcher, the keys are read one by one.
+    /// Sets the prefetcher. After the first cache miss in a slice of entries, the prefetcher reads in parallel all the keys that
+    /// those entries need. Without a prefetcher, the keys are read one by one.
     pub fn set_prefetcher(&mut self, prefetcher: Prefetcher) {
         self.prefetcher = Some(prefetcher);
     }
 
-    /// Makes an apply stop after the entry that brings its batch to `bytes_max` bytes of memory. A few small entries can delete
-    /// millions of keys. [`Applied::replies`] then has fewer replies than there were entries, and the caller must apply the
-    /// remaining entries next.
+    /// Makes an apply stop after the entry that brings its batch to `bytes_max` bytes of memory. The limit is needed because a
+    /// few small entries can delete millions of keys. After an early stop, [`Applied::replies`] has fewer replies than there were
+    /// entries, and the caller must apply the remaining entries next.
     pub fn limit_batches(&mut self, bytes_max: usize) {
         self.batch_bytes_max = bytes_max;
     }
@@ -329,7 +329,7 @@ impl Machine {
         &self.state.sessions
     }
 
-    /// The fault that stopped this machine.
+    /// Returns the fault that stopped this state machine, if any.
     pub fn fault(&self) -> Option<&Fault> {
         self.fault.as_ref()
     }

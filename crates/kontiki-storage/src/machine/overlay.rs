@@ -1,5 +1,6 @@
 //! The overlay holds the writes of the entries being applied, which are not in the engine yet. Conditions, deletes and range
-//! deletes consult it first. It borrows from the entries where possible, and stays empty if they hold only blind puts.
+//! deletes consult the overlay before the engine. The overlay borrows from the entries where possible, and stays empty if the
+//! entries hold only blind puts.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -28,7 +29,7 @@ pub(super) struct Overlay<'e> {
 }
 
 impl<'e> Overlay<'e> {
-    /// Creates an empty overlay. If nothing will read it, pass `false`, and it will store nothing.
+    /// Creates an empty overlay. If `kept` is `false`, the overlay stores nothing, which suffices if no command will read it.
     pub(super) fn new(kept: bool) -> Self {
         Self { keys: BTreeMap::new(), kept }
     }

@@ -255,7 +255,7 @@ impl ApplyContext<'_, '_> {
                 table.attach(&key, version, (LeaseId(pair.lease.cast_unsigned()), at), &mut self.batch);
             }
         }
-        // Most keys change only once per batch, and a default vector would reserve room for four pairs.
+        // Most keys change only once per batch, so reserve room for one pair. By default, a vector would reserve room for four.
         self.changed.pinned.keys.entry(pair.key.clone()).or_insert_with(|| Vec::with_capacity(1)).push(pair.clone());
     }
 }

@@ -143,7 +143,7 @@ impl ApplyContext<'_, '_> {
         holder.map_or(Ok(()), |txn| Err(Stop::Locked(txn)))
     }
 
-    /// Checks that no transaction has locked a lease or one of its keys, so that it may expire or be revoked.
+    /// Checks that no transaction has locked a lease or one of its keys, so that the lease may expire or be revoked.
     pub(super) fn check_lease_free<'k>(&self, lease: LeaseId, keys: impl Iterator<Item = &'k Bytes>) -> Result<(), Stop> {
         self.state.locks.using(lease).map_or_else(|| self.check_keys_free(keys), |txn| Err(Stop::Locked(txn)))
     }

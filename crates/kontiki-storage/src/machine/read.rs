@@ -27,7 +27,7 @@ use crate::pinned::{Counts, Head, Recent, Total};
 /// The state that readers see. It is updated after each engine batch, and `view` is replaced atomically.
 pub(super) struct Published {
     view: RwLock<View>,
-    /// Each reader holds this lock shared while it reads. A snapshot installation holds it exclusively.
+    /// Each reader holds this lock in shared mode while it reads. A snapshot installation holds it exclusively.
     pub(super) gate: RwLock<Gate>,
     pub(super) cache: Arc<RowCache>,
     /// The buffer of recent writes for watches. It is updated after `view`, so it may be one batch behind. Lock it before `view`.
@@ -41,8 +41,8 @@ pub(super) struct Published {
     counts: Counts,
     /// The total size of a pinned (etcd-compatible) partition.
     pub(super) total: RwLock<Total>,
-    /// For a pinned (etcd-compatible) partition, the version whose keys an import has finished copying. Set only if that happened
-    /// since the replica was opened.
+    /// For a pinned (etcd-compatible) partition, the version whose keys an import has finished copying. Set only if the copy
+    /// finished after the replica was opened.
     pub(super) copied: RwLock<Option<Version>>,
     pub(super) check: RwLock<Arc<CheckState>>,
 }
@@ -305,8 +305,8 @@ impl MachineReader {
         let view = self.published.view();
         view.check_holds(read)?;
         // Reject the read if this replica is still empty and the partition has been through a split or merge. A read token names
-        // the partition that held a key when the key was written, which may have been another one. So the token cannot reveal
-        // that this replica is missing the write.
+        // the partition that held a key when the key was written, and that may have been a different partition. So the token
+        // cannot reveal that this replica is missing the write.
         if !view.has_state && view.descriptor.epoch.bounds > 1 {
             return Err(later("caught up").into());
         }

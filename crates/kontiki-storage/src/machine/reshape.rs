@@ -20,7 +20,7 @@ use crate::schema::{self, Key};
 use crate::sessions::Sessions;
 
 impl ApplyContext<'_, '_> {
-    /// Runs the split or merge command of log entry `index`.
+    /// Applies the split or merge command of log entry `index`.
     pub(super) fn reshape(&mut self, index: u64, command: &Reshape) -> Result<Reply, Stop> {
         match (command, self.state.seal) {
             (Reshape::Unseal { seal }, _) => Ok(self.unseal(*seal)),

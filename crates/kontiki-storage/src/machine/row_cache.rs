@@ -176,7 +176,7 @@ impl RowCache {
 
     /// Starts tracking writes to a page that is about to be read from the engine, so that the page can be cached. The caller must
     /// then call [`RowCache::keep`]. Returns `None` if the page cannot be cached. Only one page is tracked at a time, and a
-    /// reader does not wait for its turn, so it also gets `None` while another page is being tracked.
+    /// reader does not wait for its turn, so the result is also `None` while another page is being tracked.
     pub(super) fn watch(&self, scan: &Scan, at: Version) -> Option<u64> {
         if scan.reverse || scan.keys_only {
             return None;
@@ -214,7 +214,7 @@ impl RowCache {
     }
 
     fn note_use(&self) {
-        // Store only on change, because all readers share these atomics.
+        // Write these atomics only if their values change, because all readers share them and writes cause contention.
         if !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Relaxed);
         }
@@ -226,7 +226,7 @@ impl RowCache {
 
     /// Reports the cache's size to the budget.
     fn note(&self, known: &mut Known) {
-        // Update only on change, because all replicas of the node share the budget's counter.
+        // Update the budget only if the size has changed, because all replicas of the node share the budget's counter.
         if known.bytes != known.bytes_noted {
             self.budget.note(known.bytes_noted, known.bytes);
             known.bytes_noted = known.bytes;
@@ -329,7 +329,7 @@ impl Known {
         }
         // Copy the bounds, because a slice could keep a large buffer alive.
         let [mut start, mut end] = [range.start, range.end].map(|bound| Bytes::copy_from_slice(&bound));
-        // Merge the ranges that overlap or touch it.
+        // Merge the new range with the cached ranges that overlap or touch it.
         while let Some((other, other_end)) = self.last_up_to(&end)
             && (other_end.is_empty() || other_end >= start)
         {

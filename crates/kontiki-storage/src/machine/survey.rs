@@ -131,8 +131,8 @@ impl Survey {
         ops: impl Iterator<Item = &'a Op<B>>,
     ) {
         for condition in conditions {
-            // Skip conditions on a single key. A transaction has one for each key that it has read, and they are not worth
-            // copying.
+            // Skip conditions on a single key. A transaction has one for each key that it has read, and such conditions are not
+            // worth copying into the pre-scan.
             if let Condition::Unchanged { start, end, since } = condition
                 && end.as_ref().strip_suffix(&[0]) != Some(start.as_ref())
             {

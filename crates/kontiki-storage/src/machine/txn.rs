@@ -88,8 +88,8 @@ impl ApplyContext<'_, '_> {
             // If the locks were taken before a split or merge, they cover a different share of the transaction than the one that
             // a coordinator computes from the current ranges.
             let is_same_part = known.vote.version > self.state.sessions.reshaped_at();
-            // Rejections are not stored, because their messages differ between Kontiki versions. The next attempt evaluates the
-            // operations again.
+            // Rejections are not stored, because their messages differ between Kontiki versions. So a vote that included a
+            // rejection cannot be repeated, and the next attempt evaluates the operations again.
             let is_repeatable = is_same_part && !known.terms.has_refusal;
             return if is_repeatable { Ok(StepReply::Voted(known.vote.clone())) } else { Err(Stop::Locked(txn)) };
         }

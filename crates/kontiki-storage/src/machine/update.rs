@@ -42,8 +42,9 @@ impl ApplyContext<'_, '_> {
 
     /// Writes a new version of a key that keeps the expiry of the previous version.
     ///
-    /// A key with a lease stays attached under its old version. If it were attached under the new version, frequent updates could
-    /// keep the key alive after its lease has expired in another partition, or pass the key on to a later lease with the same id.
+    /// If the key has a lease, the attachment keeps the version at which the key was attached. If the attachment got the new
+    /// version, frequent updates could keep the key alive after its lease has expired in another partition, or pass the key on to
+    /// a later lease with the same id.
     pub(super) fn put_keeping(&mut self, key: &Bytes, version: Version, value: &Bytes) -> Result<(), Fault> {
         let (_, flags) = self.newest_with_flags(key)?;
         if let Flags::Ends(Lifetime::Timed { .. }) = flags

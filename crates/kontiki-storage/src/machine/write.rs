@@ -16,7 +16,7 @@
 //!
 //! **Invariant:** a plain put reads nothing. Only conditions, deletes and the operations of `update` read from the engine.
 //!
-//! Size limits are checked where a request enters the cluster, not here. They may be raised one day, and replicas running
+//! Size limits are checked where a request enters the cluster, not here. The limits may be raised one day, and replicas running
 //! different Kontiki versions must accept the same writes. This file checks only what the format itself requires.
 
 use std::borrow::Cow;
@@ -36,7 +36,7 @@ use crate::schema::Key;
 use crate::sessions::{Admission, Outcome, fingerprint};
 
 impl<'e> ApplyContext<'_, 'e> {
-    /// Runs one write.
+    /// Applies one write.
     pub(super) fn write(&mut self, stamp_ms: u64, write: &Write<&'e [u8]>) -> Result<StepReply, Stop> {
         self.check_epoch(write.epoch)?;
         self.check_shape(write.conditions.iter(), write.ops.iter())?;

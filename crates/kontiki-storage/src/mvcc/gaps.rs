@@ -4,7 +4,7 @@
 //! A replica learns its gaps from pre-scans (`Survey`), and from the ranges that applied commands have scanned or emptied. A long
 //! run of deleted keys is stored as a chain of adjacent gaps, each with an upper bound on its tombstones' versions. A condition
 //! that a range is unchanged since some version must find the first key deleted after that version. Thanks to the upper bounds,
-//! it skips the gaps with only older tombstones, and iterates over just one gap of the chain.
+//! that search skips the gaps with only older tombstones, and iterates over just one gap of the chain.
 //!
 //! **Invariant:** every key in a gap is absent at version [`Gap::newest`], and has no newer record in the engine. So no result
 //! depends on which gaps a replica knows, and any of them may be forgotten.
@@ -22,8 +22,8 @@ use crate::{record, schema};
 
 /// The minimum number of tombstones for a gap (a range of deleted keys) to be worth a seek and its bookkeeping.
 const TOMBSTONES_MIN: usize = 16;
-/// A gap with at least this many tombstones is never evicted to save space. Its two bounds take little memory compared with those
-/// tombstones.
+/// A gap with at least this many tombstones is never evicted to save space. The gap's start and end keys take little memory
+/// compared with those tombstones.
 const TOMBSTONES_KEPT: usize = 256;
 /// The number of tombstones at which a gap (a range of deleted keys) stops growing. Iterating over them takes about a
 /// millisecond.
@@ -122,7 +122,8 @@ impl Gaps {
                 known.insert(before.to.clone(), before);
             }
         }
-        // Evict surplus gaps only after the entries are applied, so that they can use every gap that their pre-scan has found.
+        // Evict surplus gaps only after the entries are applied, so that the entries can use every gap that their pre-scan has
+        // found.
         if known.len() > self.trimmed_len.max(GAPS_MAX) {
             trim(known);
         }
@@ -140,8 +141,8 @@ fn holder<'g>(known: &'g mut BTreeMap<Vec<u8>, Gap>, part: &[u8]) -> Option<&'g 
     (gap.from.as_slice() <= part).then_some(gap)
 }
 
-/// Inserts a gap. Where it overlaps other gaps it replaces them, because its upper bound on the versions of the tombstones may be
-/// tighter.
+/// Inserts a gap. Where the new gap overlaps cached gaps, it replaces them, because its upper bound on the versions of the
+/// tombstones may be tighter.
 fn insert(known: &mut BTreeMap<Vec<u8>, Gap>, mut gap: Gap) {
     if gap.from >= gap.to {
         return;

@@ -104,7 +104,7 @@ pub fn history(engine: &dyn Engine, asked: &Between) -> Result<Events, Fault> {
         looked_at += 1;
         let Some((part, newest)) = changed else { continue };
         let key = key_of(&part)?;
-        // Newer records sort before older ones, so iterate backwards.
+        // Newer records sort before older ones, so iterate backwards to get the events in version order.
         versions.seek_for_prev(&at(&part, if filters.newest_only { newest } else { Version(after.0 + 1) }))?;
         while let Some(version) = version_here(&*versions, &part)?.filter(|version| *version <= newest) {
             page.push_record(&key, version, &*versions)?;

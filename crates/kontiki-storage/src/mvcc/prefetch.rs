@@ -1,6 +1,6 @@
 //! Prefetches keys while log entries are applied. An apply reads the keys of conditions and deletes one after the other, and
-//! would wait for the disk for each one. So on its first cache miss, it has other threads read all those keys in parallel. The
-//! threads discard their results. The apply still reads each key itself, and now finds it in the cache.
+//! would wait for the disk for each one. So at the first cache miss, other threads are asked to read all those keys in parallel.
+//! The threads discard their results. The apply still reads each key itself, and now finds it in the cache.
 //!
 //! An apply of plain puts, or one whose keys are cached, does not even collect the keys.
 
@@ -16,8 +16,8 @@ use crate::engine::Engine;
 /// The number of keys that justifies waking one more thread.
 const KEYS_PER_THREAD: usize = 8;
 
-/// A callback that has other threads call [`Prefetch::run`], or does nothing. It is called while entries are applied, so it must
-/// not block.
+/// A callback that asks other threads to call [`Prefetch::run`]. It may also do nothing. It is called while entries are applied,
+/// so it must not block.
 pub type Prefetcher = Arc<dyn Fn(&Arc<Prefetch>) + Send + Sync>;
 
 /// The point reads that a slice of log entries is about to make.

@@ -95,7 +95,8 @@ impl Fill {
 
 /// Returns the first revision at or after `from` that changed a range. May return a lower revision if the range has too many
 /// records to scan. `from` must be above the compacted revision, so that the data records include all such changes. This lets a
-/// watch on a rarely written range catch up in time proportional to the range's size, however many revisions other keys have.
+/// watch on a rarely written range catch up in time proportional to the range's size, however many revisions have changed other
+/// keys.
 fn first_change(pairs: Pairs<'_>, range: &KeyRange, from: Revision, upto: Revision) -> Result<Revision, Fault> {
     let (start, end) = schema::data(&KeyRange::in_namespace(pairs.namespace, &range.start, &range.end));
     let (mut cursor, mut first) = (pairs.engine.cursor(&start, &end)?, upto + 1);
@@ -159,7 +160,8 @@ pub(crate) fn read_history(
         }
         cursor.next()?;
     }
-    // Every revision has a history record, except the one at which an import began.
+    // Every revision has a history record, except the one at which an import began. A missing record is therefore reported as a
+    // compacted revision.
     Ok(if reached < from { Err(Refusal::Compacted) } else { Ok((fill.events, reached)) })
 }
 

@@ -5,8 +5,8 @@
 //!   total = the size that the last count (a scan of all records) found + the bytes written since
 //! ```
 //!
-//! Only a compaction frees records, so the sum is exact until the next one. It is then too high until the records are counted
-//! again. The figure is neither stored nor replicated, and applying never reads it.
+//! Only a compaction frees records, so the sum is exact until the next compaction. The sum is then too high until the records are
+//! counted again. The figure is neither stored nor replicated, and is never read while log entries are applied.
 
 use kontiki_types::{Fault, KeyRange, Version};
 
@@ -21,7 +21,7 @@ const RECORD_EFFORT_BYTES: u64 = 256;
 /// The number of a key's compacted versions that are stepped over before a seek skips the rest.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// A state of the replica, as far as it matters for its size.
+/// The parts of a replica's state, at one moment, that affect its total size.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mark {
     clock: Version,
@@ -71,13 +71,14 @@ impl Total {
         Recount { at: self.now, next, to, bytes: 0 }
     }
 
-    /// Adopts a finished count.
+    /// Stores the result of a finished scan of the records.
     pub(crate) fn finish(&mut self, recount: &Recount) {
         self.counted = Some((recount.bytes, recount.at));
     }
 }
 
-/// A count of a pinned namespace's records that is in progress. It holds no engine snapshot between its steps.
+/// A scan in progress that measures the size of a pinned (etcd-compatible) namespace's records. It holds no engine snapshot
+/// between its steps.
 #[derive(Debug)]
 pub struct Recount {
     at: Mark,

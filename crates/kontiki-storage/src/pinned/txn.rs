@@ -206,12 +206,13 @@ impl Run<'_> {
         };
         let returned = before.filter(|_| put.with_previous).cloned();
         let bytes = before.map_or(0, Pair::size_bytes);
-        // Count the copy of the old pair towards the size limit of the answer, but only beyond the default limits. Within them,
-        // the copies are bounded anyway, and replicas that run older Kontiki versions must reach the same result.
+        // Count the copy of the old pair towards the size limit of the answer, but only if the transaction or the old pair
+        // exceeds the default size limits. Within those limits, the copies are bounded anyway, and replicas that run older
+        // Kontiki versions must reach the same result.
         if (put.with_previous || put.value.is_none()) && (self.is_raised || bytes > MESSAGE_BYTES_MAX) {
             self.keep(bytes)?;
         }
-        // As in a delete, the previous values are skipped once they exceed the event buffer.
+        // As in a delete, the events omit the previous values once their total size exceeds the event buffer's capacity.
         self.deleted_bytes += bytes;
         let is_kept = self.deleted_bytes <= RECENT_BYTES_MAX;
         let previous = previous.map(|old| if is_kept { old } else { Pair::deleted(put.key.clone(), 0) });
@@ -224,8 +225,8 @@ impl Run<'_> {
         let buffer_left = RECENT_BYTES_MAX.saturating_sub(self.deleted_bytes);
         self.each(&delete.range, 0, |pair| {
             bytes += pair.size_bytes();
-            // Skip the previous values once they exceed the event buffer. The events will not fit in it anyway, so watchers will
-            // read those values from the engine.
+            // Omit the previous values once their total size exceeds the event buffer's capacity. The events will not fit in the
+            // buffer anyway, so watchers will read those values from the engine.
             let keeps_value = delete.with_previous || bytes <= buffer_left;
             found.push(if keeps_value { pair.copied() } else { Pair::deleted(Bytes::copy_from_slice(pair.key), 0) });
             !delete.with_previous || bytes <= PINNED_ANSWER_BYTES_MAX

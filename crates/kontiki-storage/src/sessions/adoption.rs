@@ -1,10 +1,10 @@
 //! Adoption: a partition adds to its session table a session that another partition opened, so that a client needs only one
 //! session for all its keys.
 //!
-//! An unknown session may also be one that this partition has evicted. Adopting it again would apply its retries a second
-//! time. So the partition keeps a watermark for each *opener* (a partition that opens sessions): the newest of that
-//! opener's sessions that was evicted here. Only newer sessions are adopted. The versions of one opener come from one
-//! clock, so skew between the partitions' clocks does not matter.
+//! An unknown session may also be one that this partition has evicted. If it were adopted again, its retried writes would be
+//! applied a second time. So the partition keeps a watermark for each *opener* (a partition that opens sessions): the newest of
+//! that opener's sessions that was evicted here. Only newer sessions are adopted. The versions of one opener come from one clock,
+//! so skew between the partitions' clocks does not matter.
 //!
 //! Below cluster level 10, most evictions are not recorded. Tracking therefore starts with a log entry, and assumes that
 //! every session the partition could have known by then may have been evicted.
@@ -81,8 +81,8 @@ impl Sessions {
         self.is_inheritance_dirty = true;
     }
 
-    /// Returns whether an unknown session may be added to the table. Another partition must have opened it, and it must be
-    /// certain that it was never evicted here.
+    /// Returns whether an unknown session may be added to the table. Another partition must have opened it, and this partition
+    /// must be certain that it has never evicted the session.
     pub(crate) fn may_adopt(&self, id: SessionId) -> bool {
         // If this partition opened the session and does not know it, the session was either evicted or never opened. The highest
         // partition id is reserved for other records in the engine.

@@ -1,4 +1,5 @@
-//! The system keys of the namespaces' replication factors and of readmissions. They need cluster level 15.
+//! The system keys that store the namespaces' replication factors, and the former members at whose addresses a node may rejoin.
+//! These keys need cluster level 15.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -351,8 +351,8 @@ impl MachineRunner {
         Ok(out)
     }
 
-    /// Closes and reopens the machine, optionally after a power failure. Without a power failure, the machine must come back with
-    /// exactly the sessions that it had.
+    /// Closes and reopens the state machine, optionally after a power failure. Without a power failure, the machine must come
+    /// back with exactly the sessions that it had.
     fn reopen(&mut self, crash: bool) -> Output {
         let before = self.machine.take().map(|machine| machine.sessions().clone());
         self.parked.clear();

@@ -45,7 +45,7 @@ pub(crate) struct Model {
     sessions: BTreeMap<SessionId, Session>,
 }
 
-/// Returns the partition on which both the model and the real machine run: user keys from `b` to `y`.
+/// Returns the partition on which both the model and the real state machine run: user keys from `b` to `y`.
 pub(crate) fn descriptor() -> Descriptor {
     Descriptor::new(PartitionId(2), KeyRange::in_namespace(NamespaceId::DEFAULT, b"b", b"y"), &[NodeId(1), NodeId(2), NodeId(3)])
 }

@@ -135,8 +135,8 @@ impl Node {
         self.export(partition).content_hash().expect("reads")
     }
 
-    /// Checks a follower that applies each log as late as possible, and so in the largest batches. It must give the same
-    /// replies, create the same children and end in the same state.
+    /// Checks a follower that applies each log as late as possible, and so in the largest batches. The follower must return the
+    /// same replies, create the same children and end in the same state.
     pub(crate) fn check_follower(&self) {
         let (mut follower, mut waiting) = (Self::new(&self.first), BTreeMap::<_, Vec<_>>::new());
         for (partition, logged) in &self.log {

@@ -182,13 +182,13 @@ impl Model {
         prepared.unwrap_or(0)
     }
 
-    /// Expires a lease of this partition if its time has run out. Returns whether it did.
+    /// Expires a lease of this partition if its time has run out. Returns whether the lease expired.
     pub(super) fn expire_lease(&mut self, id: LeaseId, own: &KeyRange, version: Version) -> bool {
         let is_over = self.lease_in(id, own).is_some_and(|lease| lease.left_ms == 0);
         is_over && self.expire_all(&self.keys_of(id, own), version) && self.leases.remove(&id).is_some()
     }
 
-    /// Expires a key if its time has run out, unless it was overwritten. Returns whether it did.
+    /// Expires a key if its time has run out, unless it was overwritten. Returns whether the key expired.
     pub(super) fn expire_key(&mut self, key: &Bytes, own: &KeyRange, version: Version) -> bool {
         let span = KeyRange::of_key(key);
         let Some((put_at, 0)) = self.timed.get(key).copied().filter(|_| own.contains(key) && !self.is_held(&span)) else {

@@ -72,7 +72,8 @@ fn a_transaction_keeps_its_lease_through_a_split_and_a_restart_but_none_takes_on
     let StepReply::VotedInPart(voted) = apply(&mut node, 1000, take(2)) else { panic!("the lease is over") };
     assert_eq!(voted.1, [Some(Reject::lease_ended(internal("x"))), None]);
     assert_eq!(node.holder(&internal("x")).reader().ends().lock().lease_count(), 0);
-    // The stored vote lacks the rejection, so it cannot answer a repeated prepare from a second coordinator.
+    // The stored vote lacks the rejection, so the partition cannot return that vote when a second coordinator repeats the
+    // prepare.
     assert_eq!(apply(&mut node, 1000, take(2)), StepReply::Locked(txn(2)));
     node.check_follower();
 }

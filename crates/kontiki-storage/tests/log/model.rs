@@ -69,7 +69,7 @@ impl Model {
         }
     }
 
-    /// Panics unless the reader gives exactly the entries of the model.
+    /// Panics unless the reader returns exactly the entries of the model.
     pub(crate) fn check_entries(&self, reader: &LogReader, context: &str) {
         for (id, group) in &self.groups {
             let found = reader.read(*id, 0..u64::MAX, usize::MAX).unwrap_or_else(|fault| panic!("{context}: {fault}"));
@@ -90,7 +90,7 @@ impl Model {
     }
 }
 
-/// SplitMix64.
+/// A SplitMix64 random number generator.
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {

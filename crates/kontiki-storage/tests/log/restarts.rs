@@ -18,7 +18,7 @@ enum Kind {
     Entries,
 }
 
-/// More than the number of disk calls that a recovery makes.
+/// An upper bound on the number of disk calls that a recovery makes.
 const CALLS: u64 = 14;
 const KINDS: [Kind; 2] = [Kind::Votes, Kind::Entries];
 
@@ -74,7 +74,7 @@ impl Lives {
         self.run.disk.restart();
     }
 
-    /// Runs a recovery that loses power at disk call `at`. Returns whether it completed first.
+    /// Runs a recovery that loses power at disk call `at`. Returns whether the recovery completed before that call.
     fn start_cut(&mut self, at: u64, cut: Cut, context: &str) -> bool {
         self.run.disk.cut_power_after(at);
         let opened = open(&self.run.disk, &self.run.options);

@@ -1,6 +1,6 @@
 //! Network faults. They accumulate until [`Cluster::heal`].
 //!
-//! The methods take machines as arguments. A node's machine is identified by the node id. The machine on which the test and its
+//! The methods accept machines as arguments. A node's machine is identified by the node id. The machine on which the test and its
 //! clients run is [`Machine::Test`].
 
 use std::time::Duration;

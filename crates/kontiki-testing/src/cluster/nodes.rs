@@ -49,8 +49,8 @@ impl Cluster {
         let _ = self.end(self.nodes(), Death::PowerCut, true, "loses its power").await;
     }
 
-    /// Starts a node's process, killing it first if it is running. Resolves when the node begins to start. Client calls
-    /// wait for the node automatically, and so does [`Cluster::ready`].
+    /// Starts a node's process, killing it first if it is running. Resolves when the node begins to start. Client calls wait for
+    /// the node automatically. To wait explicitly, use [`Cluster::ready`].
     ///
     /// # Errors
     /// There is no such node.
@@ -109,7 +109,7 @@ impl Cluster {
                 if stage.machines.is_alive(index) {
                     stage.machines.kill(index, death, silent);
                 } else {
-                    // The process is dead already; its machine still has its page cache.
+                    // The process is already dead, but its machine still has a page cache that a power cut must affect.
                     stage.machines.hosts()[index].die(death);
                 }
             }
@@ -207,8 +207,8 @@ impl Cluster {
     }
 }
 
-/// Wall clock faults. None of Kontiki's guarantees depend on wall clocks, and these methods let you test the same for your
-/// service.
+/// Wall clock faults. None of Kontiki's guarantees depend on wall clocks, and these methods let you test that your service does
+/// not depend on them either.
 impl Cluster {
     /// Moves a node's wall clock forward by `by_ms`, or back if `by_ms` is negative.
     ///

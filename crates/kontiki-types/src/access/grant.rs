@@ -14,12 +14,12 @@ use crate::{KeyRange, Level, NamespaceId, Reject, key};
 pub enum Right {
     /// Allows gets, scans, reading the changes since a version, and all kinds of write condition.
     Read,
-    /// Put, delete, and conditions on existence and version. This right never reveals a value.
+    /// Allows puts, deletes, and conditions on existence and version. This right never reveals a value.
     Write,
     /// On a namespace or a prefix, allows reading, writing, and granting those two rights. On the whole store, allows
     /// everything, including managing users and nodes.
     Admin,
-    /// Reading the status and metrics of the nodes. It can be granted only on the whole store.
+    /// Allows reading the status and metrics of the nodes. This right can be granted only on the whole store.
     Observe,
 }
 

@@ -115,7 +115,7 @@ impl Permission {
 
     /// Returns the internal keys that the permission covers in a namespace.
     pub(crate) fn range(&self, namespace: NamespaceId) -> KeyRange {
-        // etcd has no empty key, so a range from its lowest key covers the start of the namespace.
+        // etcd has no empty key, so its lowest key is one zero byte. A range from that key covers the start of the namespace.
         let start: &[u8] = if self.key[..] == [0] { &[] } else { &self.key };
         match &self.end[..] {
             [] => KeyRange::in_namespace(namespace, start, &key::successor(&self.key)),
@@ -151,8 +151,8 @@ impl Logins {
         self.head.pinned = pinned;
     }
 
-    /// Returns the part that a caller may see. It never includes the token key, and only an administrator sees accounts and
-    /// roles.
+    /// Returns a copy with only what a caller may see. The copy never includes the token key, and only an administrator sees
+    /// accounts and roles.
     pub fn shown(&self, is_admin: bool) -> Self {
         let (accounts, roles) = if is_admin { (self.accounts.clone(), self.roles.clone()) } else { Default::default() };
         Self { enabled: self.enabled, accounts, roles, head: Head::default() }
@@ -179,7 +179,7 @@ impl Logins {
     }
 
     /// Returns the records to store, by the suffixes of their keys. There is one for each account and role, so that a change
-    /// rewrites little.
+    /// rewrites only the records that it affects.
     pub fn records(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let head = self.is_used().then(|| (Vec::new(), encoding::encode(&(self.enabled, &self.head))));
         let accounts = self.accounts.iter().map(|(name, one)| ([ACCOUNT, name.as_bytes()].concat(), encoding::encode(one)));

@@ -176,7 +176,8 @@ impl Policy {
         &self.logins
     }
 
-    /// Returns whether etcd's authentication requires the rules to be enforced on a call, even if the cluster is not closed.
+    /// Returns whether etcd's authentication requires the rules to be enforced on a call, even if the cluster does not otherwise
+    /// require authentication.
     #[doc(hidden)]
     pub fn protects(&self, need: Need<'_>) -> bool {
         self.protected.covers(need)
@@ -318,7 +319,7 @@ impl Rights {
         }
     }
 
-    /// The error says what the user may not do, and why.
+    /// Checks that this user has the permission that a call requires. The error says what the user may not do, and why.
     fn check(&self, need: Need<'_>) -> Result<(), String> {
         let unless = |allowed: bool, what: &str| if allowed { Ok(()) } else { Err(what.to_owned()) };
         match need {
@@ -380,7 +381,7 @@ impl Rights {
             }
             // This needs read access because a failure reveals a key in the range.
             Condition::Unchanged { .. } => on_range(&self.read, Right::Read, &condition.span()),
-            // This needs read access because a caller could use it to guess a value.
+            // This needs read access because a caller could use the condition to guess a value.
             Condition::ValueIs { key, .. } => on_key(&self.read, Right::Read, key),
         })
     }

@@ -14,7 +14,8 @@ pub(super) struct Protected(Vec<KeyRange>);
 impl Protected {
     pub(super) fn of(logins: &Logins, namespaces: &Namespaces) -> Self {
         let pinned = logins.pinned().iter().copied().filter(|id| !namespaces.is_gone(*id));
-        // An unauthenticated caller that held the election key could stop the scheduled backups of the protected keys.
+        // Also protect the namespace of the backup elections. An unauthenticated caller that held an election key could stop the
+        // scheduled backups of the protected keys.
         let elections = namespaces.named(BACKUP_ELECTIONS).map(|found| found.id);
         Self(pinned.chain(elections).chain([NamespaceId::SYSTEM]).filter(|_| logins.enabled).map(KeyRange::namespace).collect())
     }
@@ -23,8 +24,8 @@ impl Protected {
         self.0.iter().any(|own| own.contains(key))
     }
 
-    /// Returns whether `range` overlaps the protected keys. Unlike with `KeyRange::overlaps`, an empty range among them counts
-    /// too.
+    /// Returns whether `range` overlaps the protected keys. Unlike `KeyRange::overlaps`, this also returns `true` for an empty
+    /// range that starts at a protected key.
     fn touches(&self, range: &KeyRange) -> bool {
         self.0.iter().any(|own| own.contains(&range.start) || range.contains(&own.start))
     }
@@ -48,8 +49,8 @@ impl Protected {
                     || write.conditions.iter().any(|condition| self.touches(&condition.span()))
             }
             Need::WriteRange(range) => self.touches(range),
-            // A pinned namespace has its own partition, so checking the start suffices. A partition that merely contains a
-            // namespace that is reserved for pinning stays unprotected.
+            // A pinned namespace has its own partition, so checking the start of the range suffices. A partition that merely
+            // contains a namespace that is reserved for pinning stays unprotected.
             Need::Within(range) | Need::WriteWithin(range) => self.has(&range.start),
         }
     }

@@ -78,7 +78,7 @@ pub struct Refusal {
 /// A host that has called without a token or certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyless {
-    /// Its address.
+    /// The host's address.
     pub host: String,
     /// The number of connections without a token or certificate that this host has open now.
     pub connections: u64,

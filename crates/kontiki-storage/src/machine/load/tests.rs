@@ -1,4 +1,4 @@
-//! Compares a load with writes through the log, and interrupts it.
+//! Tests that a bulk load has the same result as writes through the Raft log, and tests interrupted loads.
 
 use kontiki_types::lease::Life;
 use kontiki_types::partition::initial_partitions;

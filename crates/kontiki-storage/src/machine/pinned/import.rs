@@ -16,7 +16,7 @@ use crate::pinned::version_of;
 const ENDED_TTL_MS: u64 = 1;
 
 impl ApplyContext<'_, '_> {
-    /// Runs one step of an import. A rejected step changes nothing.
+    /// Applies one step of an import. A rejected step changes nothing.
     pub(super) fn import(&mut self, step: &Import) -> Result<Result<(), Refusal>, Fault> {
         match step {
             Import::Begin { source, revision } => return Ok(self.begin(*source, *revision)),

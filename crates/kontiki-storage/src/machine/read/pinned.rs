@@ -84,7 +84,8 @@ impl MachineReader {
                     (Ok(Body::Status(status)), Revision::MAX)
                 }
             };
-            // Retry if the compacted revision has passed the oldest revision read, because records may have been missing.
+            // Retry if a concurrent compaction has passed the oldest revision that the query read, because the compaction may
+            // have dropped records that the query needed.
             let now = revision_of(self.horizon());
             if now == compacted || now <= oldest {
                 return Ok(Answer { revision, compacted, term: 0, body });
@@ -92,7 +93,7 @@ impl MachineReader {
         }
     }
 
-    /// Returns whether [`MachineReader::query`] can answer this from memory, without the engine.
+    /// Returns whether [`MachineReader::query`] can answer this history request from memory, without the engine.
     pub fn has_recent(&self, asked: &History) -> bool {
         let first = History { upto: asked.from, range: KeyRange::new("a", "a"), ..asked.clone() };
         asked.is_live && (asked.from > revision_of(self.clock()) || self.recent(&first).is_some())
@@ -109,8 +110,8 @@ impl MachineReader {
         self.published.total.read().is_stale()
     }
 
-    /// Does one step of a count of the total size, or its first step if `begun` is `None`. Returns what the next step needs, or
-    /// `None` when the count is finished. Blocks.
+    /// Runs one step of the scan that measures the namespace's total size. Pass `None` as `begun` to start a scan. Returns the
+    /// value to pass to the next call, or `None` when the scan is finished. Blocks.
     pub fn recount(&self, begun: Option<Recount>) -> Result<Option<Recount>, CallError> {
         let descriptor = self.descriptor();
         let mut recount = begun.unwrap_or_else(|| self.published.total.read().begin(&descriptor.range));

@@ -57,7 +57,7 @@ impl MachineReader {
         true
     }
 
-    /// Returns one page of events, or `None` if that would need the engine.
+    /// Returns one page of events from memory, or `None` if they would have to be read from the engine.
     pub fn events_in_memory(&self, asked: &Between) -> Result<Option<Events>, CallError> {
         self.published.view.read().check_holds(&read_of(&asked.range))?;
         let rows = if asked.filters.with_previous { None } else { self.buffered_rows(asked) };
@@ -154,8 +154,8 @@ impl MachineReader {
         Ok(Ends::timed_keys(gate.as_ref(), range)?)
     }
 
-    /// Runs a read of a range. Checks before and after that this replica serves the range and still has its history from
-    /// `since` on.
+    /// Runs a read of a range. Both before and after the read, checks that this replica serves the range and still has the
+    /// range's history from version `since` on.
     fn read_kept<T>(
         &self,
         range: &KeyRange,

@@ -53,7 +53,7 @@ fn read(machine: &Machine, scan: &Scan) -> (Vec<Row>, Option<Bytes>) {
     }
 }
 
-/// Returns a scan's rows twice: as the machine answers it, and as read directly from the engine.
+/// Returns a scan's rows twice: as the state machine returns them, and as read directly from the engine.
 fn both(machine: &Machine, engine: &dyn Engine, scan: &Scan) -> (Vec<Row>, Vec<Row>) {
     let stored = |scan: &Scan| {
         let Page { rows, resume, .. } = mvcc::page(engine, scan, Version::MAX).expect("reads");

@@ -45,7 +45,7 @@ impl MachineRunner {
         self.push(Queued::Command(Command::Reshape(Box::new(reshape))))
     }
 
-    /// Switches to another partition. The current machine keeps running, as an absorbed replica does until its node stops
+    /// Switches to another partition. The current state machine keeps running, as an absorbed replica does until its node stops
     /// it.
     pub(super) fn turn_to(&mut self, partition: PartitionId) -> Output {
         self.parked.extend(self.machine.take().map(|machine| (self.partition, (machine, self.next_index))));
