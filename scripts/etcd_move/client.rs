@@ -1,4 +1,4 @@
-//! The Rust client of `scripts/etcd_move_drill.py`, which describes a round.
+//! The Rust client of `scripts/etcd_move_drill.py`. That script describes the calls that a client makes in each round.
 
 use std::{env, error::Error, fs, io, time::Duration};
 
@@ -31,7 +31,8 @@ async fn round(client: &mut Client, value: &str) -> Result<String> {
 async fn main() -> Result<()> {
     let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(fs::read("ca.crt")?));
     let options = ConnectOptions::new().with_tls(tls).with_user("rust", env::var("PASSWORD")?).with_auto_token_refresh(true);
-    // With several endpoints, the library keeps sending calls to a dead one. So this program takes the next after each failure.
+    // Given several endpoints, the client library keeps sending calls to a dead one. This program therefore connects to one
+    // endpoint at a time, and switches to the next after each failure.
     let urls: Vec<String> = env::args().skip(1).collect();
     for url in urls.iter().cycle() {
         let mut client = match Client::connect([url], Some(options.clone())).await {

@@ -1,4 +1,4 @@
-//! Node addresses. Users of other stores write addresses as URLs, so every option that takes `host:port` also takes a URL.
+//! Node addresses. Users of other stores write addresses as URLs, so every option that accepts `host:port` also accepts a URL.
 
 use std::net::IpAddr;
 

@@ -15,15 +15,15 @@ pub const ROUND_PPM: u32 = 1_000_000;
 /// The log entries of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckCommand {
-    /// Makes each replica keep a view (an engine snapshot) of its state as of this entry. The reply is `Reply::CheckBegun`.
-    /// Rejected while a replica that an earlier check found to differ is still waiting to be removed.
+    /// Makes each replica keep an engine snapshot of its state as of this entry. The reply is `Reply::CheckBegun`. Rejected while
+    /// a replica that an earlier check found to differ is still waiting to be removed.
     Begin,
-    /// Stores the result, and releases the views. The replicas listed in `Finding::replaced` stop. Rejected if another check has
-    /// begun, or if the descriptor has changed.
+    /// Stores the result, and releases the engine snapshots that `Begin` took. The replicas listed in `Finding::replaced` stop.
+    /// Rejected if another check has begun, or if the descriptor has changed.
     End {
         /// The epoch of the descriptor whose replicas were compared.
         epoch: Epoch,
-        /// The new state.
+        /// The check's progress and result, to be stored.
         state: CheckState,
     },
 }
@@ -42,18 +42,18 @@ pub struct CheckState {
     pub started_ms: u64,
     /// When the last complete round started, or 0 if there was none.
     pub completed_ms: u64,
-    /// The newest finding, and the position at which its span begins. The finding is kept until its stopped replicas have been
-    /// replaced and a later check finds no problem at that position.
+    /// The newest finding (a difference or damage that a check found), and the position at which its span begins. The finding is
+    /// kept until the replicas that it stopped have been replaced and a later check finds no problem at that position.
     pub finding: Option<(Finding, Bytes)>,
 }
 
 impl CheckState {
-    /// Returns whether the finding has stopped this replica.
+    /// Returns whether a check has stopped this replica so that it can be replaced.
     pub fn stops(&self, replica: ReplicaId) -> bool {
         self.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|replaced| replaced.id == replica))
     }
 
-    /// Returns the stopped replicas whose removal has not begun yet.
+    /// Returns the replicas that a check has stopped, and whose removal has not begun yet.
     pub fn to_remove(&self, descriptor: &Descriptor) -> Vec<ReplicaId> {
         let voters = descriptor.replicas.iter().filter(|replica| replica.role == Role::Voter);
         voters.map(|replica| replica.id).filter(|id| self.stops(*id)).collect()
@@ -66,9 +66,9 @@ impl CheckState {
 pub struct Finding {
     /// When it was found, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// What was found, in words. It contains no keys and no values.
+    /// A description of the problem. It contains no keys and no values.
     pub detail: String,
-    /// The span in which it was found, in words. It may contain keys.
+    /// A description of the span in which the problem was found. It may contain keys.
     pub span: String,
     /// The replicas that were stopped in order to be replaced. Empty if no majority agrees, in which case nothing was changed.
     pub replaced: Vec<Replica>,
@@ -80,11 +80,11 @@ pub struct Finding {
 pub struct CheckedSpan {
     /// The partition.
     pub partition: PartitionId,
-    /// The number of replicas that were compared. A single replica is only read, which verifies its checksums.
+    /// The number of replicas that were compared. If there is only one, its data is just read, which verifies its checksums.
     pub replicas: u32,
-    /// The number of equal records, including old versions and metadata.
+    /// The number of records that were equal on all replicas, including old versions and metadata.
     pub records: u64,
-    /// The uncompressed size of those records, in bytes.
+    /// The uncompressed size of the records counted in `records`, in bytes.
     pub bytes: u64,
     /// What is wrong at the end of the span, if anything.
     pub finding: Option<Finding>,
@@ -100,7 +100,7 @@ impl CheckedSpan {
     }
 }
 
-/// A request for the checksum of one page of a replica's view.
+/// A request for the checksum of one page of the engine snapshot that a replica keeps for a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PageRequest {
@@ -108,11 +108,11 @@ pub struct PageRequest {
     pub partition: PartitionId,
     /// The replica that must answer.
     pub replica: ReplicaId,
-    /// The log index of the [`CheckCommand::Begin`] at which the view was taken.
+    /// The log index of the [`CheckCommand::Begin`] at which the engine snapshot was taken.
     pub begun: u64,
     /// The position at which the page begins.
     pub from: Bytes,
-    /// The position at which it ends.
+    /// The position at which the page ends.
     pub to: Bytes,
     /// The page ends early once this many bytes have been read.
     pub bytes_max: u32,
@@ -121,7 +121,7 @@ pub struct PageRequest {
 }
 
 impl PageRequest {
-    /// Creates a request that saves nothing.
+    /// Creates a request that does not save the page's records in a file.
     pub fn new(partition: PartitionId, replica: ReplicaId, begun: u64, (from, to): (Bytes, Bytes), bytes_max: u32) -> Self {
         Self { partition, replica, begun, from, to, bytes_max, saves: false }
     }
@@ -133,11 +133,11 @@ impl PageRequest {
 pub struct Digest {
     /// The position at which the page ends.
     pub to: Bytes,
-    /// The CRC-32 of its records.
+    /// The CRC-32 of the page's records.
     pub checksum: u32,
-    /// The number of its records.
+    /// The number of records in the page.
     pub records: u64,
-    /// Their size in bytes.
+    /// The size of the page's records, in bytes.
     pub bytes: u64,
 }
 

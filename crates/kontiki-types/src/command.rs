@@ -44,8 +44,8 @@ pub enum Command<B> {
         /// The new descriptor, with the same partition id.
         descriptor: Descriptor,
     },
-    /// Raises the partition's horizon (the oldest version that can be read) to `to`, but never beyond the clock.
-    /// Compaction may then drop what only older reads would see.
+    /// Raises the partition's horizon (the oldest version that can be read) to `to`, but never beyond the clock. Compaction may
+    /// then drop the versions that only reads below the horizon would see.
     AdvanceHorizon {
         /// The version to reach.
         to: Version,
@@ -92,7 +92,7 @@ pub enum Command<B> {
 }
 
 impl<B> Command<B> {
-    /// Returns the cluster level that the command requires. No leader proposes it below that level.
+    /// Returns the cluster level that the command requires. No leader proposes the command while the cluster is below that level.
     pub fn level(&self) -> Level {
         match self {
             Self::Writes { writes, .. } => writes.iter().map(Write::level).max().unwrap_or_default(),

@@ -2,8 +2,8 @@
 //!
 //! Applications match exhaustively on [`OpResult`] and [`Reject`], so an add reuses their existing variants. The counter's new
 //! value is returned as the `count` of an `OpResult::DeletedRange`. A refused add is returned as a failed condition with a
-//! reserved index. Sessions and prepared transactions therefore store both like any other outcome. Only this file knows these two
-//! encodings.
+//! reserved index. Sessions and prepared transactions therefore store both results like any other outcome. Only this file knows
+//! these two encodings.
 
 use std::error::Error as _;
 use std::fmt;

@@ -24,10 +24,10 @@ pub enum DecodeError {
     /// There are no bytes.
     #[error("it is empty")]
     Empty,
-    /// Written by a newer version, or not by Kontiki.
+    /// The bytes were written by a newer Kontiki release, or by another program.
     #[error("its format byte is {found}, this program knows {FORMAT}; upgrade this node")]
     Format {
-        /// The byte found.
+        /// The format byte that was found.
         found: u8,
     },
     /// The bytes do not parse.

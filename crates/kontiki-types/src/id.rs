@@ -46,7 +46,7 @@ number_id!(
 );
 
 impl PartitionId {
-    /// The partition that holds the map, the nodes and the cluster settings.
+    /// The partition that holds the partition map, the nodes and the cluster settings.
     pub const SYSTEM: Self = Self(1);
 }
 

@@ -73,7 +73,7 @@ pub fn display_user(key: &[u8]) -> String {
     display(split_internal(key).map_or(key, |(_, user)| user))
 }
 
-/// Formats an internal key for display. The user key is preceded by its namespace, unless that is `default`.
+/// Formats an internal key for display. The user key is preceded by its namespace, unless the namespace is `default`.
 pub fn display_internal(key: &[u8]) -> String {
     match split_internal(key) {
         Some((NamespaceId::DEFAULT, user)) => display(user),

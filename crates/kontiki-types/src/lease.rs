@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{LEASE_CALL_MAX, SCAN_PAGE_BYTES_MAX};
 use crate::{KeyRange, Reject, Version, key};
 
-/// The length of the suffix that an append adds to its key prefix. It holds the write's version and the operation's index.
+/// The length of the suffix that an append adds to its key prefix. The suffix holds the write's version and the operation's
+/// index.
 pub const APPENDED_BYTES: usize = 10;
 
 /// The id of a lease, chosen by its holder. Prints as 16 hexadecimal digits.
@@ -137,8 +138,8 @@ pub enum EndStep {
     Gone {
         /// The remote leases.
         leases: Vec<LeaseId>,
-        /// This partition's clock before the leader queried the leases' home partitions. A remote lease is kept if one of its
-        /// keys has a newer version, because the lease may have been granted since the query.
+        /// The value of this partition's clock before the leader queried the leases' home partitions. A remote lease is kept if
+        /// one of its keys has a newer version, because the lease may have been granted since the query.
         asked_at: Version,
     },
     /// Drops the leases and key expiry times of permanently removed namespaces, whether or not they are due. The reply is
@@ -155,8 +156,8 @@ pub enum EndStep {
     TrackGrants,
     /// Deletes the keys of expired or revoked leases whose ids were reused by new leases. The reply is `StepReply::Ended`.
     Superseded {
-        /// Pairs of a lease id and a version from before the new lease was granted. Keys attached to that id are deleted if they
-        /// were written at or below that version.
+        /// Pairs of a reused lease id and a version from before the new lease with that id was granted. Keys attached to that id
+        /// are deleted if they were written at or below that version.
         leases: Vec<(LeaseId, Version)>,
     },
 }
@@ -189,7 +190,7 @@ pub struct LeaseStatus {
     pub left_ms: u64,
     /// The number of keys attached to the lease.
     pub key_count: u64,
-    /// The first attached keys. Filled only if this single lease was requested.
+    /// The first attached keys. The list is filled only if the caller asked for this lease alone.
     pub keys: Vec<Bytes>,
 }
 
@@ -213,7 +214,7 @@ pub fn page_of(leases: impl IntoIterator<Item = LeaseStatus>) -> (Vec<LeaseStatu
     (page, false)
 }
 
-/// Selects the leases that a partition lists.
+/// Selects which of a partition's leases to list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listing {
     /// One page of leases, starting at this id.

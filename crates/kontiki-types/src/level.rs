@@ -9,16 +9,16 @@
 //! ```
 //!
 //! The level rises automatically once all members have announced the next level in the same round of polling. While a member is
-//! down, the level cannot rise unless that member is removed. The level never falls. After it has risen, the other nodes reject a
-//! node that runs an older program, with an error that names the node.
+//! down, the level cannot rise unless that member is removed. The level never falls. After the level has risen, the other nodes
+//! reject a node that runs an older program, with an error that names the node.
 //!
 //! # How a feature adds a level
 //!
 //! 1. Add a constant below, one higher than the last, and set [`Level::NEWEST`] to it. Its comment lists what the level
 //!    introduces.
 //! 2. Return it from `level()` for the new variant of [`Command`](crate::Command), [`Op`](crate::Op) or
-//!    [`Condition`](crate::Condition). The proposer rejects commands that the cluster level does not allow yet, and callers
-//!    retry until it does or until they time out.
+//!    [`Condition`](crate::Condition). The proposer rejects commands that the cluster level does not allow yet, and callers retry
+//!    until the level rises or they time out.
 //! 3. Check [`ClusterLevel::allows`] before sending or writing anything else that is new to other nodes or older programs,
 //!    such as a kind of message, a field that must not be ignored, a key of the system partition or a file. A changed
 //!    format takes the level's number as its format number.
@@ -123,7 +123,8 @@ pub struct ClusterLevel {
 }
 
 impl ClusterLevel {
-    /// Creates the view of a node whose data directory was used at level `now`, and whose program supports level `known`.
+    /// Creates the initial value for a node whose data directory was used at level `now`, and whose program supports level
+    /// `known`.
     pub fn new(now: Level, known: Level) -> Self {
         Self { now: Arc::new(AtomicU8::new(now.0)), known }
     }
@@ -144,7 +145,7 @@ impl ClusterLevel {
         level <= self.now()
     }
 
-    /// Raises the level to one that the cluster has reached. It never falls.
+    /// Raises this node's copy of the level to `to`, which the cluster must have reached. A lower `to` has no effect.
     pub fn raise(&self, to: Level) {
         self.now.fetch_max(to.0, Ordering::AcqRel);
     }

@@ -19,12 +19,12 @@ pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const WRITE_OPS_MAX: usize = 4096;
 /// The maximum number of conditions in one atomic write. Each costs a point read during apply.
 pub const WRITE_CONDITIONS_MAX: usize = 1024;
-/// The maximum number of partitions in one transaction. Each adds a chance of failure.
+/// The maximum number of partitions in one transaction. Each further partition makes the transaction more likely to fail.
 pub const TXN_PARTITIONS_MAX: usize = 64;
 /// The maximum number of range conditions of one write in one partition. Each costs a scan during apply.
 pub const CONDITION_RANGES_MAX: usize = 16;
-/// The maximum number of live keys that one range condition covers in one partition, about 10 ms of apply time. Deleted
-/// keys are scanned too, but cannot count towards the limit, because replicas drop them at different times.
+/// The maximum number of live keys that one range condition covers in one partition. Scanning that many takes about 10 ms during
+/// apply. Deleted keys are scanned too, but cannot count towards the limit, because replicas drop them at different times.
 pub const CONDITION_RANGE_KEYS_MAX: usize = 4096;
 /// The maximum total size of a transaction's pending rows and locks in one partition. They are stored as one record, which must
 /// fit in one message of a Raft snapshot.
@@ -35,16 +35,16 @@ pub const STEP_BYTES_MAX: usize = REQUEST_BYTES_MAX + 512 * 1024;
 pub const PREPARED_MAX: usize = 1024;
 /// The maximum total size of the transactions that hold locks in one partition. They are kept in memory.
 pub const PREPARED_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The lock timeout in ms, about the duration of one election. If a transaction holds locks for this long, the leader requests
-/// its abort.
+/// The lock timeout in ms, about the duration of one election. If a transaction holds locks for this long, the leader asks for
+/// the transaction to be aborted.
 pub const LOCK_PATIENCE_MS: u64 = 1000;
-/// The slowest link that is assumed, 2 Mbit/s. A write's retry is delayed by one extra second per this many bytes, because on
-/// such a link an earlier retry would only queue a second copy.
+/// The speed of the slowest network link that Kontiki allows for, 2 Mbit/s. A write's retry is delayed by one extra second per
+/// this many bytes, because on such a link an earlier retry would only queue a second copy.
 pub const SLOW_LINK_BYTES_PER_SECOND: usize = 256 * 1024;
 /// How long a node keeps the connection of a client that answers no pings. Other gRPC servers wait 20 s, and proxies, throttled
 /// containers and clients with garbage collection pauses rely on that.
 pub const CLIENT_SILENCE_MS_MAX: u64 = 30_000;
-/// The maximum number of users in a cluster. Every node holds all of them.
+/// The maximum number of users in a cluster. Every node has a copy of all user records.
 pub const USERS_MAX: usize = 4096;
 /// The maximum total size of all users with their keys and grants. Nodes send them to each other in one message.
 pub const RULES_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -58,7 +58,7 @@ pub const USER_NAME_BYTES_MAX: usize = 64;
 pub const GRANT_PREFIX_BYTES_MAX: usize = 1024;
 /// The maximum size of the name of a user or role of etcd's `Auth` service. A forwarded call carries its user's name.
 pub const LOGIN_NAME_BYTES_MAX: usize = 255;
-/// The maximum total size of etcd's accounts and roles. Nodes send them to each other in one message with the users.
+/// The maximum total size of etcd's accounts and roles. Nodes send them to each other in the same message as Kontiki's own users.
 pub const LOGIN_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum number of permissions that all users together have through etcd's roles. Every node sorts these permissions
 /// whenever the access rules change.
@@ -89,30 +89,32 @@ pub const NAMESPACE_KEPT_MS: u64 = 24 * 3600 * 1000;
 pub const AUDIT_ROWS_MAX: u64 = 10_000;
 /// The maximum number of distinct refused calls, and of hosts that called without credentials, that one node remembers.
 pub const REFUSALS_MAX: usize = 1000;
-/// How far a user may advance a partition's clock beyond the wall clock, in ms. Other users share that clock.
+/// How far a user may advance a partition's clock beyond the wall clock, in ms. The limit protects the other users, who share the
+/// partition's clock.
 pub const USER_CLOCK_AHEAD_MS_MAX: u64 = 60_000;
 /// The maximum number of keys in one batch get. It bounds the work of one read call.
 pub const BATCH_GET_KEYS_MAX: usize = 4096;
-/// The maximum size of a batch get's response, over all its partitions. The node builds the response in memory, and it must
-/// fit in one message. The largest value fits several times. Each row counts with its key, value and framing.
+/// The maximum size of a batch get's response, over all its partitions. The node builds the response in memory, and must send it
+/// in one message. The limit is several times the size of the largest value. A row's size includes its key, value and framing.
 pub const BATCH_GET_BYTES_MAX: usize = ANSWER_BYTES_MAX;
-/// The maximum number of keys that one range delete removes in one log entry, about 10 ms of apply time. The caller
-/// continues from `resume`.
+/// The maximum number of keys that one range delete removes in one log entry. Deleting that many takes about 10 ms during apply.
+/// The caller continues from the key `resume` in the result.
 pub const DELETE_RANGE_KEYS_MAX: usize = 4096;
-/// The maximum number of range deletes in one atomic write. It also bounds the apply time.
+/// The maximum number of range deletes in one atomic write. It bounds the time that applying the write takes.
 pub const DELETE_RANGES_MAX: usize = 4;
 /// The maximum size of a gRPC response that contains keys. Clients in every language accept this size by default.
 pub const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The maximum size of a gRPC message: the largest request plus room for framing, keys and headers.
 pub const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + 1024 * 1024;
 /// The maximum total number of items in the repeated fields of one gRPC request, checked before the request is decoded. It is
-/// twice what the limits on the individual fields allow. Without it, a message of empty items would decode to 50 times its size.
+/// twice what the limits on the individual fields allow. Without this limit, a message of empty items would decode to 50 times
+/// its size.
 pub const REQUEST_ITEMS_MAX: usize = 16 * 1024;
 /// The maximum number of calls in flight on one multiplexed stream (`Kv.Stream`), equal to a session's limit on outstanding
 /// writes. At the limit, the node stops reading from the stream until a call completes.
 pub const STREAM_CALLS_MAX: usize = SESSION_REPLIES_MAX;
-/// A node starts no further call from a multiplexed stream while the stream's calls in flight exceed this total size. It is
-/// enough for the largest message, and lets the next message arrive while that one is processed.
+/// A node starts no further call from a multiplexed stream while the stream's calls in flight exceed this total size. The size is
+/// enough for the next message to arrive while a message of the maximum size is processed.
 pub const STREAM_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The maximum total size of the calls or responses batched into one stream message. A larger call or response gets its own
 /// message. A higher limit would save nothing, and would make small calls wait while the rest of the batch is transmitted.
@@ -139,11 +141,11 @@ pub const PREFETCH_KEYS_MAX: usize = 1024;
 /// The number of tombstones at which a key range is rewritten to remove them. Fewer tombstones slow a scan by less than a
 /// millisecond.
 pub const SWEEP_TOMBSTONES_MIN: usize = 1024;
-/// The maximum number of key ranges that one node remembers as having `SWEEP_TOMBSTONES_MIN` tombstones. If a range is forgotten,
-/// a later scan reports it again.
+/// The maximum number of key ranges that one node remembers as having `SWEEP_TOMBSTONES_MIN` tombstones. If the node forgets a
+/// range, a later scan of that range finds the tombstones again.
 pub const SWEEP_RANGES_MAX: usize = 256;
-/// The maximum number of short runs of deleted keys that one replica remembers, so that it can skip them when it applies writes.
-/// Runs of 256 keys or more are always remembered. Each run keeps two keys in memory.
+/// The maximum number of short runs of deleted keys that one replica remembers, so that the replica can skip those keys when it
+/// applies writes. Runs of 256 keys or more are always remembered. Each run keeps two keys in memory.
 pub const GAPS_MAX: usize = 64;
 /// The maximum number of bytes that the proposer batches into one log entry. It is large enough to amortise the cost of an
 /// entry (about 10 us), and small enough for entries to pipeline.
@@ -158,8 +160,8 @@ pub const ENTRIES_IN_FLIGHT_MAX: usize = 2;
 pub const PROPOSALS_QUEUED_MAX: usize = 8192;
 /// The maximum total size of the writes queued for one group's proposer.
 pub const PROPOSAL_BYTES_QUEUED_MAX: usize = 64 * 1024 * 1024;
-/// The total size of appended but unapplied log entries above which a node delays its responses to leaders, as backpressure. A
-/// new leader must apply this backlog before it serves, which takes under a second at this size.
+/// The total size of appended but unapplied log entries above which a node delays its responses to leaders, as backpressure. If
+/// the node becomes a leader, it must apply this backlog before it serves, which takes under a second at this size.
 pub const APPLY_BACKLOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The maximum size of the log that a node retains for lagging replicas. Startup reads the whole log, and each segment is
 /// an open file.
@@ -179,8 +181,8 @@ pub const APPEND_BYTES_UNANSWERED_MAX: usize = 8 * APPEND_BYTES_MAX;
 /// The maximum number of `AppendEntries` requests waiting at either end of a link, the stream between two nodes that all Raft
 /// groups share. Every group can reach `APPENDS_UNANSWERED_MAX` at once, so no group can crowd out another.
 pub const LINK_APPENDS_MAX: usize = APPENDS_UNANSWERED_MAX * PARTITIONS_MAX as usize;
-/// The maximum total size of the `AppendEntries` requests from one leader node's stream that wait on the follower's node. At the
-/// limit, the follower stops reading the stream.
+/// The maximum total size of the `AppendEntries` requests that a follower's node queues from the stream of one leader's node. At
+/// the limit, the follower stops reading the stream.
 pub const LINK_BYTES_MAX: usize = SHARED_BYTES_MAX * PARTITIONS_MAX as usize;
 /// The maximum number of `AppendEntries` responses in one message. Each may carry an error text.
 pub const LINK_ANSWERS_MAX: usize = 1024;
@@ -188,8 +190,8 @@ pub const LINK_ANSWERS_MAX: usize = 1024;
 /// other groups. Larger amounts are sent and applied separately, so that small writes wait for only about a millisecond of
 /// another group's work.
 pub const SHARED_BYTES_MAX: usize = 128 * 1024;
-/// The maximum size of an encoded log entry accepted from a peer or from disk: the largest change, its framing, and slack.
-/// Below cluster level 16, no entry exceeds `MESSAGE_BYTES_MAX`.
+/// The maximum size of an encoded log entry accepted from a peer or from disk: the largest change to an etcd-compatible
+/// namespace, its framing, and slack. Below cluster level 16, no entry exceeds `MESSAGE_BYTES_MAX`.
 pub const LOG_RECORD_BYTES_MAX: usize = PINNED_CHANGE_BYTES_MAX + 1024 * 1024;
 /// The maximum size of a gRPC message between nodes: a nearly full `AppendEntries` request, plus the largest log entry, plus
 /// framing.
@@ -201,7 +203,7 @@ pub const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
 /// The maximum number of spare segments kept for recycling.
 pub const SEGMENTS_SPARE_MAX: usize = 2;
 /// The maximum encoded size of a Raft group's vote, committed log id or purged log id. The header of every log segment repeats
-/// these for every group.
+/// these values for every group.
 pub const LOG_STATE_BYTES_MAX: usize = 4 * 1024;
 /// The total size of the decoded log entries that each Raft group caches for replication and apply. Older entries are read from
 /// disk.
@@ -221,21 +223,21 @@ pub const SESSION_TABLE_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const SESSION_WATERMARKS_MAX: usize = 64;
 /// A session unused for this long (by the partition's clock) may be forgotten, in ms.
 pub const SESSION_AGE_MS_MAX: u64 = 60 * 60 * 1000;
-/// The maximum number of partitions in a cluster, and so on one node. openraft allocates about 1.7 MB of queues for each
-/// replica.
+/// The maximum number of partitions in a cluster, and therefore also on one node. openraft allocates about 1.7 MB of queues for
+/// each replica.
 pub const PARTITIONS_MAX: u32 = 1024;
-/// The maximum size of a split key, as a user key. The map holds each split key twice, and is sent as one message.
+/// The maximum size of a split key, as a user key. The partition map holds each split key twice, and is sent as one message.
 pub const SPLIT_KEY_BYTES_MAX: usize = 1024;
 /// The maximum number of members in a cluster.
 pub const NODES_MAX: usize = 64;
-/// The maximum number of node ids over a cluster's lifetime. Ids are never reused, so removed nodes stay in the map, which
-/// is sent as a whole.
+/// The maximum number of node ids over a cluster's lifetime. Ids are never reused, so removed nodes stay in the partition map,
+/// which is sent as a whole.
 pub const NODES_EVER_MAX: usize = 4096;
 /// The highest replication factor. More replicas slow down writes without adding safety.
 pub const REPLICAS_MAX: u32 = 7;
 /// The default retention of old versions, in ms.
 pub const RETENTION_MS: u64 = 60 * 60 * 1000;
-/// The minimum retention of old versions, in ms. With less, scans over several partitions would fail midway.
+/// The minimum retention of old versions, in ms. With a shorter retention, scans over several partitions would fail midway.
 pub const RETENTION_MS_MIN: u64 = 1000;
 /// The maximum number of partitions in a read token.
 pub const TOKEN_PARTITIONS_MAX: usize = 4096;
@@ -251,7 +253,7 @@ pub const LEASES_MAX: usize = 64 * 1024;
 pub const LEASED_KEYS_MAX: usize = 256 * 1024;
 /// The maximum total size of a partition's leased keys and of its leases' home keys.
 pub const LEASED_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// The maximum number of keys of one lease in one partition. They expire in one log entry, about 10 ms of apply time.
+/// The maximum number of keys of one lease in one partition. They all expire in one log entry, which takes about 10 ms to apply.
 pub const LEASE_KEYS_MAX: usize = 4096;
 /// The maximum number of leases in one renewal, and in one page of a listing.
 pub const LEASE_CALL_MAX: usize = 4096;
@@ -270,32 +272,34 @@ pub const UPDATE_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum total size of a node's event buffers, which keep the newest rows in memory for watchers. The node's watched
 /// partitions get equal shares.
 pub const TAIL_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The minimum memory budget of a node. The process needs half of it for itself. The other half must hold the memtables, the
+/// The minimum memory budget of a node. The process's own overhead takes half of it. The other half must hold the memtables, the
 /// caches and the largest request.
 pub const MEMORY_BYTES_MIN: usize = 128 * 1024 * 1024;
 
-/// The default limit on the operations in an etcd transaction, as in etcd, and the maximum depth of its nesting. Each nesting
-/// level counts with the longest of its comparison, success and failure lists, and the levels are summed.
+/// The default limit on the operations in an etcd transaction, as in etcd, and the maximum depth of its nesting. A nesting level
+/// counts as many operations as the longest of its comparison, success and failure lists has items. These counts are summed over
+/// the levels.
 pub const PINNED_OPS_MAX: usize = 128;
-/// The highest value to which a node can raise `PINNED_OPS_MAX`. Part of the replicated format.
+/// The highest value to which a node can raise `PINNED_OPS_MAX`. It is part of the replicated format.
 pub const PINNED_RAISED_OPS_MAX: usize = 64 * 1024;
 /// The highest value to which a node can raise the size limit of etcd requests, and the maximum size of a key with its value.
-/// Every replica holds several copies of a request in memory, and the partition's other writes wait while it is replicated. Part
-/// of the replicated format.
+/// Every replica holds several copies of a request in memory, and the partition's other writes wait while the request is
+/// replicated. This limit is part of the replicated format.
 pub const PINNED_RAISED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The maximum payload size of an etcd transaction or an import step in the Raft log. It exceeds the limit on requests because a
-/// request is larger in the log, where each single key counts as a range with two bounds. Part of the replicated format.
+/// request is larger in the log, where each single key counts as a range with two bounds. This limit is part of the replicated
+/// format.
 pub const PINNED_CHANGE_BYTES_MAX: usize = PINNED_RAISED_BYTES_MAX + 8 * 1024 * 1024;
 /// The maximum size of a key in a pinned (etcd-compatible) namespace. Below cluster level 16, it is also the maximum payload size
 /// of an etcd transaction in the Raft log.
 pub const PINNED_REQUEST_BYTES_MAX: usize = REQUEST_BYTES_MAX;
 /// The maximum total number of items in the repeated fields of one etcd request, checked before the request is decoded. A node
-/// with a raised limit on operations allows three items per operation, if that is more.
+/// with a raised limit on operations allows three items per allowed operation instead, if that total is higher.
 pub const PINNED_ITEMS_MAX: usize = 48 * 1024;
 /// The maximum total size of the key-value pairs that one call on a pinned (etcd-compatible) namespace reads into memory. It is
 /// half of the response size that etcd's clients accept.
 pub const PINNED_ANSWER_BYTES_MAX: usize = 1024 * 1024 * 1024;
-/// The maximum size of one batch of an import into a pinned (etcd-compatible) namespace below cluster level 16. At those levels,
+/// The maximum size of one batch of an import into a pinned (etcd-compatible) namespace below cluster level 16. Below that level,
 /// each imported key-value pair must later fit by itself in a response of `ANSWER_BYTES_MAX`.
 pub const PINNED_IMPORT_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64 * 1024;
 /// The maximum number of leases plus leased keys in a pinned (etcd-compatible) namespace. They are kept in memory.

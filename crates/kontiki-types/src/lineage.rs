@@ -45,7 +45,7 @@ impl Lineage {
         self.newest
     }
 
-    /// Returns the lineage extended by the directory's next start.
+    /// Returns the lineage with one more start of a node on this data directory.
     #[must_use]
     pub fn next(mut self, nonce: u64) -> Self {
         let next = Incarnation { starts: self.newest.starts + 1, nonce };
@@ -75,7 +75,8 @@ impl Lineage {
             return false;
         }
         match self.before.iter().find(|start| start.nonce == known.nonce) {
-            // The directory is an older copy if the original went on incrementing that start's count after the copy was taken.
+            // The directory is an older copy if the node on the original directory kept incrementing the count of the registered
+            // start after the copy was taken.
             Some(start) => start.starts < known.starts,
             None => self.starts().next().is_some_and(|oldest| oldest.starts <= known.starts),
         }

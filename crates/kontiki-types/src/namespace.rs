@@ -49,7 +49,8 @@ pub fn check_name(name: &str) -> Result<(), Reject> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Quotas {
-    /// The total size of the newest versions' keys and values, in bytes. Once it is reached, puts are rejected.
+    /// The limit on the total size of keys and values, in bytes, counting only the newest version of each key. Once the namespace
+    /// reaches this size, puts are rejected.
     pub bytes: u64,
     /// Reads per second in the whole cluster. A read counts once for each 4 KiB that it returns.
     pub reads: u64,
@@ -57,9 +58,9 @@ pub struct Quotas {
     pub writes: u64,
     /// The namespace's share of a busy node, relative to the weights of other namespaces.
     pub weight: u32,
-    /// For a pinned (etcd-compatible) namespace, the total size of its keys and values together with their uncompacted history,
-    /// in bytes. Once it is reached, puts are rejected until the history is compacted. The field requires cluster level 16, and
-    /// is stored after the namespace's other fields.
+    /// For a pinned (etcd-compatible) namespace, the limit on the total size of its keys and values together with their
+    /// uncompacted history, in bytes. Once the namespace reaches this size, puts are rejected until the history is compacted. The
+    /// field requires cluster level 16, and is stored after the namespace's other fields.
     #[serde(skip, default = "unlimited")]
     #[doc(alias = "quota_backend_bytes")]
     pub total_bytes: u64,
@@ -100,7 +101,8 @@ pub struct QuotaChange {
     /// See [`Quotas::weight`].
     pub weight: Option<u32>,
     /// See [`Quotas::total_bytes`].
-    // A retry is recognized by the hash of the encoded change, so the encoding must be the same as on an older node.
+    // A retry is recognized by the hash of the encoded change, so a change without this field must encode as it does on a node
+    // that runs an older release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub total_bytes: Option<u64>,
 }
@@ -183,15 +185,15 @@ pub struct Namespace {
     pub gone_at_ms: Option<u64>,
     /// The version at which this namespace took over a name from another namespace, or zero if it never did.
     ///
-    /// It is higher than all versions of the other namespace, and no higher than any version that callers get from this namespace
-    /// afterwards. Callers that select the namespace by name may not use an older version or session. The field requires cluster
-    /// level 11, and is stored after the other fields.
+    /// This version is higher than all versions of the name's previous owner, and no higher than any version that callers get
+    /// from this namespace afterwards. Callers that select the namespace by name may not use an older version or session. The
+    /// field requires cluster level 11, and is stored after the other fields.
     #[serde(skip)]
     pub named_at: Version,
 }
 
 impl Namespace {
-    /// A namespace in use, without limits.
+    /// Creates the record of a namespace that is not deleted and has no quotas.
     pub fn new(id: NamespaceId, name: impl Into<String>) -> Self {
         Self { id, name: name.into(), aliases: Vec::new(), quotas: Quotas::default(), gone_at_ms: None, named_at: Version::ZERO }
     }
@@ -241,7 +243,7 @@ pub type Usages = BTreeMap<NamespaceId, Usage>;
 pub struct UsageQuery {
     /// Whether to report only namespaces that have a quota.
     pub only_limited: bool,
-    /// The namespaces whose size should be estimated again before it is reported, if it may have changed.
+    /// The namespaces for which the node must refresh its size estimate before it responds, if their size may have changed.
     pub fresh: Vec<NamespaceId>,
 }
 
@@ -249,7 +251,7 @@ pub struct UsageQuery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Selection {
-    /// The namespace with this name, if it is in use.
+    /// The namespace with this name, unless it is deleted.
     Named(String),
     /// All namespaces.
     All,
@@ -265,7 +267,7 @@ pub struct NamespaceList {
     pub version: u64,
     /// The namespaces, sorted by id.
     pub namespaces: Vec<Namespace>,
-    /// Their usage on the nodes that responded, if it was requested.
+    /// The namespaces' usage on the nodes that responded, if the caller requested usage.
     pub usages: Usages,
     /// The leader's wall clock, in ms since the Unix epoch.
     pub now_ms: u64,

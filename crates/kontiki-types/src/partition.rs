@@ -52,14 +52,14 @@ pub enum Role {
     /// A voting member.
     #[default]
     Voter,
-    /// Still votes, and is removed as soon as the joining replicas have caught up.
+    /// A replica that still votes, but is removed as soon as the joining replicas have caught up.
     Leaving,
 }
 
 /// One node's copy of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Replica {
-    /// The id inside the group; never reused.
+    /// The replica's id within its Raft group. It is never reused.
     pub id: ReplicaId,
     /// The node that holds it.
     pub node: NodeId,
@@ -68,7 +68,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Returns whether the replica votes. Voters do, and so do leaving replicas until they are removed.
+    /// Returns whether the replica votes, which is true of voters and of leaving replicas.
     pub fn votes(&self) -> bool {
         self.role != Role::Joining
     }
@@ -84,7 +84,7 @@ pub struct Descriptor {
     pub range: KeyRange,
     /// The version of this descriptor.
     pub epoch: Epoch,
-    /// How it assigns versions to its writes.
+    /// How the partition assigns versions to its writes.
     pub clock: ClockKind,
     /// Its replicas. The first voter is the preferred leader when a group is new.
     pub replicas: Vec<Replica>,
@@ -164,7 +164,7 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    /// Whether the node is a member: others accept its messages.
+    /// Whether the node is a member: other nodes accept its messages.
     pub fn is_member(self) -> bool {
         matches!(self, Self::Active | Self::Leaving)
     }
@@ -202,9 +202,9 @@ pub struct NodeInfo {
 /// The set of descriptors, the nodes and the cluster level: a copy of what the system partition holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionMap {
-    /// Sorted by range start; ranges tile the key space once the cluster is created.
+    /// The descriptors, sorted by range start. Once the cluster is created, their ranges cover every key exactly once.
     pub partitions: Vec<Descriptor>,
-    /// Sorted by id.
+    /// The nodes, sorted by id.
     pub nodes: Vec<NodeInfo>,
     /// The cluster level.
     pub level: Level,
@@ -246,7 +246,7 @@ impl PartitionMap {
         self.nodes.get(at)
     }
 
-    /// Returns the member at an address, in any spelling of the address. If there is no such member, returns the newest former
+    /// Returns the member at an address, however the address is spelled. If there is no such member, returns the newest former
     /// member that had the address.
     #[doc(hidden)]
     pub fn node_at(&self, addr: &str) -> Option<&NodeInfo> {

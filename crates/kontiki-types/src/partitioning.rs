@@ -20,20 +20,20 @@ pub enum SplitLimit {
     /// The cluster chooses the limit.
     #[default]
     Auto,
-    /// There is no limit, so it triggers no split.
+    /// There is no limit, so this criterion triggers no split.
     Off,
     /// An explicit limit.
     At(u64),
 }
 
-/// The settings for automatic splits and merges. They are stored in the system partition. [`Default`] gives the settings of a
+/// The settings for automatic splits and merges. They are stored in the system partition. [`Default`] returns the settings of a
 /// cluster that has stored none. A new cluster starts with the same settings, except that `merge` is on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PartitionSettings {
-    /// The size limit in bytes, counting only the newest version of each key. `Auto` instead splits above 16 GiB on disk. It
-    /// splits earlier if a disk is small, if smaller partitions are needed to balance the nodes, or if the partition nears a
-    /// limit on leases.
+    /// The size limit in bytes, counting only the newest version of each key. `Auto` instead splits above 16 GiB on disk. `Auto`
+    /// also splits a smaller partition if a disk is small, if smaller partitions are needed to balance the nodes, or if the
+    /// partition nears a limit on leases.
     pub split_size: SplitLimit,
     /// The load limit, in ms of CPU time per second. `Auto` scales with the number of cores on the leader's node.
     pub split_load: SplitLimit,
@@ -77,8 +77,9 @@ impl SettingsChange {
         Self { split_load: Some(limit), ..self }
     }
 
-    /// Switches automatic merges on or off. From cluster level 13 on, a change that only switches them on has a second effect:
-    /// merges then treat partition boundaries of [unknown](BoundaryReason::Unknown) origin like those from automatic splits.
+    /// Switches automatic merges on or off. From cluster level 13 on, a change that does nothing but switch merges on has a
+    /// second effect: merges then treat partition boundaries of [unknown](BoundaryReason::Unknown) origin like those from
+    /// automatic splits.
     pub fn merge(self, is_on: bool) -> Self {
         Self { merge: Some(is_on), ..self }
     }
@@ -117,12 +118,12 @@ pub struct ReplicaReport {
     pub has_state: bool,
     /// Set while the partition is frozen, waiting to be merged into its left neighbour.
     pub seal: Option<Seal>,
-    /// The size and load. Reported only by a leader that has measured them for the current range.
+    /// The size and load. Only a leader that has measured them for the partition's current range reports them.
     pub figures: Option<Figures>,
     /// The resources of the node. `None` if it runs an older Kontiki release.
     pub capacity: Option<Capacity>,
     /// The reason for each boundary between user partitions, keyed by the first internal key after the boundary. Only the leader
-    /// of the system partition fills this in, in its report on that partition.
+    /// of the system partition sets this field, in its report on the system partition.
     pub boundaries: BTreeMap<Bytes, BoundaryReason>,
     /// Whether an operator has allowed merges to treat partition boundaries of unknown origin like those from automatic splits.
     /// It is reported together with `boundaries`.
@@ -175,7 +176,7 @@ pub enum BoundaryReason {
     Manual,
     /// A pinned (etcd-compatible) namespace begins or ends here. No merge removes the boundary.
     Pinned,
-    /// It was made to give a namespace its own partition.
+    /// The boundary was made to give a namespace its own partition.
     Namespace,
     /// The partition was above the size limit.
     Size,
@@ -229,7 +230,7 @@ pub struct Figures {
     pub peak_load_us: Option<u64>,
     /// Where the load is concentrated, once the partition has been hot for two consecutive measurement windows.
     pub hot: Option<Hot>,
-    /// Whether writes go to the end of the key range. If so, the parent should keep the right half in a split.
+    /// Whether writes go to the end of the key range. If so, a split should give the left half to the new partition.
     pub writes_at_end: bool,
     /// The size on disk including old versions, but at least `size_bytes`. `None` if the leader runs an older release, which
     /// reports none of the following fields either.
@@ -252,8 +253,8 @@ pub struct Figures {
     pub peak_apply_us: Option<u64>,
     /// The highest utilisation among the partition's limits on leases, on leased keys and on their bytes, in percent.
     pub lease_percent: u64,
-    /// A candidate split key: an internal key that divides the usage behind `lease_percent`. Reported once that usage exceeds
-    /// half of its limit.
+    /// A candidate split key: an internal key that divides the leases, leased keys or bytes that `lease_percent` measures. It is
+    /// reported once they exceed half of their limit.
     pub lease_cut: Option<Bytes>,
 }
 

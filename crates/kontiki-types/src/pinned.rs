@@ -112,8 +112,9 @@ pub struct Member {
 /// One step of importing the keys and revisions of another store into a namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Import {
-    /// Starts the import. It advances the namespace to `revision`, compacts at that revision, and rejects changes from callers
-    /// from then on. The namespace must never have been changed, or must hold an unfinished import from the same source.
+    /// Starts the import. It advances the namespace to `revision`, and compacts at that revision. Changes from callers are
+    /// rejected until `Finish`. The namespace must never have been changed, or must hold an unfinished import from the same
+    /// source.
     Begin {
         /// Identifies the source store.
         source: u64,
@@ -126,7 +127,7 @@ pub enum Import {
         revision: Revision,
         /// The range.
         range: KeyRange,
-        /// In key order.
+        /// The pairs, in key order.
         #[serde(deserialize_with = "bounded::elements")]
         pairs: Vec<Pair>,
     },
@@ -188,7 +189,7 @@ impl Change {
         matches!(self, Self::Grant { .. } | Self::Import(_))
     }
 
-    /// Checks the size of the change. Transactions have their own check.
+    /// Checks the size of the change. Transactions are checked separately.
     pub fn check_size(&self) -> Result<(), Reject> {
         match self {
             Self::SetMember(_) => at_most("bytes of a member's URLs", self.size_bytes(), PINNED_MEMBER_BYTES_MAX),
@@ -229,7 +230,7 @@ pub struct PinnedStep {
 pub struct History {
     /// The watched keys.
     pub range: KeyRange,
-    /// The first revision.
+    /// The first revision whose events are requested.
     pub from: Revision,
     /// The last revision that the response may include.
     pub upto: Revision,
@@ -297,7 +298,7 @@ impl Call {
     }
 }
 
-/// Why a call was rejected without changing anything. It is stored in session tables.
+/// Why a call was rejected without changing anything. The reason is stored in session tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     /// The revision is below the compacted revision.
@@ -346,9 +347,9 @@ pub struct Lease {
 pub struct Status {
     /// The leader, if the replica has heard from it recently.
     pub leader: Option<NodeId>,
-    /// The last entry that it knows to be committed.
+    /// The index of the last log entry that the replica knows to be committed.
     pub committed_index: u64,
-    /// The last entry that it has applied.
+    /// The index of the last log entry that the replica has applied.
     pub applied_index: u64,
     /// The size of the partition's data in the storage engine's SST files, or the size that counts towards the quota
     /// `total_bytes` if the namespace has one.

@@ -20,8 +20,8 @@ pub enum ReadLevel {
     /// quorum has confirmed the leader.
     #[default]
     Linearizable,
-    /// Served by any replica once it has applied the versions in the read token. This gives read-your-writes and monotonic reads
-    /// on any node.
+    /// Served by any replica once it has applied the versions in the read token. This guarantees read-your-writes and monotonic
+    /// reads on any node.
     AtLeast(Token),
     /// Served by any replica whose data is no staler than the bound. The reply states the data's age. Works without a
     /// quorum.
@@ -59,7 +59,7 @@ pub struct Changes {
     /// Selects only keys whose newest write, as of the read version, is newer than this version. The read is rejected with
     /// `VersionTooOld` if compaction may have dropped deletions since then.
     pub after: Version,
-    /// At most this many changes; at least 1.
+    /// The maximum number of changes, which must be at least 1.
     pub rows_max: u32,
     /// The page ends once its keys and values total this many bytes. It can always hold at least one change.
     pub bytes_max: u32,
@@ -85,7 +85,7 @@ pub struct Scan {
     pub reverse: bool,
     /// Whether to omit the values.
     pub keys_only: bool,
-    /// At most this many rows; at least 1.
+    /// The maximum number of rows, which must be at least 1.
     pub rows_max: u32,
     /// The page ends once its keys and values total this many bytes. It can always hold at least one row.
     pub bytes_max: u32,
@@ -125,16 +125,16 @@ pub enum ReadData {
     Page {
         /// The rows, in the requested order.
         rows: Vec<Row>,
-        /// Where the next page starts, if this page ended early. In a forward scan, this is the first unread key, which is
-        /// the next start. In a reverse scan, it is the last key read, which is the next exclusive end. A page that skipped
-        /// many deleted keys may end early with no rows.
+        /// Where the next page starts, if this page ended early. In a forward scan, this is the first unread key, which becomes
+        /// the start of the next page's range. In a reverse scan, it is the last key read, which becomes the exclusive end of
+        /// that range. A page that skipped many deleted keys may end early with no rows.
         resume: Option<Bytes>,
     },
     /// Nothing but the clock.
     Clock,
     /// One page of changes.
     Changes {
-        /// In key order.
+        /// The changes, in key order.
         changes: Vec<Change>,
         /// The first unread key, if this page ended early. A page may end early with no changes.
         resume: Option<Bytes>,

@@ -1,5 +1,5 @@
-//! Replication factors. The cluster has one, and a namespace may have its own. A partition has one number of replicas, so the
-//! cluster splits wherever the factor changes from one namespace to the next.
+//! Replication factors. The cluster has one, and a namespace may have its own. All keys of a partition have the same number of
+//! replicas, so the cluster splits partitions wherever the factor changes from one namespace to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,13 +38,13 @@ impl Replication {
     }
 
     /// Returns how many replicas a partition gets in a cluster of `nodes` nodes: its replication factor or, if there are too few
-    /// nodes, the highest odd number that they allow.
+    /// nodes, the highest odd number that does not exceed `nodes`.
     #[doc(hidden)]
     pub fn possible(&self, descriptor: &Descriptor, nodes: usize) -> usize {
         odd(nodes.min(self.of_partition(descriptor) as usize))
     }
 
-    /// Returns the internal keys at which the factor changes.
+    /// Returns the internal keys at which the replication factor changes from one namespace to the next.
     #[doc(hidden)]
     pub fn bounds(&self) -> BTreeSet<Bytes> {
         bounds(self.cluster, &self.namespaces)

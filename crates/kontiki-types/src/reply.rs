@@ -43,16 +43,17 @@ pub enum Reply {
 /// What the node must do after a command was applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The map or the node table in the system partition changed, and must be read again.
+    /// The partition map or the node table in the system partition changed, and must be read again.
     MapChanged,
     /// This partition's descriptor changed.
     DescriptorChanged(Descriptor),
-    /// A split created a replica of this new partition in the engine. The node must start its group.
+    /// A split created a replica of this new partition in the engine. The node must start the replica's Raft group.
     Born(Descriptor),
-    /// A merge removed this replica from the engine. The node must stop its group.
+    /// A merge removed this replica from the engine. The node must stop the replica's Raft group.
     Absorbed(PartitionId, ReplicaId),
-    /// The last entry that was applied begins a replica check. The node must take a view of the engine before it applies more.
+    /// The last entry that was applied begins a replica check. The node must take an engine snapshot before it applies more
+    /// entries.
     CheckBegun,
-    /// The replica check has ended, and its view can be released.
+    /// The replica check has ended, and its engine snapshot can be released.
     CheckEnded,
 }

@@ -85,14 +85,14 @@ impl Stage {
 pub struct StageTime {
     /// The stage.
     pub stage: Stage,
-    /// Its total duration.
+    /// The total time spent in the stage.
     pub took: Duration,
-    /// The peer, disk or lock that the call waited for, in words. Empty if that is not known.
+    /// A description of the peer, disk or lock that the call waited for. Empty if that is not known.
     pub cause: String,
 }
 
 impl StageTime {
-    /// Describes a stage.
+    /// Creates the record of the time spent in a stage.
     pub fn new(stage: Stage, took: Duration, cause: impl Into<String>) -> Self {
         Self { stage, took, cause: cause.into() }
     }
@@ -131,7 +131,7 @@ impl CallReport {
         Self { operation: operation.into(), node: None, partition: None, ended_ms: 0, took, stages: Vec::new(), error: None }
     }
 
-    /// Adds time to a stage, and keeps the stages in order. A stage without any time is left out.
+    /// Adds time to a stage, and keeps the stages sorted with the longest first. A stage without any time is left out.
     pub fn add(&mut self, time: StageTime) {
         match self.stages.iter_mut().find(|known| known.stage == time.stage) {
             Some(known) => known.took = known.took.saturating_add(time.took),
@@ -141,7 +141,7 @@ impl CallReport {
         self.stages.sort_by_key(|time| std::cmp::Reverse(time.took));
     }
 
-    /// Describes the stages in one line. Stages below a hundredth of the call are left out.
+    /// Describes the stages in one line. Stages that took less than 1% of the call's duration are left out.
     pub fn summary(&self) -> String {
         let notable = self.stages.iter().filter(|time| time.took >= self.took / 100);
         notable.map(StageTime::to_string).collect::<Vec<_>>().join(", ")
@@ -160,7 +160,7 @@ impl fmt::Display for CallReport {
     }
 }
 
-/// Displays a duration in milliseconds, with at least two digits down to 0.1 ms.
+/// Displays a duration in milliseconds, with at least two significant digits if it is 0.1 ms or longer.
 #[derive(Clone, Copy, Debug)]
 pub struct Millis(Duration);
 

@@ -17,7 +17,7 @@ pub enum Reshape {
     Split {
         /// The split key and other parameters.
         split: Split,
-        /// The position at which the child's Raft log begins. Opaque to the storage layer.
+        /// The position at which the Raft log of the new partition (the child) begins. Opaque to the storage layer.
         position: Bytes,
         /// The child's Raft membership. Opaque to storage.
         membership: Bytes,
@@ -33,7 +33,7 @@ pub enum Reshape {
     /// Cancels a merge by unfreezing the right partition. May be proposed only after the left partition has moved past the epoch
     /// named in the seal without absorbing the right partition. The reply is `Reply::Descriptor`.
     Unseal {
-        /// The seal to remove. A later seal is not affected.
+        /// The seal (the record of the freeze) to remove. A later seal is not affected.
         seal: Seal,
     },
     /// Completes a merge, in which the left partition takes over the range and the state of its right neighbour. May be proposed
@@ -41,7 +41,7 @@ pub enum Reshape {
     Absorb {
         /// The right partition.
         right: PartitionId,
-        /// Its seal.
+        /// The seal that froze the right partition.
         seal: Seal,
     },
     /// Like `Split`, but the child becomes the partition of a pinned (etcd-compatible) namespace. It gets one whole namespace
@@ -126,9 +126,9 @@ pub enum ReshapeStep {
     Flush {
         /// The target node.
         node: NodeId,
-        /// The range epoch.
+        /// The range epoch to wait for.
         bounds: u64,
-        /// The seal.
+        /// The seal by which the replica must be frozen, if any.
         seal: Option<Seal>,
     },
     /// On the leader: proposes [`Reshape::Pin`].
@@ -141,8 +141,8 @@ pub enum ReshapeStep {
         /// The follower's lease clock, in ms.
         led_ms: u64,
     },
-    /// Requests the versions at which these leases were granted. A partition that holds keys of the leases sends it to any
-    /// replica of their home partition. The reply is `StepReply::GrantVersions`.
+    /// Requests the versions at which these leases were granted. A partition that holds keys of the leases sends this request to
+    /// any replica of the partition that holds their home keys. The reply is `StepReply::GrantVersions`.
     GrantVersions {
         /// The lease ids and home keys.
         leases: Vec<(LeaseId, Bytes)>,

@@ -19,7 +19,7 @@ use crate::version::Version;
 pub struct SessionId {
     /// The partition that opened the session.
     pub partition: PartitionId,
-    /// The version given to the opening command.
+    /// The version of the command that opened the session.
     pub opened: Version,
 }
 
@@ -37,8 +37,8 @@ pub struct RequestId {
     pub session: SessionId,
     /// The number of the request in its session, from 1. A retry carries the same number and the same bytes.
     pub sequence: u64,
-    /// The client has received the replies to all requests below this sequence number, so the partition may discard them.
-    /// At most `sequence`.
+    /// The client has received the replies to all requests below this sequence number, so the partition may discard those
+    /// replies. The number is at most `sequence`.
     pub acknowledged_below: u64,
 }
 

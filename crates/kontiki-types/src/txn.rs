@@ -85,7 +85,7 @@ pub type Indexed<T> = Vec<(u32, T)>;
 /// For each [`Branch`], the ids and home keys of the leases that must exist because the branch attaches keys to them.
 pub type LeaseUses = [BTreeSet<(LeaseId, Bytes)>; 2];
 
-/// For each [`Branch`], the reason why it cannot be applied, if any. It matters only if the conditions choose that branch.
+/// For each [`Branch`], the reason why it cannot be applied, if any. A reason matters only if the conditions choose that branch.
 pub type BranchRefusals = [Option<Reject>; 2];
 
 /// The part of a transaction that belongs to one partition.
@@ -135,7 +135,7 @@ impl From<Unmet> for Reject {
 /// The result of preparing a transaction on one or more participants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
-    /// The version of the participants' locks, or zero if they hold none. The transaction must commit above it.
+    /// The version of the participants' locks, or zero if they hold none. The transaction must commit at a higher version.
     pub version: Version,
     /// The first condition that fails.
     pub unmet: Option<Unmet>,
@@ -175,7 +175,7 @@ pub enum Step<B> {
 }
 
 impl<B> Step<B> {
-    /// The cluster level that introduced it.
+    /// The cluster level that introduced this kind of step.
     pub fn level(&self) -> Level {
         match self {
             Self::Write(write) => write.level(),
@@ -233,7 +233,7 @@ pub enum TxnStep {
         txn: TxnId,
         /// The anchor key, whose partition decides the outcome.
         anchor: Bytes,
-        /// The part.
+        /// This partition's part of the transaction.
         part: Part,
     },
     /// Checks and writes the part of the transaction that is in the anchor key's partition. This step decides the outcome.
@@ -263,7 +263,8 @@ pub enum TxnStep {
         txn: TxnId,
         /// The anchor key, whose partition decides the outcome.
         anchor: Bytes,
-        /// The part. It is empty in a partition that takes part only because it holds the transaction's leases.
+        /// This partition's part of the transaction. It is empty in a partition that participates only because it holds the
+        /// transaction's leases.
         part: Part,
         /// The leases whose home keys are in this partition.
         leases: LeaseUses,
@@ -284,7 +285,7 @@ pub enum TxnStep {
         txn: TxnId,
         /// The anchor key, whose partition decides the outcome.
         anchor: Bytes,
-        /// The part.
+        /// This partition's part of the transaction.
         part: Part,
     },
     /// Like `Commit`, but range deletes stop early as in `PreparePage`.
@@ -304,7 +305,7 @@ pub struct Commit {
     pub part: Part,
     /// The key ranges of the other participating partitions.
     pub others: Vec<KeyRange>,
-    /// Their merged votes.
+    /// The merged votes of the other participating partitions.
     pub vote: Vote,
 }
 
@@ -318,12 +319,12 @@ impl TxnStep {
         }
     }
 
-    /// Whether it may commit the transaction.
+    /// Whether the step may commit the transaction.
     pub fn is_commit(&self) -> bool {
         matches!(self, Self::Commit(_) | Self::CommitBranches { .. } | Self::CommitPage(_))
     }
 
-    /// The leases that it checks; `None` for the kinds of step that check none.
+    /// The leases that the step checks; `None` for the kinds of step that check none.
     pub fn leases(&self) -> Option<&LeaseUses> {
         match self {
             Self::PrepareBranches { leases, .. } | Self::CommitBranches { leases, .. } => Some(leases),
@@ -331,7 +332,7 @@ impl TxnStep {
         }
     }
 
-    /// The home keys of the leases that it checks.
+    /// The home keys of the leases that the step checks.
     pub fn lease_homes(&self) -> impl Iterator<Item = &Bytes> {
         self.leases().into_iter().flatten().flatten().map(|(_, at)| at)
     }
@@ -361,11 +362,11 @@ impl TxnStep {
 /// The outcome of a request, as stored in session tables. The first two variants are the format of cluster level 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Its conditions held, and it was applied.
+    /// The request's conditions held, and it was applied.
     Applied(WriteReply),
-    /// It was refused.
+    /// The request was refused.
     Rejected(Reject),
-    /// Its else branch was applied.
+    /// The request's else branch was applied.
     Otherwise(WriteReply),
     /// No attempt with this number or a lower one can commit. A later attempt may.
     Aborted(u32),
@@ -404,7 +405,7 @@ pub enum StepReply {
         /// The number of keys with a TTL.
         keys: u64,
     },
-    /// The reply to `Pinned`. Its Raft term is 0 until the leader fills it in.
+    /// The reply to `Pinned`. The Raft term in the reply is 0 until the leader sets it.
     Pinned(Box<Answer>),
     /// The reply to `PrepareBranches` if a branch cannot be applied.
     VotedInPart(Box<(Vote, BranchRefusals)>),

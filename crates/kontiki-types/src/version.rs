@@ -18,7 +18,7 @@ pub enum ClockKind {
     Counter,
 }
 
-/// A commit timestamp. 0 means "never written"; [`Version::MAX`] reads the newest.
+/// A commit timestamp. 0 means "never written"; a read at [`Version::MAX`] sees the newest data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[doc(alias = "revision", alias = "mod_revision", alias = "commit_timestamp")]
 pub struct Version(pub u64);
@@ -27,9 +27,9 @@ pub struct Version(pub u64);
 pub const COUNTER_BITS: u32 = 16;
 
 impl Version {
-    /// Before every write.
+    /// A version below that of every write.
     pub const ZERO: Self = Self(0);
-    /// After every write.
+    /// A version above that of every write.
     pub const MAX: Self = Self(u64::MAX);
 
     /// The first version of a millisecond since the Unix epoch. Saturates at 48 bits (the year 10889).

@@ -9,7 +9,7 @@ pub use self::frontier::Frontier;
 pub use self::mark::Mark;
 use crate::{KeyRange, Row, Version};
 
-/// The fixed overhead that each event counts towards size limits, in addition to its key and values.
+/// The fixed overhead per event that counts towards size limits, in addition to the event's key and values.
 const EVENT_BYTES: usize = 64;
 
 /// One write to one key. Events share buffers, so copy any events that you keep for long.

@@ -59,8 +59,8 @@ pub enum Op<B> {
         /// When the key expires.
         life: Box<Life<B>>,
     },
-    /// Creates a key under a prefix, which sorts after all keys appended to that prefix earlier (see `lease::appended_key`). The
-    /// result is the same as a put's.
+    /// Creates a key under a prefix. The new key sorts after all keys appended to that prefix earlier (see
+    /// `lease::appended_key`). The result is the same as a put's.
     Append {
         /// The key that selects the partition. `lease::append_slot` derives it from the prefix.
         slot: B,
@@ -200,7 +200,7 @@ impl<B> Op<B> {
         }
     }
 
-    /// Returns the TTL or lease that the operation always gives its key. Returns `None` if it gives none, or if the expiry
+    /// Returns the TTL or lease that the operation always sets on its key. Returns `None` if it sets none, or if the expiry
     /// depends on the key's previous state.
     pub fn life(&self) -> Option<&Life<B>> {
         match self {

@@ -10,7 +10,7 @@ use crate::version::Version;
 pub struct WriteReply {
     /// The version of the write. A retry returns the original version.
     pub version: Version,
-    /// One for each operation, in order.
+    /// One result for each operation, in order.
     pub results: Vec<OpResult>,
 }
 
@@ -24,7 +24,7 @@ pub enum OpResult {
         /// Whether the key had a value.
         existed: bool,
     },
-    /// A range delete. An add returns this variant too: read its new value with [`OpResult::number`].
+    /// A range delete. An add returns this variant too: read the counter's new value with [`OpResult::number`].
     DeletedRange {
         /// How many keys were removed.
         count: u64,

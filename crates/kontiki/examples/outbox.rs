@@ -33,7 +33,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         place(&client, &orders, &outbox, id, item).await?;
     }
 
-    // This map represents the mail service, which uses the job's number as an idempotency key.
+    // This map stands in for the mail service, which uses the job's number as an idempotency key.
     let (delivered, acknowledged) = (RefCell::new(BTreeMap::new()), Semaphore::new(0));
     let relay = outbox.work(4, async |job| {
         delivered.borrow_mut().insert(job.number, job.body.clone());

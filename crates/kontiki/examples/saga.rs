@@ -26,7 +26,7 @@ struct Order {
     step: Step,
 }
 
-/// Represents a payment service. A step can run more than once, so a real call must pass on the idempotency key.
+/// Stands in for a payment service. A step can run more than once, so a real call must pass on the idempotency key.
 async fn charge(card: &str, _idempotency_key: u128) -> bool {
     card == "valid"
 }

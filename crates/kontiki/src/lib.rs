@@ -32,10 +32,10 @@
 //! # }
 //! ```
 //!
-//! An acknowledged write is durable on a quorum of replicas and is applied exactly once, however often the client had to
-//! send it. A read sees every write that was acknowledged before it started, unless the caller requests a weaker
-//! [`ReadLevel`]. The [`ErrorKind`] of an [`Error`] says how to handle it. A write with an unknown outcome has a separate
-//! kind, `Ambiguous`. No error terminates the host process.
+//! An acknowledged write is durable on a quorum of replicas and is applied exactly once, however often the client had to retry
+//! it. A read sees every write that was acknowledged before it started, unless the caller requests a weaker [`ReadLevel`]. The
+//! [`ErrorKind`] of an [`Error`] says how to handle it. A write with an unknown outcome has a separate kind, `Ambiguous`. No
+//! error terminates the host process.
 //!
 //! | to | use |
 //! |---|---|
@@ -47,10 +47,9 @@
 //! | serve metrics from your own endpoint | [`Node::metrics`] |
 //! | look at the cluster and its keys in a browser | the module `console`, with the feature of that name |
 //!
-//! [`Node::open`] listens on no port.
-//! For a cluster of three, give each node its `listen` address and the same [`NodeBuilder::member_addresses`].
-//! A node that is not in that list joins the cluster. A program that only connects to a cluster needs just the
-//! crate `kontiki-client`. This crate re-exports the others and has no code of its own.
+//! [`Node::open`] listens on no port. For a cluster of three, give each node its `listen` address and the same
+//! [`NodeBuilder::member_addresses`]. A node that is not in that list joins the cluster. A program that only connects to a
+//! cluster needs just the crate `kontiki-client`. This crate re-exports the other Kontiki crates and has no code of its own.
 //!
 //! The feature `etcd` lets a node serve etcd clients: see [`NodeBuilder::etcd`].
 //!

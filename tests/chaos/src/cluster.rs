@@ -191,11 +191,11 @@ impl Cluster {
 
     /// Returns the IP address that identifies a node in `links`.
     pub fn address_of(&self, number: u64) -> Ipv4Addr {
-        // The number spans two octets, because a long run that keeps replacing nodes may use more than 250.
+        // The number spans two octets, because a long run that keeps replacing nodes may use more than 250 node numbers.
         Ipv4Addr::new(self.network(), 77, 1 + (number / 250) as u8, (number % 250) as u8 + 1)
     }
 
-    /// Returns the address of a client machine. They are numbered from 1, and 0 is the operator's machine.
+    /// Returns the address of a client machine. Client machines are numbered from 1, and 0 is the operator's machine.
     fn client_address(&self, number: u64) -> Ipv4Addr {
         Ipv4Addr::new(self.network(), 77, 0, 1 + number as u8)
     }

@@ -1,6 +1,6 @@
-//! The random numbers of a run. Each stream derives from the seed and a name, so that drawing more from one does not change the
-//! others. The kernel and the processes are not deterministic, so a seed reproduces the planned faults but not the exact
-//! execution.
+//! The random numbers of a run. Each stream derives from the seed and a name, so that drawing more numbers from one stream does
+//! not change the other streams. The kernel and the processes are not deterministic, so a seed reproduces the planned faults but
+//! not the exact execution.
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -12,7 +12,7 @@ pub struct Dice(SmallRng);
 impl Dice {
     /// Returns the stream with this name.
     pub fn of(seed: u64, name: &str) -> Self {
-        // FNV-1a: the same on every machine and in every release.
+        // The FNV-1a hash is the same on every machine and in every release.
         let start = seed ^ 0xcbf2_9ce4_8422_2325;
         let number = name.bytes().fold(start, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
         Self(SmallRng::seed_from_u64(number))

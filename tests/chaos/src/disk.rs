@@ -143,7 +143,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Destroying the mount namespace would also unmount the disk, but a run without one must free its loop devices itself.
+        // Destroying the mount namespace would also unmount the disk, but a run without a mount namespace must free its loop
+        // devices itself.
         let _ = self.unmount();
         if let Some(image) = &self.image {
             let _ = std::fs::remove_file(image);

@@ -197,7 +197,7 @@ fn linearizable(history: &[Operation]) -> Check {
     let budget = Budget::default();
     let report = linear::check(history, budget);
     let mut findings: Vec<Finding> = Vec::new();
-    // Simplest first, because an object with few calls has a short explanation.
+    // Report the objects with the fewest calls first, because their explanations are short.
     let mut violations: Vec<_> = report.violations.iter().collect();
     violations.sort_by_cached_key(|violation| history.iter().filter(|operation| operation.key == violation.key).count());
     for violation in violations {

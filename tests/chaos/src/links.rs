@@ -55,7 +55,7 @@ impl Links {
     pub async fn opens(&self, from: Ipv4Addr, to: Ipv4Addr) {
         let mut changed = self.0.changed.subscribe();
         while self.is_cut(from, to) {
-            // The sender lives as long as `self`.
+            // This cannot fail, because the channel's sender lives as long as `self`.
             let _ = changed.changed().await;
         }
     }

@@ -18,13 +18,13 @@ use crate::wire::Wire;
 
 /// The name of every machine's network interface.
 const CARD: &str = "wire";
-/// The maximum packet size in bytes. It is Ethernet's, so that packet loss has a realistic effect.
+/// The maximum packet size in bytes. It equals Ethernet's MTU, so that packet loss has a realistic effect.
 const MTU: &str = "1500";
 
 type Started = std::io::Result<Process>;
 
-/// A handle to the thread that starts a machine's processes. The thread must outlive them, because they are killed when it
-/// exits.
+/// A handle to the thread that starts a machine's processes. The thread must outlive the processes, because they are killed when
+/// the thread exits.
 #[derive(Debug)]
 pub struct Machine(Sender<(Command, Sender<Started>)>);
 

@@ -125,7 +125,8 @@ pub enum Calls {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Shape {
-    /// A majority on one side, a minority on the other; clients reach both. Two nodes are cut off from each other.
+    /// A majority of the nodes is cut off from a minority, and clients reach both sides. In a cluster of two, the nodes are cut
+    /// off from each other.
     Halves {
         /// Whether the node that leads the most partitions is forced into the minority. Otherwise the sides are random.
         leader_in_minority: bool,
@@ -139,7 +140,7 @@ pub enum Shape {
     Bridge,
     /// The leader is cut off from all other nodes and from the clients.
     LeaderAlone,
-    /// Clients do not reach the leader; the other nodes do.
+    /// Clients cannot reach the leader, but the other nodes can.
     ClientsFromLeader,
 }
 
@@ -159,11 +160,11 @@ pub enum Fault {
     DiskFull(Whom),
     /// Each sync is delayed by this many ms, and each write by a twentieth of that.
     DiskSlow(Whom, i64),
-    /// These calls do not return.
+    /// Disk system calls of this class do not return.
     DiskHang(Whom, Calls),
     /// Syncs fail with `EIO`. If the flag is true, writes fail too.
     DiskError(Whom, bool),
-    /// The disk dies, the node runs on.
+    /// The disk dies while the node keeps running.
     DiskGone(Whom),
     /// The power is cut.
     PowerCut(Whom),

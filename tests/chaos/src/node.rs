@@ -52,8 +52,8 @@ pub struct Node {
     pub suffering: Suffering,
     /// Whether it was sent SIGSTOP.
     pub paused: bool,
-    /// Whether the process is allowed to exit, because the harness is stopping it or started it under a fault that may make it
-    /// fail.
+    /// Whether the process is allowed to exit, because the harness is stopping it or started it during a fault that may prevent
+    /// startup.
     may_end: bool,
     /// Unexpected exits of its process.
     ended: Vec<String>,
@@ -157,7 +157,7 @@ impl Node {
             .env("LD_PRELOAD", &self.common.library)
             .env(preload::VARIABLE, self.told.path());
         command.envs(self.common.secret.iter().map(|secret| ("KONTIKI_SECRET", secret.expose())));
-        // The harness reads the metrics without a certificate.
+        // Allow unauthenticated HTTP, because the harness reads the metrics without a certificate.
         command.envs(self.common.secret.is_some().then_some(("KONTIKI_HTTP_OPEN", "true")));
         if self.proxy.is_some() {
             command.env(preload::ADDRESS, &self.host).env(preload::PARENT, std::process::id().to_string());
@@ -221,7 +221,7 @@ impl Node {
     }
 
     fn end_by(&mut self, signal: Signal) -> Result<(), String> {
-        // An earlier exit must not be attributed to this signal.
+        // If the process has already exited, that exit must not be attributed to this signal.
         if !self.is_running() {
             return Ok(());
         }

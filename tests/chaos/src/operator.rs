@@ -23,7 +23,7 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// The text that follows a partition's name in the `/readyz` response while the node has yet to receive its replica of that
 /// partition.
 const LACKS_REPLICA: &str = "lacks a replica";
-/// How long a node may fail its liveness probe after its fault is healed, before it is restarted.
+/// How long a node may fail its liveness probe after its fault is healed, before the node is restarted.
 const UNWELL_MAX: Duration = Duration::from_secs(5);
 /// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(20);

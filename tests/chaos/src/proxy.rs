@@ -132,7 +132,7 @@ async fn pump(
             let length = read.read(&mut piece).await.map_err(|_| Broken { end: from, other: to })?;
             links.opens(from, to).await;
             let passage = links.carry(from, to, Instant::now(), length);
-            // A failed send means that the receiving half has failed, and that half returns the error.
+            // If the send fails, the half of this pump that writes to the socket has failed, and that half returns the error.
             if under_way.send((passage.arrives, piece[..length].to_vec())).await.is_err() || length == 0 {
                 return Ok(());
             }

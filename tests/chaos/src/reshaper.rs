@@ -1,5 +1,5 @@
 //! Splits and merges partitions at keys that the clients use, concurrently with all faults and for the whole run. The cluster may
-//! refuse a split or merge during faults, but both must work once all faults are healed.
+//! refuse a split or merge during faults, but splits and merges must work once all faults are healed.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::dice::Dice;
 use crate::record::Record;
 use crate::workload::Load;
 
-/// The range of the pause between attempts.
+/// The minimum and maximum pause between attempts.
 const RESTS_MS: (u64, u64) = (100, 1_200);
 /// The timeout of one attempt.
 const ATTEMPT: Duration = Duration::from_secs(4);

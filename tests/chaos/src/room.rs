@@ -1,5 +1,5 @@
-//! A sandbox of kernel namespaces around a run, with the harness as process 1. However the harness exits, the kernel then
-//! removes all processes, network interfaces and mounts inside.
+//! A sandbox of kernel namespaces around a run, with the harness as process 1. When the harness exits for any reason, the kernel
+//! removes all processes, network interfaces and mounts in the sandbox.
 //!
 //! ```text
 //!   outside   kontiki-chaos run ... ── waits, passes Ctrl-C on
@@ -68,7 +68,7 @@ pub fn run_inside() -> io::Result<Result<ExitStatus, String>> {
     })
 }
 
-/// Leaves the host's Linux namespaces (mount, network and PID). This process's children run in the new ones.
+/// Leaves the host's Linux namespaces (mount, network and PID). This process's children run in new namespaces.
 fn leave() -> Result<(), String> {
     let own = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWPID;
     let (user, group) = (Uid::current(), Gid::current());

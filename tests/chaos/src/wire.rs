@@ -106,7 +106,7 @@ impl Wire {
     fn deliver(&self, to: Ipv4Addr, packet: &[u8]) {
         let card = self.0.cards.read().get(&to).cloned();
         if let Some(card) = card {
-            // Like a real one, an interface that is down or has a full queue drops packets.
+            // Ignore errors: an interface that is down or has a full queue drops packets, as real hardware does.
             let _ = (&*card).write(packet);
         }
     }

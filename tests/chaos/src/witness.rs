@@ -1,6 +1,6 @@
 //! Witnesses are self-checking clients of watches, leases, locks, namespaces, the etcd API and backups. Their observations do not
-//! fit a history of calls, so each witness checks its own as it runs and produces a report (`Testimony`). They run on the same
-//! machines as the clients that record the history.
+//! fit a history of calls, so each witness checks its own observations as it runs and produces a report (`Testimony`). They run
+//! on the same machines as the clients that record the history.
 //!
 //! ```text
 //!   watchers ── copy   watch every key; compared with scans, and with the acknowledged puts

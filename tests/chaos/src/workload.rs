@@ -14,10 +14,10 @@
 //! partitions, because there is a boundary at `b/5`.
 //!
 //! For each key, the history records the partition that held it at the start, regardless of later splits and merges. Those
-//! initial key ranges are fixed for the whole run, so write outages can be measured for each.
+//! initial key ranges are fixed for the whole run, so write outages can be measured for each range.
 //!
-//! Each epoch uses new keys, because a call with an unknown outcome slows the linearizability search for the rest of that
-//! key's history. All keys are read at the end.
+//! Each epoch (a period of ten seconds) uses new keys, because a call with an unknown outcome slows the linearizability search
+//! for the rest of that key's history. All keys are read at the end.
 
 mod followers;
 mod last;
@@ -199,7 +199,7 @@ impl Clients {
         }
         if kinds.contains(&Kind::Register) {
             for machine in 1..=machines {
-                // These readers make no calls through their client.
+                // `Caller` requires a client, but these readers use plain gRPC and make no calls through it.
                 running.spawn(followers::read(Caller::new(&scene, operator.client().clone()), operator.clone(), machine));
             }
             running.spawn(followers::sample(Arc::clone(&scene), operator.clone()));
@@ -278,7 +278,7 @@ impl kontiki_workload::Caller for Caller {
     async fn turn(&mut self) -> bool {
         let Load { callers, rate, .. } = self.scene.load;
         let mean_us = callers * 1_000_000 / rate.max(1);
-        // In bursts: most waits are short, some are long.
+        // Make the calls come in bursts: most waits between calls are short, and some are long.
         let most = if self.chance(1, 4) { mean_us * 5 } else { mean_us };
         sleep(Duration::from_micros(self.dice.between(0, most))).await;
         !self.stops()

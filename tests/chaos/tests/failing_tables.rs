@@ -1,4 +1,4 @@
-//! A server that temporarily cannot write its table files recovers by itself and loses no data.
+//! A server that temporarily cannot write its RocksDB table (SST) files recovers by itself and loses no data.
 #![allow(clippy::disallowed_methods, reason = "a test: it starts a server and waits for it")]
 
 use std::time::Duration;

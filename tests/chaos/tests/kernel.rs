@@ -1,5 +1,5 @@
-//! Tests the harness's faults against the real kernel: a cut link blocks traffic, and a power cut loses unsynced data. A
-//! harness whose faults did nothing would pass any system.
+//! Tests the harness's faults against the real kernel: a cut link blocks traffic, and a power cut loses unsynced data. A harness
+//! whose faults did nothing would let any system pass.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test of real sockets and real file systems")]
 
 use std::fs::File;

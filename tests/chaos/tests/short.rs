@@ -46,7 +46,7 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
         chaos(&folder, &args).output().expect("it runs")
     };
     let mut said = run("kill,pause,partition,power-cut,clock,reshape");
-    // Without the privileges to mount file systems, use only the other nemeses.
+    // Without the privileges to mount file systems, use only the kinds of fault that need no mount.
     if String::from_utf8_lossy(&said.stderr).contains("needs what this machine does not give") {
         kontiki_tests::skip::skip("its power cuts need file systems of their own; the other faults are tested");
         said = run("kill,pause,partition,clock,reshape");
@@ -77,7 +77,7 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
         assert!(page.contains(counted) && !is_none, "no {counted}: {out}");
     }
     assert_eq!(left(folder.path()), Vec::<String>::new());
-    // Checking the record again gives the same report.
+    // Checking the recorded history again produces the same report.
     let again = Command::new(env!("CARGO_BIN_EXE_kontiki-chaos")).arg("judge").arg(&report).output().expect("it runs");
     assert_eq!(again.status.code(), Some(0));
     assert_eq!(read("report.html"), page);

@@ -1,6 +1,6 @@
 //! Checks bounded-staleness reads. A read with staleness bound B must see every write that was acknowledged more than B before
-//! the read began. If the response reports its own staleness (`age_us`), that is used as B. The check compares versions, which
-//! increase with each write to a key.
+//! the read began. If the response reports its own staleness (`age_us`), that value is used as B. The check compares versions,
+//! which increase with each write to a key.
 
 use std::collections::HashMap;
 

@@ -7,9 +7,10 @@
 //!                        │ snapshot @8: a@7 b@5. With b@9, or with a@3, it would mix versions.
 //! ```
 //!
-//! With versions, this needs no search. It is weaker than strict serializability, because each partition has its own clock.
-//! If two writes in different partitions both overlap the snapshot call, the cut may contain the second and lack the first,
-//! even though the first was acknowledged before the second began. [`crate::linear`] checks that case with lists.
+//! Because the versions are known, the check needs no search. A consistent cut is weaker than strict serializability, because
+//! each partition has its own clock. If two writes in different partitions both overlap the snapshot call, the cut may contain
+//! the second and lack the first, even though the first was acknowledged before the second began. [`crate::linear`] checks that
+//! case with lists.
 //!
 //! **Invariant:** knowledge of versions comes only from acknowledgements and reads. A write with an unknown outcome has a
 //! version only if some call returned it.
@@ -24,7 +25,7 @@ use crate::history::{Operation, Outcome, Reply};
 pub struct Report {
     /// The number of snapshots checked.
     pub snapshots: u64,
-    /// The total number of their rows.
+    /// The total number of rows in the checked snapshots.
     pub rows: u64,
     /// The violations found.
     pub violations: Vec<String>,

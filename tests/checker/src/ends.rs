@@ -13,7 +13,7 @@ use std::ops::Range;
 
 /// How late a key may expire, to allow for one iteration of the leader's expiry loop and for the log entry that deletes the key.
 const LATE_US: u64 = 700_000;
-/// How much later still a key may expire if it is in a different partition than its lease.
+/// The delay allowed in addition to `LATE_US` if a key is in a different partition than its lease.
 const GUEST_US: u64 = 1_500_000;
 /// Two consecutive reads count as proof that the partition had a leader between them only if they span at most this long.
 const SERVED_WITHIN_US: u64 = 600_000;
@@ -21,7 +21,7 @@ const SERVED_WITHIN_US: u64 = 600_000;
 const HANDED_OVER_US: u64 = 200_000;
 /// How long a leader keeps counting down TTLs after an outage begins, before it notices the outage.
 const UNNOTICED_US: u64 = 1_000_000;
-/// The most TTL time that one jump of a node's monotonic clock can use up.
+/// The maximum amount by which one jump of a node's monotonic clock can shorten a remaining TTL.
 const LEAP_US: u64 = 200_000;
 /// The time that a node may take to recover from a fault.
 const RECOVERY_US: u64 = 2_000_000;
@@ -37,9 +37,9 @@ pub struct Life {
     pub promised_us: u64,
     /// An upper bound on when the last renewal or grant was applied.
     pub touched_us: u64,
-    /// When its holder asked to revoke it.
+    /// When the lease's holder asked to revoke the lease.
     pub revoked_us: Option<u64>,
-    /// When the cluster reported that it had expired or been revoked.
+    /// When the cluster reported that the lease had expired or been revoked.
     pub ended_us: Option<u64>,
     /// Its keys.
     pub keys: BTreeMap<String, Mortal>,

@@ -5,8 +5,8 @@
 //!   all calls of the object ── drop a piece: may it be dropped, and does the rest still fail? ── smaller pieces ── lanes of text
 //! ```
 //!
-//! Calls cannot be dropped freely. Without its write, any read would appear to return a value from nowhere, which would be
-//! a false explanation.
+//! Calls cannot be dropped freely. If a write were dropped, a read of its value would appear to return a value from nowhere,
+//! which would be a false explanation.
 //!
 //! **Invariant:** calls are dropped only if dropping them would keep a linearizable history linearizable. A remainder that
 //! still fails is therefore part of the real violation.
@@ -56,7 +56,7 @@ pub fn explain(history: &[Operation], violation: &Violation, budget: Budget) -> 
     if shrinking.still_fails(&early) {
         kept = early;
     }
-    // While a failed compare-and-swap is kept, no write can be dropped, so try dropping those calls first.
+    // While a failed compare-and-swap is kept, no write can be dropped, so try dropping the failed compare-and-swaps first.
     let held: Vec<usize> = kept.iter().copied().filter(|at| all[*at].outcome != Outcome::Refused).collect();
     if shrinking.still_fails(&held) {
         kept = held;
@@ -115,8 +115,8 @@ impl Shrinking<'_> {
 
 /// Returns whether removing `dropped` from a linearizable history of one object leaves `kept` linearizable.
 ///
-/// A read can always be dropped. A write can be dropped if no kept call observed its effect, because the same order without
-/// it then explains the same responses.
+/// A read can always be dropped. A write can be dropped if no kept call observed its effect, because the same order without that
+/// write then explains the same responses.
 pub fn may_drop(dropped: &[&Operation], kept: &[&Operation]) -> bool {
     let dropped: Vec<&Operation> = dropped.iter().copied().filter(|operation| operation.may_have_applied()).collect();
     if dropped.is_empty() {
@@ -124,8 +124,8 @@ pub fn may_drop(dropped: &[&Operation], kept: &[&Operation]) -> bool {
     }
     let seen = Seen::by(kept);
     dropped.iter().all(|write| match &write.call {
-        // Keep every write if a kept condition failed or expected a version of unknown origin, because any write may be the
-        // cause.
+        // Keep every write if the condition of a kept call failed or expected a version of unknown origin, because any write may
+        // have caused that failure or produced that version.
         _ if write.written().is_some() && (seen.refused || seen.version_from_elsewhere) => false,
         Call::Delete => !seen.absent,
         Call::Put { value } | Call::Cas { value, .. } | Call::CasVersion { value, .. } => {

@@ -110,7 +110,8 @@ pub enum Outcome {
         /// The version of the write, of the value that was read, or of the snapshot, if known.
         version: Option<u64>,
     },
-    /// The condition of a compare-and-swap did not hold. The call changed nothing, but it is an observation of the state.
+    /// The condition of a compare-and-swap did not hold. The call changed nothing, but its failure reveals something about the
+    /// state.
     Refused,
     /// The call failed and certainly had no effect.
     Failed {

@@ -5,7 +5,7 @@
 //!   operations ── by key: one object each ── read by its model ── search ── Report
 //! ```
 //!
-//! Objects are checked one at a time. This loses nothing, because a history is linearizable if and only if the history of
+//! Objects are checked one at a time. This misses no violation, because a history is linearizable if and only if the history of
 //! each object is (locality: Herlihy and Wing 1990, theorem 1).
 //!
 //! As a rough guide, on one core in the dev profile, a million operations by ten clients on 1000 registers take 1.7 s and 300 MB
@@ -61,7 +61,7 @@ pub struct Violation {
     /// The history indexes of the operations that show the violation: one whose response is impossible, or several that
     /// contradict each other.
     pub operations: Vec<usize>,
-    /// What is wrong, and what would have been possible.
+    /// What is wrong, and which states the object could have had.
     pub why: String,
 }
 

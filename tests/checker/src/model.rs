@@ -39,8 +39,8 @@ pub trait Model {
     /// Returns the state after `call`, or `None` if its response is impossible in `state`.
     fn step(&self, state: &Self::State, call: &Self::Call) -> Option<Self::State>;
 
-    /// Returns whether `call` is read-only, which means that it changes no state in which its response is possible. It may still
-    /// refine what is known about the state.
+    /// Returns whether `call` is read-only, which means that it changes no state in which its response is possible. Such a call
+    /// may still refine what is known about the state, such as its version.
     fn observes(&self, call: &Self::Call) -> bool;
 
     /// Summarizes which changes to `state` the `waiting` calls need, directly or through `open` calls. Waiting calls will return

@@ -1,5 +1,5 @@
-//! Checks that list-append transactions are strictly serializable. Reads reveal the order of appends, which gives the
-//! dependencies between transactions. Together with real-time order, these must form no cycle (Kingsbury and Alvaro,
+//! Checks that list-append transactions are strictly serializable. Reads reveal the order of appends, which determines the
+//! dependencies between transactions. Together with real-time order, the dependencies must form no cycle (Kingsbury and Alvaro,
 //! "Elle", VLDB 2020).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ type Graph = Vec<Vec<(usize, &'static str)>>;
 struct List<'h> {
     /// The transaction that appends each element.
     writers: BTreeMap<&'h String, usize>,
-    /// The longest read of the list, which gives the order of its elements.
+    /// The longest read of the list, which shows the order of its elements.
     order: &'h [String],
     /// Each reader, with the number of other transactions' elements that it saw.
     reads: Vec<(usize, usize)>,

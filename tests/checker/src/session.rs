@@ -1,11 +1,11 @@
-//! Checks the guarantees that a session's read token gives on any replica: read your writes, monotonic reads and monotonic writes
-//! (Terry et al., "Session guarantees for weakly consistent replicated data", 1994). It also checks that every read, however
-//! stale, returns a value that a client wrote.
+//! Checks the guarantees that a session's read token provides on any replica: read your writes, monotonic reads and monotonic
+//! writes (Terry et al., "Session guarantees for weakly consistent replicated data", 1994). It also checks that every read,
+//! however stale, returns a value that a client wrote.
 //!
 //! The order is given by Kontiki's versions, which increase with each write to a key, and across all keys of one partition.
 //!
-//! **Invariant:** a read without a version does not pass silently, because [`Report::checked`] shows how many responses
-//! were checked.
+//! **Invariant:** a read without a version cannot be checked, but does not pass unnoticed, because [`Report::checked`] shows how
+//! many responses were checked.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;

@@ -58,11 +58,11 @@ pub struct Update {
     pub at_us: u64,
     /// The events, each with the version of its previous row, if it has one.
     pub events: Vec<(Change, Option<u64>)>,
-    /// Its resume token.
+    /// The resume token that was delivered with the events.
     pub mark: Mark,
-    /// The staleness that it reports: its resume token must cover all writes acknowledged longer ago than this.
+    /// The staleness that the update reports. Its resume token must cover all writes acknowledged longer ago than this.
     pub age_us: Option<u64>,
-    /// Whether it begins a new initial snapshot.
+    /// Whether the update begins a new initial snapshot.
     pub restarts: bool,
 }
 
@@ -77,15 +77,15 @@ pub struct Watched {
     pub end: String,
     /// When the client started the watch.
     pub called_us: u64,
-    /// The token that it resumes from, or `None` if it starts from now.
+    /// The resume token that the watch continues from, or `None` if the watch starts at the current time.
     pub after: Option<Mark>,
     /// Whether versions must increase across all keys.
     pub in_order: bool,
-    /// Whether it may miss values that were overwritten.
+    /// Whether the watch may skip values that were overwritten.
     pub newest_only: bool,
     /// Whether events include their previous row.
     pub with_previous: bool,
-    /// The updates that it delivered.
+    /// The updates that the watch delivered.
     pub updates: Vec<Update>,
 }
 

@@ -40,7 +40,7 @@ impl fmt::Display for Mode {
 pub struct User {
     /// The public keys of the user's access tokens. A user that authenticates by certificate needs none.
     pub keys: Vec<UserKey>,
-    /// Its grants, sorted.
+    /// The user's grants, sorted.
     pub grants: Vec<Grant>,
 }
 
@@ -56,7 +56,7 @@ pub struct UserKey {
 /// The part of the access rules other than the users. Every change to the rules rewrites it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RulesHead {
-    /// Grows by one with each change.
+    /// The version of the rules, which grows by one with each change.
     pub version: u64,
     /// Whether the rules are enforced.
     pub mode: Mode,

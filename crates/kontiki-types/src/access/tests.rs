@@ -1,4 +1,4 @@
-//! Tests of the rules: decisions against a naive model, limits, and stored bytes.
+//! Tests of the access rules: their decisions (compared with a naive model), their limits and their stored encoding.
 
 use bytes::Bytes;
 use proptest::collection::vec;

@@ -19,7 +19,7 @@ const BATCH_GET_FRAME_BYTES: usize = 64;
 /// The maximum size of a batch get's response header, not counting its entries for partitions.
 const BATCH_GET_HEADER_BYTES: usize = 256;
 
-/// Checks a user key: 1 B to `KEY_BYTES_MAX`.
+/// Checks that a user key is between 1 and `KEY_BYTES_MAX` bytes long.
 pub fn check_user_key(user: &[u8]) -> Result<(), Reject> {
     if user.is_empty() {
         return Err(Reject::invalid("the key is empty; a key has 1 byte or more"));

@@ -122,8 +122,8 @@ impl NamespaceChange {
         }
     }
 
-    /// Applies the change and returns the id of the namespace that was created, changed or removed. For a replacement, this
-    /// is the successor's id. On error, the table is unchanged.
+    /// Applies the change and returns the id of the namespace that was created, changed or removed. For a replacement, this is
+    /// the id of the namespace that takes over. On error, the table is unchanged.
     pub fn apply(&self, table: &mut Namespaces, now_ms: u64) -> Result<NamespaceId, Reject> {
         self.check()?;
         let mut record = match self {

@@ -1,4 +1,4 @@
-//! Tests of namespace changes: rejections, limits, the stored bytes, and that each id and name has only one owner.
+//! Tests of namespace changes: rejections, limits, the stored encoding, and that each id and name has only one owner.
 
 use proptest::prelude::*;
 

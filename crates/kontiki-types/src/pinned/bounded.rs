@@ -1,7 +1,7 @@
 //! Decodes the lists of a request with a limit on their length.
 //!
-//! An operation takes as little as two bytes in a message and over a hundred in memory, so a request that is within the size limit
-//! of messages could otherwise fill gigabytes before it is checked.
+//! An operation occupies as little as two bytes in a message but over a hundred in memory, so a request that is within the size
+//! limit of messages could otherwise fill gigabytes before it is checked.
 //!
 //! **Invariant:** these limits are above those that a leader checks before it proposes a change, so every log entry decodes.
 
@@ -41,7 +41,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
 }
 
 /// Decodes the comparisons or a branch of a transaction. The limit leaves a margin, so that a list that is only a little too long
-/// gets the usual refusal.
+/// still decodes, and is then refused by the usual check of the limits.
 pub(super) fn operations<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
     from.deserialize_seq(List { items_max: 2 * PINNED_RAISED_OPS_MAX, items_of: |_| 1 })
 }

@@ -15,22 +15,24 @@ use crate::{KeyRange, Level, key};
 
 /// The maximum framing overhead of a comparison, operation or block in the log. It exceeds the overhead in etcd's protocol.
 const ITEM_BYTES: usize = 96;
-/// The minimum and maximum number of pairs per page when copying a namespace. The minimum number of the largest pairs
-/// stays below the response size limit.
+/// The minimum and maximum number of pairs per page when copying a namespace. A page with the minimum number of pairs stays below
+/// the response size limit, even if each pair has the maximum size.
 const PAGE_PAIRS_MIN: u64 = 4;
 const PAGE_PAIRS_MAX: u64 = 250;
-/// The maximum number of zero bytes in a key. Each takes two bytes on disk, and one snapshot message must hold three keys.
+/// The maximum number of zero bytes in a key. Each zero byte occupies two bytes on disk, and one message of a Raft snapshot must
+/// be able to hold three keys.
 const KEY_ZEROS_MAX: usize = 64 * 1024;
 
 /// One atomic request. Nested blocks are stored in a flat list, so that no decoder recurses on a caller's input.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// The blocks, outermost first. Every other block is referenced by exactly one [`Op::Block`] in an earlier block.
+    /// The blocks, outermost first. Every block except the first is referenced by exactly one [`Op::Block`] in an earlier block.
     #[serde(deserialize_with = "blocks")]
     pub blocks: Vec<Block>,
 }
 
-/// Decodes the blocks of a transaction. A nested block counts twice here, and once in [`Txn::size_bytes`].
+/// Decodes the blocks of a transaction. The limit on items is doubled, because a nested block counts twice here (as a block and
+/// as an operation) but only once in [`Txn::size_bytes`].
 fn blocks<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Block>, D::Error> {
     let items_of = |block: &Block| 1 + block.compares.len() + block.success.len() + block.failure.len();
     from.deserialize_seq(bounded::List { items_max: 2 * (PINNED_CHANGE_BYTES_MAX / ITEM_BYTES) + 1, items_of })
@@ -115,9 +117,9 @@ pub enum Order {
     /// filter.
     #[default]
     Unstated,
-    /// The least first.
+    /// The lowest value first.
     Ascending,
-    /// The greatest first.
+    /// The highest value first.
     Descending,
 }
 
@@ -130,7 +132,7 @@ pub struct Range {
     pub revision: Revision,
     /// The maximum number of pairs, or 0 for no limit.
     pub limit: u64,
-    /// How they are sorted.
+    /// The field and direction by which the pairs are sorted.
     pub sort: (Field, Order),
     /// Whether to omit the values.
     pub keys_only: bool,
@@ -171,9 +173,9 @@ impl Range {
 pub struct Put {
     /// The key.
     pub key: Bytes,
-    /// `None` keeps the value.
+    /// The new value, or `None` to keep the current value.
     pub value: Option<Bytes>,
-    /// `None` keeps the lease.
+    /// The new lease, or `None` to keep the current lease.
     pub lease: Option<i64>,
     /// Whether to return the previous pair.
     pub with_previous: bool,
@@ -193,7 +195,7 @@ pub struct Delete {
 pub struct TxnReply {
     /// Whether all comparisons held.
     pub succeeded: bool,
-    /// One for each operation of the branch.
+    /// One result for each operation of the branch that ran.
     pub replies: Vec<OpReply>,
 }
 
@@ -373,7 +375,7 @@ impl Txn {
         self.check_within(PINNED_OPS_MAX, PINNED_REQUEST_BYTES_MAX)
     }
 
-    /// Like [`Txn::check`], with the highest limits that a node can be given. Replicas apply these limits, whatever their own
+    /// Like [`Txn::check`], with the highest limits that a node can be given. Replicas enforce these limits, whatever their own
     /// settings are.
     #[doc(hidden)]
     pub fn check_raised(&self) -> Result<(), Refusal> {
@@ -384,7 +386,7 @@ impl Txn {
     /// because a replica that runs an older Kontiki version would refuse it while a newer replica applies it.
     #[doc(hidden)]
     pub fn level(&self) -> Level {
-        // The sum over all blocks is an upper bound, and needs no allocation.
+        // The sum over all blocks is an upper bound on the number of operations that count, and computing it needs no allocation.
         let has_few =
             self.blocks.iter().map(Block::longest).sum::<usize>() <= PINNED_OPS_MAX || self.check_blocks(PINNED_OPS_MAX).is_ok();
         if has_few && self.size_bytes() <= PINNED_REQUEST_BYTES_MAX { Level::PINNED } else { Level::ETCD_LIMITS }
@@ -398,8 +400,8 @@ impl Txn {
         if self.ops().nth(1).is_none() { Ok(()) } else { self.written(0).map(drop) }
     }
 
-    /// Checks that the blocks form a tree within the limits, and checks each put. The depth has a limit of its own, because
-    /// running a transaction and encoding its reply recurse.
+    /// Checks that the blocks form a tree within the limits, and checks each put. The depth has a limit of its own, because the
+    /// code that runs a transaction and encodes its reply is recursive.
     fn check_blocks(&self, ops_max: usize) -> Result<(), Refusal> {
         // For each block: how many operations it may still have after its enclosing blocks are counted, and its depth.
         let mut rooms: Vec<Option<(usize, usize)>> = vec![None; self.blocks.len()];
@@ -530,7 +532,7 @@ mod tests {
             key in 1..20_u8,
             place in 0..9_usize,
         ) {
-            // The end 0 stands for no upper bound.
+            // An `end` of 0 means that the range has no upper bound.
             let range = |(start, end): (u8, u8)| KeyRange::new(vec![start], if end == 0 { vec![] } else { vec![end] });
             let is_covered = bounds.iter().any(|bounds| range(*bounds).contains(&[key]));
             let mut ops: Vec<Op> = bounds.into_iter().map(range).map(delete_of).collect();

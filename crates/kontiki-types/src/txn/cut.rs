@@ -27,7 +27,7 @@ impl Txn {
         crate::key::namespace_of(self.write.ops.first().map_or_else(|| self.anchor(), Op::key))
     }
 
-    /// Whether all its keys lie in a range.
+    /// Whether all keys of the transaction are in `range`.
     pub fn lies_in(&self, range: &KeyRange) -> bool {
         self.write.conditions.iter().all(|condition| condition.lies_in(range)) && self.ops().all(|op| op.lies_in(range))
     }
@@ -99,9 +99,9 @@ impl Txn {
     }
 }
 
-/// Returns the leases that must already exist for `ops`. These are the leases of the keys that remain afterwards, except those
-/// that `ops` grant themselves. As in a write to a single partition, a put that a later operation overwrites or deletes needs no
-/// lease.
+/// Returns the leases that must already exist for `ops`. These are the leases of the keys that remain afterwards, except for
+/// leases that are granted in `ops`. As in a write to a single partition, a put that a later operation overwrites or deletes
+/// needs no lease.
 fn leases_needed(ops: &[Op<Bytes>]) -> BTreeSet<(LeaseId, Bytes)> {
     let (mut needed, mut later_keys, mut later_ranges) = (BTreeSet::new(), BTreeSet::new(), Vec::<KeyRange>::new());
     if ops.iter().all(|op| op.life().is_none()) {

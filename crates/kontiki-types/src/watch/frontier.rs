@@ -49,8 +49,8 @@ impl Frontier {
         self.steps.first().map(|(start, _)| start)
     }
 
-    /// If `steps` is empty, adds an entry at `key` that changes no version. The frontier then contains a key, which identifies
-    /// its namespace.
+    /// If `steps` is empty, adds an entry at `key` that changes no version. The frontier then contains an internal key, whose
+    /// prefix identifies the watched namespace.
     pub(super) fn anchor_at(&mut self, key: Bytes) {
         if self.steps.is_empty() {
             self.steps.push((key, self.first));
@@ -65,7 +65,7 @@ impl Frontier {
         self
     }
 
-    /// The version of a key.
+    /// The version up to which the writes of `key` were delivered.
     pub fn at(&self, key: &[u8]) -> Version {
         let after = self.steps.partition_point(|(start, _)| start.as_ref() <= key);
         after.checked_sub(1).map_or(self.first, |step| self.steps[step].1)
@@ -99,7 +99,7 @@ impl Frontier {
     pub fn with(&self, range: &KeyRange, part: &KeyRange, reached: &Self) -> Self {
         let (before, after) =
             (KeyRange::new(range.start.clone(), part.start.clone()), KeyRange::new(part.end.clone(), range.end.clone()));
-        // An empty end means no upper bound, so `is_empty` cannot tell whether these two ranges are empty.
+        // An empty end means no upper bound, so `is_empty` cannot tell whether `before` and `after` are empty.
         let (has_before, has_after) = (part.start != range.start, part.end != range.end);
         let before = self.pieces(&before).filter(|_| has_before);
         Self::of(before.chain(reached.pieces(part)).chain(self.pieces(&after).filter(|_| has_after)))

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::Frontier;
 use crate::{ClusterId, NamespaceId, Reject, Version, encoding, key};
 
-/// A resume token. It records that all events up to this point were delivered. A watch of the same keys can resume from it,
-/// with any client and on any node. Its binary and text forms stay readable in later versions.
+/// A resume token. It records that all events up to this point were delivered. A watch of the same keys can resume from it, with
+/// any client and on any node. Its binary and text forms stay readable in later Kontiki releases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[doc(alias = "resume_token", alias = "ResumeToken", alias = "bookmark")]
 pub struct Mark {
@@ -65,7 +65,7 @@ impl Mark {
         self.rows_from.as_ref().or(self.frontier.first_step()).map(|own| key::namespace_of(own))
     }
 
-    /// Returns the parts that [`Mark::new`] takes.
+    /// Returns the parts that [`Mark::new`] accepts.
     #[doc(hidden)]
     pub fn into_parts(self) -> (ClusterId, Frontier, Option<Bytes>) {
         (self.cluster, self.frontier.without_anchor(), self.rows_from)
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(named.to_string(), "0107070707070707070707070707070707050104000000020500");
         assert!(named.check_namespace(own).is_ok() && named.check_namespace(other).is_err());
         assert_eq!([named.version(), named.version_of(b"k")], [Version(5); 2]);
-        // Older releases restrict the frontier to the watched keys, as this does.
+        // Older releases restrict the frontier to the watched keys, as this call of `within` does.
         assert_eq!(named.frontier.within(&KeyRange::namespace(own)), Frontier::even(Version(5)));
         assert_eq!(named.into_parts(), older.into_parts());
         assert_eq!(mark().of_namespace(NamespaceId::DEFAULT), mark());

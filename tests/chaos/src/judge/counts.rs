@@ -1,5 +1,5 @@
 //! Counts the calls of a history. Also counts the acknowledged writes that were lost, applied twice, or missed by a read that
-//! should have seen them. The checkers find more than this, but these numbers are easy to understand.
+//! should have seen them. The checkers find more kinds of violation, but these numbers are easy to understand.
 //!
 //! **Invariant:** a nonzero count of lost writes, duplicate writes or stale reads is a bug. These counts are deduced from
 //! versions and final reads, never from an unknown outcome.
@@ -32,7 +32,7 @@ pub struct Counts {
     pub lost_writes: u64,
     /// Writes that were applied more than once.
     pub doubled_writes: u64,
-    /// Linearizable reads that returned an older version than was acknowledged before they were called.
+    /// Linearizable reads that returned a version older than one that was acknowledged before the read began.
     pub stale_reads: u64,
     #[serde(skip)]
     sentences: Vec<String>,
@@ -84,7 +84,7 @@ impl Counts {
                 newest = newest.max(*version);
                 next += 1;
             }
-            // An absent key has no version, and may have been deleted.
+            // A read that finds no key is not counted as stale: it has no version to compare, and the key may have been deleted.
             if let Some(version) = read.version().filter(|version| *version < newest) {
                 self.stale_reads += 1;
                 let process = read.process;
@@ -128,7 +128,7 @@ impl Counts {
                 let newest =
                     calls.iter().filter(before).filter(|call| call.call.changes()).filter_map(|call| call.version()).max();
                 let Some(newest) = newest else { return };
-                // A delete explains an absent key, even if its outcome is unknown.
+                // A delete explains an absent key, even if the outcome of the delete is unknown.
                 let deletes = || calls.iter().filter(|call| call.call == Call::Delete && call.may_have_applied());
                 let is_deleted =
                     found.is_none() && deletes().any(|delete| delete.version().is_none_or(|version| version >= newest));

@@ -171,7 +171,7 @@ async fn in_order(operator: &Operator, leader_first: bool, dice: &mut Dice) -> V
             break;
         }
     }
-    // List the nodes last, because the membership may change during the search for the leader.
+    // List the nodes only after the leader is found, because the membership may change during the search for the leader.
     let mut all = operator.numbers().await;
     dice.shuffle(&mut all);
     all.sort_by_key(|number| Some(*number) != leader);
@@ -275,8 +275,8 @@ async fn cut(operator: &Operator, shape: Shape, dice: &mut Dice) -> Result<Strin
 }
 
 /// Fills the disks and restarts the nodes, which may fail to start. The restart is needed because a running node has preallocated
-/// its files and would hardly notice a full disk. On a copy-on-write file system it would notice, so the other half of the
-/// disk-full faults simulate that case by injecting `ENOSPC`.
+/// its files and would hardly notice a full disk. On a copy-on-write file system, a running node would notice. Half of the
+/// disk-full faults therefore skip this function, and simulate that case by injecting `ENOSPC`.
 async fn fill(operator: &Operator, numbers: &[u64]) -> Result<(), String> {
     operator.each(numbers, |node| node.disk.fill()).await?;
     operator.kill(numbers).await?;

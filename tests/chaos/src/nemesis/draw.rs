@@ -7,11 +7,11 @@ use super::{Calls, Fault, Kind, Shape, Whom};
 use crate::dice::Dice;
 use crate::links::Rule;
 
-/// The range of a fault's duration, which is usually longer than an election.
+/// The minimum and maximum of a fault's duration, which is usually longer than an election.
 const LASTS_MS: (u64, u64) = (1_500, 4_000);
 /// The extra duration of a disk hang. It makes the hang outlast the deadline by which writes must resume.
 const HANGS_LONGER_MS: u64 = 4_000;
-/// The range of the quiet period between faults. The cluster recovers from most faults within it.
+/// The minimum and maximum quiet period between faults. The cluster recovers from most faults within this period.
 const RESTS_MS: (u64, u64) = (2_000, 4_000);
 
 /// A planned fault.
@@ -21,7 +21,8 @@ pub struct Planned {
     pub rests_ms: u64,
     /// The fault to inject.
     pub fault: Fault,
-    /// The fault's duration. A fault that is a sequence of actions, such as a rolling restart, ends when it is complete instead.
+    /// The fault's duration. A fault that is a sequence of actions, such as a rolling restart, ignores this duration and ends
+    /// after its last action.
     pub lasts_ms: u64,
     /// The seed for choices that are made only when the fault begins and the leader is known, such as its targets.
     pub salt: u64,

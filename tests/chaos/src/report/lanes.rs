@@ -8,7 +8,7 @@ use maud::{Markup, html};
 
 use super::duration;
 
-/// The maximum number of calls in a drawing. More are shown only as text.
+/// The maximum number of calls in a drawing. A longer list of calls is shown only as text.
 const CALLS_MAX: usize = 40;
 const LANE: f64 = 46.0;
 const BAR: f64 = 26.0;

@@ -32,7 +32,7 @@ const ROWS: &str = "restored rows compared";
 const REPEATED: &str = "runs that failed or were killed";
 const EXPIRED: &str = "namespaces or bases that were gone too soon";
 
-/// The range of the pause between backups.
+/// The minimum and maximum pause between backups.
 const RESTS_MS: (u64, u64) = (1_000, 4_000);
 /// The number of backups in a chain, which is a full backup followed by incremental ones.
 const CHAIN_MAX: u64 = 5;
@@ -40,7 +40,7 @@ const CHAIN_MAX: u64 = 5;
 const KILLED_WITHIN_MS: u64 = 400;
 /// The timeout for calls to the restored node.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The exit codes that a fault explains: the cluster is unavailable, or the outcome of a call is unknown.
+/// The exit codes that an injected fault can cause: the cluster is unavailable, or the outcome of a call is unknown.
 const TRANSIENT: [i32; 2] = [3, 4];
 
 /// The fields of a manifest that determine what to compare.
@@ -111,7 +111,7 @@ impl Job {
         self.folder.join(number.to_string())
     }
 
-    /// Makes and verifies backup `number` of the chain. Returns whether it could be made.
+    /// Makes and verifies backup `number` of the chain. Returns whether the backup could be made.
     async fn back_up_and_compare(&mut self, number: u64) -> Result<bool, String> {
         let key = format!("{}b/before", self.dice.pick(&self.case.letters));
         let acknowledged = loop {

@@ -1,6 +1,6 @@
 //! Checks the expiry of keys. Each iteration writes three keys: a leased key in the lease's own partition (its home key), a key
 //! with the same lease in a random partition, and a key with a TTL. It renews the lease for a while or not at all, and reads the
-//! keys until all are gone.
+//! keys until all have expired.
 //!
 //! A read that *returns* before a key's earliest allowed expiry must find the key. A slow machine can therefore hide a violation,
 //! but cannot cause a false one.

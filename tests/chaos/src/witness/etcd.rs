@@ -42,7 +42,7 @@ pub(super) type Acknowledged = Arc<Mutex<BTreeSet<i64>>>;
 struct Caller {
     case: Arc<Case>,
     operator: Operator,
-    /// The client machine that it runs on.
+    /// The client machine that this etcd client runs on.
     machine: u64,
     acknowledged: Acknowledged,
     dice: Dice,

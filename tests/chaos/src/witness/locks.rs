@@ -75,7 +75,7 @@ async fn take_turns(case: &Case, client: &Client, number: u64, mut dice: Dice) {
             case.count(PAUSES, 1);
             case.count(REFUSED, is_refused.into());
         }
-        // If the release fails, the lease expires.
+        // If the release fails, the lock is freed when its lease expires.
         let _ = held.release().await;
     }
     // Each candidate reads the logs after its own last write, so the last candidate sees all writes.

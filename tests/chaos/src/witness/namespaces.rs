@@ -66,7 +66,7 @@ pub(super) async fn rent(case: Arc<Case>, root: Client, number: u64, dice: Dice)
 }
 
 impl Tenant {
-    /// Takes one namespace from creation to deletion. Returns the error of the first change that fails.
+    /// Runs the life cycle of one namespace, from creation to deletion. Returns the error of the first change that fails.
     async fn live(&mut self) -> Result<(), Error> {
         let (mut name, mut writes) = (self.home.clone(), Writes::default());
         self.change(NamespaceChange::Create { name: name.clone(), quotas: QuotaChange::default() }).await?;

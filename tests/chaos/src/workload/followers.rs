@@ -2,7 +2,7 @@
 //! replica even if it is a follower. The readers bypass `Client`, because a remote client hardly ever picks a follower. The gets
 //! are part of the history.
 //!
-//! A response does not prove that a follower served it, so the nodes' metrics are sampled for that.
+//! A response does not prove that a follower served it, so follower reads are counted by sampling the nodes' metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ const GETS_PER_NODE: u64 = 10;
 const RECENT_CALLS: usize = 200;
 /// The pause between two samples of the metrics, and the time limit for each.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// The minimum number of gets for which a run must show follower reads. Fewer gets may all miss the followers by chance.
+/// In a run with at least this many gets, followers must have served some reads. Fewer gets may all miss the followers by chance.
 const GETS_MIN: u64 = 200;
 
 /// The fields of `kontiki.v1.GetRequest` that are needed. The default read level is linearizable.
@@ -63,8 +63,8 @@ struct Row {
 pub(super) struct Tally {
     sent: AtomicU64,
     answered: AtomicU64,
-    /// The number of reads that followers served to any client. It misses the reads that a killed process served after its last
-    /// metrics sample.
+    /// The number of reads that followers served to any client. The count omits the reads that a killed process served after its
+    /// last metrics sample.
     by_followers: AtomicU64,
 }
 

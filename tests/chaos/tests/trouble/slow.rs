@@ -16,7 +16,7 @@ use super::{WITHIN, client, shape, start};
 
 /// The delay of a sync or response. It is twice the minimum latency at which a node counts as slow.
 const SLOW_MS: u64 = 40;
-/// The node whose disk or network becomes slow. Every node leads a partition by then.
+/// The node whose disk or network becomes slow. Every node leads a partition before the slowdown begins.
 const SLOW: u64 = 2;
 
 type Leaders = BTreeMap<u64, u64>;

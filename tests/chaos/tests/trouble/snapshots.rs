@@ -1,5 +1,6 @@
 //! Injects faults while a node that has lost its disk catches up by Raft snapshots: a power cut at every stage of a snapshot's
-//! installation, a sender that dies, and a link that breaks. Completed parts are kept, and the rest is redone.
+//! installation, a sender that dies, and a link that breaks. Completed parts of the installation are kept, and the rest is
+//! redone.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -109,7 +110,7 @@ async fn what_fails_during_an_installation_is_repaired_by_itself() {
         ));
     }
     let disk_mib = possible.is_ok().then_some(DISK_MIB);
-    // The transfer takes about a second, because snapshots get a quarter of `--snapshot-rate` while clients write.
+    // The snapshot transfer takes about a second, because snapshots get a quarter of `--snapshot-rate` while clients write.
     let args = ["--snapshot-rate", "64MiB", "--log", LOG].map(str::to_owned).to_vec();
     let (operator, client) = cluster(Shape { disk_mib, args, ..shape(folder.path()) }).await;
     let load = Load::of(client.clone(), operator.client().clone()).await;

@@ -13,7 +13,7 @@
 //!   return put 1     (1, {})
 //! ```
 //!
-//! It adds these rules to Lowe's, so that calls that never return (open calls) cost little:
+//! This search adds the following rules to Lowe's, so that calls that never return (open calls) cost little:
 //!
 //! - A pending read that matches the state is placed immediately. It changes nothing, so placing it later cannot help.
 //! - Among identical calls, the one that returns first is placed first, and open ones last.
@@ -42,7 +42,7 @@ pub(super) enum End {
     Stuck {
         /// The index of that operation in the history.
         operation: usize,
-        /// The states that the object could have had before it.
+        /// The states that the object could have had before that operation.
         possible: Vec<String>,
     },
     /// The search exhausted its budget.
@@ -55,8 +55,8 @@ struct Configuration<S> {
     state: S,
     /// The pending calls that are already linearized and will return, as sorted indexes into the object's entries.
     placed: Vec<usize>,
-    /// For each class of identical calls, how many that never return are already linearized. Sorted by class, without zero
-    /// counts.
+    /// For each class of identical calls that never return, the number of calls that are already linearized. Sorted by class,
+    /// without zero counts.
     used: Vec<(usize, usize)>,
 }
 
@@ -227,8 +227,8 @@ impl<M: Model> Search<'_, M> {
         });
     }
 
-    /// Returns the configurations that are possible once the call `target` has returned, and the explored ones in which it was
-    /// not yet linearized. Returns `None` if the budget is exhausted.
+    /// Returns the configurations that are possible once the call `target` has returned, and the explored configurations in which
+    /// `target` was not yet linearized. Returns `None` if the budget is exhausted.
     fn returned(&mut self, front: Vec<Configuration<M::State>>, target: usize) -> Option<AfterAndBefore<M::State>> {
         let mut next = Front::new();
         let mut seen = Front::new();

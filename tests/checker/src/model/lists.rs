@@ -1,8 +1,8 @@
 //! The model of a family of append-only lists, all initially empty. An append goes to one list, and a read returns all
 //! lists as one consistent cut. This is Elle's list-append with single appends (Kingsbury and Alvaro, "Elle", VLDB 2020).
 //!
-//! Reads determine the order of the appends, because of any two reads of a list one must be a prefix of the other. The
-//! state is therefore just a length for each list.
+//! Reads determine the order of the appends, because one of any two reads of a list must be a prefix of the other. The state is
+//! therefore just a length for each list.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -21,7 +21,7 @@ pub enum ListsCall {
     },
     /// All lists were read.
     Lists {
-        /// The length of each.
+        /// The length of each list.
         lengths: Box<[usize]>,
     },
 }
@@ -77,7 +77,7 @@ impl Lists {
         let call = |operation: &Operation| match &operation.call {
             Call::Append { list, element } => match places.get(&(list.as_str(), element.as_str())) {
                 Some(place) => Some(ListsCall::Append { list: numbers[list.as_str()], place: *place }),
-                // No call has read the element, so the append may as well have been lost.
+                // The append was not acknowledged and no call has read its element, so it can be treated as never applied.
                 None if !operation.is_ok() => None,
                 None => Some(ListsCall::Append { list: numbers[list.as_str()], place: longest[list.as_str()].1.len() }),
             },
@@ -105,8 +105,8 @@ fn read_lists(operation: &Operation) -> impl Iterator<Item = (&String, &Vec<Stri
 
 impl Model for Lists {
     type Call = ListsCall;
-    /// The length of each list. A length one above that of the longest read stands for any number of further elements that no
-    /// call read.
+    /// The length of each list. Elements that no call has read are not counted individually. However many of them a list has, its
+    /// length here is that of its longest read plus one.
     type State = Box<[usize]>;
     /// The length that the pending calls need each list to reach.
     type Needs = Box<[usize]>;
@@ -147,8 +147,8 @@ impl Model for Lists {
         needs.into()
     }
 
-    /// An append commutes with all calls except reads that contain it and later appends to the same list. If no such call
-    /// is waiting, it can be postponed until after all waiting calls.
+    /// An append commutes with all calls except reads that contain it and later appends to the same list. If no such call is
+    /// waiting, the append can be postponed until after all waiting calls.
     fn useful(&self, _: &Box<[usize]>, call: &ListsCall, _: bool, needs: &Box<[usize]>) -> bool {
         let ListsCall::Append { list, place } = call else { return true };
         needs[*list] > *place

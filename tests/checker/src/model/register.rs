@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::{Conflict, Entry, Model, Object, Placed, entry, matters};
 use crate::history::{Call, Operation, Outcome, Reply};
 
-/// In a history with at most this many calls, even unread values stay distinct, so that error messages can name them.
+/// In a history with at most this many calls, even values that no call has read get their own ids, so that error messages can
+/// name them.
 const NAMED_MAX: usize = 12;
 
 /// An interned value.
@@ -270,8 +271,8 @@ impl Model for Register {
             match call {
                 RegisterCall::Get { value, .. } => drop(needs.values.insert(*value)),
                 RegisterCall::Set { condition, .. } => drop(needs.condition(*condition)),
-                // If this call's condition failed in the current state, it would already be linearized. So it needs the state to
-                // change.
+                // If this call's condition failed in the current state, the call would already be linearized. The call therefore
+                // needs the state to change.
                 RegisterCall::Refused { .. } => needs.change = true,
             }
         }

@@ -70,7 +70,7 @@ impl Set {
             let call = match &operation.call {
                 Call::Add { element } => match layer_of.get(element.as_str()) {
                     Some(layer) => SetCall::Add { layer: *layer },
-                    // No call has read the element, so the add may as well have been lost.
+                    // The add was not acknowledged and no call has read its element, so it can be treated as never applied.
                     None if !operation.is_ok() => return None,
                     None => SetCall::Add { layer: sizes.len() + 1 },
                 },

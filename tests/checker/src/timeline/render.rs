@@ -76,7 +76,7 @@ fn closing(operation: &Operation) -> char {
     }
 }
 
-/// Renders all operations in lanes. Parsing the result gives the same calls with the same order and overlaps, but different
+/// Renders all operations in lanes. Parsing the result yields the same calls with the same order and overlaps, but different
 /// times.
 pub fn render(operations: &[Operation]) -> String {
     let mut ordered: Vec<&Operation> = operations.iter().collect();

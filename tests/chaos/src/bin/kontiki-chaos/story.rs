@@ -24,7 +24,7 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// What is done to the cluster.
+/// The kind of test to run on the cluster.
 pub enum Task {
     /// Inject and heal random faults.
     Break(FaultArgs),
