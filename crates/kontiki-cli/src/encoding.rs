@@ -99,7 +99,7 @@ impl Encoding {
     }
 }
 
-/// Takes the field `name`, `name_hex` or `name_base64` out of an object; exactly one of them must be there.
+/// Removes the field `name`, `name_hex` or `name_base64` from an object and decodes it. Exactly one of them must be present.
 pub fn take_field(object: &mut Map<String, Value>, name: &str) -> Result<Bytes, String> {
     let forms =
         [(name.to_owned(), Encoding::Text), (format!("{name}_hex"), Encoding::Hex), (format!("{name}_base64"), Encoding::Base64)];
@@ -121,7 +121,7 @@ fn show_text(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
-            // Control characters would move the cursor or change colours.
+            // Escape control characters, because they could move the terminal's cursor or change its colours.
             if c.is_control() { escape(&mut out, c.encode_utf8(&mut [0; 4]).as_bytes()) } else { out.push(c) }
         }
         escape(&mut out, chunk.invalid());

@@ -12,7 +12,7 @@ use crate::signals;
 /// Exit codes, as `--help` lists them. A code exists only where a script would act differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// The key does not exist, a condition did not hold, or a replica check has a finding.
+    /// The key does not exist, a condition did not hold, or a replica check found a problem.
     NotFound = 1,
     /// The request or the settings are invalid, or exceed a limit. clap uses the same code.
     Usage = 2,
@@ -30,9 +30,9 @@ pub enum Exit {
     Internal = 70,
     /// A lock or a lease was lost (`EX_TEMPFAIL`).
     Lost = 75,
-    /// The command of `lock` cannot be executed. Shells use the same code.
+    /// The command given to `lock` cannot be executed. Shells use the same code.
     CannotRun = 126,
-    /// The command of `lock` was not found. Shells use the same code.
+    /// The command given to `lock` was not found. Shells use the same code.
     NoCommand = 127,
     /// Stopped by a signal. This is the code for SIGINT, and [`Failure::code`] returns the codes for other signals.
     Interrupted = 130,

@@ -28,7 +28,7 @@ use crate::text::bare;
 use queue::Queue;
 use sampling::Traces;
 
-/// The queue of the non-blocking log, if that is in use.
+/// The queue of log lines, if logging is non-blocking.
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 /// How long the program waits at exit for the queue to drain.
 const READER_PATIENCE: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ fn lines(format: LogFormat, writer: BoxMakeWriter, has_colours: bool) -> Lines {
     }
 }
 
-/// Combines the log with the export of traces. Each has its own filter then, so that neither affects the other.
+/// Combines the log with the export of traces. The two layers have separate filters, so that neither affects the other.
 fn subscriber(lines: Lines, filter: EnvFilter, traces: Option<Traces>) -> Dispatch {
     let registry = tracing_subscriber::registry();
     match traces {
@@ -77,8 +77,8 @@ fn subscriber(lines: Lines, filter: EnvFilter, traces: Option<Traces>) -> Dispat
     }
 }
 
-/// Translates log level names that other programs use into those of `tracing`. They would otherwise be parsed as target names,
-/// and nothing would be logged.
+/// Translates log level names that other programs use into those of `tracing`. The foreign names would otherwise be parsed as
+/// target names, and nothing would be logged.
 fn directives(filter: &str) -> String {
     let each =
         bare(filter).split(',').map(str::trim).filter(|directive| !directive.is_empty()).map(|directive| match directive {

@@ -42,7 +42,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ! {
     let code = execute();
-    // Commands flush their results themselves, and report a failure to do so.
+    // This error can be ignored, because commands flush their own results and report any failure.
     let _ = std::io::stdout().flush();
     signals::exit(code)
 }

@@ -105,11 +105,11 @@ pub fn table(header: Option<&[&str]>, rows: impl IntoIterator<Item = Vec<String>
     }
     table.add_rows(rows);
     let lines: Vec<_> = table.lines().map(|line| line.trim_end().to_owned()).collect();
-    // Every cell is padded with a space on both sides. Drop the one at the start of each line.
+    // Every cell is padded with a space on both sides. Drop the space at the start of each line.
     lines.iter().map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n")
 }
 
-/// Formats a version as a JSON string, as proto3's JSON mapping does, because it exceeds the 53-bit integer precision of
+/// Formats a version as a JSON string, as proto3's JSON mapping does, because a version exceeds the 53-bit integer precision of
 /// many JSON readers.
 pub fn version(version: Version) -> Value {
     Value::String(version.to_string())
@@ -125,7 +125,7 @@ impl Output {
     }
 
     /// Prints the confirmation of a completed change. The change has been applied even if writing to standard output fails, so
-    /// human-readable text then goes to standard error instead. Only with JSON output is that failure an error.
+    /// human-readable text then goes to standard error instead. A failed write is an error only with JSON output.
     pub fn confirm(self, human: impl Fn() -> String, json: impl FnOnce() -> Value) -> Result<(), Stop> {
         match (self.print(&human, json), self.format) {
             (Err(Stop::Failed(failure)), OutputFormat::Table) => {

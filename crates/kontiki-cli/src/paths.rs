@@ -1,5 +1,5 @@
-//! Parses paths that no shell may have expanded. `~` means the home directory even in a settings file or after `--data=`. A URL
-//! is rejected, because `s3://bucket` would otherwise silently become a local folder.
+//! Parses paths, which may not have been expanded by a shell. `~` means the home directory even in a settings file or after
+//! `--data=`. A URL is rejected, because `s3://bucket` would otherwise silently become a local folder.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};

@@ -47,9 +47,9 @@ use crate::values::{amounts, node};
 const DEAD_AFTER: Duration = Duration::from_secs(600);
 /// The default time for which old versions remain readable.
 const RETENTION: Duration = Duration::from_millis(limits::RETENTION_MS);
-/// The accepted heartbeat intervals. Two fixed timeouts rule out a longer one. A node's copy of the access rules counts as
-/// current for 5 s, but always appears at least ten heartbeats old. And the etcd front end reports "no leader" after 2.5 s, while
-/// an idle follower can appear up to six heartbeats stale.
+/// The accepted heartbeat intervals. Two fixed timeouts rule out a longer interval. First, a node's copy of the access rules
+/// counts as current for 5 s, but always appears at least ten heartbeats old. Second, the etcd front end reports "no leader"
+/// after 2.5 s, while an idle follower can appear up to six heartbeats stale.
 const HEARTBEATS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_millis(300);
 /// The minimum of the setting `rules_max_age`, in heartbeat intervals.
 const RULES_AGE_HEARTBEATS_MIN: u64 = 50;
@@ -61,7 +61,7 @@ pub struct ServerSettings {
     pub data: PathBuf,
     /// This node's id.
     pub node_id: NodeId,
-    /// Whether the id was given. Otherwise the node looks for its address in `members`.
+    /// Whether the user has set the node id. Otherwise the node looks for its address in `members`.
     pub has_node_id: bool,
     /// The address to serve gRPC on.
     pub listen: String,
@@ -128,7 +128,7 @@ pub struct ServerSettings {
 pub struct Budget {
     /// Its size.
     pub bytes: usize,
-    /// Where it comes from, in words for the log.
+    /// A description of where the budget comes from, for the log.
     pub source: String,
 }
 
@@ -170,7 +170,7 @@ impl ServerSettings {
         Self::merge(args, file, &config.unwrap_or_default(), encoding)
     }
 
-    /// Returns the address at which others reach this node, as far as the settings tell.
+    /// Returns the address at which others reach this node, as far as it can be derived from the settings.
     pub fn address(&self) -> &str {
         let goes_by_id = self.has_node_id || addresses::on_loopback(self.listen.trim_start_matches("https://")).is_some();
         let as_member = self.members.iter().find(|(id, _)| goes_by_id && *id == self.node_id).map(|(_, address)| address);

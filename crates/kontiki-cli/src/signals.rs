@@ -26,8 +26,7 @@ pub const STOPPING: [Signal; 3] = [SIGHUP, SIGINT, SIGTERM];
 const REPEATED_WITHIN: Duration = Duration::from_millis(100);
 /// How long [`Signals::listen_with_deadline`] lets a command clean up.
 const CLEANUP_TIME: Duration = Duration::from_secs(3);
-/// The maximum number of signals queued for one listener. Further ones are dropped, just as the kernel merges pending
-/// signals.
+/// The maximum number of signals queued for one listener. Further signals are dropped, just as the kernel merges pending signals.
 const QUEUED_MAX: usize = 64;
 
 static STATE: Mutex<State> = Mutex::new(State { listeners: Vec::new(), last: None });
@@ -46,7 +45,7 @@ struct Listener {
 /// A signal that has arrived.
 #[derive(Clone, Copy, Debug)]
 pub struct Received {
-    /// Which one.
+    /// The signal.
     pub signal: Signal,
     /// Whether it is Ctrl-C or Ctrl-\, which the terminal has sent to the whole foreground process group.
     pub is_typed: bool,
@@ -113,7 +112,7 @@ pub fn raise_default(signal: Signal) {
     let _ = only.thread_block();
 }
 
-/// Starts receiving signals. It must be called before any other thread is started, because threads inherit the mask.
+/// Starts receiving signals. It must be called before any other thread is started, because threads inherit the signal mask.
 pub fn start(is_lock_supervisor: bool) -> io::Result<()> {
     let handled = SigSet::from_iter(HANDLED);
     handled.thread_block()?;
@@ -170,7 +169,7 @@ pub fn exit(code: u8) -> ! {
 }
 
 /// Returns the signals that were ignored when the process started. They must be filtered out on Linux, which queues an ignored
-/// signal while it is blocked. Other systems discard it.
+/// signal while it is blocked. Other systems discard such a signal.
 fn ignored() -> SigSet {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());

@@ -8,8 +8,8 @@ use utf16::Order;
 /// The byte-order mark, which some editors put before a text.
 const MARK: &str = "\u{feff}";
 
-/// Strips surrounding whitespace and one pair of quotes from a setting. They remain when no shell has processed the value,
-/// as in the lists of Compose files.
+/// Strips surrounding whitespace and one pair of quotes from a setting. The quotes are still present if no shell has processed
+/// the value, as in the lists of Compose files.
 pub fn bare(text: &str) -> &str {
     let text = text.trim();
     unquoted(text).map_or(text, str::trim)

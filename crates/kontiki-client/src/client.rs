@@ -85,7 +85,7 @@ impl Shared {
 /// A client of one cluster. See the crate documentation for its guarantees.
 ///
 /// It is cheap to clone, and clones share their connections, partition map, sessions and read token. It can be used from any
-/// tokio runtime. If the runtime in which it was created shuts down, it reconnects.
+/// tokio runtime. If the runtime in which it was created shuts down, the client reconnects.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -94,8 +94,8 @@ pub struct Client {
     attempt_max: Duration,
     /// The namespace of all keys passed to this client.
     namespace: NamespaceId,
-    /// Snapshot versions and sessions older than this are rejected, because they may belong to an earlier namespace of the same
-    /// name. It is `Namespace::named_at` if the namespace was looked up by name, otherwise zero.
+    /// Snapshot versions and sessions older than this version are rejected, because they may belong to an earlier namespace of
+    /// the same name. The value is `Namespace::named_at` if the namespace was looked up by name, otherwise zero.
     named_at: Version,
     /// The callers on whose behalf requests are made, and whose permissions apply. With `None`, the client's own permissions
     /// apply.
@@ -260,8 +260,8 @@ impl Client {
     }
 
     /// Merges another client's read token into this client's. Afterwards, reads at `ReadLevel::AtLeast(client.token())` see
-    /// everything that the other token covers, and this client's writes get higher versions than any in that token. The
-    /// latter does not hold for a version that is too far in the future for the cluster to adopt.
+    /// everything that the other token covers, and this client's writes get higher versions than any in that token. The guarantee
+    /// for writes does not hold for a version that is too far in the future for the cluster to adopt.
     ///
     /// Fails with `ErrorKind::HistoryChanged` if the token is from another cluster.
     pub fn merge_token(&self, other: &Token) -> Result<(), Error> {
@@ -274,8 +274,8 @@ impl Client {
 
     /// Returns the id of the cluster that this client is connected to, or `None` before the first response.
     ///
-    /// The id never changes. If another cluster replaces this one, for example after a restore, it rejects this client with
-    /// `ErrorKind::HistoryChanged`.
+    /// The id never changes. If another cluster replaces this one, for example after a restore, the new cluster rejects this
+    /// client with `ErrorKind::HistoryChanged`.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.router().peers.cluster()
     }

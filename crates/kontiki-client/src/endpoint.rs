@@ -99,7 +99,7 @@ pub trait Endpoint: Send + Sync + 'static {
     }
 
     /// Like [`Endpoint::commit`], but fails with `StaleEpoch` unless the given partitions are exactly those that the transaction
-    /// touches besides the coordinating one. The caller records them in its read token.
+    /// touches besides the coordinating one. The caller records those partitions in its read token.
     fn commit_among(&self, route: Route, txn: Txn, _others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         self.commit(route, txn, timeout)
     }
@@ -251,8 +251,9 @@ pub trait Endpoint: Send + Sync + 'static {
 
     /// Checks that the caller may write every key of a range.
     ///
-    /// The default allows every range. This grants no permission, because each write is still authorized. But a range delete that
-    /// is denied in one partition may by then have deleted keys in others, so an endpoint that wraps another must forward this call.
+    /// The default implementation allows every range. This grants no permission, because each write is still authorized. But a
+    /// range delete that is denied in one partition may by then have deleted keys in others, so an endpoint that wraps another
+    /// must forward this call.
     fn check_write(&self, _range: KeyRange, _timeout: Duration) -> Answer<()> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -278,7 +279,7 @@ pub trait Endpoint: Send + Sync + 'static {
         None
     }
 
-    /// Handles a [`NodeRequest`]. New kinds of call are variants of that enum, because this trait gains no more methods.
+    /// Handles a [`NodeRequest`]. Add new kinds of call as variants of that enum, not as methods of this trait.
     #[doc(hidden)]
     fn handle(&self, request: NodeRequest, _timeout: Duration) -> Answer<NodeResponse> {
         Box::pin(std::future::ready(Err(request.unsupported())))
@@ -302,7 +303,8 @@ pub trait Endpoint: Send + Sync + 'static {
         }))
     }
 
-    /// Passes a report to the node in this process. The node's embedded client uses this after a call that needed retries.
+    /// Passes a call's timing report to the node in this process. The node's embedded client uses this after a call that needed
+    /// retries.
     #[doc(hidden)]
     fn report_retries(&self, _report: CallReport) {}
 
@@ -323,8 +325,8 @@ pub trait Endpoint: Send + Sync + 'static {
         None
     }
 
-    /// Returns an endpoint for the same node whose calls may exceed their `timeout` while data is being transferred, but
-    /// never `deadline`. The node itself still works on a call for at most `timeout`. Returns `None` if the node is not
+    /// Returns an endpoint for the same node whose calls may exceed their `timeout` while data is being transferred, but never
+    /// run past `deadline`. The node itself still works on a call for at most `timeout`. Returns `None` if the node is not
     /// reached over a network.
     #[doc(hidden)]
     fn extensible_until(&self, _deadline: Instant) -> Option<Arc<dyn Endpoint>> {

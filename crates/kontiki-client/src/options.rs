@@ -22,8 +22,8 @@ pub struct ClientOptions {
     pub keep_alive_interval: Duration,
     /// How long a ping may stay unanswered before the connection is closed, unless other data arrives. Default 1 s.
     pub keep_alive_timeout: Duration,
-    /// The backoff before the first retry. It doubles with each retry, and the actual delay is chosen at random between
-    /// half and all of it. Default 10 ms.
+    /// The backoff before the first retry. The backoff doubles with each retry, and the actual delay is a random 50% to 100% of
+    /// the backoff. Default 10 ms.
     pub backoff_min: Duration,
     /// The maximum backoff before any retry. Default 250 ms, so that the client finds a new leader soon after an election,
     /// which takes about a second.

@@ -70,12 +70,12 @@ const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 /// The flow-control window of the connection, shared by all streams.
 const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
-/// How long after the caller's deadline gRPC's own timeout fires. The slack lets this client's timeout fire first, because its
-/// error names the cause.
+/// How long after the caller's deadline gRPC's own timeout fires. The slack lets this client's timeout fire first, because this
+/// client's error names the cause.
 const GRPC_TIMEOUT_SLACK: Duration = Duration::from_millis(100);
 
 /// The id of the cluster that a client is connected to. It arrives with the first partition map and is sent with every later
-/// call. If a node of another cluster, such as a restored one, takes over the address, it rejects the call.
+/// call. If a node of another cluster, such as a restored one, takes over the address, that node rejects the call.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownCluster(Arc<OnceLock<ClusterId>>);
 
@@ -96,7 +96,7 @@ impl KnownCluster {
     fn learn(&self, metadata: &MetadataMap) {
         let said = metadata.get(CLUSTER_METADATA).and_then(|value| ClusterId::parse(value.to_str().ok()?));
         if let Some(cluster) = said {
-            // The first id wins. Nodes of any other cluster reject this client's calls.
+            // Keep the first cluster id that was received. Nodes of any other cluster reject this client's calls.
             let _ = self.0.set(cluster);
         }
     }
@@ -167,8 +167,8 @@ impl LastCall {
     }
 }
 
-/// An idle task that detects the shutdown of the connection's tokio runtime. The task finishes only then, and the connection is
-/// gone too.
+/// An idle task that detects the shutdown of the connection's tokio runtime. The task ends only when the runtime shuts down,
+/// which also closes the connection.
 struct RuntimeSentinel(JoinHandle<()>);
 
 impl RuntimeSentinel {
@@ -276,7 +276,7 @@ impl Remote {
         self.of(KnownCluster::is(Some(cluster)))
     }
 
-    /// Lets calls exceed their timeouts while data is being transferred, but never `deadline`.
+    /// Lets calls exceed their timeouts while data is being transferred, but never run past `deadline`.
     #[must_use]
     pub fn yielding_until(self, deadline: Instant) -> Self {
         Self { deadline: Some(deadline), ..self }
@@ -286,8 +286,8 @@ impl Remote {
     pub(crate) fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = self.addressed(message);
         if let Some(deadline) = self.deadline {
-            // gRPC's own timeout includes transfer time, on both client and server. Set it to the deadline, and send the
-            // attempt's timeout as metadata.
+            // gRPC's own timeout includes transfer time, on both client and server. Derive that timeout from the call's deadline,
+            // and send the attempt's timeout as metadata.
             let left = deadline.saturating_duration_since(Instant::now());
             request.set_timeout(if left > timeout { left + GRPC_TIMEOUT_SLACK } else { timeout });
             let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -380,8 +380,8 @@ impl Remote {
         })
     }
 
-    /// Replaces an error with an explanation if it shows that the server is not a Kontiki node. Use it only for calls that every
-    /// node implements.
+    /// Replaces an error with an explanation if the error shows that the server is not a Kontiki node. Use it only for calls that
+    /// every node implements.
     fn or_wrong_server(&self, status: Status) -> Status {
         match self.node.greeting.explain(&self.node.addr, &status) {
             Some(why) => error::to_status(&Reject::invalid(why).into()),

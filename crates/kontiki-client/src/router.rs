@@ -194,7 +194,7 @@ impl Router {
         Version(self.newest.load(Relaxed))
     }
 
-    /// Whether a reply had this version or a higher one.
+    /// Whether any reply so far has contained this version or a higher one.
     fn is_named(&self, version: Version) -> bool {
         self.newest.load(Relaxed) >= version.0
     }
@@ -296,9 +296,9 @@ impl Router {
                 Ok(Ok(answer))
             }
             Err(error) => {
-                // A node gives up before the attempt's timeout, so a late error also counts as a timeout. A transaction
-                // coordinator, for example, gives up after three quarters of the time. A late redirect does not count: it shows
-                // only a slow upload, and recording it would reset the leader's timeout count.
+                // A node gives up before the attempt's timeout, so an error late in the attempt also counts as a timeout. A
+                // transaction coordinator, for example, gives up after three quarters of the time. A late redirect does not
+                // count: it shows only a slow upload, and recording it would reset the leader's timeout count.
                 let has_timed_out = match &error {
                     CallError::Retry(Retry::NotLeader { .. }) => false,
                     // A leader keeps a write queued for half of the attempt's timeout. A retry starts at the back of the queue,
@@ -431,7 +431,7 @@ impl Router {
             return Err(call.expired());
         }
         tokio::time::sleep(pause).await;
-        // Checked after the sleep, so that a caller that retries immediately cannot starve other tasks.
+        // Give up only after the sleep, so that a caller that retries failed calls immediately cannot starve other tasks.
         if self.peers.is_over() && self.is_left_alone(call) { Err(call.given_up()) } else { Ok(()) }
     }
 

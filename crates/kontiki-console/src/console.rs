@@ -16,9 +16,9 @@ use kontiki_client::Client;
 
 use crate::pages;
 
-/// How long a page waits for one node before it counts the node as unresponsive, or tries another.
+/// How long the console waits for one node before it counts that node as unresponsive or tries another node.
 const ATTEMPT_MAX: Duration = Duration::from_millis(500);
-/// How long a page waits for one call, including its retries.
+/// How long the console waits for one client call, including its retries.
 const CALL_MAX: Duration = Duration::from_secs(1);
 
 const POLICY: &str =

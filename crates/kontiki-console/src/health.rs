@@ -34,7 +34,7 @@ pub(crate) struct Partition {
     pub(crate) leader: Option<NodeId>,
     pub(crate) state: PartitionState,
     pub(crate) figures: Option<Figures>,
-    /// The reason for the partition boundary at its start key.
+    /// The reason why there is a partition boundary at this partition's start key.
     pub(crate) boundary: Option<BoundaryReason>,
     /// When the last complete replica check started, in ms since the Unix epoch.
     pub(crate) checked_ms: Option<u64>,
@@ -94,7 +94,7 @@ impl Health {
             let report = report.filter(|report| report.descriptor.range == partition.descriptor.range);
             partition.figures = report.and_then(|report| report.figures.clone());
             partition.boundary = reasons.get(&partition.descriptor.range.start).map(|reason| **reason);
-            // A follower may be behind, so its report counts only if the leader's is missing.
+            // A follower may be behind, so its report counts only if the leader's report is missing.
             let nodes = partition.leader.iter().chain(partition.replicas.iter().map(|(node, _)| node));
             let mut known = nodes.filter_map(|node| reports.get(&(partition.descriptor.id, *node)));
             if let Some(report) = known.find(|report| report.has_state) {
@@ -132,7 +132,7 @@ impl Partition {
         let known: Vec<_> = descriptor.replicas.iter().filter_map(|replica| replica_in(replica.node)).collect();
         let term = known.iter().map(|replica| replica.term).max();
         let committed = known.iter().map(|replica| replica.committed_index).max().unwrap_or_default();
-        // An isolated replica may still name the leader of an earlier term.
+        // Trust only the replicas in the highest term, because an isolated replica may still name the leader of an earlier term.
         let named = known.iter().filter(|replica| Some(replica.term) == term).find_map(|replica| replica.leader);
         let (mut replicas, mut voters, mut working) = (Vec::new(), 0, 0);
         for replica in &descriptor.replicas {
@@ -152,7 +152,7 @@ impl Partition {
         }
         let has_majority = working * 2 > voters;
         for (_, state) in replicas.iter_mut().filter(|(_, state)| *state == ReplicaState::Leader && !has_majority) {
-            // A leader that has lost its majority may not know it yet.
+            // A leader that has lost its majority may not know that yet, so show it as a follower.
             *state = ReplicaState::Follower;
         }
         replicas.sort_by_key(|(node, _)| *node);
@@ -176,7 +176,7 @@ impl Partition {
         }
     }
 
-    /// Takes the results of replica checks from a replica's report.
+    /// Copies the results of replica checks from a replica's report.
     pub(crate) fn note_checks(&mut self, report: &ReplicaReport, shows_keys: bool) {
         (self.checked_ms, self.finding) = (report.checked_ms, report.finding.clone());
         if let Some(finding) = self.finding.as_mut().filter(|_| !shows_keys) {

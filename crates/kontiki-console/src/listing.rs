@@ -1,7 +1,8 @@
 //! Lists one page of the keys and folders under a prefix. A folder is a longer prefix that ends with `/`. The listing skips
 //! from a folder's first key to its end, so the work depends on the size of the page, not on the number of keys.
 //!
-//! Each scan stays within one partition. A scan across several would first write to their Raft logs to agree on a version.
+//! Each scan stays within one partition. A scan across several partitions would first write to their Raft logs to agree on a
+//! version.
 
 use std::time::Duration;
 
@@ -105,7 +106,7 @@ fn pieces(client: &Client, start: Bytes, end: &Bytes, count: usize) -> Vec<KeyRa
 /// Reads the first keys of `piece`, a range within one partition.
 async fn scan(client: &Client, piece: KeyRange, level: &ReadLevel) -> (KeyRange, Result<Option<Page>, Error>) {
     let options = ScanOptions::range(piece.start.clone(), piece.end.clone()).level(level.clone());
-    // The extra key shows whether there is a next page.
+    // Read one extra key, to learn whether there is a next page.
     let page = client.scan_pages(options.keys_only().limit(ENTRIES_MAX as u64 + 1)).next().await;
     (piece, page.transpose())
 }

@@ -66,7 +66,7 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
         Ok(PageContent::Missing(content)) => framed(StatusCode::NOT_FOUND, content),
         Ok(PageContent::File(value)) => {
             let mut file = response(StatusCode::OK, "application/octet-stream", value);
-            // The header is safe, because the name has only letters, digits, dots, dashes and underscores.
+            // The header needs no escaping, because the file name has only letters, digits, dots, dashes and underscores.
             let header = HeaderValue::try_from(format!("attachment; filename=\"{}\"", value::file_name(&query.key)));
             file.headers_mut().insert(CONTENT_DISPOSITION, header.unwrap_or(HeaderValue::from_static("attachment")));
             file

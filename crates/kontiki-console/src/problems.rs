@@ -66,8 +66,8 @@ impl Problems {
         }
     }
 
-    /// Describes the most serious findings of replica checks in full. For the others it only lists the partitions, because a
-    /// damaged disk can cause a finding in every partition.
+    /// Describes the most serious findings of replica checks in full. For the other findings, only the partitions are listed,
+    /// because a damaged disk can cause a finding in every partition.
     fn of_findings(&mut self, health: &Health) {
         let tone = |finding: &Finding| if finding.replaced.is_empty() { Tone::Critical } else { Tone::Warning };
         let mut found: Vec<_> =

@@ -15,7 +15,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'
 #[derive(Debug, Default)]
 pub(crate) struct Query {
     pub(crate) page: String,
-    /// The name of a namespace. `None` means that of the console's client.
+    /// The name of a namespace. `None` means the namespace of the console's client.
     pub(crate) namespace: Option<String>,
     /// A key or a prefix. Links pass its bytes in the parameter `key`, and forms pass its escaped text in the parameter `typed`.
     pub(crate) key: Bytes,

@@ -78,7 +78,7 @@ pub(crate) fn failed(error: CallError) -> Status {
     }
 }
 
-/// Like [`failed`], for an error that ends a stream. Clients reopen a stream only after `Unavailable`.
+/// Like [`failed`], for an error that ends a stream. etcd clients reopen a stream only after `Unavailable`.
 pub(crate) fn stream_failed(error: CallError) -> Status {
     Status::unavailable(failed(error).message())
 }

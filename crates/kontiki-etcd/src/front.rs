@@ -20,8 +20,8 @@ use crate::store::Store;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The longer delay after an error that only an operator can resolve.
 const REFUSED_RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The time within which a new cluster normally has created the namespace for etcd. After that, a warning is logged, and repeated
-/// at ten times this interval.
+/// A new cluster normally creates the namespace for etcd within this time. If the namespace is still missing, a warning is
+/// logged, and repeated at ten times this interval.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// The etcd front end of one node. Cheap to clone.
@@ -37,8 +37,8 @@ impl Front {
         Self { client, current: Arc::new(Current::new(host, settings, stopping)) }
     }
 
-    /// Serves the configured namespace until the node stops. While no namespace has that name, requests are rejected, because
-    /// clients would mistake an empty store for the loss of all keys.
+    /// Serves the configured namespace until the node stops. While no namespace has the configured name, requests are rejected,
+    /// because clients would mistake an empty store for the loss of all keys.
     pub async fn run(self) {
         let Current { host, settings, stopping, opened, .. } = &*self.current;
         let run = async {
@@ -52,7 +52,7 @@ impl Front {
                 tracing::warn!("the etcd namespace is no longer served: {denied}");
                 opened.send_replace(Opened::Refused(denied.to_string()));
                 store.ended.cancel();
-                // If another namespace has replaced this one, serve it without delay.
+                // If another namespace has replaced this one, serve the new namespace without delay.
                 if host.pinned(&settings.namespace).is_none_or(|id| id == store.client.namespace_id()) {
                     sleep(REFUSED_RETRY_AFTER).await;
                 }
@@ -101,8 +101,8 @@ impl Front {
             self.client.change_namespace(NamespaceChange::PinOnce { name: name.to_owned() }).await?;
             return self.client.namespace(name).await;
         }
-        // Below `Level::HARDENING`, the cluster does not remember former namespace names, so it cannot tell whether this one has
-        // existed before.
+        // Below `Level::HARDENING`, the cluster does not remember former namespace names, so it cannot tell whether a namespace
+        // of this name has existed before.
         self.client.pin_namespace(name).await
     }
 

@@ -42,7 +42,7 @@ pub struct Tuning {
     pub kept_revisions: Option<u64>,
     /// The URLs at which clients reach this front end besides [`Settings::url`].
     pub more_urls: Vec<String>,
-    /// If set, only the web pages of these origins may call this front end.
+    /// The allowed CORS origins. If set, only web pages from these origins may call this front end.
     pub origins: Option<Vec<String>>,
 }
 
@@ -62,8 +62,9 @@ impl Default for Tuning {
 }
 
 impl Tuning {
-    /// Returns the maximum size of a call's protobuf request. As in etcd, it is 512 KiB above the limit on write requests.
-    /// Raising that limit does not affect the requests of a stream, which contain no values.
+    /// Returns the maximum size of a call's protobuf request. As in etcd, it is 512 KiB above the limit on write requests. The
+    /// requests of a streaming call contain no values, so their maximum is based on the default limit even if the limit is
+    /// raised.
     pub(crate) fn message_bytes_max(&self, is_stream: bool) -> usize {
         512 * 1024 + if is_stream { USUAL.request_bytes_max } else { self.request_bytes_max }
     }
@@ -114,7 +115,7 @@ pub trait Host: Send + Sync + 'static {
     /// Records a call in the node's metrics.
     fn count(&self, method: &'static str, result: &Result<(), Status>);
 
-    /// Returns whether the node is working, for liveness probes. If it is, an orchestrator need not restart it.
+    /// Returns whether the node is working, for liveness probes. An orchestrator need not restart a node that is working.
     fn is_live(&self) -> bool {
         true
     }
@@ -134,7 +135,8 @@ pub trait Host: Send + Sync + 'static {
         false
     }
 
-    /// Returns etcd's series for the node's disk, peers and process, and for the namespace's quota, in the Prometheus format.
+    /// Returns etcd-compatible metrics for the node's disk, peers and process, and for the namespace's quota, in the Prometheus
+    /// format.
     fn metrics(&self, _namespace: &str) -> String {
         String::new()
     }
@@ -153,7 +155,7 @@ pub trait Caller: Send + Sync + 'static {
     /// Checks against the current access rules that the caller has a permission.
     fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError>;
 
-    /// Like [`Caller::client`], but always names the caller, for the audit log.
+    /// Like [`Caller::client`], but the client's requests always carry the caller's identity, for the audit log.
     fn administrator(&self, own: &Client) -> Client {
         self.client(own)
     }
@@ -179,17 +181,18 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether a login succeeds while etcd's authentication is disabled.
+    /// Returns whether a login succeeds with any password while etcd's authentication is disabled.
     fn may_use_any_password(&self) -> bool {
         false
     }
 
-    /// Queues the hashing of a password, and runs it off the runtime's threads. The work is dropped if it waits too long.
+    /// Queues the hashing of a password, and runs it outside the runtime's threads. The work is dropped if it waits in the queue
+    /// for too long.
     fn run_hashing(&self, _work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
 
-    /// Records a wrong user name or password.
+    /// Records a login that failed because of a wrong user name or password.
     fn count_failed_login(&self, _user: &str) {}
 
     /// Returns the node's metrics in the Prometheus format, if the caller may see them.

@@ -37,8 +37,8 @@ const STREAMS_MAX: u32 = 64 * 1024;
 /// The flow-control windows of one stream and of the whole connection.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// The keep-alive ping interval and timeout. If a client disappears without closing its connection, it keeps its watchers and its
-/// place in lock queues for the sum of the two.
+/// The keep-alive ping interval and timeout. If a client disappears without closing its connection, its watchers and its places
+/// in lock queues remain for the interval plus the timeout.
 const PING_EVERY: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -1,4 +1,4 @@
-//! `man-pages`: the manual, one page for each command, made from the definition of the command line.
+//! `man-pages`: generates one manual page for each command from the clap definition of the command line.
 
 use std::io;
 use std::path::Path;
@@ -18,7 +18,7 @@ pub fn write(dir: &Path) -> Result<(), Stop> {
     written.map_err(|error| Failure::file(format!("writing the manual pages into {}", dir.display()), &error).into())
 }
 
-/// Writes the page of a command, and those of the commands below it.
+/// Writes the page of a command, and the pages of its subcommands.
 fn pages(command: &Command, dir: &Path) -> io::Result<()> {
     let version = concat!("Kontiki ", env!("CARGO_PKG_VERSION"));
     Man::new(command.clone()).source(version).manual("Kontiki").generate_to(dir)?;

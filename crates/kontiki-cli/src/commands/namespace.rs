@@ -31,7 +31,7 @@ pub async fn run(client: &Client, output: Output, change: Option<NamespaceChange
         .confirm(human, || json!({ "change": change.to_string(), "rules_version": changed.version, "unconfirmed": unconfirmed }))
 }
 
-/// Warns about users whose store-wide grants cover a new namespace. A failure here does not affect the change.
+/// Warns about users whose store-wide grants cover a new namespace. If this check fails, the namespace is still created.
 async fn warn_of_wide_grants(client: &Client) {
     let Some(all) = client.users().await.ok().filter(|all| all.mode == Mode::Closed) else { return };
     let wide = [Right::Read.everywhere(), Right::Write.everywhere()];

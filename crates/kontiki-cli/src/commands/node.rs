@@ -20,8 +20,8 @@ const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The timeout of a call that only adds a note to a result.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the id of a node that the user has named. An address refers to the member at that address, or else to the newest
-/// former member that had it.
+/// Returns the id of a node that the user has named. An address refers to the current member at that address or, if there is
+/// none, to the newest former member with that address.
 pub(super) fn id_of(map: &PartitionMap, node: &NodeName) -> Result<NodeId, Failure> {
     match node {
         NodeName::Id(id) => Ok(*id),
@@ -52,7 +52,8 @@ fn refuse_replaced(map: &PartitionMap, node: NodeId) -> Result<(), Failure> {
     replacement(map, node).map_or(Ok(()), |found| Err(Failure::usage(format!("{found}; give that id if you mean this server"))))
 }
 
-/// Lists the nodes in the partition map, which needs only the connected node. Also mentions the readmissions that are unused.
+/// Lists the nodes in the partition map. This works even if only the connected node responds. Also mentions the readmitted
+/// addresses at which no node has joined yet.
 pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
     let store = |node: &NodeInfo| node.store.map(|store| store.to_string());

@@ -43,7 +43,7 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
         done.push((key, reshaped));
     }
     // A later split may have narrowed a partition that an earlier split created. Both descriptors then have the same start key,
-    // and the map keeps the later one.
+    // and the `BTreeMap` below keeps the later descriptor.
     let touched = done.iter().flat_map(|(_, reshaped)| &reshaped.partitions);
     let touched: BTreeMap<&Bytes, &Descriptor> = touched.map(|descriptor| (&descriptor.range.start, descriptor)).collect();
     let statuses = await_leaders(client, touched.values().copied()).await;
@@ -107,7 +107,8 @@ async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> 
 
 /// Appends the retry advice `again` to errors that may be transient. Retrying is safe, because splits and merges are idempotent.
 fn unfinished(error: Error, again: &str) -> Failure {
-    // Narrower than `Error::is_retryable`: the advice suits only a change that did not finish in time.
+    // This test is narrower than `Error::is_retryable`, because the advice to retry suits only a change that did not finish in
+    // time.
     let is_unfinished = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Ambiguous);
     if is_unfinished { Failure::from(error).with_advice(again) } else { error.into() }
 }

@@ -104,8 +104,8 @@ fn check(survey: &Survey, asked: &Recover) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the split keys of the namespace `default`, from the newest known partitions. The partitions may date from different
-/// times and so be too many, in which case the list is truncated to the cluster's partition limit.
+/// Returns the split keys of the namespace `default`, from the newest known partitions. Their descriptors may date from different
+/// times, so there may be more partitions than a cluster allows. The list is then truncated to that limit.
 fn boundaries(pieces: &[Piece]) -> Vec<Bytes> {
     let id = |piece: &Piece| piece.partition.as_ref().map(|known| known.id);
     let starts = pieces.windows(2).filter(|pair| id(&pair[0]) != id(&pair[1])).map(|pair| &pair[1].keys.start);

@@ -1,4 +1,4 @@
-//! `replicas`: shows and changes the replication factors, and waits until the partitions follow them.
+//! `replicas`: shows and changes the replication factors, and waits until the partitions have that many replicas.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const POLL_EVERY: Duration = Duration::from_millis(200);
 /// How far the partitions of the cluster, or of one namespace, are from their replication factors.
 #[derive(Debug, PartialEq, Eq)]
 struct Progress {
-    /// The factor of the cluster or of the namespace.
+    /// The replication factor of the cluster or of the namespace.
     replicas: u32,
     /// The number of nodes that may hold replicas.
     nodes: usize,
@@ -34,7 +34,7 @@ impl Progress {
         let mut bounds = factors.bounds();
         bounds.retain(|at| map.lookup(at).is_some_and(|around| around.range.start != *at));
         let is_pending = |one: &&Descriptor| {
-            // If another namespace's factor exceeds the number of nodes, its missing replicas must not prolong this wait.
+            // Another namespace may have a replication factor above the number of nodes. Do not wait for its missing replicas.
             let most = factors.of_partition(one);
             let least = if most == replicas { most as usize } else { factors.possible(one, nodes) };
             let has_its_count = (least..=most as usize).contains(&one.replicas.len());
@@ -62,7 +62,7 @@ impl Progress {
     }
 }
 
-/// Changes the number of replicas of a namespace or of the cluster, or shows it if there is no change.
+/// Changes the number of replicas of a namespace or of the cluster, or shows that number if no change is requested.
 pub async fn run(client: &Client, name: Option<&str>, output: Output, change: Option<ReplicasChange>) -> Result<(), Stop> {
     let namespace = match name {
         Some(name) => Some(client.namespace(name).await?.namespace_id()),
@@ -92,7 +92,8 @@ pub async fn run(client: &Client, name: Option<&str>, output: Output, change: Op
     )
 }
 
-/// Prints the cluster's factor, and then the factor of the namespace `only`, or else of each namespace that has its own.
+/// Prints the cluster's replication factor, and then that of the namespace `only`. Without `only`, lists each namespace that has
+/// its own factor.
 async fn show(client: &Client, only: Option<NamespaceId>, output: Output) -> Result<(), Stop> {
     let (factors, map) = (client.replication().await?, client.refresh_map().await?);
     let mut listed = client.list_namespaces(Selection::All).await?.namespaces;

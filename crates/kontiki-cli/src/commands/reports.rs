@@ -1,4 +1,4 @@
-//! Prepares the reports on calls for `slow` and `--explain`.
+//! Prepares the timing reports of calls for output by `slow` and `--explain`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::encoding::Encoding;
 
-/// Escapes the control characters in the text of a report, which comes from a node.
+/// Escapes the control characters in the text of a report, because that text comes from a remote node.
 pub fn escape(report: &mut CallReport) {
     let causes = report.stages.iter_mut().map(|time| &mut time.cause);
     for text in causes.chain([&mut report.operation]).chain(&mut report.error) {

@@ -32,7 +32,7 @@ fn naming(chosen: Option<&Summary>, mut result: Value) -> Value {
 
 /// Builds the data directory. The new cluster requires authentication if the old one did, or if credentials are given.
 pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Result<(), Stop> {
-    // The new node keeps its table files open.
+    // The new node keeps its SST files open, so raise the limit on open files.
     super::server::raise_open_files();
     let bar = bar(None);
     let restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_directory(&asked.data).replicas(asked.replicas);

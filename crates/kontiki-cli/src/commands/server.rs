@@ -17,8 +17,8 @@ use crate::signals::{Received, Signals};
 fn options(settings: ServerSettings) -> NodeOptions {
     let mut options = NodeOptions::default();
     if let Some(bytes) = settings.snapshot_rate {
-        // A node treats the default rate as a soft limit and any other rate as a hard limit. An explicit rate must be hard, so
-        // lower it by one if it equals the default.
+        // A node treats the default rate as a soft limit and any other rate as a hard limit. A rate that the user has set must be
+        // a hard limit, so lower it by one byte per second if it equals the default.
         options.snapshots.bytes_per_second = bytes - u64::from(bytes == options.snapshots.bytes_per_second);
     }
     if let Some(bytes) = settings.disk_reserve {
@@ -128,7 +128,8 @@ async fn survive(mut signals: Signals) {
     }
 }
 
-/// Serves the web console on the node's HTTP port. Anyone who may read the metrics can open it, so it shows no stored keys.
+/// Serves the web console on the node's HTTP port. Anyone who may read the metrics can open the console, so it shows no stored
+/// keys.
 fn serve_console(node: &Node, options: &NodeOptions, hosts: &[String]) {
     let Some(http) = &options.http_listen else { return };
     let own = [http.trim_start_matches("https://").to_owned(), node.status().node.addr];
@@ -136,7 +137,7 @@ fn serve_console(node: &Node, options: &NodeOptions, hosts: &[String]) {
     node.serve_pages(move |request| console.respond(request));
 }
 
-/// Stops the schedule of backups first, so that it can still resign through the node.
+/// Stops the backup scheduler before the node, because the scheduler needs the node to resign from its leader election.
 async fn stop(node: &Node, scheduler: Option<kontiki_backup::Scheduler>) {
     if let Some(scheduler) = scheduler {
         scheduler.stop().await;

@@ -27,7 +27,7 @@ impl Notifier {
         Self(open().inspect_err(|error| tracing::warn!(%error, "NOTIFY_SOCKET cannot be used; systemd is not notified")).ok())
     }
 
-    /// Sends lines of the form `NAME=VALUE`. Returns whether the receiver was busy, so that it is worth trying again.
+    /// Sends lines of the form `NAME=VALUE`. Returns `true` if the receiver was busy, in which case the caller can try again.
     pub fn send(&self, state: &str) -> bool {
         let Some((socket, address)) = &self.0 else { return false };
         match socket.send_to_addr(state.as_bytes(), address) {
@@ -59,7 +59,7 @@ impl Notifier {
     }
 }
 
-/// The address of a path, or of an abstract socket if the name begins with `@`.
+/// Returns the socket address for `name`, which is a path or, if it begins with `@`, the name of an abstract socket.
 fn address(name: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = name.as_encoded_bytes().strip_prefix(b"@") {

@@ -85,8 +85,8 @@ async fn grants(client: &Client, namespace: Option<&str>, args: &GrantArgs, enco
     Ok(grants.into_iter().map(|grant| grant.within(id)).collect())
 }
 
-/// Fetches the namespaces needed to display grants. Skips the request if no grant refers to a namespace, because the
-/// cluster may be too old to support it.
+/// Fetches the namespaces needed to display grants. Skips the request if no grant refers to a namespace, because the cluster may
+/// be too old to support namespaces.
 async fn names_for<'a>(client: &Client, grants: impl IntoIterator<Item = &'a Grant>) -> Result<Namespaces, Failure> {
     if grants.into_iter().all(|grant| grant.level() < Level::NAMESPACES) {
         return Ok(Namespaces::default());

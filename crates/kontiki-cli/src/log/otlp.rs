@@ -1,4 +1,5 @@
-//! Sends spans to an OpenTelemetry collector, by OTLP over gRPC. A collector that is down or slow must cost nothing but spans.
+//! Sends spans to an OpenTelemetry collector, by OTLP over gRPC. If the collector is down or slow, spans may be lost, but nothing
+//! else may be affected.
 //!
 //! ```text
 //!   ended spans ──> queue of bounded size ──> one thread ──> connection, on a runtime of its own ──> collector
@@ -30,7 +31,7 @@ const BATCH_SPANS_MAX: usize = 512;
 const EXPORT_EVERY: Duration = Duration::from_secs(1);
 /// The timeout of one batch.
 const EXPORT_WITHIN: Duration = Duration::from_secs(10);
-/// How long the program waits at exit for the last spans.
+/// How long the program waits at exit for the last spans to be exported.
 const COLLECTOR_PATIENCE: Duration = Duration::from_secs(1);
 /// The minimum interval between two warnings about the collector.
 const WARN_EVERY: Duration = Duration::from_secs(600);
@@ -71,12 +72,12 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, Failure> {
 /// Waits a bounded time for queued spans to be exported.
 pub fn finish() {
     if let Some((provider, _)) = EXPORT.get() {
-        // A failure costs only the last spans.
+        // Ignore a failure, which loses only the last spans.
         let _ = provider.shutdown_with_timeout(COLLECTOR_PATIENCE);
     }
 }
 
-/// An exporter that warns now and then while it fails. OpenTelemetry itself would drop the spans silently.
+/// An exporter that logs a warning periodically while exports fail. OpenTelemetry itself would drop the spans silently.
 #[derive(Debug)]
 struct Collector {
     exporter: opentelemetry_otlp::SpanExporter,

@@ -32,7 +32,7 @@ struct Waiting {
 }
 
 impl Queue {
-    /// Starts the writer thread. If lines were dropped, it calls `lost` with their number after the next write.
+    /// Starts the writer thread. If lines were dropped, the thread calls `lost` with their number after the next write.
     pub fn start(mut sink: impl Write + Send + 'static, lost: impl Fn(u64) + Send + 'static) -> io::Result<Self> {
         let queue = Self::default();
         let written = queue.clone();
@@ -58,7 +58,7 @@ impl Queue {
         let (text, lost) = (std::mem::take(&mut waiting.text), std::mem::take(&mut waiting.lost));
         waiting.writing = true;
         drop(waiting);
-        // Lines that a full disk rejects are lost. Later writes may succeed again.
+        // Ignore a write error, such as a full disk. These lines are lost, but later writes may succeed.
         let _ = sink.write_all(&text).and_then(|()| sink.flush());
         self.lock().writing = false;
         self.0.changed.notify_all();

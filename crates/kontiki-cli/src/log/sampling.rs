@@ -18,7 +18,7 @@ use tracing_subscriber::registry::LookupSpan;
 /// The maximum number of requests that are traced in one second. The limit also applies to requests that the caller has sampled.
 pub const TRACES_PER_SECOND_MAX: u32 = 1000;
 
-/// Where traces go, and how many.
+/// The destination of traces, and the sampling ratio.
 pub struct Traces {
     /// Receives the spans.
     pub tracer: SdkTracer,
@@ -38,7 +38,7 @@ impl Traces {
             .with_target(false);
         // The registry creates a span even if all per-layer filters reject it, and Kontiki's libraries would then treat the call
         // as traced. Only a `Layer` can prevent a span from being created, so the sampler is a layer. `SpansOfCalls` hides the
-        // log's spans and events from the sampler, so that it cannot suppress them.
+        // log's spans and events from the sampler, so that the sampler cannot suppress them.
         layer.and_then(Sampler::new(self.ratio)).with_filter(SpansOfCalls)
     }
 }
@@ -73,12 +73,12 @@ impl<S> Filter<S> for SpansOfCalls {
 /// Samples requests. Every other span follows the decision for its request.
 pub struct Sampler {
     ratio: f64,
-    /// When the current second began, and how many requests it has traced.
+    /// When the current second began, and how many requests have been traced in that second.
     second: Mutex<(Instant, u32)>,
 }
 
 impl Sampler {
-    /// Creates a sampler that takes this share of the requests without a `traceparent`.
+    /// Creates a sampler that traces the share `ratio` of the requests without a `traceparent`.
     pub fn new(ratio: f64) -> Self {
         Self { ratio, second: Mutex::new((Instant::now(), 0)) }
     }

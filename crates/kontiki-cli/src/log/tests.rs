@@ -42,7 +42,8 @@ impl SpanExporter for Sink {
 
 /// Runs `work` under the program's subscriber, which exports traces if there is a `ratio`. Returns the log and the spans.
 fn observe(filter: &str, format: LogFormat, ratio: Option<f64>, work: impl FnOnce()) -> (String, Vec<SpanData>) {
-    // The maximum level and the interest in each callsite are shared by all subscribers of a process.
+    // The maximum level and the interest in each callsite are shared by all subscribers of a process, so only one test may run
+    // its subscriber at a time.
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let sink = Sink::default();

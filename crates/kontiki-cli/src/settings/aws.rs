@@ -19,7 +19,7 @@ type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 /// The settings of one profile, by name.
 type Profile = BTreeMap<String, String>;
 
-/// Returns the location of an `s3://` URL, with the settings of this process.
+/// Returns the location of an `s3://` URL, with the S3 settings from this process's environment.
 pub fn location(url: &str) -> Result<Location, Failure> {
     location_with(url, &|name| std::env::var(name).ok().map(|value| bare(&value).to_owned()).filter(|value| !value.is_empty()))
 }
@@ -27,7 +27,7 @@ pub fn location(url: &str) -> Result<Location, Failure> {
 fn location_with(url: &str, variable: Variables<'_>) -> Result<Location, Failure> {
     let profile = profile(variable)?;
     let Some(s3) = credentials(variable, &profile)? else {
-        // A mistake in the URL is reported first.
+        // If the URL is invalid, report that instead of the missing credentials.
         return Err(match S3::new().location(url) {
             Err(error) if error.kind() == ErrorKind::Invalid => error.into(),
             _ => Failure::config(

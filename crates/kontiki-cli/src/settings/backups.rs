@@ -27,7 +27,7 @@ enum Keep {
 /// The settings for scheduled backups. `None` uses the default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backups {
-    /// Without a location, there is no schedule.
+    /// Where the backups are written. `None` disables scheduled backups.
     to: Option<Location>,
     every: Option<Duration>,
     full_every: Option<Duration>,
@@ -81,7 +81,7 @@ impl Backups {
     }
 }
 
-/// Parses the location. Unlike the errors for other settings, its error does not quote the value, which may contain a credential.
+/// Parses the location. Unlike for other settings, an error does not quote the value, because the value may contain a credential.
 fn location(given: &Given, file: &Path) -> Result<Location, Failure> {
     // A path in the settings file is relative to that file.
     let folder = file.parent().filter(|_| given.source == Source::File).unwrap_or(Path::new(""));

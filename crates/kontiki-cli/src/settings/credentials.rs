@@ -55,7 +55,7 @@ impl Credentials {
     /// The environment variables that hold a credential rather than a file name. They have no corresponding flag.
     pub const VARIABLES: [&str; 2] = ["KONTIKI_SECRET", "KONTIKI_TOKEN"];
 
-    /// Whether there are none.
+    /// Whether no credentials are set.
     pub fn is_empty(&self) -> bool {
         self.secret.is_none() && self.token.is_none() && self.certificates.is_none()
     }

@@ -18,11 +18,11 @@ const CHECK_PERIOD_MIN: Duration = Duration::from_secs(1);
 /// The settings for slow calls, replica checks and traces.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Diagnostics {
-    /// A call that takes this long is slow. `Duration::MAX` means that none is, and `None` uses the default.
+    /// A call that takes this long is slow. `Duration::MAX` means that no call is slow, and `None` uses the default.
     pub slow_call: Option<Duration>,
     /// The period of replica checks in the background. `Duration::MAX` turns them off, and `None` uses the default.
     pub check_period: Option<Duration>,
-    /// The URL of the collector. Without one, nothing is traced.
+    /// The URL of the OpenTelemetry collector. Without one, nothing is traced.
     pub otlp: Option<String>,
     /// The share of the requests without a `traceparent` that are traced, from 0 to 1. `None` uses the default.
     pub trace_ratio: Option<f64>,

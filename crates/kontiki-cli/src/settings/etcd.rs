@@ -34,8 +34,8 @@ pub(super) fn ports(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) 
     Ok(advertised.fold(etcd, |etcd, address| etcd.also_advertise(address)))
 }
 
-/// Parses the addresses to listen on, and returns each with whether it refuses plaintext. If any address asks for TLS, all refuse
-/// plaintext, except those that are given with `http://` in a list of several addresses.
+/// Parses the addresses to listen on, and returns each with a flag that says whether it refuses plaintext. If any address asks
+/// for TLS, all addresses refuse plaintext, except those that are given with `http://` in a list of several addresses.
 fn listened(typed: &str, asks_for_tls: bool) -> Result<Vec<(String, bool)>, String> {
     let items: Vec<&str> = addresses::items(typed).collect();
     if items.is_empty() {
@@ -45,7 +45,7 @@ fn listened(typed: &str, asks_for_tls: bool) -> Result<Vec<(String, bool)>, Stri
     items.iter().map(|item| Ok((addresses::listened(item, Some(PORT))?, asks_for_tls && !is_plain(item)))).collect()
 }
 
-/// Adds the limits on requests, history, web pages and TLS versions to the options.
+/// Adds the limits on requests, history, CORS origins and TLS versions to the options.
 pub(super) fn limits(
     mut etcd: EtcdOptions,
     args: &ServerArgs,

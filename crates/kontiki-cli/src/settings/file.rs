@@ -1,5 +1,5 @@
-//! The settings file: TOML, with the names of the flags. Values are written as the flags take them, or as TOML numbers
-//! and lists.
+//! The settings file: TOML, with the names of the flags. Values are written in the syntax of the flags, or as TOML numbers and
+//! lists.
 
 use std::fmt;
 use std::path::Path;

@@ -18,12 +18,12 @@ pub struct LocalServer {
     pub address: Option<String>,
     /// The address that the server advertises, which its certificate names.
     pub advertise: Option<String>,
-    /// Whether its port refuses plaintext.
+    /// Whether the server's port refuses plaintext.
     pub is_tls_only: bool,
 }
 
 impl LocalServer {
-    /// Reads `KONTIKI_LISTEN`, `KONTIKI_ADVERTISE` and the file of `KONTIKI_CONFIG`.
+    /// Reads `KONTIKI_LISTEN`, `KONTIKI_ADVERTISE` and the file that `KONTIKI_CONFIG` names.
     pub fn find() -> Result<Self, Failure> {
         let config = variable("KONTIKI_CONFIG").map(|config| paths::setting(config.as_ref(), Path::new("")));
         let config = config.transpose().map_err(Failure::config)?;

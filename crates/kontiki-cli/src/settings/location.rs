@@ -17,7 +17,8 @@ use crate::text::bare;
 pub enum TypedLocation {
     /// A local path.
     Path(PathBuf),
-    /// A URL that has not been checked yet. clap quotes a value that it refuses, and a URL may contain a credential.
+    /// A URL that has not been checked yet. It is checked outside clap, because clap's errors quote the rejected value, and a URL
+    /// may contain a credential.
     Url(String),
 }
 

@@ -25,8 +25,8 @@ fn what_is_typed_wins_over_the_file_and_the_file_over_the_default() {
     assert_eq!((settings.cluster_name.as_str(), settings.node_id, settings.cut), ("", NodeId(1), None));
 }
 
-/// A setting, its accepted forms, and their expected meaning. Each form is tested as a string in the settings file, as a
-/// native TOML value if it is one, and as a flag.
+/// A setting, its accepted forms, and their expected meaning. Each form is tested as a string in the settings file, as a native
+/// TOML value if it parses as one, and as a flag.
 struct Case {
     name: &'static str,
     forms: &'static [&'static str],

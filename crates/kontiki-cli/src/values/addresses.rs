@@ -121,12 +121,13 @@ pub fn list(typed: &str) -> Result<Addresses, String> {
     items(typed).map(|item| called(item, Some(PORT))).collect::<Result<_, _>>().map(Addresses)
 }
 
-/// Returns whether a list of members gives no ids.
+/// Returns whether a list of members has only addresses, without node ids.
 pub fn is_plain_list(typed: &str) -> bool {
     !typed.contains('=')
 }
 
-/// Parses the initial members: `1=HOST:PORT,2=HOST:PORT`, or `HOST:PORT,HOST:PORT`. The ids of a plain list are provisional.
+/// Parses the initial members: `1=HOST:PORT,2=HOST:PORT`, or `HOST:PORT,HOST:PORT`. A list without ids gets placeholder ids,
+/// counted from 1.
 pub fn members(typed: &str) -> Result<Members, String> {
     if is_plain_list(typed) {
         let Addresses(all) = list(typed).map_err(|why| format!("{why} (a member is HOST:PORT or ID=HOST:PORT)"))?;

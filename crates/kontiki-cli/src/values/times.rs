@@ -9,7 +9,7 @@ use crate::text::bare;
 pub enum At {
     /// A point in time.
     Time(SystemTime),
-    /// Later than every backup.
+    /// A time later than every backup, which selects the newest one.
     Latest,
 }
 

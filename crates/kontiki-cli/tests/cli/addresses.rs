@@ -22,7 +22,7 @@ async fn a_wrong_server_is_named_without_waiting_for_the_timeout() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let other = listener.local_addr().expect("it is bound").to_string();
     std::thread::spawn(move || {
-        // The connections stay open: closing one with unread bytes could discard the greeting.
+        // Keep the connections open: closing one with unread bytes could discard the SSH banner before the client reads it.
         let mut connections = Vec::new();
         for mut connection in listener.incoming().flatten() {
             let _ = connection.write_all(b"SSH-2.0-Example\r\n");

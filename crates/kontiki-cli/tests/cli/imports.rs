@@ -21,7 +21,7 @@ async fn rows_come_from_every_form_of_text_and_from_pipes() {
         if name == "pipe" {
             mkfifo(&path, Mode::S_IRWXU).expect("a pipe with a name");
         }
-        // Writing to a pipe waits for its reader.
+        // Write on another thread, because a write to a named pipe blocks until the pipe has a reader.
         let to = path.clone();
         let writing = tokio::task::spawn_blocking(move || std::fs::write(to, bytes));
         let writing = if name == "pipe" { Some(writing) } else { writing.await.map(|_| None).expect("written") };

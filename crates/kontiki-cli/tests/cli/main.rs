@@ -56,7 +56,7 @@ struct Server {
 }
 
 impl Server {
-    /// Starts it, and waits until it serves.
+    /// Starts the server, and waits until it serves requests.
     async fn start(options: &[&str], variables: &[(&str, &str)], log: Stdio) -> Self {
         Self::start_in(tempfile::tempdir().expect("a folder"), options, variables, log).await
     }
@@ -96,7 +96,7 @@ impl Server {
         out
     }
 
-    /// Takes the pipe of its log.
+    /// Takes the pipe to which the server writes its log.
     fn log(&mut self) -> ChildStderr {
         ChildStderr::from_std(self.process.child.stderr.take().expect("piped")).expect("a pipe")
     }

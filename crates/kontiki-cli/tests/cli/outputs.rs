@@ -16,7 +16,7 @@ fn full_disk() -> Stdio {
 async fn a_server_does_not_care_what_becomes_of_its_log() {
     let (reader, ended) = std::io::pipe().expect("a pipe");
     drop(reader);
-    // This reader never reads, while more is logged than a pipe can hold.
+    // The test never reads from this pipe, and the server logs more than the pipe can hold.
     let (_reader, full) = std::io::pipe().expect("a pipe");
     for (log, filter) in [(full_disk(), "info"), (ended.into(), "info"), (full.into(), "trace")] {
         let server = Server::start(&["--log", filter], &[], log).await;
@@ -70,7 +70,7 @@ async fn a_reader_that_has_seen_enough_ends_a_command_quietly() {
     let server = Server::start(&[], &[], Stdio::inherit()).await;
     let folder = tempfile::tempdir().expect("a folder");
     let rows = folder.path().join("rows.jsonl").to_string_lossy().into_owned();
-    // More than a pipe holds.
+    // These rows are more data than a pipe can hold.
     let text: String = (0..3000).map(|at| format!("{{\"key\":\"k{at:04}\",\"value\":\"{}\"}}\n", "v".repeat(100))).collect();
     std::fs::write(&rows, text).expect("written");
     server.ok(&["import", &rows]).await;

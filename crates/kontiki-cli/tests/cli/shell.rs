@@ -61,7 +61,7 @@ impl Shell {
         Self { child, input: input.into(), output: receiver, unread: String::new(), _folder: folder }
     }
 
-    /// Writes to its standard input, or types at its terminal.
+    /// Writes to the script's standard input, or types at its terminal.
     pub(crate) fn write(&mut self, text: &str) {
         self.input.write_all(text.as_bytes()).expect("it has its input open");
     }

@@ -41,7 +41,7 @@ async fn a_server_outlives_the_signals_of_log_rotation() {
     assert_eq!(server.end().await.code(), Some(0));
 }
 
-/// Waits for a notification that contains a text, and returns those before it.
+/// Waits for a notification that contains `text`, and returns the earlier notifications.
 async fn notified(systemd: &UnixDatagram, text: &str) -> String {
     let (mut before, mut buffer) = (String::new(), [0; 4096]);
     loop {

@@ -95,7 +95,7 @@ impl Client {
     }
 
     /// Creates a user without any grants, unless the user exists, and returns a new access token for that user. The token expires
-    /// after `valid`, if that is given. It is generated in this process and cannot be retrieved later.
+    /// after `valid`, if that is given. The token is generated in this process and cannot be retrieved later.
     pub async fn add_user(&self, user: impl Into<String>, valid: Option<Duration>) -> Result<(UserToken, AccessChanged), Error> {
         let now = self.router().users(false, self.call()).await.map_err(|error| self.failed(error))?;
         let expires_ms = valid.map(|valid| now.now_ms.saturating_add(valid.as_millis().try_into().unwrap_or(u64::MAX)));

@@ -40,7 +40,7 @@ impl Client {
         members.into_iter().zip(answers).map(|(node, answer)| (node, answer.map_err(|error| self.failed(error)))).collect()
     }
 
-    /// Returns the map for a query of all members, after trying to refresh it.
+    /// Tries to refresh the partition map, and returns the map that lists the members to query.
     async fn map_for_all(&self) -> Result<Arc<PartitionMap>, Error> {
         let view = self.router().map.view();
         // Limit the map refresh to the time of one attempt, so that this call does not wait for several unresponsive nodes in
@@ -139,7 +139,7 @@ impl Client {
         }
     }
 
-    /// Sets the cluster's replication factor to 1, 3, 5 or 7. It applies to all namespaces that do not have their own.
+    /// Sets the cluster's replication factor to 1, 3, 5 or 7. It applies to all namespaces that do not have their own factor.
     ///
     /// Returns once the factor is stored. The cluster then adds or removes replicas while it keeps serving, as far as the number
     /// of nodes allows. Requires the permission `admin`.

@@ -164,7 +164,7 @@ impl WriteBatch {
         self.op(Op::Put { key: key.into(), value: value.into() })
     }
 
-    /// Sets a key, and keeps its remaining TTL or its lease. A key that does not exist is created without either; add
+    /// Sets a key, and keeps its remaining TTL or its lease. A key that does not exist is created without a TTL or lease; add
     /// [`WriteBatch::if_exists`] to prevent that. Needs cluster level 12.
     #[doc(alias = "ignore_lease", alias = "keep_ttl")]
     pub fn put_keeping_ttl(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {

@@ -1,4 +1,4 @@
-//! Replica checks on request.
+//! Replica checks that a caller starts explicitly. A check compares the data of a partition's replicas.
 
 use bytes::Bytes;
 use kontiki_types::check::{CheckedSpan, PageReply, PageRequest};
@@ -19,8 +19,8 @@ pub struct ReplicaCheck {
 }
 
 impl ReplicaCheck {
-    /// Checks the next span, which takes about half a second. Returns `None` once all spans have been checked. After an error, the
-    /// next call tries the same span again.
+    /// Checks the next span (a part of one partition's key range), which takes about half a second. Returns `None` once all spans
+    /// have been checked. After an error, the next call tries the same span again.
     ///
     /// A partition that is split or merged meanwhile is checked again from its start.
     pub async fn next(&mut self) -> Result<Option<CheckedSpan>, Error> {
@@ -69,7 +69,7 @@ impl Client {
         self.router().check_span(key, None, self.call()).await.map(|(_, span)| span).map_err(|error| self.failed(error))
     }
 
-    /// Asks one node for the digest of a page, on behalf of the partition's leader.
+    /// Asks one node for the digest of one page of its replica's data, on behalf of the partition's leader.
     #[doc(hidden)]
     pub async fn check_page(&self, node: NodeId, page: PageRequest) -> Result<PageReply, CallError> {
         self.router().check_page(node, page, self.call()).await

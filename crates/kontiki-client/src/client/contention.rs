@@ -1,5 +1,5 @@
 //! Makes the transactions of one client retry in FIFO order after a conflict on the same key. With backoff alone they would keep
-//! aborting each other, and the oldest would retry least often. The queues affect only fairness, not correctness.
+//! aborting each other, and the oldest transaction would retry least often. The queues affect only fairness, not correctness.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

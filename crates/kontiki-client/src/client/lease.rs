@@ -42,7 +42,7 @@ struct LeaseInner {
     delay: Duration,
     state: watch::Sender<LeaseState>,
     /// When the write that grants the lease was first sent, if the caller supplied its request id. A retry with that id gets the
-    /// reply of the first attempt, so the TTL must count from then.
+    /// reply of the first attempt, so the TTL must count from the first attempt.
     first_sent: OnceLock<Instant>,
     /// Whether the last renewal was rejected. If so, the lease is renewed in a separate request, so that it cannot make the
     /// renewal of other leases fail.
@@ -127,7 +127,7 @@ impl Lease {
     /// Waits until the lease is known to have expired or been revoked.
     #[doc(alias = "expired", alias = "revoked")]
     pub async fn ended(&self) {
-        // The sender lives as long as `self`.
+        // The wait cannot fail, because the channel's sender lives as long as `self`.
         let _ = self.0.state.subscribe().wait_for(|now| *now == LeaseState::Ended).await;
     }
 

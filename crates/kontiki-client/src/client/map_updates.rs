@@ -18,8 +18,8 @@ use crate::router::peers::Connect;
 /// The delay before a new client subscribes to map changes. Most clients that exit sooner make only one call and need no updates.
 /// This is also the polling interval for clusters that do not support watches.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// How long the client stays subscribed to one node before it chooses a node again. A node that is isolated from the others would
-/// never send an update.
+/// How long the client stays subscribed to one node before it chooses a node again. The time is limited because a node that is
+/// isolated from the others would never send an update.
 const FOLLOWED_FOR: Duration = Duration::from_secs(60);
 /// The delay between the end of one subscription and the start of the next.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -57,7 +57,7 @@ async fn keep_map_updated(client: Weak<Shared>) {
 }
 
 /// Wraps `connect` so that it also starts [`keep_map_updated`] in the runtime that owns the connections. If that runtime shuts
-/// down, the next connection restarts the task in its own runtime.
+/// down, the next connection restarts the task in the runtime where that connection is opened.
 pub(super) fn with_map_updates(client: Weak<Shared>, connect: Connect) -> Connect {
     let task = Mutex::new(Task::default());
     Box::new(move |addr| {

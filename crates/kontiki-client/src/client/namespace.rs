@@ -15,8 +15,8 @@ impl Client {
     ///
     /// Fails with `ErrorKind::NoNamespace` if the namespace does not exist or the caller has no permission in it.
     ///
-    /// If the name previously belonged to another namespace, the returned client rejects versions (`ErrorKind::Version`)
-    /// and sessions (`ErrorKind::Session`) from that period.
+    /// If the name previously belonged to another namespace, the returned client rejects versions (`ErrorKind::Version`) and
+    /// sessions (`ErrorKind::Session`) that date from the time of that other namespace.
     #[doc(alias = "keyspace", alias = "tenant")]
     pub async fn namespace(&self, name: &str) -> Result<Self, Error> {
         if name == DEFAULT_NAME {

@@ -14,7 +14,7 @@ use kontiki_types::{Error, ErrorKind};
 const NULL: u8 = 0x00;
 /// The empty byte string, which is the smallest element after [`NULL`].
 const EMPTY: &[u8] = b"\x01\x00";
-/// Escapes a zero byte inside a string by following it. No element starts with this byte.
+/// The byte that is inserted after each zero byte inside a string, to escape the zero. No element starts with this byte.
 pub(super) const ESCAPE: u8 = 0xff;
 
 /// A value that can be part of a [`Key`](crate::Key). Encoded values of one type sort as the values do by `Ord`.

@@ -40,8 +40,8 @@ pub struct Update {
     /// the events, and pass it to `WatchOptions::after` to resume.
     #[doc(alias = "resume_token")]
     pub mark: Mark,
-    /// An upper bound on the lag of the watch: every write acknowledged longer ago than this has been delivered. It grows
-    /// while no replica is reachable. It is `None` until the watch has caught up.
+    /// An upper bound on the lag of the watch: every write acknowledged longer ago than this has been delivered. The bound grows
+    /// while no replica is reachable, and is `None` until the watch has caught up.
     pub age: Option<Duration>,
     /// Whether this update starts an initial snapshot, which happens only with `rows_first`. Discard all state derived from
     /// earlier updates.

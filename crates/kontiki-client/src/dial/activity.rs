@@ -14,13 +14,14 @@ pub struct Activity {
     reads: AtomicU64,
     last_transfer: Mutex<Option<Instant>>,
     sends_reports: AtomicBool,
-    /// Overrides the monitor's ping timeout, unless it is 0.
+    /// A nonzero value overrides the monitor's ping timeout.
     timeout_ms: AtomicU64,
 }
 
 impl Activity {
-    /// Returns the time of the last bulk transfer in either direction. Pings and occasional small messages do not count. If the
-    /// link is congested, it may stall for seconds, so a grace period is added and the instant can be in the future.
+    /// Returns the time of the last bulk transfer in either direction. Pings and occasional small messages do not count. A
+    /// congested link may stall for seconds, so during congestion a grace period is added, and the returned instant can be in the
+    /// future.
     pub fn last_transfer(&self) -> Option<Instant> {
         *self.last_transfer.lock()
     }

@@ -1,8 +1,8 @@
 //! Connects to one address within a timeout, in a way that still works on a slow network.
 //!
 //! A slow connection attempt is indistinguishable from one that will never succeed, so the caller gets an error at the timeout
-//! and can try another node. The timed-out attempt continues in the background. The next attempt races it, and uses whichever
-//! connection is established first.
+//! and can try another node. The timed-out attempt continues in the background. The next attempt runs concurrently with it, and
+//! uses whichever connection is established first.
 
 use std::io;
 use std::sync::Arc;

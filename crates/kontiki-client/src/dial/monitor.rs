@@ -1,9 +1,9 @@
 //! Distinguishes a slow HTTP/2 connection from a dead one. The monitor sits between the HTTP/2 library and the decrypted
 //! byte stream.
 //!
-//! The library still sends the keepalive pings, but it must not time them out: on a slow link, a ping waits in the socket buffers
-//! behind megabytes of data. The monitor fails a connection only if a ping is unanswered and no data arrives at all. While one
-//! end uploads a large message, it would normally receive nothing, so the receiver sends it progress reports:
+//! The library still sends the keepalive pings, but must not apply a timeout to them: on a slow link, a ping waits in the socket
+//! buffers behind megabytes of data. The monitor fails a connection only if a ping is unanswered and no data arrives at all. The
+//! sender of a large message would normally receive nothing during the upload, so the receiver sends progress reports:
 //!
 //! ```text
 //!   sender ── DATA ── DATA ── DATA ── ... ── PING ──> receiver
@@ -181,7 +181,7 @@ impl Monitored {
         self.incoming.advance(bytes, |kind, flags| match kind {
             REPORT => self.tick.reported |= flags,
             PING => {
-                // The peer sends a new ping only after it has received the answer to its last one.
+                // A ping shows that the peer is receiving data: the peer sends a new ping only after its last ping was answered.
                 self.unheard_for = Duration::ZERO;
                 self.pinged_for = self.pinged_for.filter(|_| flags & ACK == 0);
             }

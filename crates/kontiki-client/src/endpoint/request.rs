@@ -1,6 +1,6 @@
-//! The requests and responses of [`Endpoint::handle`](super::Endpoint::handle). A new kind of call is a variant of each enum,
-//! and a match arm in `Remote` and in the server's `Local`. Neither enum is sent over the network: `Remote` maps each variant to a
-//! gRPC call.
+//! The requests and responses of [`Endpoint::handle`](super::Endpoint::handle). A new kind of call needs a variant in the request
+//! enum and in the response enum, and a match arm in `Remote` and in the server's `Local`. Neither enum is sent over the network:
+//! `Remote` maps each variant to a gRPC call.
 
 use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::logins::{LoginChange, Logins};

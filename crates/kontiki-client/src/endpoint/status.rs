@@ -41,8 +41,8 @@ pub struct NodeStatus {
     pub known_level: Level,
     /// The current cluster level, as known to this node.
     pub cluster_level: Level,
-    /// The earlier times that a node was started on this data directory, oldest first. They are reported until the cluster has
-    /// registered the current start. Empty if the node's binary does not report them.
+    /// The earlier starts (incarnations) of a node on this data directory, oldest first. The node reports them until the cluster
+    /// has registered the current start. Empty if the node's binary does not report them.
     pub earlier_starts: Vec<Incarnation>,
     /// The cluster's replication factor, or 0 if the node does not know it.
     pub replicas: u32,
@@ -84,8 +84,8 @@ pub struct PartitionStatus {
     pub fault: Option<String>,
     /// The partition's descriptor as the replica itself stores it. Present only if the replica believes that it is the leader.
     pub descriptor: Option<Descriptor>,
-    /// The current voters. Present only if a quorum has just confirmed that this replica is the leader. While replicas are
-    /// being moved, they differ from the voters in the descriptor.
+    /// The current voters. Present only if a quorum has just confirmed that this replica is the leader. While replicas are being
+    /// moved, this list differs from the voters in the descriptor.
     pub voters: Vec<NodeId>,
 }
 

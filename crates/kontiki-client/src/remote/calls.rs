@@ -282,9 +282,9 @@ impl Endpoint for Remote {
             let unary = || Box::pin(this.call(timeout, applies, this.ask_unary(question(), timeout)));
             let answered = if is_small { this.ask(question(), timeout, applies).await } else { unary().await };
             let answered = match answered {
-                // A single key-value pair can be too large for the shared stream, so retry with a unary call. A change has
-                // already been applied at this point, and its request id gets the same reply again. An error of the retry must
-                // therefore never say that the change was not applied.
+                // A single key-value pair can be too large for the shared stream, so retry with a unary call. If the request was
+                // a write, it has already been applied, and a retry with the same request id gets the same reply. An error from
+                // the retry must therefore never say that the change was not applied.
                 Err(CallError::Reject(Reject::TooLarge { what, .. })) if is_small && what == "bytes of the answer" => {
                     let lost = |error: CallError| CallError::ambiguous(format!("its answer could not be fetched: {error}"));
                     unary().await.map_err(|error| if applies { lost(error) } else { error })

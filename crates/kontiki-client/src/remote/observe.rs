@@ -24,7 +24,7 @@ pub(super) fn add_context(metadata: &mut MetadataMap) {
     }
 }
 
-/// Adds the reports in the metadata of a response or an error to the current explanation.
+/// Adds the timing reports in the metadata of a response or an error to the explanation of the current call.
 #[inline]
 pub(super) fn collect(metadata: &MetadataMap) {
     if kontiki_observe::is_explaining() {
@@ -32,7 +32,7 @@ pub(super) fn collect(metadata: &MetadataMap) {
     }
 }
 
-/// Returns the message of a response, after collecting its reports.
+/// Returns the message of a response, after collecting the timing reports in its metadata.
 #[inline]
 pub(super) fn message<T>(response: Response<T>) -> T {
     collect(response.metadata());

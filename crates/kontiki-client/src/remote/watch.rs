@@ -30,7 +30,8 @@ use crate::endpoint::{Answer, Answers};
 
 /// The flow-control credit: how many bytes a node may send to a watch that is not being read.
 const CREDIT: u64 = UPDATE_BYTES_MAX as u64;
-/// How often this process sends the time on its own clock to the node, which uses it to stamp responses with their send time.
+/// How often this process sends its current time to the node. The node uses that time to stamp each response with its send time
+/// on this process's clock.
 const STAMP_EVERY: Duration = Duration::from_secs(1);
 
 /// A batch of events with the flow-control credit that it consumes, or the gRPC status that ended the watch.

@@ -1,5 +1,5 @@
-//! Recognises a server that is not the gRPC port of a Kontiki node: a node's HTTP or etcd port, or another program.
-//! The transport's own error for these ("frame with invalid size", "Unimplemented") does not help the user.
+//! Recognises a server that is not the gRPC port of a Kontiki node: a node's HTTP or etcd port, or another program. The
+//! transport's own error for such a server ("frame with invalid size", "Unimplemented") does not help the user.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use kontiki_types::key;
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
-/// The first line that the server has sent on the latest connection, if that was not HTTP/2.
+/// The first line that the server has sent on the latest connection, if the server did not speak HTTP/2.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Greeting(Arc<Mutex<Option<String>>>);
 

@@ -72,7 +72,7 @@ impl Router {
         loop {
             match self.ask_node(map, node, &call, |endpoint, time| endpoint.await_rules(version, time), |()| node).await {
                 Ok(()) => return true,
-                // The change removed the caller's own user, so this denial shows that the node already enforces it.
+                // The change removed the caller's own user, so this denial shows that the node already enforces the change.
                 Err(CallError::Denied(denied)) if denied.reason == Denial::Unauthenticated => return true,
                 Err(_) if self.pause(&mut call, Duration::ZERO).await.is_ok() => {}
                 Err(_) => return false,

@@ -23,7 +23,8 @@ pub(crate) struct Call {
     pub(super) is_patient: bool,
     /// Extra time for each attempt, so that a large write can be replicated over slow links.
     pub(super) allowance: Duration,
-    /// The time that must be left for a write to be sent. It is zero until the partition has shown signs of congestion.
+    /// A write is sent only if at least this much time is left before the deadline. It is zero until the partition has shown
+    /// signs of congestion.
     reserve: Duration,
     /// The last node at which an attempt timed out, and the number of timeouts there.
     timed_out: Option<(NodeId, u32)>,
@@ -100,9 +101,9 @@ impl Call {
         endpoint.extensible_until(self.deadline).unwrap_or(endpoint)
     }
 
-    /// Records that the partition is congested: it has kept this call waiting for `waited` without accepting the write. An
-    /// attempt will then need about its whole timeout, and at least as long as that wait. That time becomes `reserve`, but at
-    /// most half of the call's timeout, so that the write can always be sent during the first half.
+    /// Records that the partition is congested: it has kept this call waiting for `waited` without accepting the write. The next
+    /// attempt will probably need its whole timeout, and at least `waited`. That time is stored in `reserve`, capped at half of
+    /// the call's timeout so that the write can always be sent during the first half.
     pub(super) fn note_congestion(&mut self, waited: Duration, attempt_timeout: Duration) {
         let attempt = attempt_timeout.min(self.timeout / 4) + self.allowance;
         self.reserve = self.reserve.max(attempt).max(waited).min(self.timeout / 2);
@@ -178,7 +179,7 @@ impl Call {
         }
     }
 
-    /// The error when no later attempt can succeed.
+    /// Returns the error for a call in which no later attempt can succeed.
     pub(super) fn given_up(&self) -> CallError {
         let last = self.last_error.as_deref().cloned().filter(|last| matches!(last, CallError::Retry(_)));
         self.final_error(last.unwrap_or_else(|| CallError::unavailable(self.last())))
@@ -188,7 +189,8 @@ impl Call {
     fn last(&self) -> String {
         match self.last_error.as_deref() {
             None => "nothing answered".to_owned(),
-            // Use only the reason. The error that quotes this text is `Ambiguous` too, and already tells the user what to do.
+            // Use only the reason. The outer error that quotes this text is also `Ambiguous`, and already tells the user what to
+            // do.
             Some(CallError::Ambiguous(ambiguous)) if self.may_be_applied => ambiguous.reason.clone(),
             Some(error) => error.to_string(),
         }

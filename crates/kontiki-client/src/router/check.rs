@@ -25,8 +25,8 @@ impl Router {
         self.await_level(Level::REPLICA_CHECKS, "replica checks", &mut call).await?;
         let place =
             |map: &PartitionMap| map.index_of(key).map_or(Location::Nowhere, |at| Location::At(at, map.partitions[at].clone()));
-        // If the call fails as unavailable, return the error of its longest attempt, which names the missing replica. The last
-        // attempts say less, because they have little time or go to followers.
+        // If the call fails as unavailable, return the error of its longest attempt, which names the missing replica. The errors
+        // of the last attempts are less informative, because those attempts have little time or go to followers.
         let clearest: Arc<Mutex<Option<(Duration, CallError)>>> = Arc::default();
         let send = |target: &Target, descriptor: Descriptor, time| {
             let is_same = |route: &Route| (route.partition, route.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds);
@@ -51,7 +51,7 @@ impl Router {
         }
     }
 
-    /// Asks one node for the digest of a page.
+    /// Asks one node for the digest of one page of its replica's data.
     pub(crate) async fn check_page(&self, node: NodeId, page: PageRequest, call: Call) -> Result<PageReply, CallError> {
         let map = self.map_with(node, &call).await;
         match self.ask_node(&map, node, &call, |to, time| to.check(CheckCall::Page(page.clone()), time), |_| node).await? {

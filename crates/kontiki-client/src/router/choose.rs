@@ -122,7 +122,7 @@ impl Router {
             async move { limited(call, endpoint.as_ref(), left, answer?, false).await }
         };
         if self.peers.local().is_some() {
-            // An embedded client treats a node as down if it cannot reach it directly, even if a third node can.
+            // An embedded client treats a node as down if the client cannot reach that node directly, even if a third node can.
             return ask(&direct).await;
         }
         let mut why = None;

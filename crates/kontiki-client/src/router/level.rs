@@ -11,7 +11,8 @@ use super::{Call, Router};
 
 impl Router {
     /// Returns the cached map, with a cluster level that is no lower than the embedded node's. An embedded client refreshes its
-    /// map only after errors, so it would otherwise never use the optional features of a level that is reached later.
+    /// map only after errors, so without this adjustment it would never use the optional features of a level that the cluster
+    /// reaches later.
     #[inline]
     pub(crate) fn view(&self) -> Arc<View> {
         let view = self.map.view();

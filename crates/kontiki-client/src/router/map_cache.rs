@@ -28,7 +28,7 @@ pub(crate) struct MapCache {
     /// Held while `view` is being changed. Contains the ids of all partitions seen since the last map that covered the whole key
     /// space.
     change: Mutex<BTreeSet<PartitionId>>,
-    /// Held during a refresh, so that concurrent callers share one.
+    /// Held during a refresh, so that concurrent callers share one refresh.
     pub(crate) refreshing: super::takeover::TakeoverLock,
     leaders: RwLock<BTreeMap<PartitionId, NodeId>>,
 }
@@ -51,8 +51,8 @@ impl MapCache {
         self.view.store(Arc::new(View { map: Arc::new(map), generation: before.generation + 1, gone }));
     }
 
-    /// Installs a map fetched from a node. Cached descriptors that are newer than the fetched ones are kept; these come from
-    /// replies. A higher cached cluster level is kept too, because the level never falls, and a lagging node may not know the
+    /// Installs a map fetched from a node. Cached descriptors that came from replies and are newer than the fetched ones are
+    /// kept. A higher cached cluster level is kept too, because the level never falls, and a lagging node may not know the
     /// current one.
     pub(crate) fn install(&self, mut fetched: PartitionMap) {
         let mut ids = self.change.lock();
@@ -62,7 +62,8 @@ impl MapCache {
         self.set(fetched, &mut ids);
     }
 
-    /// Raises the cached cluster level. The generation stays, because the descriptors are no newer than before.
+    /// Raises the cached cluster level. The map's generation is not incremented, because the descriptors are no newer than
+    /// before.
     #[cold]
     pub(crate) fn raise_level(&self, level: Level) {
         let _changing = self.change.lock();
@@ -71,7 +72,7 @@ impl MapCache {
         self.view.store(Arc::new(View { map, generation: *generation, gone: gone.clone() }));
     }
 
-    /// Adds descriptors from a `StaleEpoch` reply. Returns whether one was new.
+    /// Adds descriptors from a `StaleEpoch` reply. Returns whether any of them was new.
     pub(crate) fn learn(&self, descriptors: &[Descriptor]) -> bool {
         let known = self.view.load();
         if !descriptors.iter().any(|descriptor| known.map.is_news(descriptor)) {

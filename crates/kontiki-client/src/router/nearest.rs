@@ -1,4 +1,4 @@
-//! Sends a linearizable read to a follower where that is quicker than the leader.
+//! Sends a linearizable read to a follower if the follower can answer sooner than the leader.
 //!
 //! ```text
 //!   the embedded node has a replica ───────────────────────> that replica ──┐
@@ -21,10 +21,10 @@ use tracing::debug;
 use super::{Aim, Call, Router, Target, limited};
 use crate::endpoint::{Answer, Endpoint};
 
-/// After a follower fails a read, the partition's reads go to the leader for the duration of the failed attempt times this
-/// factor. A follower that keeps failing therefore wastes only a small part of the callers' time.
+/// After a follower fails a read, the partition's reads go to the leader for this many times as long as the failed attempt took.
+/// A follower that keeps failing therefore wastes only a small part of the callers' time.
 const PAUSE_FACTOR: u32 = 50;
-/// The maximum time for which reads avoid followers after such a failure.
+/// The maximum time for which reads avoid followers after a follower has failed a read.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The number of gets between two measurements of the latency to a partition's replicas. A client that reads little never
@@ -32,8 +32,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const MEASURE_AFTER_GETS: u32 = 256;
 /// The minimum interval between two latency measurements of a partition's replicas.
 const MEASURE_EVERY: Duration = Duration::from_secs(10);
-/// The number of probe reads per replica in one measurement. Only the fastest counts, because the others may include connection
-/// setup or queueing.
+/// The number of probe reads per replica in one measurement. Only the fastest probe counts, because the others may include
+/// connection setup or queueing.
 const PROBES: usize = 5;
 /// The timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,8 +82,8 @@ impl Choice {
 }
 
 impl Router {
-    /// Returns the follower to try before `target`, the presumed leader. A remote follower serves only gets, so it is
-    /// considered only if `read` is one.
+    /// Returns the follower to try before `target`, the presumed leader. A remote follower serves only gets, so it is considered
+    /// only if `read` is a get.
     pub(super) fn follower_for(&self, call: &Call, target: &Target, read: Option<&Read>) -> Option<Way> {
         let (map, local) = (&target.view.map, self.peers.local());
         if local == Some(target.node) || map.level < Level::FEW_PARTITIONS {

@@ -10,7 +10,8 @@ use tracing::{Instrument as _, Span, debug_span};
 use super::{Call, Router, Target};
 use crate::endpoint::Answer;
 
-/// The span of a call. It is entered once more when the call ends, because OpenTelemetry ends a span at its last exit.
+/// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses a span's last exit as its end
+/// time.
 pub(super) struct CallSpan(Span);
 
 impl Drop for CallSpan {

@@ -14,7 +14,7 @@ fn place(map: &PartitionMap, namespace: NamespaceId) -> Location<()> {
 }
 
 impl Router {
-    /// Sends a request to a pinned namespace. A change is applied exactly once, or the error says that its outcome is unknown.
+    /// Sends a request to a pinned namespace. A write is applied exactly once, or the error says that its outcome is unknown.
     pub(crate) async fn pinned(&self, namespace: NamespaceId, asked: pinned::Call, mut call: Call) -> Result<Answer, CallError> {
         call.is_patient = !asked.is_small();
         call.name("pinned");
@@ -43,7 +43,7 @@ impl Router {
 
     async fn change_pinned(&self, namespace: NamespaceId, change: Change, mut call: Call) -> Result<Answer, CallError> {
         change.check_size()?;
-        // Give a large change the call's whole timeout. On a slow link, a retry would only queue behind the earlier attempt that
+        // Give a large write the call's whole timeout. On a slow link, a retry would only queue behind the earlier attempt that
         // is still being replicated.
         call.is_patient |= !limits::replication_allowance(change.size_bytes()).is_zero();
         let mut ticket = None::<Ticket>;

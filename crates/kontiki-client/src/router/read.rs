@@ -119,8 +119,8 @@ impl Router {
         self.common_version(range, level, call).await.map(Some)
     }
 
-    /// Returns a common version for all partitions that overlap `range`, which is the highest of their clocks. The other
-    /// clocks are advanced to it, so that no later write can change the snapshot.
+    /// Returns a common version for all partitions that overlap `range`, which is the highest of their clocks. The lower clocks
+    /// are advanced to that version, so that no later write can change the snapshot.
     pub(crate) async fn common_version(&self, range: &KeyRange, level: &ReadLevel, mut call: Call) -> Result<Version, CallError> {
         loop {
             let view = self.map.view();
@@ -235,8 +235,9 @@ impl Router {
         }
     }
 
-    /// Advances a partition's clock to `version`, provided that another partition has reached it, because a version
-    /// identifies a snapshot of all partitions. A version that no partition has reached is rejected.
+    /// Advances a partition's clock to `version`, provided that another partition has reached that version. A version identifies
+    /// a snapshot of all partitions, so each partition must be readable at it. A version that no partition has reached is
+    /// rejected.
     async fn reach(&self, version: Version, partition: PartitionId, call: &Call) -> Result<(), Failure> {
         if !self.is_named(version) {
             let users = || {
@@ -252,7 +253,7 @@ impl Router {
                     // repeats this check.
                     return Ok(self.refresh(call, generation).await?);
                 }
-                // A partition that did not respond may also have reached it.
+                // A partition that did not respond may also have reached the version, so return its error.
                 clocks.into_iter().collect::<Result<Vec<_>, _>>()?;
                 return Err(CallError::from(Reject::VersionInFuture { version, newest }).into());
             }

@@ -113,8 +113,8 @@ impl Router {
     }
 }
 
-/// Sorts by descending `likelihood`. It is evaluated only once for each element, because it may change during the sort, and
-/// sorting by an inconsistent order may panic.
+/// Sorts by descending `likelihood`. That function is called only once for each element, because its result may change during the
+/// sort, and sorting by an inconsistent order may panic.
 fn likely_first<T, L: Ord>(all: &mut [T], likelihood: impl Fn(&T) -> L) {
     all.sort_by_cached_key(|one| Reverse(likelihood(one)));
 }

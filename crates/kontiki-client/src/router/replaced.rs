@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// If only nodes of another cluster respond for this long, this cluster counts as replaced. A node that is merely restarting is
-/// back sooner.
+/// If only nodes of another cluster respond for this long, this cluster counts as replaced. A node of this cluster that is merely
+/// restarting responds again within this time.
 const REPLACED_AFTER: Duration = Duration::from_secs(1);
 
 /// Responses from another cluster that are older than this no longer count. The client has been idle since then, and nodes of

@@ -85,9 +85,9 @@ impl Pace {
         state.budget = state.budget.saturating_add(1).min(self.budget_max);
     }
 
-    /// Returns the delay before retry number `repeat`, counted from 0. The delay is random, so that retries spread out. It lies
-    /// between half and all of the exponential backoff, so that no retry is immediate. If the retry budget is exhausted, the
-    /// maximum backoff is used.
+    /// Returns the delay before retry number `repeat`, counted from 0. The delay is random, so that retries spread out. It is 50%
+    /// to 100% of the exponential backoff, so that no retry is immediate. If the retry budget is exhausted, the maximum backoff
+    /// is used.
     pub(crate) fn pause(&self, repeat: u32) -> Duration {
         let mut state = self.state.lock();
         let step = if state.budget < SUCCESSES_PER_REPEAT {

@@ -12,8 +12,8 @@
 //! **Invariant:** each sequence number is assigned once, and always identifies the same write.
 //!
 //! **Invariant:** the span from the oldest outstanding sequence number to the newest is at most `limits::SESSION_REPLIES_MAX`. A
-//! session at that limit is full. A partition caches that many replies, so it never evicts a reply that a caller is still waiting
-//! for.
+//! session at that limit is full. A partition caches that many replies for each session, so it never evicts a reply that a caller
+//! is still waiting for.
 //!
 //! Each namespace has a separate session with a partition. A write that is throttled by its namespace's quota keeps its sequence
 //! number, so in a shared session it would block the writes of other namespaces.
@@ -35,7 +35,7 @@ use tokio::time::{Instant, timeout};
 use super::takeover::{TAKE_OVER_AFTER, TakeoverLock};
 
 /// A session that has had no free sequence number for this long is replaced, even if most of its writes are still in progress.
-/// Until then it blocks new writes, which is the intended backpressure while its partition is slow.
+/// Before that, a full session blocks new writes, which is the intended backpressure while its partition is slow.
 const FULL_FOR_MAX: Duration = Duration::from_secs(5);
 
 /// The sequence numbers of one session.
@@ -130,7 +130,7 @@ impl Drop for Ticket {
 #[derive(Debug, Default)]
 struct Slot {
     current: Mutex<Option<Arc<Session>>>,
-    /// Held while a session is opened, so that concurrent callers share it.
+    /// Held while a session is being opened, so that concurrent callers share one new session.
     opening: TakeoverLock,
 }
 

@@ -3,7 +3,7 @@
 //!
 //! If the map contains every partition in the token, the range epoch in the request excludes replicas that have not applied a
 //! split or merge. A partition that is missing from the map, however, may have been split off the partition being read. Lagging
-//! replicas of the latter would then still serve the keys that have moved.
+//! replicas of the partition being read would then still serve the keys that have moved.
 
 use std::time::Duration;
 

@@ -22,8 +22,8 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 7;
 pub(super) const LEVEL_RISES_WITHIN: Duration = Duration::from_secs(3);
 
 impl Router {
-    /// Returns whether the cluster supports transactions. If the cached map says no, it is refreshed, because the client
-    /// has no other way to learn that the level has risen.
+    /// Returns whether the cluster supports transactions. If the cached map's cluster level is too low, the map is refreshed,
+    /// because the client has no other way to learn that the level has risen.
     pub(crate) async fn has_transactions(&self, call: &Call) -> Result<bool, CallError> {
         let view = self.map.view();
         if view.map.level < Level::TRANSACTIONS {
@@ -32,8 +32,8 @@ impl Router {
         Ok(self.map.view().map.level >= Level::TRANSACTIONS)
     }
 
-    /// Waits until the cluster supports transactions. If it still does not after a short wait, as during an upgrade, fails
-    /// with `refusal` if that is given.
+    /// Waits until the cluster supports transactions. If they are still unsupported after a short wait, as during an upgrade,
+    /// fails with `refusal` if that is given.
     pub(crate) async fn await_transactions(&self, call: &mut Call, mut refusal: Option<Reject>) -> Result<(), CallError> {
         loop {
             let view = self.map.view();
@@ -93,7 +93,7 @@ impl Router {
         }
     }
 
-    /// Validates ranges of one partition, in as many requests as they need.
+    /// Validates ranges of one partition, in as many requests as the size limits require.
     async fn validate_in(&self, route: Route, mut left: Vec<ReadRange>, mut call: Call) -> Result<Option<Version>, Failure> {
         let largest = left.iter().map(|read| read.range.start.len() + read.range.end.len()).max().unwrap_or_default();
         let most = (limits::REQUEST_BYTES_MAX / largest.max(1)).clamp(1, limits::BATCH_GET_KEYS_MAX);

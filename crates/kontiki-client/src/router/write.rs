@@ -17,9 +17,9 @@ use super::{Aim, Call, Failure, Location, Next, Router, Target, limited};
 use crate::endpoint::Answer;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 
-/// A multi-partition write gets this multiple of the usual extra time for replication (`limits::replication_allowance`). Its data
-/// is transferred twice, to the partitions' leaders and on to their followers, and the coordinator reserves some of the time for
-/// the commit.
+/// A multi-partition write gets this multiple of the usual extra time for replication (`limits::replication_allowance`). Such a
+/// write's data is transferred twice, to the partitions' leaders and on to their followers, and the coordinator reserves some of
+/// the time for the commit.
 const COORDINATED_ALLOWANCES: u32 = 4;
 
 /// How many partitions a write may span.
@@ -91,8 +91,8 @@ impl Router {
             };
             let attempted = self.attempt(call, &target, Aim::Leader, true, send).await;
             if txn.after > demanded && matches!(attempted, Err(CallError::Reject(Reject::VersionInFuture { .. }))) {
-                // Retry without requiring a version above `seen`. A clock that is far ahead in one partition, or a bad read
-                // token, must not block the client's writes to all other partitions.
+                // Retry without requiring the write's version to be above `seen`. A clock that is far ahead in one partition, or
+                // a bad read token, must not block the client's writes to all other partitions.
                 txn.after = demanded;
                 continue;
             }
@@ -129,8 +129,8 @@ impl Router {
         match Box::pin(tokio::time::timeout_at(call.deadline, begin)).await {
             Ok(ticket) => {
                 // A session that is slow to open indicates congestion: opening takes one commit, so the write would take as long
-                // again. If opening was slow and failed, the leader may simply have died, so that counts as congestion only for a
-                // large write.
+                // again. If opening was slow and failed, the leader may simply have died, so a slow failure counts as congestion
+                // only for a large write.
                 if since.elapsed() >= self.attempt_timeout / 2 && (ticket.is_ok() || !call.allowance.is_zero()) {
                     call.note_congestion(since.elapsed(), self.attempt_timeout);
                 }
@@ -197,7 +197,7 @@ impl Router {
 }
 
 /// Turns a rejection into a final result, even a rejection that the router would retry for a write. The caller based its request
-/// on an earlier view of the cluster, and has to decide again.
+/// on an earlier state of the cluster, and has to decide again.
 pub(super) fn final_refusal<T: 'static>(answer: Answer<T>) -> Answer<Result<T, Reject>> {
     let settled = answer.map(|answer| match answer {
         Err(CallError::Reject(reject)) if !matches!(reject, Reject::OtherCluster { .. }) => Ok(Err(reject)),

@@ -70,7 +70,7 @@ pub(super) struct State {
     pub(super) follower_clock: BTreeMap<(NodeId, PartitionId), u64>,
     pub(super) follower_age_ms: u64,
     pub(super) level: Level,
-    /// Followers that serve no linearizable reads.
+    /// Followers that redirect linearizable reads instead of serving them.
     pub(super) redirecting: BTreeSet<NodeId>,
     /// The extra time that a read takes at each node.
     pub(super) read_latencies: BTreeMap<NodeId, Duration>,

@@ -414,7 +414,8 @@ async fn an_address_that_another_cluster_has_now_is_a_dead_one_unless_nobody_els
     assert_eq!(client.get("k").await.expect_err("replaced").kind(), ErrorKind::HistoryChanged);
     assert_eq!(client.put("k", "x").await.expect_err("replaced").kind(), ErrorKind::HistoryChanged);
 
-    // A caller whose timeout is too short to confirm the replacement still learns of it from a later call.
+    // A caller whose timeout is too short to confirm the replacement still learns from a later call that the cluster was
+    // replaced.
     let hasty = cluster.client(options()).with_timeout(Duration::from_millis(400));
     cluster.state().replaced.clear();
     hasty.get("k").await.expect("its cluster is back");

@@ -81,7 +81,8 @@ async fn a_broken_stream_leaves_writes_in_doubt_and_reads_not() {
     let remote = in_company(&pipes).await;
     let (route, write) = the_write();
     cluster.state().faults.extend([Fault::Hang, Fault::Hang]);
-    // The first write may be sent as a unary call instead of on the stream. The broken connection fails it either way.
+    // The first write may be sent as a unary call instead of on the stream. Either way, the write fails when the connection
+    // breaks.
     let writing = [0; 2].map(|_| tokio::spawn(remote.write(route, write.clone(), TIME)));
     cluster.until(|cluster| cluster.writes_asked().len() == 2).await;
     let streamed = pipes.streams.calls.load(Ordering::SeqCst);

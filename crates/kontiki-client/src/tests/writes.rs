@@ -111,7 +111,8 @@ async fn overload_is_waited_out_and_named_if_it_lasts() {
     assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
 }
 
-/// Makes every write fail as overloaded after waiting for `queued`. Returns the timeout of each attempt of one put.
+/// Makes the cluster hold every write for the duration `queued`, and then reject it as overloaded. Returns the timeout of each
+/// attempt of one put.
 async fn attempts_of_an_overloaded_put(queued: Duration, value_bytes: usize) -> Vec<Duration> {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options()).with_timeout(Duration::from_secs(10));

@@ -22,7 +22,8 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error
         Err(error) if may_read_stale(query, &error) => {
             (Listing::read(client, &query.key, &query.from, &ANY_AGE).await.map_err(|_| error)?, true)
         }
-        // Replace the node's error message. It names the range of one internal scan, whose bounds the caller may not know.
+        // Replace the node's error message. That message names the range of one internal scan, whose bounds the caller may not
+        // know.
         Err(error) if error.kind() == ErrorKind::Denied => {
             let why = "listing needs valid credentials, and the right to read every key with this prefix";
             return Err(Error::new(ErrorKind::Denied, why));

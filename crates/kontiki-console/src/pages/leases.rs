@@ -16,8 +16,8 @@ use crate::text;
 
 /// The maximum number of rows in each table: of leases, of locks, and of the keys of one lease.
 const ROWS_MAX: usize = 100;
-/// `kontiki-recipes` stores the candidates of a lock or an election under a prefix that consists of its name and this suffix.
-/// That prefix is also the home key of the candidates' leases.
+/// `kontiki-recipes` stores the candidates of a lock or an election under a prefix that consists of the lock's or election's name
+/// and this suffix. That prefix is also the home key of the candidates' leases.
 const LOCK_SUFFIX: &[u8] = b"/.lock/";
 
 pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error> {

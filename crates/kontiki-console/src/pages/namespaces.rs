@@ -9,8 +9,8 @@ use crate::query::Link;
 use crate::text;
 
 pub(super) async fn page(client: &Client, shows_keys: bool) -> Result<Markup, Error> {
-    // Measuring the usage waits for every node. If that fails, fall back to the plain list, which needs only the system
-    // partition.
+    // Measuring the usage requires a response from every node. If the measurement fails, fall back to the plain list, which needs
+    // only the system partition.
     let (list, is_measured) = match client.list_namespaces(Selection::Measured).await {
         Err(error) if error.kind() == ErrorKind::Unavailable => (client.list_namespaces(Selection::All).await?, false),
         list => (list?, true),

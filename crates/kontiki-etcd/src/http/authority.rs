@@ -100,7 +100,7 @@ impl Next {
                 if low == 0x7f { Self::Longer(text, 0) } else { Self::at(text, 0, true) }
             }
             Self::Longer(text, shift) => {
-                // Truncation is harmless, because the server rejects a length with more bits.
+                // Truncating the length to 28 bits is harmless, because the server rejects any length that needs more bits.
                 let text = Text { length: (text.length + (low << shift.min(21))) % (1 << 28), ..text };
                 if goes_on { Self::Longer(text, shift.min(21) + 7) } else { Self::at(text, 0, true) }
             }

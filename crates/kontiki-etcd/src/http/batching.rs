@@ -1,7 +1,8 @@
 //! Lets the responses of concurrent calls share one write to their connection.
 //!
 //! Calls usually finish in groups, after one commit or one leadership check. Each call has its own task and wakes the task of its
-//! connection, which tokio runs next. Every response would then cost a system call and a packet, and a wake-up of the client.
+//! connection, which tokio runs next. Without batching, every response would therefore cost a system call and a packet, and a
+//! wake-up of the client.
 
 use std::pin::Pin;
 use std::task::Poll;

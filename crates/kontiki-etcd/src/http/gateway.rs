@@ -111,7 +111,7 @@ async fn call(
     let first = requests.try_next().await?.unwrap_or_default();
     match method.handler {
         Handler::Unary(answer) => {
-            // hyper closes a connection whose body was not read to its end.
+            // Read the rest of the request body, because hyper closes the connection if a body is not read to its end.
             while !is_endless && requests.next().await.is_some_and(|request| request.is_ok()) {}
             drop(requests);
             let response = answer(call.metered(meter.clone()), handling.received(first)).await?;
@@ -140,7 +140,7 @@ async fn discard(mut body: Body) {
     let _ = tokio::time::timeout(DISCARD_TIMEOUT, reading).await;
 }
 
-/// Ends the requests of a stream at the first malformed one. As in etcd, the earlier requests are still served.
+/// Ends a stream of requests at the first malformed request. As in etcd, the earlier requests are still served.
 fn until_malformed(requests: Messages) -> Messages {
     let goes_on = |request: &Result<Bytes, Status>| {
         let malformed = request.as_ref().err().filter(|status| status.code() == Code::InvalidArgument);
@@ -152,7 +152,7 @@ fn until_malformed(requests: Messages) -> Messages {
     requests.take_while(goes_on).boxed()
 }
 
-/// Converts the error of a body that did not arrive completely. A rejection by the memory budget is passed on unchanged.
+/// Converts the error for a request body that did not arrive completely. A rejection by the memory budget is passed on unchanged.
 fn broken_off(status: Status) -> Status {
     match status.code() {
         Code::ResourceExhausted => status,

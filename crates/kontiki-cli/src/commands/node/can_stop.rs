@@ -1,7 +1,7 @@
 //! `node can-stop`: checks whether every partition would keep a quorum of caught-up replicas if the given nodes stopped.
 //!
-//! A follower has caught up if it has applied what its leader had committed when the check began. Counting missing entries
-//! is not enough, since a few entries may hold many megabytes.
+//! A follower has caught up if it has applied what its leader had committed when the check began. Counting the log entries that a
+//! follower lacks is not enough, since a few entries may hold many megabytes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The working replicas of each partition, by node.
 type Replicas<'a> = BTreeMap<PartitionId, BTreeMap<NodeId, &'a PartitionStatus>>;
 
-/// Exits with 0 if the nodes can be stopped together, and with 1 if not. With `wait`, repeats the check until they can.
+/// Exits with 0 if the nodes can be stopped together, and with 1 if not. With `wait`, repeats the check until they can be
+/// stopped.
 pub async fn can_stop(client: &Client, output: Output, named: &[NodeName], wait: bool) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
     let nodes = &named.iter().map(|node| id_of(&map, node)).collect::<Result<Vec<_>, _>>()?;
@@ -130,7 +131,7 @@ fn voter_sets(voters: &[NodeId], descriptor: Option<&Descriptor>) -> Vec<Vec<Nod
     let without = |left_out| voters.iter().copied().filter(|node| role(*node) != Some(left_out)).collect::<Vec<_>>();
     let (old, new) = (without(Role::Joining), without(Role::Leaving));
     let Some(descriptor) = descriptor.filter(|_| old.len() < voters.len()) else { return vec![old] };
-    // Once the leaving replicas are no longer voters, the old set no longer counts.
+    // Once the leaving replicas have stopped being voters, the old voter set does not need a majority.
     let has_left = descriptor.replicas.iter().any(|replica| replica.role == Role::Leaving && !voters.contains(&replica.node));
     if has_left { vec![new] } else { vec![old, new] }
 }

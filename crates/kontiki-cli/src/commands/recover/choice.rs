@@ -46,8 +46,8 @@ impl Held {
         self.applied_index.is_some() || self.found.last > LogEnd::default()
     }
 
-    /// Returns the sort key for choosing among partitions that hold the same key. If two have the same range epoch, one of them
-    /// comes from a split that was never committed, so a committed epoch ranks higher.
+    /// Returns the sort key for choosing among partitions that hold the same key. If two partitions have the same range epoch,
+    /// one of them comes from a split that was never committed, so a committed epoch ranks higher.
     fn rank(&self) -> (u64, bool, Version) {
         let bounds = self.now.epoch.bounds;
         (bounds, self.committed.as_ref().is_some_and(|committed| committed.epoch.bounds == bounds), self.clock)
@@ -75,8 +75,8 @@ impl Piece {
         self.keys.start.is_empty()
     }
 
-    /// Returns the voters according to the newest log. The descriptor lags behind the log during a membership change, so it
-    /// is used only if no log names the voters.
+    /// Returns the voters according to the newest log. The descriptor lags behind the log during a membership change, so the
+    /// descriptor is used only if no log names the voters.
     fn voters(&self) -> VoterSets {
         let Some(partition) = &self.partition else { return Vec::new() };
         let own = self.source.as_ref().filter(|source| source.now.id == partition.id);
@@ -115,7 +115,8 @@ fn source_of<'a>(held: &'a [Held], key: &[u8]) -> Option<&'a Held> {
     newest_of_each(held.iter().filter(|held| held.has_data() && held.now.range.contains(key))).max_by_key(|held| held.rank())
 }
 
-/// Returns all start and end keys of the partitions, sorted. Only at these keys can the replica to recover from change.
+/// Returns all start and end keys of the partitions, sorted. All keys between two neighbouring bounds are recovered from the same
+/// replica.
 fn bounds<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> BTreeSet<Bytes> {
     let ends = descriptors.flat_map(|descriptor| [descriptor.range.start.clone(), descriptor.range.end.clone()]);
     ends.chain([Bytes::new(), KeyRange::namespace(NamespaceId::DEFAULT).start]).collect()

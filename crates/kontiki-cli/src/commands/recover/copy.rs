@@ -12,7 +12,7 @@ const UNCHANGING: &str = "sst";
 /// truncated gradually after a compaction.
 const LEAVING: &str = "leaving";
 
-/// Rewrites an error to name the directory that the user gave instead of its copy, and adds advice.
+/// Rewrites an error so that it names the user's original directory instead of the copy, and adds advice.
 pub fn of_source(failure: Failure, source: &Path, copied: &Path) -> Failure {
     let message = failure.message.replace(&*copied.to_string_lossy(), &source.to_string_lossy());
     let advice =

@@ -71,8 +71,9 @@ impl Survey {
         Ok(survey)
     }
 
-    /// Replays the committed entries of each replica on `node` that is not recorded yet, and records it. Forgets replicas that no
-    /// longer exist. `is_committed` means that only committed entries have been applied on this node so far.
+    /// Replays the committed entries of each replica on `node` that the survey has not recorded yet, and records the replica.
+    /// Forgets replicas that no longer exist. `is_committed` means that only committed entries have been applied on this node so
+    /// far.
     fn look(&mut self, node: NodeId, is_committed: bool) -> Result<(), Error> {
         let survivor = &self.survivors[&node];
         loop {
@@ -142,8 +143,8 @@ impl Survey {
         Ok(system.map()?.partitions)
     }
 
-    /// Returns the newest access rules and namespace list found in any directory. If none are found, the new cluster requires
-    /// authentication if credentials were given or if some directory's rules are unreadable.
+    /// Returns the newest access rules and namespace list found in any directory. If there are none, returns empty rules. Those
+    /// require authentication if credentials were given or if some directory's rules are unreadable.
     pub fn policy(&self, has_credentials: bool) -> Policy {
         let (read, unread): (Vec<_>, Vec<_>) = self.survivors.values().map(Survivor::policy).partition(Result::is_ok);
         for error in unread.iter().filter_map(|rules| rules.as_ref().err()) {

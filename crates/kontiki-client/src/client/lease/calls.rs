@@ -71,8 +71,8 @@ impl Client {
         Ok(self.list_leases(Listing::Only(id)).await?.into_iter().find(|lease| lease.ttl_ms > 0))
     }
 
-    /// Returns when a key expires, or `None` if it does not exist. It reflects every write acknowledged before the call. For
-    /// a leased key, [`Client::lease_status`] gives the time that the lease has left. Needs cluster level 12.
+    /// Returns when a key expires, or `None` if it does not exist. The result reflects every write acknowledged before the call.
+    /// For a leased key, [`Client::lease_status`] returns the time that the lease has left. Needs cluster level 12.
     #[doc(alias = "expiry", alias = "time_to_live", alias = "get_key_ttl")]
     pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>, Error> {
         let key = internal(self.namespace, &key.into())?;

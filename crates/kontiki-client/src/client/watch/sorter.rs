@@ -1,4 +1,4 @@
-//! Sorts events by version. They arrive out of order from several partitions and from stored history.
+//! Sorts events by version. Events arrive out of order from several partitions and from stored history.
 //!
 //! The buffer is bounded. When it is full, the newer half is dropped. The watch then requests events only up to the highest
 //! version that was kept, until all partitions have reached that version.

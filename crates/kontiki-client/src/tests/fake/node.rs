@@ -8,7 +8,7 @@ use crate::endpoint::{Answer, Contact};
 pub(in crate::tests) struct Node {
     pub(super) id: NodeId,
     pub(super) cluster: Cluster,
-    /// Whether it serves linearizable reads as a follower.
+    /// Whether this endpoint serves linearizable reads as a follower.
     pub(super) is_follower: bool,
 }
 
