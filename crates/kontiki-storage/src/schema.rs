@@ -82,7 +82,7 @@ pub enum Key<B> {
     },
     /// One session known to a replica: see `sessions`.
     Session {
-        /// The partition that keeps it.
+        /// The partition that stores the session.
         partition: PartitionId,
         /// The session.
         session: SessionId,

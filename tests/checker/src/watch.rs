@@ -2,11 +2,11 @@
 //!
 //! | rule | meaning |
 //! |---|---|
-//! | once | an event is above the previous resume token and not above its own; a key's versions increase; no token goes back |
+//! | once | an event lies between the tokens of the last update and its own update; per key, versions increase; no token goes back |
 //! | no gap | every known write between a watch's first and last resume token was delivered, with its value |
 //! | in order | versions increase across all keys, and the token is a single version, so no version is split across updates |
 //! | age | the token covers every write that was acknowledged longer ago than the reported age |
-//! | begin | a new watch starts after the writes acknowledged before its call, and before those sent after its first update |
+//! | begin | a new watch skips writes acknowledged before it was requested, and delivers those sent after its first update |
 //! | previous | an event's previous row is the one that was delivered last |
 
 use std::collections::BTreeMap;
