@@ -2,7 +2,7 @@
 //!
 //! | rule | meaning |
 //! |---|---|
-//! | once | an event lies between the tokens of the last update and its own update; per key, versions increase; no token goes back |
+//! | once | an event lies between the tokens of the previous and its own update; a key's versions rise; no token goes back |
 //! | no gap | every known write between a watch's first and last resume token was delivered, with its value |
 //! | in order | versions increase across all keys, and the token is a single version, so no version is split across updates |
 //! | age | the token covers every write that was acknowledged longer ago than the reported age |
