@@ -24,7 +24,7 @@ use super::{Session, Sessions};
 /// merge. The bounds only increase.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Watermarks {
-    /// The minimum watermark: any session that was opened at or below this version may have been evicted, whoever opened it.
+    /// The watermark for the sessions of all partitions. Any session opened at or below this version may have been evicted.
     floor: Version,
     /// The upper bound for the sessions that each partition has opened. Each is above `floor`.
     by_opener: BTreeMap<PartitionId, Version>,
