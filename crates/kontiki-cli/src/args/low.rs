@@ -53,7 +53,8 @@ Start one node on this machine and use it:
 
 /// Kontiki: an ordered key-value store, cut into partitions, each replicated by Raft. This is its server and its client.
 #[derive(Debug, Parser)]
-#[command(name = "kontiki", version, after_help = AFTER_HELP, disable_help_subcommand = true, max_term_width = 110)]
+#[command(name = "kontiki", version = env!("PROGRAM_VERSION_LINE"))]
+#[command(after_help = AFTER_HELP, disable_help_subcommand = true, max_term_width = 110)]
 pub struct LowArgs {
     /// Options that every command takes.
     #[command(flatten)]

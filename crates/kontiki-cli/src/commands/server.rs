@@ -166,7 +166,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     };
     let console_hosts = settings.console_hosts.clone();
     let (backups, retention) = (settings.backups.clone(), settings.retention);
-    let mut builder = budgeted(&settings).etcd_snapshots(kontiki_backup::etcd_snapshot);
+    let mut builder = budgeted(&settings).etcd_snapshots(kontiki_backup::etcd_snapshot).version(env!("PROGRAM_VERSION"));
     if let Some(threshold) = settings.diagnostics.slow_call {
         builder = builder.slow_call(threshold);
     }

@@ -55,7 +55,7 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, Failure> {
         .with_scheduled_delay(EXPORT_EVERY);
     let collector = Collector { exporter, url: url.clone(), warned_at: Mutex::default() };
     let resource = Resource::builder_empty().with_service_name("kontiki").with_attributes([
-        KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+        KeyValue::new("service.version", env!("PROGRAM_VERSION")),
         KeyValue::new("service.instance.id", settings.address().to_owned()),
     ]);
     let provider = SdkTracerProvider::builder()

@@ -232,6 +232,14 @@ impl NodeBuilder {
         self
     }
 
+    /// The version that the node reports in its status and metrics. The `kontiki` program adds its commit here, so that this
+    /// crate need not be compiled for each commit.
+    #[doc(hidden)]
+    pub fn version(mut self, version: &'static str) -> Self {
+        self.more.version = Some(version);
+        self
+    }
+
     /// Returns the options, for settings that have no builder method.
     pub fn options(&mut self) -> &mut NodeOptions {
         &mut self.options

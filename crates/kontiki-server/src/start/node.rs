@@ -71,6 +71,7 @@ pub(super) struct BuilderOptions {
     pub(super) slow_call: Option<Duration>,
     pub(super) check_period: Option<Duration>,
     pub(super) naming: Naming,
+    pub(super) version: Option<&'static str>,
     pub(super) etcd_snapshots: Option<WriteSnapshot>,
 }
 
@@ -214,6 +215,7 @@ impl Node {
             dir: Arc::downgrade(&dir),
             addr,
             zone,
+            version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
             lineage,
             level,
             led_within: LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms),

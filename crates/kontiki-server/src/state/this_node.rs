@@ -105,6 +105,8 @@ pub(crate) struct Parts {
     pub addr: String,
     /// The node's failure domain.
     pub zone: String,
+    /// The program's version.
+    pub version: &'static str,
     /// The node's current incarnation (start), and the earlier starts that led to it.
     pub lineage: Lineage,
     /// The cluster level, which determines the features that may be used.

@@ -106,7 +106,7 @@ impl ThisNode {
             node: self.info(),
             cluster: self.identity().cluster,
             cluster_name: self.identity().cluster_name.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: self.inner.parts.version.to_owned(),
             uptime_ms: self.inner.started.elapsed().as_millis() as u64,
             ready: self.is_ready(),
             partitions,
