@@ -14,15 +14,9 @@ pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// # Panics
 ///
-/// If it is missing. cargo does not build the programs of other packages for a test, so it must be built beforehand.
+/// If it is missing.
 pub fn kontiki() -> PathBuf {
-    let own = std::env::current_exe().expect("invariant: a running program has a path");
-    // Tests run from target/<profile>/deps, programs from target/<profile>.
-    let folders = own.ancestors().skip(1).take(2);
-    let found = folders.map(|folder| folder.join("kontiki")).find(|path| path.is_file());
-    found.unwrap_or_else(|| {
-        panic!("the program `kontiki` is not in {} or above it: run `make build` first", own.parent().unwrap_or(&own).display())
-    })
+    kontiki_launcher::programs::built("kontiki")
 }
 
 /// The output and exit status of a command.

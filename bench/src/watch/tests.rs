@@ -4,9 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_part_gives_its_figures() {
-    let own = std::env::current_exe().expect("a path");
-    let server =
-        crate::processes::server_binary(own.ancestors().nth(2).map(|folder| folder.join("kontiki"))).expect("it is built");
+    let server = kontiki_launcher::programs::built("kontiki");
     let plan = Plan {
         part: Part::value_variants().to_vec(),
         rounds: 1,

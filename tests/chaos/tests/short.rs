@@ -23,6 +23,7 @@ use tempfile::TempDir;
 const END_WITHIN: Duration = Duration::from_secs(40);
 
 fn chaos(folder: &TempDir, args: &[&str]) -> Command {
+    kontiki_launcher::programs::built("kontiki");
     let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki-chaos"));
     command.arg("run").args(args).arg("--report").arg(folder.path().join("report"));
     // The disks are created in this directory, so its path identifies leftover processes.

@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it starts processes, binds ports and reads logs")]
 
 pub mod ports;
+pub mod programs;
 
 use std::ffi::OsStr;
 use std::fmt::Display;

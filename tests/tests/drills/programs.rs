@@ -2,15 +2,11 @@
 
 use std::path::PathBuf;
 
-use kontiki_tests::program;
-
 use super::blocks;
 use super::shell::Shell;
 
 fn manual() -> PathBuf {
-    let path = program::kontiki().with_file_name("examples").join("manual");
-    assert!(path.is_file(), "there is no {}: run `make build` first", path.display());
-    path
+    kontiki_launcher::programs::built("examples/manual")
 }
 
 #[tokio::test]

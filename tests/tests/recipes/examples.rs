@@ -4,10 +4,8 @@
 use std::process::Command;
 
 fn run(name: &str, says: &str) {
-    let own = std::env::current_exe().expect("a running program has a path");
-    let path = own.ancestors().nth(2).expect("tests run from target/PROFILE/deps").join("examples").join(name);
-    let output =
-        Command::new(&path).output().unwrap_or_else(|error| panic!("{}: {error}; run `make build` first", path.display()));
+    let path = kontiki_launcher::programs::built(&format!("examples/{name}"));
+    let output = Command::new(path).output().expect("the example starts");
     assert!(output.status.success() && super::text(&output.stdout).contains(says), "{output:?}");
 }
 
