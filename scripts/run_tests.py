@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Runs the tests of all test programs side by side, each in a process of its own.
 
-Most tests wait for timers, so several can share a processor. tests/schedule.txt names those that cannot. `make test` and
-`make test-quick` build the workspace and then call this script.
+Most tests wait for timers, so several can share a processor. tests/schedule.txt names those that cannot. `make test` builds the
+workspace and then calls this script.
 """
 
 import argparse
@@ -23,7 +23,7 @@ from typing import IO
 
 ROOT = Path(__file__).resolve().parent.parent
 SCHEDULE = ROOT / "tests/schedule.txt"
-CARGO = shlex.split(os.environ.get("CARGO", "cargo"))
+CARGO = shlex.split(os.environ.pop("CARGO", "cargo --config .cargo/optimised.toml"))
 PROCESSORS = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 # The share of a processor, in thirds, that a test of each class is given. tests/schedule.txt explains the classes.
@@ -110,7 +110,7 @@ def read_schedule() -> list[tuple[str, str]]:
         line = line.partition("#")[0].strip()
         if line.startswith("["):
             section = line.strip("[]")
-        elif line and section not in [*THIRDS, "quick"]:
+        elif line and section not in THIRDS:
             sys.exit(f"{SCHEDULE}: `{line}` is in the unknown section [{section}]")
         elif line:
             rules.append((section, line))
@@ -124,7 +124,7 @@ def classify(tests: list[Test], rules: list[tuple[str, str]]) -> None:
         # Otherwise a renamed test would lose its class unnoticed.
         if not matching:
             sys.exit(f"{SCHEDULE}: `{pattern}` matches no test; correct or remove it")
-        for test in matching if section != "quick" else []:
+        for test in matching:
             test.kind, test.rank = section, rank
 
 
@@ -210,16 +210,12 @@ def summarise(results: list[Result], wall_s: float) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("words", nargs="*", help="run only the tests whose names contain one of these")
-    parser.add_argument("--quick", action="store_true", help="run only the tests in the section [quick] of the schedule")
     parser.add_argument("--show", action="store_true", help="also print the output of tests that pass")
     parser.add_argument("--list", action="store_true", help="print each test with its class, and run none")
     args = parser.parse_args()
 
     began, tests, rules = time.monotonic(), discover(), read_schedule()
     classify(tests, rules)
-    if args.quick:
-        quick = [pattern for section, pattern in rules if section == "quick"]
-        tests = [test for test in tests if any(fnmatchcase(test.name, pattern) for pattern in quick)]
     tests = [test for test in tests if any(word in test.name for word in args.words or [""])]
     if not tests:
         sys.exit(f"no test has {' or '.join(args.words)} in its name; --list prints the names")

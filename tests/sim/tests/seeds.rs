@@ -1,20 +1,14 @@
-//! The seeds that every test run simulates: eleven fixed ones, and fresh ones whose numbers are printed. `make sweep` runs
-//! more.
+//! The seeds that every test run simulates. They are fixed, so that a run can be repeated; `make drill NAME=seeds` tries new ones.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that starts the program under test")]
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 use std::process::{Command, Output};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use kontiki_sim::faults::Kind;
 use kontiki_sim::plan::{Cuts, Plan};
 
 /// Seeds that together have every kind of fault.
 const FIXED: std::ops::Range<u64> = 100..111;
-/// The time limit for running fresh seeds, and their maximum number.
-const FRESH_SECONDS: u64 = 60;
-const FRESH_MAX: u64 = 1000;
 
 fn sim(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_sim")).args(args).output().expect("the program starts")
@@ -72,16 +66,6 @@ fn decommissioned_nodes_return_once_they_are_readmitted() {
     assert!(Plan::draw(1, &Cuts::default()).readmits());
     let said = sweep(1, 3, &["--only", "leave", "--extras", "none", "--partitions", "1", "--clients", "2", "--ms", "20000"]);
     assert!(total(&said, " readmitted nodes") > 0, "{said}");
-}
-
-#[test]
-fn fresh_seeds_find_nothing() {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    let from = now.as_micros() as u64 % 1_000_000_000 + 1_000_000;
-    // Write directly, because the test runner captures the output of the print macros unless the test fails.
-    let told = format!("\nsim: fresh seeds from {from} on, for {FRESH_SECONDS} s\n");
-    std::io::stderr().write_all(told.as_bytes()).expect("somebody listens");
-    sweep(from, FRESH_MAX, &["--within", &FRESH_SECONDS.to_string()]);
 }
 
 #[test]

@@ -177,13 +177,34 @@ fn planted_bugs_can_be_planted_and_are_told_of() {
     none(planted::check_table(&read(&root().join("tests/planted-bugs.md")), &all));
 }
 
+fn cargo(args: &str) -> String {
+    let output = Command::new(env!("CARGO")).args(args.split(' ')).current_dir(root()).output().expect("cargo runs");
+    assert!(output.status.success(), "cargo {args} failed:\n{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).expect("cargo prints UTF-8")
+}
+
+/// Cargo compiles RocksDB again if a crate below bindgen has other features.
+#[test]
+fn a_single_crate_uses_the_rocksdb_of_the_workspace() {
+    let below_bindgen = |selected: &str| {
+        let tree =
+            cargo(&format!("tree --locked {selected} --color never --no-dedupe --depth 8 --prefix depth --format :{{p}}:{{f}}"));
+        let lines: Vec<(u32, &str)> = tree
+            .lines()
+            .filter_map(|line| line.split_once(':'))
+            .map(|(depth, rest)| (depth.parse().expect("a depth"), rest))
+            .collect();
+        let at =
+            (0..lines.len()).filter(|at| lines[*at].1.starts_with("bindgen ")).min_by_key(|at| lines[*at].0).expect("bindgen");
+        let below = lines[at + 1..].iter().take_while(|(depth, _)| *depth > lines[at].0);
+        below.map(|(_, package)| (*package).to_owned()).collect::<std::collections::BTreeSet<_>>()
+    };
+    let (all, alone) = (below_bindgen("--workspace"), below_bindgen("-p kontiki-storage"));
+    none(all.difference(&alone).map(|package| format!("add to the build dependencies of kontiki-storage: {package}")).collect());
+}
+
 #[test]
 fn packages_come_from_known_places_under_known_licences() {
-    let cargo = |args: &str| {
-        let output = Command::new(env!("CARGO")).args(args.split(' ')).current_dir(root()).output().expect("cargo runs");
-        assert!(output.status.success(), "cargo {args} failed:\n{}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).expect("cargo prints UTF-8")
-    };
     let graph = Graph::parse(&cargo("metadata --format-version 1 --locked --filter-platform x86_64-unknown-linux-gnu"));
     let rules = packages::Rules::parse(&read(&root().join("deny.toml")));
     none(packages::check_licences(&graph, &rules));

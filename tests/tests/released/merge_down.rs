@@ -1,11 +1,8 @@
 //! Upgrades a cluster of 32 partitions under load, and merges its partitions with the command that `kontiki partitions`
 //! recommends. No call fails. The released program must be at a cluster level from 6 to 12.
 //!
-//! The planner observes each partition for ten minutes before it merges any, so this test is not a part of `make upgrade`:
-//!
-//! ```text
-//!   KONTIKI_RELEASED=$(scripts/released 9499897) cargo test --workspace --test integration -- --ignored released::merge_down
-//! ```
+//! The planner observes each partition for ten minutes before it merges any, so this test is not a part of `make upgrade`.
+//! `make drill NAME=merge-down` runs it.
 
 use std::time::Duration;
 
