@@ -2,7 +2,7 @@
 """Runs the pods of the rendered Helm chart, and the nodes of the Compose file, as processes behind their DNS names.
 
 Commands, variables, users, volumes and probes come from the manifests. This script plays the StatefulSet controller, and
-follows the procedures of docs/deploy.md. A client writes all the time: no write may fail, and after each stage every
+follows the procedures of docs/operate/deploy.md. A client writes all the time: no write may fail, and after each stage every
 acknowledged write must be there.
 
 KONTIKI_BIN names the program (default: the one of the dev profile). `helm`, `kubectl`, `docker-compose` and `openssl` must be in

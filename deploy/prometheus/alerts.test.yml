@@ -21,7 +21,7 @@ tests:
           - exp_labels: { severity: critical, job: kontiki, instance: a }
             exp_annotations:
               summary: a finds no leader for 5 of the partitions.
-              runbook: docs/monitoring.md#kontikipartitionswithoutleader
+              runbook: docs/operate/monitoring.md#kontikipartitionswithoutleader
       - { eval_time: 6m, alertname: KontikiPartitionsWithoutLeader, exp_alerts: [] }
 
   - name: a fault of a node or of its replicas raises one alert for the node
@@ -47,11 +47,11 @@ tests:
           - exp_labels: { severity: critical, job: kontiki, instance: a }
             exp_annotations:
               summary: a or one of its replicas has stopped with a fault.
-              runbook: docs/monitoring.md#kontikinodefault
+              runbook: docs/operate/monitoring.md#kontikinodefault
           - exp_labels: { severity: critical, job: kontiki, instance: b }
             exp_annotations:
               summary: b or one of its replicas has stopped with a fault.
-              runbook: docs/monitoring.md#kontikinodefault
+              runbook: docs/operate/monitoring.md#kontikinodefault
       - { eval_time: 3m, alertname: KontikiNodeFault, exp_alerts: [] }
 
   - name: failures count, but redirects, failed conditions and rare failures do not
@@ -77,7 +77,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki, instance: a }
             exp_annotations:
               summary: 10% of the operations on a fail.
-              runbook: docs/monitoring.md#kontikicallsfailing
+              runbook: docs/operate/monitoring.md#kontikicallsfailing
       - { eval_time: 30m, alertname: KontikiCallsFailing, exp_alerts: [] }
 
   - name: a restart and the targets of other jobs raise nothing
@@ -97,7 +97,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki, instance: a }
             exp_annotations:
               summary: Prometheus cannot scrape a.
-              runbook: docs/monitoring.md#kontikinodedown
+              runbook: docs/operate/monitoring.md#kontikinodedown
       - { eval_time: 6m, alertname: KontikiNodeDown, exp_alerts: [] }
 
   - name: a dead node raises one alert, however many nodes miss it
@@ -117,7 +117,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki, peer: "3" }
             exp_annotations:
               summary: n3 does not answer 2 of the other nodes.
-              runbook: docs/monitoring.md#kontikipeerunreachable
+              runbook: docs/operate/monitoring.md#kontikipeerunreachable
       - { eval_time: 6m, alertname: KontikiPeerUnreachable, exp_alerts: [] }
 
   - name: the cluster gets time to repair itself
@@ -135,7 +135,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki }
             exp_annotations:
               summary: Replicas are missing in 4 of the partitions.
-              runbook: docs/monitoring.md#kontikipartitionsunderreplicated
+              runbook: docs/operate/monitoring.md#kontikipartitionsunderreplicated
       - { eval_time: 20m, alertname: KontikiPartitionsUnderReplicated, exp_alerts: [] }
 
   - name: a node gets time to catch up
@@ -153,7 +153,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki, instance: a }
             exp_annotations:
               summary: a runs but is not ready.
-              runbook: docs/monitoring.md#kontikinodenotready
+              runbook: docs/operate/monitoring.md#kontikinodenotready
       - { eval_time: 20m, alertname: KontikiNodeNotReady, exp_alerts: [] }
 
   - name: free space is low in absolute terms, or compared with the disk's size
@@ -179,11 +179,11 @@ tests:
           - exp_labels: { severity: warning, job: kontiki, instance: a }
             exp_annotations:
               summary: a has only 512MiB of free disk space.
-              runbook: docs/monitoring.md#kontikidiskspacelow
+              runbook: docs/operate/monitoring.md#kontikidiskspacelow
           - exp_labels: { severity: warning, job: kontiki, instance: b }
             exp_annotations:
               summary: b has only 20GiB of free disk space.
-              runbook: docs/monitoring.md#kontikidiskspacelow
+              runbook: docs/operate/monitoring.md#kontikidiskspacelow
       - { eval_time: 10m, alertname: KontikiDiskSpaceLow, exp_alerts: [] }
 
   - name: one slow fsync in ten counts, but one in a thousand does not
@@ -213,7 +213,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki, instance: a }
             exp_annotations:
               summary: More than 1% of the fsyncs on a take over 250 ms.
-              runbook: docs/monitoring.md#kontikidiskslow
+              runbook: docs/operate/monitoring.md#kontikidiskslow
       - { eval_time: 30m, alertname: KontikiDiskSlow, exp_alerts: [] }
 
   - name: only a large and growing debt counts
@@ -233,7 +233,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki, instance: a }
             exp_annotations:
               summary: a has 50GiB left to compact, and the amount is growing.
-              runbook: docs/monitoring.md#kontikicompactionbehind
+              runbook: docs/operate/monitoring.md#kontikicompactionbehind
       - { eval_time: 70m, alertname: KontikiCompactionBehind, exp_alerts: [] }
 
   - name: placement gets time to spread the replicas
@@ -251,7 +251,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki }
             exp_annotations:
               summary: One zone or host holds a majority of the replicas in 2 of the partitions.
-              runbook: docs/monitoring.md#kontikizonerisk
+              runbook: docs/operate/monitoring.md#kontikizonerisk
       - { eval_time: 70m, alertname: KontikiZoneRisk, exp_alerts: [] }
 
   - name: a finding raises one alert at once, however many nodes report it
@@ -271,7 +271,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki }
             exp_annotations:
               summary: A replica check has found replicas that differ or are damaged.
-              runbook: docs/monitoring.md#kontikireplicacheckfailed
+              runbook: docs/operate/monitoring.md#kontikireplicacheckfailed
       - { eval_time: 15m, alertname: KontikiReplicaCheckFailed, exp_alerts: [] }
 
   - name: only certificates from files need an operator
@@ -291,7 +291,7 @@ tests:
           - exp_labels: { severity: warning, job: kontiki, instance: a, source: file }
             exp_annotations:
               summary: The certificate of a has less than 14 days left.
-              runbook: docs/monitoring.md#kontikicertificateexpiring
+              runbook: docs/operate/monitoring.md#kontikicertificateexpiring
       - { eval_time: 20m, alertname: KontikiCertificateExpiring, exp_alerts: [] }
 
   - name: a backup is overdue only in a cluster with a schedule, and only if no node knows of a recent one
@@ -318,5 +318,5 @@ tests:
           - exp_labels: { severity: warning, job: kontiki }
             exp_annotations:
               summary: The newest scheduled backup is more than two intervals old, or there is none.
-              runbook: docs/monitoring.md#kontikibackupoverdue
+              runbook: docs/operate/monitoring.md#kontikibackupoverdue
       - { eval_time: 61m, alertname: KontikiBackupOverdue, exp_alerts: [] }

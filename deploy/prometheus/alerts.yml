@@ -1,4 +1,4 @@
-# Alerting rules for Kontiki. docs/monitoring.md says what to do about each, and `make alerts` tests them.
+# Alerting rules for Kontiki. docs/operate/monitoring.md says what to do about each, and `make alerts` tests them.
 # They assume one scrape job for each cluster, with `kontiki` in its name.
 
 groups:
@@ -11,7 +11,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} finds no leader for {{ $value }} of the partitions."
-          runbook: docs/monitoring.md#kontikipartitionswithoutleader
+          runbook: docs/operate/monitoring.md#kontikipartitionswithoutleader
 
       - alert: KontikiNodeFault
         expr: max without (partition) (kontiki_fault or kontiki_partition_fault) == 1
@@ -20,7 +20,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} or one of its replicas has stopped with a fault."
-          runbook: docs/monitoring.md#kontikinodefault
+          runbook: docs/operate/monitoring.md#kontikinodefault
 
       # The outcome `unavailable` is left out, because it includes ordinary redirects to the leader.
       - alert: KontikiCallsFailing
@@ -32,7 +32,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of the operations on {{ $labels.instance }} fail."
-          runbook: docs/monitoring.md#kontikicallsfailing
+          runbook: docs/operate/monitoring.md#kontikicallsfailing
 
       - alert: KontikiNodeDown
         expr: up{job=~".*kontiki.*"} == 0
@@ -41,7 +41,7 @@ groups:
           severity: warning
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          runbook: docs/monitoring.md#kontikinodedown
+          runbook: docs/operate/monitoring.md#kontikinodedown
 
       - alert: KontikiPeerUnreachable
         expr: count by (job, peer) (kontiki_peer_up == 0)
@@ -50,7 +50,7 @@ groups:
           severity: warning
         annotations:
           summary: "n{{ $labels.peer }} does not answer {{ $value }} of the other nodes."
-          runbook: docs/monitoring.md#kontikipeerunreachable
+          runbook: docs/operate/monitoring.md#kontikipeerunreachable
 
       # Waits longer than --dead-after, after which the cluster starts to replace a dead node's replicas.
       - alert: KontikiPartitionsUnderReplicated
@@ -60,7 +60,7 @@ groups:
           severity: warning
         annotations:
           summary: "Replicas are missing in {{ $value }} of the partitions."
-          runbook: docs/monitoring.md#kontikipartitionsunderreplicated
+          runbook: docs/operate/monitoring.md#kontikipartitionsunderreplicated
 
       - alert: KontikiNodeNotReady
         expr: kontiki_ready == 0
@@ -69,7 +69,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} runs but is not ready."
-          runbook: docs/monitoring.md#kontikinodenotready
+          runbook: docs/operate/monitoring.md#kontikinodenotready
 
       - alert: KontikiDiskSpaceLow
         expr: |
@@ -80,7 +80,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space."
-          runbook: docs/monitoring.md#kontikidiskspacelow
+          runbook: docs/operate/monitoring.md#kontikidiskspacelow
 
       - alert: KontikiDiskSlow
         expr: histogram_quantile(0.99, rate(kontiki_log_fsync_seconds_bucket[5m])) > 0.25
@@ -89,7 +89,7 @@ groups:
           severity: warning
         annotations:
           summary: "More than 1% of the fsyncs on {{ $labels.instance }} take over 250 ms."
-          runbook: docs/monitoring.md#kontikidiskslow
+          runbook: docs/operate/monitoring.md#kontikidiskslow
 
       - alert: KontikiCompactionBehind
         expr: |
@@ -100,7 +100,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left to compact, and the amount is growing."
-          runbook: docs/monitoring.md#kontikicompactionbehind
+          runbook: docs/operate/monitoring.md#kontikicompactionbehind
 
       - alert: KontikiZoneRisk
         expr: max by (job) (kontiki_partitions_at_zone_risk) > 0
@@ -109,7 +109,7 @@ groups:
           severity: warning
         annotations:
           summary: "One zone or host holds a majority of the replicas in {{ $value }} of the partitions."
-          runbook: docs/monitoring.md#kontikizonerisk
+          runbook: docs/operate/monitoring.md#kontikizonerisk
 
       # A finding is never transient, so this alert has no delay.
       - alert: KontikiReplicaCheckFailed
@@ -118,7 +118,7 @@ groups:
           severity: warning
         annotations:
           summary: A replica check has found replicas that differ or are damaged.
-          runbook: docs/monitoring.md#kontikireplicacheckfailed
+          runbook: docs/operate/monitoring.md#kontikireplicacheckfailed
 
       # A node renews a certificate that it derives from the secret.
       - alert: KontikiCertificateExpiring
@@ -128,7 +128,7 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of {{ $labels.instance }} has less than 14 days left."
-          runbook: docs/monitoring.md#kontikicertificateexpiring
+          runbook: docs/operate/monitoring.md#kontikicertificateexpiring
 
       # A node without a schedule reports the interval 0. One that knows of no backup reports the time 0.
       - alert: KontikiBackupOverdue
@@ -140,4 +140,4 @@ groups:
           severity: warning
         annotations:
           summary: The newest scheduled backup is more than two intervals old, or there is none.
-          runbook: docs/monitoring.md#kontikibackupoverdue
+          runbook: docs/operate/monitoring.md#kontikibackupoverdue

@@ -1,4 +1,4 @@
-"""Runs each case with each client. docs/contributing/clients.md explains how to add one."""
+"""Runs each case with each client. docs/internals/clients.md explains how to add one."""
 
 import os
 import shlex

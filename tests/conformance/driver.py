@@ -1,4 +1,4 @@
-"""The runner's end of the protocol in docs/contributing/clients.md."""
+"""The runner's end of the protocol in docs/internals/clients.md."""
 
 import json
 import queue

@@ -97,7 +97,7 @@ mod three_nodes {
     }
 }
 
-/// From docs/tutorial.md, which says to run it twice.
+/// From docs/start/tutorial.md, which says to run it twice.
 #[rustfmt::skip]
 mod first_link {
     use kontiki::recipes::Table;
@@ -119,7 +119,7 @@ mod first_link {
     }
 }
 
-/// From docs/tutorial.md.
+/// From docs/start/tutorial.md.
 #[rustfmt::skip]
 mod links {
     use axum::extract::{Path, State};
@@ -178,7 +178,7 @@ mod links {
     }
 }
 
-/// From docs/embedding.md.
+/// From docs/develop/embedding.md.
 #[rustfmt::skip]
 mod member {
     use std::time::Duration;
@@ -203,7 +203,7 @@ mod member {
     }
 }
 
-/// From docs/embedding.md.
+/// From docs/develop/embedding.md.
 #[rustfmt::skip]
 mod remote_client {
     use kontiki::{Client, Error, ReadLevel, WriteBatch};
@@ -224,7 +224,7 @@ mod remote_client {
     }
 }
 
-/// From docs/security.md.
+/// From docs/operate/security.md.
 #[rustfmt::skip]
 mod secret {
     use kontiki::{Client, ClientOptions, Error, Node, access::Right};
@@ -249,7 +249,7 @@ mod secret {
     }
 }
 
-/// From docs/console.md.
+/// From docs/operate/console.md.
 #[rustfmt::skip]
 mod console {
     use kontiki::console::Console;

@@ -4,41 +4,41 @@
 #[doc = include_str!("../../README.md")]
 struct Readme;
 
-#[doc = include_str!("../../docs/embedding.md")]
+#[doc = include_str!("../../docs/develop/embedding.md")]
 struct Embedding;
 
-#[doc = include_str!("../../docs/keys.md")]
+#[doc = include_str!("../../docs/develop/keys.md")]
 struct Keys;
 
-#[doc = include_str!("../../docs/testing.md")]
+#[doc = include_str!("../../docs/develop/testing.md")]
 struct Testing;
 
-#[doc = include_str!("../../docs/security.md")]
+#[doc = include_str!("../../docs/operate/security.md")]
 struct Security;
 
-#[doc = include_str!("../../docs/transactions.md")]
+#[doc = include_str!("../../docs/develop/transactions.md")]
 struct Transactions;
 
-#[doc = include_str!("../../docs/watch.md")]
+#[doc = include_str!("../../docs/develop/watch.md")]
 struct Watch;
 
-#[doc = include_str!("../../docs/leases.md")]
+#[doc = include_str!("../../docs/develop/leases.md")]
 struct Leases;
 
-#[doc = include_str!("../../docs/counters.md")]
+#[doc = include_str!("../../docs/develop/counters.md")]
 struct Counters;
 
-#[doc = include_str!("../../docs/namespaces.md")]
+#[doc = include_str!("../../docs/operate/namespaces.md")]
 struct Namespaces;
 
-#[doc = include_str!("../../docs/recipes.md")]
+#[doc = include_str!("../../docs/develop/recipes.md")]
 struct Recipes;
 
-#[doc = include_str!("../../docs/console.md")]
+#[doc = include_str!("../../docs/operate/console.md")]
 struct Console;
 
-#[doc = include_str!("../../docs/tables.md")]
+#[doc = include_str!("../../docs/develop/tables.md")]
 struct Tables;
 
-#[doc = include_str!("../../docs/tutorial.md")]
+#[doc = include_str!("../../docs/start/tutorial.md")]
 struct Tutorial;

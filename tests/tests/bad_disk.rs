@@ -121,7 +121,7 @@ fn number(bytes: &[u8], at: usize) -> usize {
 }
 
 /// Returns the offsets at which a segment's frames begin, and where the last one ends. This follows
-/// `docs/formats/raft-log.md`, independently of the code that wrote them.
+/// `docs/internals/formats/raft-log.md`, independently of the code that wrote them.
 fn frames(segment: &[u8]) -> (Vec<usize>, usize) {
     let (mut starts, mut at) = (Vec::new(), number(segment, 12));
     while at + 24 <= segment.len() && number(segment, at + 4) > 0 {

@@ -48,7 +48,7 @@ pub struct Figures {
 
 const HEAD: &str = "\
 # What one operation of each hot path costs, counted. `make bench-guard` compares with this file; `make bench-guard ARGS=--record` rewrites it.
-# `micro list` describes the paths, and the section bench-guard of docs/contributing.md the method.
+# `micro list` describes the paths, and the section bench-guard of CONTRIBUTING.md the method.
 ";
 /// The first word of the header line of the table of hot paths.
 const PATH: &str = "path";

@@ -1,4 +1,4 @@
-//! The files of a backup. `docs/formats/backup.md` describes the format.
+//! The files of a backup. `docs/internals/formats/backup.md` describes the format.
 //!
 //! ```text
 //!   DIR/MANIFEST         describes the backup and each part; written last, it marks the backup as complete

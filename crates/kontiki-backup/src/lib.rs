@@ -1,5 +1,5 @@
 //! Backs up, verifies and restores the key-value store Kontiki from inside a program. The `kontiki` command uses this crate too,
-//! so your program and the command can read each other's backups. `docs/backup.md` describes what a backup holds.
+//! so your program and the command can read each other's backups. `docs/operate/backup.md` describes what a backup holds.
 //!
 //! ```
 //! use kontiki::Node;

@@ -1,5 +1,5 @@
 //! Typed tables, locks, leader election, a service registry, configuration and a job queue, built on the public API of the
-//! Kontiki client. `docs/recipes.md` lists their keys, and `examples/shop` uses four of them together.
+//! Kontiki client. `docs/develop/recipes.md` lists their keys, and `examples/shop` uses four of them together.
 //!
 //! | Recipe | Provides |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Typed tables with secondary indexes. `docs/formats/tables.md` describes their keys.
+//! Typed tables with secondary indexes. `docs/internals/formats/tables.md` describes their keys.
 //!
 //! The generic types only encode and decode. All other code works on bytes, so it is compiled once, in this crate.
 //!

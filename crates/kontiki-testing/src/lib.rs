@@ -19,7 +19,7 @@
 //! ```
 //!
 //! Applications use it as `kontiki::testing`, by enabling the `testing` feature of `kontiki` in their `dev-dependencies`.
-//! See `docs/testing.md` for a guide, and start at [`Cluster::builder`].
+//! See `docs/develop/testing.md` for a guide, and start at [`Cluster::builder`].
 //!
 //! # Time
 //!

@@ -1,4 +1,4 @@
-//! Replica checks, which compare the replicas of a partition span by span (`docs/design/checks.md`).
+//! Replica checks, which compare the replicas of a partition span by span (`docs/internals/design/checks.md`).
 //!
 //! A *position* is a key of the storage engine, and is opaque outside `kontiki-storage`. As the start of a span, the empty
 //! position means the start of the partition. As the end of a span, it means the end of the partition.

@@ -1,5 +1,5 @@
 //! Leases and keys with a TTL. Time is measured by the partition's *lease clock*, which counts the ms during which the
-//! partition had a leader (see `docs/design/leases.md`). Applications see user keys in these types, and the layers below
+//! partition had a leader (see `docs/internals/design/leases.md`). Applications see user keys in these types, and the layers below
 //! the client see internal keys.
 
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The commands for splits and merges, which change the ranges of partitions. `docs/design/partitions.md` describes the
+//! The commands for splits and merges, which change the ranges of partitions. `docs/internals/design/partitions.md` describes the
 //! protocol. Keys are internal keys.
 
 use bytes::Bytes;

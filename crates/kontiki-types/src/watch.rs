@@ -1,4 +1,4 @@
-//! Watch types: subscriptions, events and delivery progress. `docs/design/watch.md` describes the protocol.
+//! Watch types: subscriptions, events and delivery progress. `docs/internals/design/watch.md` describes the protocol.
 
 mod frontier;
 mod mark;

@@ -1,4 +1,4 @@
-# docs/deploy.md explains how to install, scale and upgrade.
+# docs/operate/deploy.md explains how to install, scale and upgrade.
 
 # The number of pods, each of which runs one node. Decommission nodes before you lower it.
 # `kontiki replicas set` changes the number of copies of the data.

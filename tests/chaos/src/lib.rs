@@ -1,7 +1,7 @@
 //! Chaos testing in the style of Jepsen (Kingsbury, jepsen.io). A run injects real faults into a cluster of
 //! `kontiki server` processes while clients record their calls, then checks the history and writes a report. The simulator
 //! (`tests/sim`) checks the same guarantees of the same code, but without RocksDB, the kernel, fsync or sockets.
-//! `docs/contributing/chaos.md` describes how faults are injected and what they cover.
+//! `docs/internals/chaos.md` describes how faults are injected and what they cover.
 //!
 //! ```text
 //!   room         a sandbox of kernel namespaces around the whole run: nothing created inside outlives it

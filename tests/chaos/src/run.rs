@@ -47,7 +47,7 @@ const MEASURED_WITHIN: Duration = Duration::from_secs(4 * 3600);
 /// The time limit for the final reads.
 const READ_WITHIN: Duration = Duration::from_secs(120);
 /// The message of an incorrect debug assertion in openraft. Chaos runs ignore this panic. See the workarounds in
-/// docs/contributing.md.
+/// CONTRIBUTING.md.
 const LET_PASS: &str = "read_log_entries received reversed range";
 
 /// The settings of a run.

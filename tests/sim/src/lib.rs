@@ -1,6 +1,6 @@
 //! The deterministic simulator. It runs a whole cluster of production code on one thread, from one seed, over simulated
 //! network, disks and clocks. Faults are drawn from the seed, clients record histories for the checkers, and invariants
-//! inspect the nodes' internal state. `docs/contributing/simulation.md` is the guide.
+//! inspect the nodes' internal state. `docs/internals/simulation.md` is the guide.
 //!
 //! # How a run is put together
 //!

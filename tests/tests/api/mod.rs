@@ -16,7 +16,7 @@
 //!   successors                                                    a name that is reassigned to another namespace
 //!   unrouted                                                      a client that lets the nodes do the routing
 //!   wire ── raw                                                   status codes, routes, malformed calls
-//!   other_languages                                               the recipes of docs/grpc.md
+//!   other_languages                                               the recipes of docs/develop/grpc.md
 //!   streams                                                       many calls over one stream
 //! ```
 #![allow(

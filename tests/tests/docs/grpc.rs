@@ -1,4 +1,4 @@
-//! docs/grpc.md names every service and call of the proto files.
+//! docs/develop/grpc.md names every service and call of the proto files.
 
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
@@ -7,7 +7,7 @@ use super::read;
 
 #[test]
 fn the_table_of_services_is_complete() {
-    let page = read("docs/grpc.md");
+    let page = read("docs/develop/grpc.md");
     let files = FileDescriptorSet::decode(kontiki_proto::FILE_DESCRIPTOR_SET).expect("it was generated").file;
     let services: Vec<_> = files.iter().flat_map(|file| &file.service).filter(|service| service.name() != "Peer").collect();
     assert!(services.len() >= 8, "only {} services were found", services.len());

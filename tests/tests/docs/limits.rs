@@ -1,4 +1,4 @@
-//! The limits that docs/limits.md states are those of the code.
+//! The limits that docs/reference/limits.md states are those of the code.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use kontiki_types::limits;
 
 use super::read;
 
-const PAGE: &str = "docs/limits.md";
+const PAGE: &str = "docs/reference/limits.md";
 
-/// Returns the constants that docs/limits.md may name, with their values.
+/// Returns the constants that docs/reference/limits.md may name, with their values.
 fn constants() -> BTreeMap<&'static str, u64> {
     BTreeMap::from([
         ("ANSWER_BYTES_MAX", limits::ANSWER_BYTES_MAX as u64),

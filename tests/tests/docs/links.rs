@@ -22,7 +22,7 @@ const TOPS: [&str; 12] = [
 ];
 
 /// The paths on this page refer to the reader's own project, not to this repository.
-const OF_READERS: &str = "docs/testing.md";
+const OF_READERS: &str = "docs/develop/testing.md";
 
 /// The lines of a document outside of its code blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
@@ -129,7 +129,7 @@ fn dead_links_are_found() {
     assert_eq!(dead("docs/x.md", text, "#there").as_deref(), Some("docs/x.md: no heading #there"));
     assert_eq!(dead("docs/x.md", text, "README.md").as_deref(), Some("docs/x.md: there is no docs/README.md"));
     assert_eq!(
-        dead("README.md", text, "docs/limits.md#nothing").as_deref(),
-        Some("README.md: docs/limits.md has no heading #nothing")
+        dead("README.md", text, "docs/reference/limits.md#nothing").as_deref(),
+        Some("README.md: docs/reference/limits.md has no heading #nothing")
     );
 }

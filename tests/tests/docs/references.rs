@@ -5,7 +5,7 @@ use super::texts;
 
 /// This directory is exempt, because this test's source contains the words that it searches for.
 const HERE: &str = "tests/tests/docs/";
-/// The names of documents that are not in the repository, and of the decision records that docs/design has replaced.
+/// The names of documents that are not in the repository, and of the decision records that docs/internals/design has replaced.
 const ELSEWHERE: [&str; 5] = ["ADR", "DESIGN", "HOUSE", "OPENRAFT", "adr"];
 
 /// Whether a line cites something that is not in the repository.
@@ -30,7 +30,7 @@ fn citations_are_told_from_other_words() {
     for line in ["// see ADR 0012", "[x](adr/0026-one.md)", "(DESIGN section 3)", "OPENRAFT 2.3", "issue 6: more"] {
         assert!(is_foreign(line), "{line}");
     }
-    for line in ["the design of openraft", "docs/design/raft.md", "an issue with 3 nodes", "openraft #2080", "the address"] {
+    for line in ["the design of openraft", "docs/internals/design/raft.md", "an issue with 3 nodes", "openraft #2080", "the address"] {
         assert!(!is_foreign(line), "{line}");
     }
 }

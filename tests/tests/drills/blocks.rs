@@ -16,7 +16,7 @@ blocks! {
     "README.md" {
         FIRST_STEPS = "Start, put, get", 1;
     }
-    "docs/backup.md" {
+    "docs/operate/backup.md" {
         BACK_UP = "Back up", 1;
         SCHEDULE = "Scheduled backups", 1;
         RESTORE = "Restore", 1;
@@ -30,22 +30,22 @@ blocks! {
         REHEARSE = "Rehearse a restore", 1;
         RECOVER = "Recover from a lost majority", 1;
     }
-    "docs/command-line.md" {
+    "docs/reference/command-line.md" {
         KEYS = "Read and write keys", 1;
         FILES = "Copy keys to and from files", 1;
         INSPECT = "Inspect and change a cluster", 1;
         SETTINGS = "Settings of a server", 1;
     }
-    "docs/console.md" {
+    "docs/operate/console.md" {
         CONSOLE = "On your machine", 1;
     }
-    "docs/etcd-settings.md" {
+    "docs/etcd/flags.md" {
         ETCD_ADDRESSES = "Several addresses", 1;
         ETCD_LARGER_REQUESTS = "Larger requests", 1;
         ETCD_QUOTA = "Limit the history", 1;
         ETCD_COMPACT = "Limit the history", 2;
     }
-    "docs/etcd.md" {
+    "docs/etcd/migrate.md" {
         ETCD_START = "Programs written for etcd", 1;
         ETCD_IMPORT = "Move from etcd", 1;
         ETCD_PASSWORDS = "Passwords and roles", 1;
@@ -53,13 +53,13 @@ blocks! {
         ETCD_FIVE_VOTERS = "Members and votes", 1;
         ETCD_SNAPSHOT = "Snapshots", 1;
     }
-    "docs/leases.md" {
+    "docs/develop/leases.md" {
         LEASES = "Command line", 1;
     }
-    "docs/namespaces.md" {
+    "docs/operate/namespaces.md" {
         NAMESPACES = "Namespaces", 1;
     }
-    "docs/operations.md" {
+    "docs/operate/cluster.md" {
         ENDPOINTS = "Operations", 1;
         GROW = "Start with one node and add others", 1;
         MEMBERS = "Start several members together", 1;
@@ -73,29 +73,29 @@ blocks! {
         LOST_DISK = "Replace a lost disk", 1;
         MOVE = "Move a node to another address", 1;
     }
-    "docs/partitions.md" {
+    "docs/operate/partitions.md" {
         ALLOW_MERGES = "When partitions are merged", 1;
         SPLIT_AND_MERGE = "Split and merge manually", 1;
     }
-    "docs/security.md" {
+    "docs/operate/security.md" {
         CERTIFICATES = "Use certificate files", 1;
         VERIFY_CHAIN = "Which chains are accepted", 1;
         METRICS = "Other tools", 1;
     }
-    "docs/slow-calls.md" {
+    "docs/operate/slow-calls.md" {
         EXPLAIN = "Explain one call", 1;
         TRACES = "Traces", 1;
     }
-    "docs/transactions.md" {
+    "docs/develop/transactions.md" {
         TRANSACTIONS = "Locks", 1;
     }
-    "docs/tutorial.md" {
+    "docs/start/tutorial.md" {
         LINKS_START = "4. Serve it from three processes", 1;
         LINKS_CALL = "4. Serve it from three processes", 2;
         LINKS_KILL_ONE = "5. Kill a process", 1;
         LINKS_KILL_TWO = "5. Kill a process", 2;
     }
-    "docs/watch.md" {
+    "docs/develop/watch.md" {
         WATCH_ROWS = "Command line", 1;
         WATCH_JSON = "Command line", 2;
     }

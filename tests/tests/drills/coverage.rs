@@ -1,4 +1,4 @@
-//! Checks that a test runs every shell, TOML, Rust and Python block of README.md and docs/*.md, unless the block is exempt.
+//! Checks that a test runs every shell, TOML, Rust and Python block of README.md and the user manual, unless the block is exempt.
 
 use super::blocks;
 use super::document::{Fence, fences, path, read};
@@ -8,30 +8,36 @@ const EXEMPT: &[(&str, &str, &str)] = &[
     ("README.md", "make demo", "builds the workspace and runs these tests"),
     ("README.md", "cargo install", "compiles RocksDB; see `make install-test`"),
     ("README.md", "cargo add", "needs a package registry; see `make install-test`"),
-    ("docs/backup.md", "AWS_ACCESS_KEY_ID", "needs S3; see `make backup-drill`"),
-    ("docs/deploy.md", "docker build", "needs a container engine"),
-    ("docs/deploy.md", "docker compose", "needs a container engine; see `make chart-drill`"),
-    ("docs/deploy.md", "kubectl", "needs Kubernetes; see `make chart` and `make chart-drill`"),
-    ("docs/embedding.md", "S3::new()", "needs S3, so it is only compiled; see `make backup-drill`"),
-    ("docs/embedding.md", "profile.dev.package.librocksdb-sys", "takes effect only when RocksDB is compiled"),
-    ("docs/embedding.md", "micromamba create", "needs conda-forge"),
-    ("docs/embedding.md", "apple_darwin", "needs macOS"),
-    ("docs/etcd.md", "--from-ca", "needs an etcd with TLS and passwords; see `make etcd-move-drill`"),
-    ("docs/grpc.md", "grpcurl", "needs grpcurl, which Debian 12 lacks; the module `grpc` checks the requests"),
-    ("docs/grpc.md", "pip install", "needs a package registry; the Python tests generate the same stubs"),
-    ("docs/operations.md", "systemctl", "needs the Debian package and systemd; see `make install-test`"),
-    ("docs/performance.md", "make bench", "needs an optimised build and an idle machine"),
-    ("docs/python.md", "pip install", "needs a package registry; see `scripts/python install`"),
-    ("docs/testing.md", "cargo add", "needs a package registry"),
-    ("docs/testing.md", "cargo test", "compiles the reader's project"),
-    ("docs/tutorial.md", "cargo new", "needs a package registry; see `make install-test`"),
-    ("docs/watch.md", "grpcurl", "needs grpcurl, which Debian 12 lacks; the module `grpc` checks the requests"),
+    ("docs/operate/backup.md", "AWS_ACCESS_KEY_ID", "needs S3; see `make backup-drill`"),
+    ("docs/operate/deploy.md", "docker build", "needs a container engine"),
+    ("docs/operate/deploy.md", "docker compose", "needs a container engine; see `make chart-drill`"),
+    ("docs/operate/deploy.md", "kubectl", "needs Kubernetes; see `make chart` and `make chart-drill`"),
+    ("docs/develop/embedding.md", "S3::new()", "needs S3, so it is only compiled; see `make backup-drill`"),
+    ("docs/develop/embedding.md", "profile.dev.package.librocksdb-sys", "takes effect only when RocksDB is compiled"),
+    ("docs/develop/embedding.md", "micromamba create", "needs conda-forge"),
+    ("docs/develop/embedding.md", "apple_darwin", "needs macOS"),
+    ("docs/etcd/migrate.md", "--from-ca", "needs an etcd with TLS and passwords; see `make etcd-move-drill`"),
+    ("docs/develop/grpc.md", "grpcurl", "needs grpcurl, which Debian 12 lacks; the module `grpc` checks the requests"),
+    ("docs/develop/grpc.md", "pip install", "needs a package registry; the Python tests generate the same stubs"),
+    ("docs/operate/cluster.md", "systemctl", "needs the Debian package and systemd; see `make install-test`"),
+    ("docs/reference/performance.md", "make bench", "needs an optimised build and an idle machine"),
+    ("docs/develop/python.md", "pip install", "needs a package registry; see `scripts/python install`"),
+    ("docs/develop/testing.md", "cargo add", "needs a package registry"),
+    ("docs/develop/testing.md", "cargo test", "compiles the reader's project"),
+    ("docs/start/tutorial.md", "cargo new", "needs a package registry; see `make install-test`"),
+    ("docs/develop/watch.md", "grpcurl", "needs grpcurl, which Debian 12 lacks; the module `grpc` checks the requests"),
 ];
 
-fn pages() -> Vec<String> {
-    let files = std::fs::read_dir(path("docs")).expect("docs is a directory");
-    let names = files.map(|file| format!("docs/{}", file.expect("readable").file_name().to_string_lossy()));
-    names.filter(|name| name.ends_with(".md")).chain(["README.md".to_owned()]).collect()
+/// Returns the pages at or below a path. The internals are left out, because they are not written for users.
+fn pages(name: &str) -> Vec<String> {
+    if name.ends_with(".md") {
+        return vec![name.to_owned()];
+    }
+    if name == "docs/internals" || !path(name).is_dir() {
+        return Vec::new();
+    }
+    let files = std::fs::read_dir(path(name)).expect("it is a directory");
+    files.flat_map(|file| pages(&format!("{name}/{}", file.expect("readable").file_name().to_string_lossy()))).collect()
 }
 
 /// Returns whether a file of the workspace contains the text, whatever its indentation.
@@ -70,7 +76,7 @@ fn is_untested(page: &str, fence: &Fence) -> bool {
 #[test]
 fn every_example_is_run_or_exempt() {
     let mut untested: Vec<(String, Fence)> = Vec::new();
-    for page in pages() {
+    for page in ["README.md", "docs"].into_iter().flat_map(pages) {
         for fence in fences(&read(&page)) {
             if is_untested(&page, &fence) {
                 untested.push((page.clone(), fence));
@@ -86,5 +92,5 @@ fn every_example_is_run_or_exempt() {
         }
     }
     problems.extend(untested.iter().map(|(page, fence)| format!("{page}:{}: no test runs this block", fence.line)));
-    assert!(problems.is_empty(), "{}\ndocs/contributing.md explains how examples are tested", problems.join("\n"));
+    assert!(problems.is_empty(), "{}\nCONTRIBUTING.md explains how examples are tested", problems.join("\n"));
 }

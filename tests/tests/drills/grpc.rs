@@ -8,7 +8,7 @@ use super::document::read;
 #[test]
 fn the_requests_fit_their_methods() {
     let pool = DescriptorPool::decode(kontiki_proto::FILE_DESCRIPTOR_SET).expect("it was generated");
-    let pages = [read("docs/grpc.md"), read("docs/watch.md")].concat();
+    let pages = [read("docs/develop/grpc.md"), read("docs/develop/watch.md")].concat();
     let commands: Vec<&str> = pages.lines().filter(|line| line.starts_with("grpcurl ")).collect();
     assert!(commands.len() >= 5, "only {} commands were found", commands.len());
     for command in commands {

@@ -1,4 +1,4 @@
-//! Runs the examples of README.md and docs/*.md, so that a mistake in the manual is found here and not by an operator who has lost
+//! Runs the examples of the user manual, so that a mistake in the manual is found here and not by an operator who has lost
 //! a disk. A drill pastes code blocks into a shell.
 //!
 //! ```text

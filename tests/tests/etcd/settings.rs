@@ -229,7 +229,7 @@ async fn only_the_addresses_for_etcd_take_tls_1_2_and_each_has_its_own_scheme() 
 
 #[tokio::test]
 async fn the_table_of_settings_names_only_options_that_exist() {
-    let page = include_str!("../../../docs/etcd-settings.md");
+    let page = include_str!("../../../docs/etcd/flags.md");
     let help = program::run(["server", "--help"]).await.expect_ok();
     let cells = page.lines().filter(|line| line.starts_with("| `--")).filter_map(|row| row.split('|').nth(3));
     let quoted = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));

@@ -21,7 +21,7 @@ pub use tree::Tree;
 
 /// The first lines of the recorded listing.
 const HEADER: &str =
-    "# The released API, one fact a line. `make api` adds lines; none is ever changed or removed (docs/contributing.md).";
+    "# The released API, one fact a line. `make api` adds lines; none is ever changed or removed (CONTRIBUTING.md).";
 
 /// Parses a recorded API listing into its facts. A fact is one line, such as an item's signature.
 pub fn parse(recorded: &str) -> BTreeSet<String> {

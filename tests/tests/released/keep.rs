@@ -157,7 +157,7 @@ async fn finish(client: &Client, level: Level, left: &mut Left) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "writes test data with an older program: docs/formats/README.md"]
+#[ignore = "writes test data with an older program: docs/internals/formats/README.md"]
 async fn keep() {
     let to = left::folder().join(std::env::var_os("KONTIKI_KEEP").expect("KONTIKI_KEEP names the folder: the program's commit"));
     std::fs::create_dir_all(&to).expect("made");

@@ -10,7 +10,7 @@
 //!   keep      writes a new folder of tests/released                                                                  by hand
 //! ```
 //!
-//! `make upgrade`, `merge_down` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/formats/README.md` describes how to add a
+//! `make upgrade`, `merge_down` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/internals/formats/README.md` describes how to add a
 //! folder.
 #![allow(
     clippy::disallowed_methods,

@@ -66,7 +66,7 @@ impl Client {
     /// Creates a pinned namespace unless it already exists, and returns a client for it.
     ///
     /// A pinned namespace is an etcd-compatible namespace in a single partition. The returned client can read and watch it,
-    /// but only etcd clients can write to it (see `docs/etcd.md`).
+    /// but only etcd clients can write to it (see `docs/etcd/migrate.md`).
     #[doc(alias = "etcd")]
     pub async fn pin_namespace(&self, name: &str) -> Result<Self, Error> {
         if let Ok(known) = self.namespace(name).await

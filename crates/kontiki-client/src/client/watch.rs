@@ -1,4 +1,4 @@
-//! Watches deliver each write to a range exactly once. `docs/watch.md` describes the guarantees.
+//! Watches deliver each write to a range exactly once. `docs/develop/watch.md` describes the guarantees.
 //!
 //! ```text
 //!   options   what to watch

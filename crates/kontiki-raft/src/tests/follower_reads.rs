@@ -1,4 +1,4 @@
-//! Tests of linearizable reads on followers, one for each step of the proof in `docs/design/raft.md`.
+//! Tests of linearizable reads on followers, one for each step of the proof in `docs/internals/design/raft.md`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -15,7 +15,7 @@ const PERIODS: std::ops::RangeInclusive<Duration> = Duration::from_millis(100)..
 /// Streams a backup of the named namespace as one file.
 pub(crate) type WriteSnapshot = fn(Client, String) -> BoxStream<'static, Result<Bytes, Error>>;
 
-/// Options of the etcd front end (`docs/etcd.md`), which needs the cargo feature `etcd`. It is disabled by default.
+/// Options of the etcd front end (`docs/etcd/migrate.md`), which needs the cargo feature `etcd`. It is disabled by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EtcdOptions {

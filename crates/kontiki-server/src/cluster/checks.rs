@@ -1,4 +1,4 @@
-//! The background loops of replica checks (`docs/design/checks.md`). Each node checks the partitions that it leads, removes the
+//! The background loops of replica checks (`docs/internals/design/checks.md`). Each node checks the partitions that it leads, removes the
 //! replicas that differ, and has its own replicas replaced if its data files are damaged.
 
 pub(crate) mod page;

@@ -1,4 +1,4 @@
-//! Executes splits and merges, on the leader of the system partition (`docs/design/partitions.md`).
+//! Executes splits and merges, on the leader of the system partition (`docs/internals/design/partitions.md`).
 //!
 //! ```text
 //!   split    allocate an id ── Split on the parent's leader ── both halves into the map

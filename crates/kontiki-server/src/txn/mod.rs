@@ -1,4 +1,4 @@
-//! Drives the two-phase commit (`docs/design/transactions.md`).
+//! Drives the two-phase commit (`docs/internals/design/transactions.md`).
 //!
 //! ```text
 //!   coordinator   on the anchor's leader, one task for each commit: Prepare, Commit or Abort, Resolve

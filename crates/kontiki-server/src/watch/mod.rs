@@ -1,4 +1,4 @@
-//! Serves watches from the replicas of this node (`docs/design/watch.md`).
+//! Serves watches from the replicas of this node (`docs/internals/design/watch.md`).
 //!
 //! ```text
 //!   apply ──> event buffer ──> dispatcher: one task for each watched replica. Wakes the

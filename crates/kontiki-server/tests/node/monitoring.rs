@@ -99,7 +99,7 @@ async fn the_rules_and_the_dashboard_use_only_metrics_that_nodes_export() {
 
 #[test]
 fn each_alert_has_a_test_and_a_section_in_the_manual() {
-    let (rules, tests, manual) = (read(RULES), read("deploy/prometheus/alerts.test.yml"), read("docs/monitoring.md"));
+    let (rules, tests, manual) = (read(RULES), read("deploy/prometheus/alerts.test.yml"), read("docs/operate/monitoring.md"));
     let alerts: BTreeSet<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alerts.len() >= 10, "only {alerts:?} were found");
     assert_eq!(words(&tests, "Kontiki"), alerts, "the alerts that are tested");
@@ -107,7 +107,7 @@ fn each_alert_has_a_test_and_a_section_in_the_manual() {
     let explained: BTreeSet<_> = sections.filter(|(_, text)| !text.trim().is_empty()).map(|(title, _)| title).collect();
     assert_eq!(explained, alerts, "the alerts that the manual explains");
     for alert in alerts {
-        let link = format!("runbook: docs/monitoring.md#{}\n", alert.to_lowercase());
+        let link = format!("runbook: docs/operate/monitoring.md#{}\n", alert.to_lowercase());
         assert!(rules.contains(&link), "{alert} lacks `{link}`");
     }
 }

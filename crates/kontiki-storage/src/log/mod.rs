@@ -25,7 +25,7 @@
 //!   and purge points are in the header of every later segment. The decision to recycle is made when the log rolls to a new
 //!   segment, and is recorded in that segment's header, so a missing file is never mistaken for a recycled one.
 //!
-//! The byte layouts are described in `header`, `frame` and `record`, and together in `docs/formats/raft-log.md`.
+//! The byte layouts are described in `header`, `frame` and `record`, and together in `docs/internals/formats/raft-log.md`.
 //!
 //! **Invariant:** this module uses no thread, clock or random number. `&mut` ensures a single writer.
 

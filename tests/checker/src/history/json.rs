@@ -1,5 +1,5 @@
 //! Reads and writes histories as JSON lines, one operation per line. Other programs may use the format, so any change must
-//! be documented in `docs/formats/history.md`.
+//! be documented in `docs/internals/formats/history.md`.
 
 use std::fmt;
 use std::io::{self, BufRead, Write};

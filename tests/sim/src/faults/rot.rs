@@ -1,5 +1,5 @@
 //! Chooses a bit to flip in a Raft log. The node must be able to detect the damage, so the bit is neither in a part that is never
-//! read again, nor in the last frame, where damage is indistinguishable from a torn write (docs/formats/raft-log.md).
+//! read again, nor in the last frame, where damage is indistinguishable from a torn write (docs/internals/formats/raft-log.md).
 
 use kontiki_storage::disk::{Disk, SimulatedDisk};
 

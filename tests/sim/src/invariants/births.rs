@@ -2,7 +2,7 @@
 //! engine has lost the split, the parent replica creates the child again when it is opened, because its log records that the
 //! split is committed.
 //!
-//! Source: `docs/design/partitions.md`.
+//! Source: `docs/internals/design/partitions.md`.
 
 use kontiki_storage::machine::Machine;
 use kontiki_types::PartitionMap;

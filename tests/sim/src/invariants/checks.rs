@@ -1,7 +1,7 @@
 //! Replica checks, which compare the data of a partition's replicas, never find a difference. No simulated fault changes a
 //! replica's data, so any finding is a false alarm. This module also counts the checks, to show that they run.
 //!
-//! Source: `docs/design/checks.md`.
+//! Source: `docs/internals/design/checks.md`.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Splits and merges do not flap. A new partition boundary lasts for at least the period over which peak load is measured, unless
 //! the operator requests a merge.
 //!
-//! Source: `docs/design/partitions.md`.
+//! Source: `docs/internals/design/partitions.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

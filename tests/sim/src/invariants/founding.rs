@@ -1,7 +1,7 @@
 //! A partition is bootstrapped only once. An empty replica created after a split or merge waits for a snapshot, and never
 //! holds a bootstrap entry. Otherwise two such replicas could form a majority and continue without the data.
 //!
-//! Source: `docs/design/partitions.md`.
+//! Source: `docs/internals/design/partitions.md`.
 
 use super::{Invariant, entries};
 use crate::watch::Seen;

@@ -4,7 +4,7 @@
 //! An unresponsive voter may be removed at any time. This invariant therefore checks only replicas that ran without a fault, with
 //! a complete log, a working disk and healthy links, until they were removed.
 //!
-//! Source: `docs/design/partitions.md`.
+//! Source: `docs/internals/design/partitions.md`.
 
 use std::collections::BTreeMap;
 

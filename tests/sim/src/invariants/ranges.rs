@@ -4,7 +4,7 @@
 //! A follower that skipped a split by installing a snapshot holds an empty replica of the child partition for a while, so fewer
 //! than a majority of the nodes may have the child's data.
 //!
-//! Source: `docs/design/partitions.md`.
+//! Source: `docs/internals/design/partitions.md`.
 
 use std::collections::BTreeMap;
 

@@ -4,7 +4,7 @@
 //! A membership takes effect when it is appended, and a descriptor when it is applied. The two are therefore compared only on a
 //! leader that has applied its whole log.
 //!
-//! Source: `docs/design/membership.md`.
+//! Source: `docs/internals/design/membership.md`.
 
 use super::Invariant;
 use crate::watch::Seen;

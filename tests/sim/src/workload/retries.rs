@@ -1,4 +1,4 @@
-//! Tests retried writes in one session that is used for all partitions, as `docs/grpc.md` recommends. While the writes are
+//! Tests retried writes in one session that is used for all partitions, as `docs/develop/grpc.md` recommends. While the writes are
 //! retried under their request ids, partitions learn of the session, split, merge, and evict the session.
 //!
 //! Each write creates unique keys on the condition that they are absent, so the condition fails if it is applied a second

@@ -1,5 +1,5 @@
 //! The read index of a follower: it asks its leader how far it must apply before it may answer a linearizable read.
-//! `docs/design/raft.md` has the proof.
+//! `docs/internals/design/raft.md` has the proof.
 //!
 //! ```text
 //!   follower ── request, sent after the read began ──> leader: runs a leadership check, unless the two are a quorum

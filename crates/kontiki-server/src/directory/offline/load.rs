@@ -1,4 +1,4 @@
-//! Writes rows into the data directory of a stopped node, as table files. `docs/design/storage.md` explains the steps.
+//! Writes rows into the data directory of a stopped node, as table files. `docs/internals/design/storage.md` explains the steps.
 
 use std::path::Path;
 use std::sync::Arc;

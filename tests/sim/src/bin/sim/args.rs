@@ -53,7 +53,7 @@ pub(crate) struct Run {
     /// Write the complete trace to stdout: every packet, every log line, every call of the history.
     #[arg(long)]
     pub(crate) trace: bool,
-    /// Write the history to this file, as JSON lines (docs/formats/history.md).
+    /// Write the history to this file, as JSON lines (docs/internals/formats/history.md).
     #[arg(long, value_name = "FILE")]
     pub(crate) history: Option<PathBuf>,
     /// Use the operating system's entropy, to show that `sim meta` detects nondeterminism.
