@@ -126,7 +126,7 @@ def isolated(check: Callable[[], None], tools: list[str], *unshare: str) -> None
             sys.exit(f"FAILED: {error}")
         return
     if missing := [tool for tool in ["ip", "unshare", *tools] if not shutil.which(tool)]:
-        sys.exit(f"these programs are not in PATH: {', '.join(missing)}; docs/operate/deploy.md says where to get them")
+        sys.exit(f"these programs are not in PATH: {', '.join(missing)}; see docs/internals/deployment-tests.md")
     folder = tempfile.mkdtemp(prefix="kontiki-chart-")
     # The user's own settings may name a real cluster or a proxy.
     kept = {name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH", "KONTIKI_BIN") if name in os.environ}

@@ -249,7 +249,7 @@ mod secret {
     }
 }
 
-/// From docs/operate/console.md.
+/// From docs/develop/embedding.md.
 #[rustfmt::skip]
 mod console {
     use kontiki::console::Console;

@@ -25,17 +25,11 @@ struct Watch;
 #[doc = include_str!("../../docs/develop/leases.md")]
 struct Leases;
 
-#[doc = include_str!("../../docs/develop/counters.md")]
-struct Counters;
-
 #[doc = include_str!("../../docs/operate/namespaces.md")]
 struct Namespaces;
 
 #[doc = include_str!("../../docs/develop/recipes.md")]
 struct Recipes;
-
-#[doc = include_str!("../../docs/operate/console.md")]
-struct Console;
 
 #[doc = include_str!("../../docs/develop/tables.md")]
 struct Tables;

@@ -1,4 +1,4 @@
-//! Handles the signals by which users and supervisors control a command. `docs/reference/command-line.md` lists them.
+//! Handles the signals by which users and supervisors control a command. `docs/internals/signals.md` lists them.
 //!
 //! No signal handler is installed. Every thread blocks the signals, and one thread receives them and passes them to the current
 //! listeners. A signal without a listener has its default effect. The process therefore keeps the signal dispositions that it

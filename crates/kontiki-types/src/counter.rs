@@ -1,4 +1,5 @@
-//! Counters: signed 64-bit integers that are stored as decimal text and changed by an atomic add (see `docs/develop/counters.md`).
+//! Counters: signed 64-bit integers that are stored as decimal text and changed by an atomic add.
+//! `docs/develop/transactions.md` describes them.
 //!
 //! Applications match exhaustively on [`OpResult`] and [`Reject`], so an add reuses their existing variants. The counter's new
 //! value is returned as the `count` of an `OpResult::DeletedRange`. A refused add is returned as a failed condition with a

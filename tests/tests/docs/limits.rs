@@ -1,4 +1,4 @@
-//! The limits that docs/reference/limits.md states are those of the code.
+//! The limits that the manual states are those of the code.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,10 @@ use kontiki_types::limits;
 
 use super::read;
 
-const PAGE: &str = "docs/reference/limits.md";
+/// The limits that users usually meet, and all others.
+const PAGES: [&str; 2] = ["docs/reference/limits.md", "docs/internals/limits.md"];
 
-/// Returns the constants that docs/reference/limits.md may name, with their values.
+/// Returns the constants that the manual may name, with their values.
 fn constants() -> BTreeMap<&'static str, u64> {
     BTreeMap::from([
         ("ANSWER_BYTES_MAX", limits::ANSWER_BYTES_MAX as u64),
@@ -121,6 +122,8 @@ fn number(value: &str) -> Option<u64> {
     let (digits, unit) = value.split_once(' ').unwrap_or((value, ""));
     let scale = match unit {
         "" | "ms" => 1,
+        "h" => 3_600_000,
+        "days" => 24 * 3_600_000,
         "KiB" => 1024,
         "MiB" => 1024 * 1024,
         _ => return None,
@@ -131,14 +134,14 @@ fn number(value: &str) -> Option<u64> {
 #[test]
 fn the_limits_table_says_what_the_code_does() {
     let constants = constants();
-    let stated = stated_limits(&read(PAGE));
+    let stated = stated_limits(&PAGES.map(read).concat());
     for (constant, value) in &stated {
         let known = constants.get(constant.as_str());
-        assert_eq!(known, Some(value), "{PAGE} states {value} for {constant}");
+        assert_eq!(known, Some(value), "{PAGES:?} state {value} for {constant}");
     }
     let named: Vec<&str> = stated.iter().map(|(constant, _)| constant.as_str()).collect();
     let missing: Vec<_> = constants.keys().filter(|constant| !named.contains(constant)).collect();
-    assert!(missing.is_empty(), "{PAGE} does not state {missing:?}");
+    assert!(missing.is_empty(), "{PAGES:?} do not state {missing:?}");
 }
 
 /// Internal limits that callers never encounter.
@@ -177,7 +180,7 @@ fn every_limit_that_callers_meet_is_stated() {
     let names = source.lines().filter_map(|line| line.strip_prefix("pub const ")?.split(':').next());
     let known = constants();
     let forgotten: Vec<_> = names.filter(|name| !known.contains_key(name) && !INSIDE.contains(name)).collect();
-    assert!(forgotten.is_empty(), "{forgotten:?} of limits.rs: state them in {PAGE} and `constants`, or name them in `INSIDE`");
+    assert!(forgotten.is_empty(), "{forgotten:?} of limits.rs: state them in one of {PAGES:?} and `constants`, or in `INSIDE`");
 }
 
 #[test]

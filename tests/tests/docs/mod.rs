@@ -1,8 +1,8 @@
 //! Checks those statements in the documentation that can be verified automatically.
 //!
 //! ```text
-//!   docs/reference/limits.md ──────────── limits       states the limits of the code
-//!   docs/develop/grpc.md ────────────── grpc         lists all calls
+//!   docs/*/limits.md ────────── limits       states the limits of the code
+//!   docs/develop/grpc.md ────── grpc         lists all calls
 //!   every .md file ──────────── links        the links, headings and paths that it names exist
 //!   every text file ─────────── references   cites no document outside the repository
 //! ```

@@ -16,28 +16,15 @@ blocks! {
     "README.md" {
         FIRST_STEPS = "Start, put, get", 1;
     }
-    "docs/operate/backup.md" {
-        BACK_UP = "Back up", 1;
-        SCHEDULE = "Scheduled backups", 1;
-        RESTORE = "Restore", 1;
-        POINT_IN_TIME = "Restore a point in time", 1;
-        LOST_DISKS_SETTINGS = "Replace three lost disks", 1;
-        LOST_DISKS_RESTORE = "Replace three lost disks", 2;
-        LOST_DISKS_START = "Replace three lost disks", 3;
-        LOST_DISKS_WAIT = "Replace three lost disks", 4;
-        COPY_NAMESPACE = "One namespace", 1;
-        REPLACE_NAMESPACE = "Replace a namespace", 1;
-        REHEARSE = "Rehearse a restore", 1;
-        RECOVER = "Recover from a lost majority", 1;
+    "docs/develop/leases.md" {
+        LEASES = "Command line", 1;
     }
-    "docs/reference/command-line.md" {
-        KEYS = "Read and write keys", 1;
-        FILES = "Copy keys to and from files", 1;
-        INSPECT = "Inspect and change a cluster", 1;
-        SETTINGS = "Settings of a server", 1;
+    "docs/develop/transactions.md" {
+        TRANSACTIONS = "Locks", 1;
     }
-    "docs/operate/console.md" {
-        CONSOLE = "On your machine", 1;
+    "docs/develop/watch.md" {
+        WATCH_ROWS = "Command line", 1;
+        WATCH_JSON = "Command line", 2;
     }
     "docs/etcd/flags.md" {
         ETCD_ADDRESSES = "Several addresses", 1;
@@ -53,50 +40,63 @@ blocks! {
         ETCD_FIVE_VOTERS = "Members and votes", 1;
         ETCD_SNAPSHOT = "Snapshots", 1;
     }
-    "docs/develop/leases.md" {
-        LEASES = "Command line", 1;
+    "docs/operate/backup.md" {
+        BACK_UP = "Back up", 1;
+        SCHEDULE = "Scheduled backups", 1;
+        RESTORE = "Restore", 1;
+        POINT_IN_TIME = "Restore a point in time", 1;
+        LOST_DISKS_SETTINGS = "Replace three lost disks", 1;
+        LOST_DISKS_RESTORE = "Replace three lost disks", 2;
+        LOST_DISKS_START = "Replace three lost disks", 3;
+        LOST_DISKS_WAIT = "Replace three lost disks", 4;
+        COPY_NAMESPACE = "One namespace", 1;
+        REPLACE_NAMESPACE = "Replace a namespace", 1;
+        REHEARSE = "Rehearse a restore", 1;
+    }
+    "docs/operate/cluster.md" {
+        ENDPOINTS = "Run a cluster", 1;
+        GROW = "Start with one node and add others", 1;
+        MEMBERS = "Start several members together", 1;
+        REPLICAS = "Change the number of replicas", 1;
+        RESTART = "Restart a node", 1;
+        REMOVE = "Remove a node", 1;
+        READMIT = "Readmit a node", 1;
+        MOVE = "Move a node to another address", 1;
+    }
+    "docs/operate/monitoring.md" {
+        CONSOLE = "On your machine", 1;
+        EXPLAIN = "Explain one call", 1;
+        TRACES = "Traces", 1;
     }
     "docs/operate/namespaces.md" {
         NAMESPACES = "Namespaces", 1;
     }
-    "docs/operate/cluster.md" {
-        ENDPOINTS = "Operations", 1;
-        GROW = "Start with one node and add others", 1;
-        MEMBERS = "Start several members together", 1;
-        CLOSED = "Start a closed cluster with a read-only user", 1;
-        REPLICAS = "Change the number of replicas", 1;
-        RESHAPE = "Split and merge by hand", 1;
-        RESTART = "Restart a node", 1;
-        REMOVE = "Remove a node", 1;
-        DEAD_NODE = "Replace a dead node", 1;
-        READMIT = "Readmit a node", 1;
-        LOST_DISK = "Replace a lost disk", 1;
-        MOVE = "Move a node to another address", 1;
-    }
     "docs/operate/partitions.md" {
+        RESHAPE = "Settings", 1;
         ALLOW_MERGES = "When partitions are merged", 1;
         SPLIT_AND_MERGE = "Split and merge manually", 1;
     }
+    "docs/operate/repair.md" {
+        RECOVER = "A majority is lost", 1;
+        DEAD_NODE = "Replace a dead node", 1;
+        LOST_DISK = "A disk is lost", 1;
+    }
     "docs/operate/security.md" {
+        CLOSED = "Start a closed cluster with a read-only user", 1;
         CERTIFICATES = "Use certificate files", 1;
         VERIFY_CHAIN = "Which chains are accepted", 1;
         METRICS = "Other tools", 1;
     }
-    "docs/operate/slow-calls.md" {
-        EXPLAIN = "Explain one call", 1;
-        TRACES = "Traces", 1;
-    }
-    "docs/develop/transactions.md" {
-        TRANSACTIONS = "Locks", 1;
+    "docs/reference/command-line.md" {
+        KEYS = "Read and write keys", 1;
+        FILES = "Copy keys to and from files", 1;
+        INSPECT = "Inspect and change a cluster", 1;
+        SETTINGS = "Settings of a server", 1;
     }
     "docs/start/tutorial.md" {
         LINKS_START = "4. Serve it from three processes", 1;
         LINKS_CALL = "4. Serve it from three processes", 2;
         LINKS_KILL_ONE = "5. Kill a process", 1;
         LINKS_KILL_TWO = "5. Kill a process", 2;
-    }
-    "docs/develop/watch.md" {
-        WATCH_ROWS = "Command line", 1;
-        WATCH_JSON = "Command line", 2;
     }
 }

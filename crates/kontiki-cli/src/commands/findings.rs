@@ -35,7 +35,7 @@ pub fn describe(finding: &Finding) -> [String; 3] {
 /// Returns advice on what the operator should do about a finding.
 pub fn advice(partition: PartitionId, finding: &Finding) -> String {
     let repair = if finding.replaced.is_empty() {
-        "repair the partition as \"Without a majority\" in docs/operate/replica-checks.md describes".to_owned()
+        "repair the partition as \"Without a majority\" in docs/operate/repair.md describes".to_owned()
     } else {
         let nodes = replaced_nodes(finding);
         format!("check the disk and the memory of {nodes}, and wait until `kontiki partitions` shows all replicas again")

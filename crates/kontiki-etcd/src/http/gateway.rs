@@ -69,7 +69,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Body>) -> Re
         return pages::refusal(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
     let Some(method) = method else {
-        return failure(&Status::unimplemented(format!("kontiki: {path} is not supported (docs/etcd/migrate.md)")));
+        return failure(&Status::unimplemented(format!("kontiki: {path} is not supported (docs/etcd/differences.md)")));
     };
     let mut handling = connection.current.calls.start(method);
     let answered = call(&connection, method, request, &mut handling).await;

@@ -110,7 +110,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
 /// all.
 async fn other(name: &str, requests: &mut Streaming<Bytes>, bytes_max: usize) -> Result<Answers, Status> {
     let Some(method @ ("Check" | "Watch")) = name.strip_prefix("grpc.health.v1.Health/") else {
-        return Err(Status::unimplemented(format!("kontiki: the method {name} is not supported (docs/etcd/migrate.md)")));
+        return Err(Status::unimplemented(format!("kontiki: the method {name} is not supported (docs/etcd/differences.md)")));
     };
     let asked =
         HealthCheckRequest::decode(only(requests, bytes_max).await?).map_err(|error| Status::internal(error.to_string()))?;

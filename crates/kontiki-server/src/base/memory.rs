@@ -1,5 +1,5 @@
 //! Divides a node's memory budget among its caches, memtables and buffers. Every share is a ceiling: nothing is allocated
-//! in advance. `docs/operate/memory.md` has the resulting sizes.
+//! in advance. `docs/internals/memory.md` has the resulting sizes.
 
 use kontiki_storage::engine::RocksOptions;
 use kontiki_types::limits::{MEMORY_BYTES_MIN, REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX, TAIL_BYTES_MAX};

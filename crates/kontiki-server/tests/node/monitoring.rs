@@ -103,7 +103,8 @@ fn each_alert_has_a_test_and_a_section_in_the_manual() {
     let alerts: BTreeSet<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alerts.len() >= 10, "only {alerts:?} were found");
     assert_eq!(words(&tests, "Kontiki"), alerts, "the alerts that are tested");
-    let sections = manual.split("\n### ").skip(1).filter_map(|section| section.split_once('\n'));
+    let chapter = manual.split("\n## ").find(|chapter| chapter.starts_with("Alerts\n")).expect("the manual lists the alerts");
+    let sections = chapter.split("\n### ").skip(1).filter_map(|section| section.split_once('\n'));
     let explained: BTreeSet<_> = sections.filter(|(_, text)| !text.trim().is_empty()).map(|(title, _)| title).collect();
     assert_eq!(explained, alerts, "the alerts that the manual explains");
     for alert in alerts {
