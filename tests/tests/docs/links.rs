@@ -127,7 +127,7 @@ fn dead_links_are_found() {
     assert_eq!(dead("docs/x.md", text, "#here"), None);
     assert_eq!(dead("docs/x.md", text, "../README.md"), None);
     assert_eq!(dead("docs/x.md", text, "#there").as_deref(), Some("docs/x.md: no heading #there"));
-    assert_eq!(dead("docs/x.md", text, "README.md").as_deref(), Some("docs/x.md: there is no docs/README.md"));
+    assert_eq!(dead("docs/x.md", text, "Makefile").as_deref(), Some("docs/x.md: there is no docs/Makefile"));
     assert_eq!(
         dead("README.md", text, "docs/reference/limits.md#nothing").as_deref(),
         Some("README.md: docs/reference/limits.md has no heading #nothing")
