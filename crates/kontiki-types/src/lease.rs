@@ -1,6 +1,6 @@
 //! Leases and keys with a TTL. Time is measured by the partition's *lease clock*, which counts the ms during which the
-//! partition had a leader (see `docs/internals/design/leases.md`). Applications see user keys in these types, and the layers below
-//! the client see internal keys.
+//! partition had a leader (see `docs/internals/design/leases.md`). Applications see user keys in these types, and the layers
+//! below the client see internal keys.
 
 use std::fmt;
 use std::str::FromStr;

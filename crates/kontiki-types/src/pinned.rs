@@ -1,6 +1,6 @@
 //! Types for pinned namespaces. A pinned namespace has etcd's data model and lives in a single partition, whose clock
-//! counts changes. See `docs/internals/design/etcd.md` for the rules. Keys here are user keys, because the partition holds exactly
-//! one namespace.
+//! counts changes. See `docs/internals/design/etcd.md` for the rules. Keys here are user keys, because the partition holds
+//! exactly one namespace.
 
 mod bounded;
 mod txn;

@@ -1,6 +1,6 @@
 //! Transactions, which are writes across any partitions, and the steps of their two-phase commit. A transaction's *anchor*
-//! is the key whose partition decides whether it commits. `docs/internals/design/transactions.md` describes the protocol. Keys are
-//! internal keys.
+//! is the key whose partition decides whether it commits. `docs/internals/design/transactions.md` describes the protocol. Keys
+//! are internal keys.
 
 mod cut;
 mod spans;

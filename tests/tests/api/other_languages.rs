@@ -1,5 +1,5 @@
-//! Tests the recipes of docs/develop/grpc.md as a program in another language would follow them: with plain gRPC calls that leave routing
-//! to the nodes.
+//! Tests the recipes of docs/develop/grpc.md as a program in another language would follow them: with plain gRPC calls that leave
+//! routing to the nodes.
 
 use std::time::Duration;
 

@@ -30,7 +30,7 @@ fn citations_are_told_from_other_words() {
     for line in ["// see ADR 0012", "[x](adr/0026-one.md)", "(DESIGN section 3)", "OPENRAFT 2.3", "issue 6: more"] {
         assert!(is_foreign(line), "{line}");
     }
-    for line in ["the design of openraft", "docs/internals/design/raft.md", "an issue with 3 nodes", "openraft #2080", "the address"] {
+    for line in ["the design of openraft", "internals/design/raft.md", "an issue with 3 nodes", "openraft #2080", "the address"] {
         assert!(!is_foreign(line), "{line}");
     }
 }

@@ -96,7 +96,8 @@ fn essence(line: &str) -> Value {
     }
 }
 
-/// Returns the expected status for the few requests that Kontiki answers differently from etcd, as listed in `docs/etcd/differences.md`.
+/// Returns the expected status for the few requests that Kontiki answers differently from etcd, as listed in
+/// `docs/etcd/differences.md`.
 fn own_status(case: &Value) -> Option<u16> {
     let body = text(case, "body");
     match case["status"].as_u64().unwrap() {

@@ -10,8 +10,8 @@
 //!   keep      writes a new folder of tests/released                                                                  by hand
 //! ```
 //!
-//! `make upgrade`, `merge_down` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/internals/formats/README.md` describes how to add a
-//! folder.
+//! `make upgrade`, `merge_down` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/internals/formats/README.md`
+//! describes how to add a folder.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -1,4 +1,5 @@
-//! Leases: groups of keys that expire together when their holder stops renewing. `docs/develop/leases.md` describes the guarantees.
+//! Leases: groups of keys that expire together when their holder stops renewing. `docs/develop/leases.md` describes the
+//! guarantees.
 
 mod calls;
 pub(super) mod renewer;

@@ -1,5 +1,5 @@
-//! The background loops of replica checks (`docs/internals/design/checks.md`). Each node checks the partitions that it leads, removes the
-//! replicas that differ, and has its own replicas replaced if its data files are damaged.
+//! The background loops of replica checks (`docs/internals/design/checks.md`). Each node checks the partitions that it leads,
+//! removes the replicas that differ, and has its own replicas replaced if its data files are damaged.
 
 pub(crate) mod page;
 pub(crate) mod span;

@@ -1,5 +1,5 @@
-//! Tests retried writes in one session that is used for all partitions, as `docs/develop/grpc.md` recommends. While the writes are
-//! retried under their request ids, partitions learn of the session, split, merge, and evict the session.
+//! Tests retried writes in one session that is used for all partitions, as `docs/develop/grpc.md` recommends. While the writes
+//! are retried under their request ids, partitions learn of the session, split, merge, and evict the session.
 //!
 //! Each write creates unique keys on the condition that they are absent, so the condition fails if it is applied a second
 //! time. A retry must therefore get the original response, or be refused as expired.

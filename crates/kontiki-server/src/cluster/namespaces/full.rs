@@ -2,8 +2,8 @@
 //!
 //! The decision is based on the branch (then or else) that the write's conditions currently select. That branch is accepted if it
 //! puts nothing, or if it replaces and deletes more bytes than it puts. There are two exceptions for the lock and the queue of
-//! `docs/develop/recipes.md`, because the program that drains the namespace may depend on them: their small leased keys do not count, and
-//! a write that finishes a job may add a few bytes.
+//! `docs/develop/recipes.md`, because the program that drains the namespace may depend on them: their small leased keys do not
+//! count, and a write that finishes a job may add a few bytes.
 //!
 //! The keys are read before the write enters the log, and may change in between. Quotas are estimates, so that is good
 //! enough, and applying a put still reads nothing.
