@@ -6,6 +6,7 @@ mod cert;
 mod check;
 mod cluster;
 mod console;
+mod doctor;
 mod etcd;
 mod explain;
 mod export;
@@ -107,6 +108,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
             let asked = local_status::Asked { endpoints: &endpoints, has_endpoints, asks_for_tls, timeout };
             local_status::run(asked, credentials, output).await
         }
+        Task::Doctor => doctor::run(&connect().await?, output).await,
         Task::Slow => slow::list(&connect().await?, output).await,
         Task::Check(partition) => check::run(&connect().await?, output, partition).await,
         Task::Console(listen) => console::run(with_keys().await?, output, listen).await,

@@ -62,6 +62,8 @@ pub use client::changes::{ChangesOptions, ChangesPage};
 pub use client::check::ReplicaCheck;
 #[doc(hidden)]
 pub use client::contention::Contention;
+#[doc(hidden)]
+pub use client::health;
 pub use client::key::{Key, copied};
 pub use client::lease::Lease;
 pub use client::scan::{Page, PageStream, ScanOptions, ScanStream};
@@ -94,6 +96,7 @@ pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
 pub use kontiki_types::partitioning::{
     BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
 };
+pub use kontiki_types::problem::{Problem, Severity};
 pub use kontiki_types::replication::Replication;
 pub use kontiki_types::report::{CallReport, Millis, Stage, StageTime};
 pub use kontiki_types::reshape::{Reshaped, Seal};

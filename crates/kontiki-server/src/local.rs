@@ -490,6 +490,10 @@ impl Endpoint for Local {
                 let calls = allowed.map(|()| NodeResponse::SlowCalls(self.this.node(), self.this.slow_calls().recent()));
                 std::future::ready(calls).boxed()
             }
+            NodeRequest::Problems => {
+                let allowed = self.authorize("Diagnostics/Problems", Need::Observe);
+                std::future::ready(allowed.map(|()| NodeResponse::Problems(self.this.own_problems()))).boxed()
+            }
             NodeRequest::Health => std::future::ready(Ok(NodeResponse::Health(self.this.is_ready()))).boxed(),
             NodeRequest::Readmit(_) | NodeRequest::Readmissions | NodeRequest::Replication | NodeRequest::SetReplicas { .. } => {
                 let local = self.clone();

@@ -42,6 +42,7 @@ pub mod namespace;
 pub mod partition;
 pub mod partitioning;
 pub mod pinned;
+pub mod problem;
 pub mod read;
 pub mod replication;
 pub mod reply;

@@ -76,6 +76,7 @@ pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
 pub use kontiki_types::partitioning::{
     BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
 };
+pub use kontiki_types::problem::{Problem, Severity};
 pub use kontiki_types::replication::Replication;
 pub use kontiki_types::report::{CallReport, Millis, Stage, StageTime};
 pub use kontiki_types::reshape::{Reshaped, Seal};

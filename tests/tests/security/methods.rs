@@ -32,7 +32,7 @@ fn expected(service: &str, method: &str) -> &'static str {
         }
         // An empty change is rejected as invalid before it is authorized.
         ("Access", "Users" | "Change" | "AwaitRules" | "CheckWrite" | "Logins") => "UU.....",
-        ("Diagnostics", "SlowCalls") => "UUP....",
+        ("Diagnostics", "Problems" | "SlowCalls") => "UUP....",
         // An empty `Settings` request changes nothing, so an observer may send it.
         ("Cluster", "Status" | "Nodes" | "Replication") | ("Partitioning", "Settings" | "Report") => "UUP....",
         _ => "UUPP...",

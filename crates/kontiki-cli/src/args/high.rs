@@ -150,6 +150,8 @@ pub enum Task {
     },
     /// List the slow calls of the nodes.
     Slow,
+    /// List the problems of the cluster.
+    Doctor,
     /// Compare the replicas of one partition, or of all if `None`.
     Check(Option<PartitionId>),
     /// Show or change the partitions.
@@ -386,6 +388,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         }
         Command::Status(args) if args.local => Task::LocalStatus { has_endpoints: args.has_endpoints },
         Command::Status(_) => Task::Status,
+        Command::Doctor => Task::Doctor,
         Command::Slow => Task::Slow,
         Command::Check(args) => Task::Check(args.partition),
         Command::Console(args) => Task::Console(args.listen),

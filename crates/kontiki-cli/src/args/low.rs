@@ -187,6 +187,8 @@ pub enum Command {
     Recover(RecoverArgs),
     /// Show the health of each node
     Status(StatusArgs),
+    /// List what is wrong with the cluster, and what to do; exits with 1 for a warning, and with 3 if it is critical
+    Doctor,
     /// List the recent slow calls of all nodes, and where they spent their time
     Slow,
     /// Compare the replicas of each partition now, and replace those that differ

@@ -6,10 +6,11 @@ use kontiki::{
     BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId,
     PartitionSettings, ReplicaReport, Role, SplitLimit, key,
 };
-use kontiki_client::{Client, NodeStatus, PartitionStatus};
+use kontiki_client::health::Health;
+use kontiki_client::{Client, NodeStatus, PartitionStatus, Problem, Severity};
 use serde_json::{Map, Value, json};
 
-use super::{access, findings};
+use super::{access, doctor, findings};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
@@ -52,10 +53,22 @@ fn all_serve(statuses: &Statuses) -> Result<(), Stop> {
     Err(Failure { exit: crate::failure::Exit::Unavailable, kind: "unavailable", message: bad.join("; ") }.into())
 }
 
-/// Prints the status of each node. Exits with code 3 if a node is not serving.
+/// Fails with exit code 3 for a critical problem of a cluster that serves. `all_serve` decides about elections, which a healthy
+/// cluster holds too.
+fn none_is_critical(problems: &[Problem]) -> Result<(), Stop> {
+    let Some(problem) = problems.iter().find(|one| one.severity == Severity::Critical && one.code != "no-leader") else {
+        return Ok(());
+    };
+    let message = format!("the cluster has the critical problem {}", problem.code.escape_debug());
+    Err(Failure { exit: crate::failure::Exit::Unavailable, kind: "unavailable", message }.into())
+}
+
+/// Prints the status of each node, and the problems on standard error. Exits with code 3 if a node is not serving, or a problem is
+/// critical.
 pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
-    let (statuses, reports) = tokio::join!(client.status(), findings::reports(client));
-    let statuses = access::unless_denied(statuses?)?;
+    let health = Health::survey(client, true).await?;
+    let problems = health.problems();
+    let statuses: Statuses = health.nodes.into_iter().map(|node| (node.info, node.status)).collect();
     let rows = statuses.iter().map(|(node, status)| {
         let mut cells = vec![node.id.to_string(), node.addr.clone(), state(status).to_owned()];
         if let Ok(status) = status {
@@ -74,53 +87,11 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let header = ["NODE", "ADDRESS", "STATE", "LEADS", "LOG", "DATA", "UPTIME", "VERSION", "LEVEL"];
     let printed = output.print(
         || output::table(Some(&header), rows),
-        || json!({ "nodes": statuses.iter().map(status_json).collect::<Vec<_>>() }),
+        || json!({ "nodes": statuses.iter().map(status_json).collect::<Value>(), "problems": doctor::to_json(&problems) }),
     );
-    let faults = statuses.iter().filter_map(|(node, status)| Some((node, status.as_ref().ok()?)));
-    faults.clone().for_each(|(node, status)| access::warn(node.id, &status.access));
-    for (node, partition, fault) in
-        faults.flat_map(|(node, status)| status.partitions.iter().filter_map(|p| Some((node.id, p.id, p.fault.clone()?))))
-    {
-        say(&format!("kontiki: the replica of {partition} on {node} has stopped: {fault}"));
-    }
-    warn_of_findings(client, &statuses, &reports);
-    warn_of_zone_risks(client);
+    problems.iter().for_each(|problem| say(&doctor::line(problem)));
     // A closed pipe (`| head -1`) must not hide an unhealthy cluster.
-    all_serve(&statuses).and(printed)
-}
-
-/// Warns about each finding of a replica check. This affects neither standard output nor the exit code.
-fn warn_of_findings(client: &Client, statuses: &Statuses, reports: &[ReplicaReport]) {
-    if reports.iter().all(|report| report.finding.is_none()) {
-        return;
-    }
-    for descriptor in &client.map().partitions {
-        if let Some(finding) = View::new(descriptor, statuses).newest(reports).and_then(|report| report.finding.as_ref()) {
-            say(&findings::warning(descriptor.id, finding));
-        }
-    }
-}
-
-/// Warns about each zone or host whose failure would leave a partition without a quorum. The cluster is still serving, so this
-/// affects neither standard output nor the exit code.
-fn warn_of_zone_risks(client: &Client) {
-    if let Some(domain) = client.map().sole_domain() {
-        say(&format!(
-            "kontiki: {domain} holds all replicas, so its failure would cause an outage; spread the nodes over at least three \
-             hosts and zones"
-        ));
-    }
-    for (domain, partitions) in client.map().zone_risks() {
-        let named = match partitions.as_slice() {
-            [] => continue,
-            [only] => only.to_string(),
-            [first, ..] => format!("{} partitions, such as {first}", partitions.len()),
-        };
-        say(&format!(
-            "kontiki: {domain} holds a majority of the replicas of {named}, so its failure would cause an outage; spread the \
-             nodes over at least three zones, and give nodes on one host the same --zone"
-        ));
-    }
+    all_serve(&statuses).and(none_is_critical(&problems)).and(printed)
 }
 
 /// Formats the cluster level (feature version) that a node uses, and the highest level that its binary supports if that differs.

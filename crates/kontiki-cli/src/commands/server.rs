@@ -2,7 +2,7 @@
 //! does not wait. SIGHUP, SIGUSR1 and SIGUSR2 do not stop it.
 
 use kontiki::console::Console;
-use kontiki::{Error, HistoryOptions, Node, NodeBuilder, NodeOptions, RaftOptions, SecurityOptions};
+use kontiki::{Error, HistoryOptions, Node, NodeBuilder, NodeOptions, Problem, RaftOptions, SecurityOptions, Severity};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, rlim_t, setrlimit};
 use nix::sys::signal::Signal;
 
@@ -70,6 +70,13 @@ fn budgeted(settings: &ServerSettings) -> NodeBuilder {
         Some(bytes) => builder.cache_size(bytes),
         None => builder,
     }
+}
+
+/// Returns a problem if the memory budget exceeds the memory that exists, of which the default budget is half.
+fn excessive_memory(settings: &ServerSettings) -> Option<Problem> {
+    let (given, existing) = (settings.memory.as_ref()?.bytes >> 20, machine::default_budget()?.bytes >> 19);
+    let summary = format!("--memory is {given} MiB, but the node can use only {existing} MiB, so it may be killed under load");
+    (given > existing).then(|| Problem::new("bad-setting", Severity::Warning, summary, "lower --memory, or leave it out"))
 }
 
 /// Logs where traces are sent, or warns that `--trace-ratio` has no effect without a collector.
@@ -164,6 +171,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         http_open: settings.http_open,
         rules_max_age: settings.rules_max_age,
     };
+    let bad_settings = excessive_memory(&settings);
     let console_hosts = settings.console_hosts.clone();
     let (backups, retention) = (settings.backups.clone(), settings.retention);
     let mut builder = budgeted(&settings).etcd_snapshots(kontiki_backup::etcd_snapshot).version(env!("PROGRAM_VERSION"));
@@ -197,6 +205,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
             }
         };
         serve_console(&node, &options, &console_hosts);
+        bad_settings.iter().for_each(|problem| node.note_problem(problem.clone()));
         let scheduler = backups.start(&node, retention)?;
         let settled =
             tokio::spawn(ignored_settings::settled(node.client(), Given { replicas, cuts: is_cut.then(|| options.cuts()) }));

@@ -41,7 +41,7 @@ impl Client {
     }
 
     /// Tries to refresh the partition map, and returns the map that lists the members to query.
-    async fn map_for_all(&self) -> Result<Arc<PartitionMap>, Error> {
+    pub(super) async fn map_for_all(&self) -> Result<Arc<PartitionMap>, Error> {
         let view = self.router().map.view();
         // Limit the map refresh to the time of one attempt, so that this call does not wait for several unresponsive nodes in
         // sequence.

@@ -4,6 +4,7 @@
 
 use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::logins::{LoginChange, Logins};
+use kontiki_types::problem::NodeProblems;
 use kontiki_types::replication::Replication;
 use kontiki_types::report::CallReport;
 use kontiki_types::{CallError, Fault, NodeId};
@@ -16,6 +17,8 @@ pub enum NodeRequest {
     Check(CheckCall),
     /// Asks for the node's most recent slow calls.
     SlowCalls,
+    /// Asks for the problems that only the node itself can see.
+    Problems,
     /// Asks whether the node is ready. It needs no permission.
     Health,
     /// Readmits the former member at this address. Only the system partition's leader serves this and the following requests.
@@ -45,6 +48,8 @@ pub enum NodeResponse {
     Check(CheckReply),
     /// The id of the node that responds, and its most recent slow calls.
     SlowCalls(NodeId, Vec<CallReport>),
+    /// The node's own problems.
+    Problems(NodeProblems),
     /// Whether the node is ready.
     Health(bool),
     /// The readmitted addresses at which no node has joined yet.
@@ -65,6 +70,7 @@ impl NodeRequest {
         CallError::unavailable(match self {
             Self::Check(_) => "this node does not support replica checks",
             Self::SlowCalls => "this node records no slow calls",
+            Self::Problems => "this node lists no problems",
             Self::Health => "this node does not report its health",
             Self::Readmit(_) | Self::Readmissions => "this node does not support readmission",
             Self::Replication | Self::SetReplicas { .. } => "this node cannot change the number of replicas",

@@ -379,6 +379,7 @@ impl Endpoint for Remote {
     fn handle(&self, request: NodeRequest, timeout: Duration) -> Answer<NodeResponse> {
         match request {
             NodeRequest::Check(call) => self.send_check(call, timeout).map_ok(NodeResponse::Check).boxed(),
+            NodeRequest::Problems => self.send_problems(timeout),
             NodeRequest::SlowCalls => self.send_slow_calls(timeout),
             NodeRequest::Health => self.clone().send_health(timeout).boxed(),
             NodeRequest::Readmit(addr) => self.clone().send_readmit(addr, timeout).boxed(),

@@ -1,5 +1,5 @@
 //! Sends the current trace context to a node, asks the node to explain where a call spent its time, and fetches a node's slow
-//! calls.
+//! calls and problems.
 
 use std::time::Duration;
 
@@ -54,6 +54,20 @@ impl Remote {
             let response =
                 this.call(timeout, false, async { node.slow_calls(request).await.map_err(too_old) }).await?.into_inner();
             Ok(NodeResponse::SlowCalls(NodeId(response.node_id), response.calls.into_iter().map(Into::into).collect()))
+        })
+    }
+
+    pub(super) fn send_problems(&self, timeout: Duration) -> Answer<NodeResponse> {
+        let this = self.clone();
+        let too_old = |status: Status| match status.code() {
+            Code::Unimplemented => error::to_status(&Reject::invalid("the node's release lists no problems").into()),
+            _ => status,
+        };
+        Box::pin(async move {
+            let (mut node, request) =
+                (DiagnosticsClient::new(this.node.channel.clone()), this.request(v1::ProblemsRequest {}, timeout));
+            let response = this.call(timeout, false, async { node.problems(request).await.map_err(too_old) }).await?;
+            Ok(NodeResponse::Problems(response.into_inner().into()))
         })
     }
 }

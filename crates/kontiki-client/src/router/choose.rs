@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::command::Route;
+use kontiki_types::problem::NodeProblems;
 use kontiki_types::report::CallReport;
 use kontiki_types::{CallError, Descriptor, NodeId, PartitionMap};
 use tokio::time::Instant;
 
 use super::{Aim, Call, Router, limited};
+use crate::endpoint::request::{NodeRequest, NodeResponse};
 use crate::endpoint::status::NodeStatus;
 use crate::endpoint::{Answer, Endpoint};
 
@@ -100,6 +102,20 @@ impl Router {
     pub(crate) async fn slow_calls(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<Vec<CallReport>, CallError> {
         let (answerer, calls) = self.ask_node(map, node, &call, |to, time| to.recent_slow_calls(time), |(id, _)| *id).await?;
         if answerer == node { Ok(calls) } else { Err(CallError::unavailable(format!("{answerer} answers in place of {node}"))) }
+    }
+
+    /// The problems that one node has found itself.
+    pub(crate) async fn problems(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<NodeProblems, CallError> {
+        let send = |to: &dyn Endpoint, time| -> Answer<NodeProblems> {
+            let asked = to.handle(NodeRequest::Problems, time);
+            Box::pin(async move {
+                match asked.await? {
+                    NodeResponse::Problems(problems) => Ok(problems),
+                    other => Err(other.unexpected()),
+                }
+            })
+        };
+        self.ask_node(map, node, &call, send, |answer| answer.node).await
     }
 
     /// Sends a request to one specific node, without retries. `answerer` extracts the id of the responding node from a

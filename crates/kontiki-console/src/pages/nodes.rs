@@ -39,7 +39,7 @@ pub(super) fn page(health: &Health) -> Markup {
 pub(super) fn table(health: &Health) -> Markup {
     let rows = html! {
         @for node in &health.nodes {
-            @let (tone, word) = node.state();
+            @let (tone, word) = crate::health::of_node(node);
             tr {
                 th { (node.info.id) }
                 td { (layout::pill(tone, word)) }

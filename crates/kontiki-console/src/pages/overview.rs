@@ -26,7 +26,7 @@ pub(super) fn page(health: &Health) -> Markup {
                 small { "cluster level " (status.cluster_level) " · access " (status.access.mode) }
             }
         }
-        @if problems.is_empty() {
+        @if problems.are_harmless() {
             (layout::notice(Tone::Good, "No problems", "Every node serves, and every partition has a leader and all its replicas."))
         }
         (problems.render())

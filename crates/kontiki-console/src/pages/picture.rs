@@ -88,5 +88,5 @@ fn band(health: &Health, partitions: &[Partition], step: usize, full_bytes: u64)
 fn summary(partition: &Partition) -> String {
     let size = partition.figures.as_ref().map(|figures| format!(", {}", text::size(figures.size_bytes))).unwrap_or_default();
     let replicas: Vec<_> = partition.replicas.iter().map(|(node, state)| format!("{node} {}", state.word())).collect();
-    format!("{}: {}{size}\n{}", partition.descriptor.id, partition.state.described().1, replicas.join(", "))
+    format!("{}: {}{size}\n{}", partition.descriptor.id, crate::health::of_partition(partition).1, replicas.join(", "))
 }

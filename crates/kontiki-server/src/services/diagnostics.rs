@@ -46,6 +46,10 @@ impl Diagnostics for DiagnosticsService {
         counted(&self.0, "Diagnostics/SlowCalls", Ok(v1::SlowCallsResponse { node_id: self.0.this().node().0, calls }))
     }
 
+    async fn problems(&self, _: Request<v1::ProblemsRequest>) -> Result<Response<v1::ProblemsResponse>, Status> {
+        counted(&self.0, "Diagnostics/Problems", Ok(self.0.this().own_problems().into()))
+    }
+
     async fn check_span(&self, request: Request<v1::CheckSpanRequest>) -> Result<Response<v1::CheckSpanResponse>, Status> {
         let call = |v1::CheckSpanRequest { route, from }| {
             let route = route.ok_or_else(|| Reject::invalid("the request has no route; take one from Cluster.Partitions"))?;

@@ -69,6 +69,7 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Cluster/Readmissions", Need::Map),
     ("Cluster/Replication", Need::Observe),
     ("Cluster/SetReplicas", Need::Admin),
+    ("Diagnostics/Problems", Need::Observe),
     ("Diagnostics/SlowCalls", Need::Observe),
     ("Diagnostics/CheckSpan", Need::Admin),
     ("Diagnostics/CheckPage", Need::Node),

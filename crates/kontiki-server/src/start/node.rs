@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
-use kontiki_client::{Client, ClientOptions, Endpoint, NodeStatus};
+use kontiki_client::{Client, ClientOptions, Endpoint, NodeStatus, Problem};
 use kontiki_raft::Groups;
 use kontiki_types::access::{Fingerprint, Policy};
 use kontiki_types::limits::TAIL_BYTES_MAX;
@@ -355,6 +355,17 @@ impl Node {
         self.this.now()
     }
 
+    /// Returns what is wrong with the cluster as this node sees it, the most urgent first. `kontiki doctor` prints the same list.
+    pub async fn problems(&self) -> Result<Vec<Problem>, Error> {
+        self.client.problems().await
+    }
+
+    /// Lists a problem of this node's settings that only the `kontiki` program can see.
+    #[doc(hidden)]
+    pub fn note_problem(&self, problem: Problem) {
+        self.this.note_problems("program", [problem.on(self.id())]);
+    }
+
     /// Returns the node's metrics in the Prometheus text format 0.0.4, as `/metrics` serves them. Use it to serve them from
     /// your own HTTP endpoint. It needs no port and checks no permission.
     pub fn metrics(&self) -> String {
@@ -506,6 +517,7 @@ impl Starting<'_> {
             tokio::spawn(announce::run(this.clone())),
             tokio::spawn(restored::invite(this.clone(), options.members.clone(), options.node_id)),
             tokio::spawn(rivals::watch(this.clone(), options.members.clone(), options.node_id)),
+            tokio::spawn(this.clone().survey_for_scrapes()),
             tokio::spawn(resolver::run(this.clone())),
             tokio::spawn(crate::leases::expiry_loop::run(this.clone())),
             tokio::spawn(address_discovery::run(this.clone(), address_discovery::configured_addrs(options))),

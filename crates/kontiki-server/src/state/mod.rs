@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod buffers;
 pub(crate) mod feeds;
+pub(crate) mod fitness;
 pub(crate) mod map;
 pub(crate) mod meters;
 pub(crate) mod metrics;

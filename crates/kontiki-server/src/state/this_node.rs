@@ -3,6 +3,7 @@
 
 mod authorize;
 mod namespaces;
+mod problems;
 mod status;
 
 use std::collections::BTreeMap;
@@ -37,6 +38,7 @@ use crate::state::access::Access;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
+use crate::state::fitness::Fitness;
 use crate::state::map::MapCopy;
 use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
@@ -85,6 +87,8 @@ struct Inner {
     reshaping: Reshaping,
     meters: Meters,
     usage: UsageBook,
+    fitness: Fitness,
+    problems: problems::Noted,
     /// Held during a replica check that a caller has requested.
     requested_check: tokio::sync::Mutex<()>,
 }
@@ -169,6 +173,8 @@ impl ThisNode {
             reshaping: Reshaping::default(),
             meters: Meters::default(),
             usage: UsageBook::default(),
+            fitness: Fitness::default(),
+            problems: problems::Noted::default(),
             requested_check: tokio::sync::Mutex::default(),
         };
         Self { inner: Arc::new(inner) }

@@ -21,6 +21,11 @@ impl BackupMetrics {
         registry.register_with_unit("last_backup_timestamp", help, Unit::Seconds, self.newest.clone());
     }
 
+    /// Returns the interval of the schedule and the time of its newest backup, in ms.
+    pub(crate) fn get_ms(&self) -> [u64; 2] {
+        [&self.interval, &self.newest].map(|seconds| (seconds.get() * 1000.0) as u64)
+    }
+
     /// Sets the interval of the schedule, and the time of its newest backup.
     pub(crate) fn set(&self, interval: Duration, newest: Option<SystemTime>) {
         self.interval.set(interval.as_secs_f64());

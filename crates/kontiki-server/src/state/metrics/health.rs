@@ -8,6 +8,7 @@ use std::time::Duration;
 use kontiki_client::NodeStatus;
 use kontiki_types::NodeId;
 use kontiki_types::partitioning::Capacity;
+use kontiki_types::problem::{Problem, code};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -34,6 +35,7 @@ pub(crate) struct HealthMetrics {
     pub peers_up: BTreeMap<NodeId, bool>,
     pub redundancy: Redundancy,
     pub capacity: Capacity,
+    pub problems: Vec<Problem>,
     /// `None` once the node has stopped.
     pub fsyncs: Option<Fsyncs>,
 }
@@ -79,6 +81,20 @@ impl HealthMetrics {
         gauge("partitions_at_zone_risk", help, self.redundancy.at_zone_risk)
     }
 
+    fn encode_problems(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let mut counts = BTreeMap::<_, i64>::new();
+        for problem in &self.problems {
+            let known = code::SECTIONS.iter().map(|(code, _)| *code).find(|code| *code == problem.code);
+            *counts.entry((known.unwrap_or("other"), problem.severity.name())).or_default() += 1;
+        }
+        let help = "Problems of the cluster that kontiki doctor lists, as seen from this node";
+        let mut family = encoder.encode_descriptor("problems", help, None, MetricType::Gauge)?;
+        for ((code, severity), count) in counts {
+            family.encode_family(&[("code", code), ("severity", severity)])?.encode_gauge(&count)?;
+        }
+        Ok(())
+    }
+
     fn encode_disk(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let sizes = [
             ("disk_size", "Size of the file system of the data directory", self.capacity.disk_bytes),
@@ -99,6 +115,7 @@ impl Collector for HealthMetrics {
         self.encode_identity(&mut encoder)?;
         self.encode_peers(&mut encoder)?;
         self.encode_redundancy(&mut encoder)?;
+        self.encode_problems(&mut encoder)?;
         self.encode_disk(&mut encoder)
     }
 }

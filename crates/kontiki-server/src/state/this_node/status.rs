@@ -41,7 +41,7 @@ impl ThisNode {
             let state = group.reader().check_state();
             state.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|found| found.id == group.replica()))
         };
-        self.groups().is_some_and(|groups| groups.damage().is_some()) || self.replicas().iter().any(is_blamed)
+        self.fitness().own().is_damaged || self.replicas().iter().any(is_blamed)
     }
 
     /// Records what the node is still waiting for after its start, or `None` if nothing.
@@ -125,7 +125,7 @@ impl ThisNode {
 
     /// Returns the content of the system partition as this node last read it. Returns `None` if this node has no replica of that
     /// partition any more, because the replication factors may have changed since.
-    fn last_held(&self) -> Option<Held> {
+    pub(super) fn last_held(&self) -> Option<Held> {
         self.replica(PartitionId::SYSTEM)?;
         self.inner.held.lock().as_ref().map(|(_, held)| held.clone())
     }
@@ -146,7 +146,14 @@ impl ThisNode {
             leaders: working.map(|group| (group.partition(), leader(&group))).collect(),
         };
         let (capacity, fsyncs) = (*self.meters().capacity.lock(), groups.as_deref().map(Groups::fsync_histogram));
-        let health = HealthMetrics { status, peers_up, redundancy: observed.redundancy(), capacity, fsyncs };
+        let health = HealthMetrics {
+            status,
+            peers_up,
+            redundancy: observed.redundancy(),
+            capacity,
+            problems: self.scrape_problems(),
+            fsyncs,
+        };
         self.metrics().text(health, groups.as_deref(), self.wall_ms(), form)
     }
 }

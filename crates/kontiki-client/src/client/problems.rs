@@ -1,0 +1,197 @@
+//! Computes the one list of what is wrong with a cluster, as a pure function of its [`Health`].
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use kontiki_types::access::{EXPIRY_WARNING_MS, relative_time};
+use kontiki_types::check::Finding;
+use kontiki_types::problem::Severity::{Critical, Note, Warning};
+use kontiki_types::problem::{Problem, code};
+use kontiki_types::{Error, NodeState, PartitionId};
+
+use super::Client;
+use super::health::{Health, Member, Partition, PartitionState, ReplicaState};
+
+/// The maximum number of partitions that one problem names.
+const NAMED_MAX: usize = 8;
+/// The maximum number of failed replica checks that are described in full. A damaged disk can cause one in every partition.
+const FINDINGS_MAX: usize = 3;
+/// Clocks that differ by more than this are not synchronised.
+const CLOCK_OFFSET_MS_MAX: u64 = 5000;
+/// A backup is overdue after two intervals and this time, which allows for electing the node that takes it.
+const BACKUP_GRACE_MS: u64 = 15_000;
+
+impl Client {
+    /// Returns what is wrong with the cluster, the most urgent first. All members are queried as by [`Client::status`], so this
+    /// works without a quorum. Requires the permission `observe`.
+    #[doc(alias = "doctor", alias = "health")]
+    pub async fn problems(&self) -> Result<Vec<Problem>, Error> {
+        Ok(Health::survey(self, true).await?.problems())
+    }
+}
+
+impl Health {
+    /// Returns the problems, the most urgent first.
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        // Several nodes may report the same problem of the cluster.
+        for problem in self.nodes.iter().flat_map(|node| &node.own).flat_map(|own| &own.problems) {
+            if !problems.contains(problem) {
+                problems.push(problem.clone());
+            }
+        }
+        let now_ms = self.now_ms();
+        problems.extend(self.of_partitions().into_iter().chain(self.of_findings(now_ms)));
+        for node in &self.nodes {
+            problems.extend(self.of_node(node, now_ms).into_iter().chain(self.of_clock(node)).map(|one| one.on(node.info.id)));
+        }
+        problems.extend(self.of_backups(now_ms));
+        if self.statuses().map(|status| (&status.version, status.known_level)).collect::<BTreeSet<_>>().len() > 1 {
+            let remedy = "upgrade the remaining nodes, because new features wait for them";
+            problems.push(Problem::new(code::MIXED_VERSIONS, Note, "the nodes run different versions", remedy));
+        }
+        problems.sort_by_key(|problem| Reverse(problem.severity));
+        problems
+    }
+
+    /// Returns the median of the nodes' clocks. Older releases report none, and the time of the newest write stands in.
+    fn now_ms(&self) -> u64 {
+        let mut clocks: Vec<_> = self.nodes.iter().flat_map(|node| &node.own).map(|own| own.wall_ms).collect();
+        clocks.sort_unstable();
+        let written = || self.statuses().flat_map(|status| &status.partitions).map(|replica| replica.clock.ms()).max();
+        clocks.get(clocks.len() / 2).copied().or_else(written).unwrap_or_default()
+    }
+
+    fn of_partitions(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let mut add = |code, severity, what: &str, remedy: &str, is_affected: fn(&Partition) -> bool| {
+            let ids: Vec<_> = self.partitions.iter().filter(|one| is_affected(one)).map(|one| one.descriptor.id).collect();
+            if !ids.is_empty() {
+                let summary = format!("{what}: {} of {} partitions ({})", ids.len(), self.partitions.len(), named(&ids));
+                problems.push(Problem::new(code, severity, summary, remedy));
+            }
+        };
+        let remedy = "start the missing nodes with their data; if that is lost, `kontiki node remove` says what can be given up";
+        add(code::NO_MAJORITY, Critical, "no majority", remedy, |one| one.state == PartitionState::NoMajority);
+        let remedy = "an election takes a few seconds; if this lasts, check that the nodes can reach each other";
+        add(code::NO_LEADER, Critical, "no leader", remedy, |one| one.state == PartitionState::NoLeader);
+        let remedy = "bring the missing nodes back or replace them, because another failure may stop these partitions";
+        add(code::UNDER_REPLICATED, Warning, "under-replicated", remedy, |one| one.state == PartitionState::UnderReplicated);
+        let remedy = "if it does not catch up, check its disk and its network";
+        add(code::REPLICA_LAGS, Warning, "a replica is far behind its leader", remedy, |one| {
+            one.replicas.iter().any(|(_, state)| *state == ReplicaState::Lagging)
+        });
+        let remedy = "a split cannot spread that load; `kontiki partitions` shows the key";
+        add(code::HOT_KEY, Note, "most of the load is on one key", remedy, |one| one.hot_key().is_some());
+        let remedy = "spread the nodes over at least three hosts and zones, and give nodes on one host the same --zone";
+        let majorities = self
+            .zone_risks
+            .iter()
+            .map(|(domain, ids)| (Warning, domain, format!("a majority of the replicas of {}", named(ids))));
+        // A cluster that is entirely in one place was most likely put there on purpose.
+        for (severity, domain, share) in
+            majorities.chain(self.sole_domain.iter().map(|domain| (Note, domain, "all replicas".to_owned())))
+        {
+            let summary = format!("{domain} holds {share}, so its failure would cause an outage");
+            problems.push(Problem::new(code::ZONE_RISK, severity, summary, remedy));
+        }
+        problems
+    }
+
+    fn of_findings(&self, now_ms: u64) -> Vec<Problem> {
+        let found = self.partitions.iter().filter_map(|one| Some((one.descriptor.id, one.finding.as_ref()?)));
+        let mut found: Vec<_> = found.map(|(id, finding)| (id, of_finding(id, finding, now_ms))).collect();
+        found.sort_by_key(|(_, problem)| Reverse(problem.severity));
+        let (ids, mut problems): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+        problems.truncate(FINDINGS_MAX + 1);
+        if let Some(rest) = problems.get_mut(FINDINGS_MAX) {
+            rest.summary = format!("replica checks have also failed in {}", named(&ids[FINDINGS_MAX..]));
+            rest.remedy = "`kontiki partitions --output json` shows all findings".to_owned();
+        }
+        problems
+    }
+
+    fn of_node(&self, node: &Member, now_ms: u64) -> Vec<Problem> {
+        let (id, mut problems) = (node.info.id, Vec::new());
+        let mut add =
+            |code, severity, summary: String, remedy: &str| problems.push(Problem::new(code, severity, summary, remedy));
+        let status = match &node.status {
+            Ok(status) => status,
+            Err(error) => {
+                let severity = if self.partitions.is_empty() { Critical } else { Warning };
+                let remedy = format!("start it, or run `kontiki node remove {id}` if it will not return");
+                add(code::NODE_DOWN, severity, format!("{id} does not respond: {error}"), &remedy);
+                return problems;
+            }
+        };
+        let stopped: Vec<_> = status.partitions.iter().filter_map(|one| Some((one.id, one.fault.as_ref()?))).collect();
+        let remedy = "remove the cause, and restart the node if its /livez fails";
+        if let Some(fault) = &status.fault {
+            add(code::NODE_FAULT, Critical, format!("{id} has stopped working: {fault}"), remedy);
+        } else if let Some((_, fault)) = stopped.first() {
+            let ids = named(&stopped.iter().map(|(id, _)| *id).collect::<Vec<_>>());
+            add(code::REPLICA_STOPPED, Warning, format!("the replica of {ids} on {id} has stopped: {fault}"), remedy);
+        } else if !status.ready {
+            add(code::NODE_NOT_READY, Warning, format!("{id} is not ready"), "its /readyz says what it waits for");
+        }
+        if let Some(why) = &status.access.distrusted {
+            add(code::NODE_DISTRUSTED, Warning, format!("{id} is not recognized as a node by its peers"), why);
+        }
+        if let Some(end_ms) = status.access.certificate_expires_ms.filter(|end| end.saturating_sub(now_ms) < EXPIRY_WARNING_MS) {
+            let verb = if end_ms > now_ms { "expires" } else { "expired" };
+            let summary = format!("the certificate of {id} {verb} {}", relative_time(end_ms, now_ms));
+            add(code::CERTIFICATE_EXPIRES, Warning, summary, "replace it");
+        }
+        if node.info.state == NodeState::Leaving {
+            add(
+                code::NODE_LEAVING,
+                Note,
+                format!("{id} is being decommissioned"),
+                "keep it running until its replicas have moved",
+            );
+        }
+        problems
+    }
+
+    /// Blames a clock that agrees with no majority. The time that the responses took counts in its favour.
+    fn of_clock(&self, node: &Member) -> Option<Problem> {
+        let (own, clocks) = (node.clock_ms.as_ref()?, self.nodes.iter().flat_map(|node| &node.clock_ms));
+        let offsets = clocks.map(|other| own.start().saturating_sub(*other.end()).max(other.start().saturating_sub(*own.end())));
+        let (far, near): (Vec<_>, Vec<_>) = offsets.partition(|ms| *ms > CLOCK_OFFSET_MS_MAX);
+        let seconds = far.iter().min().filter(|_| far.len() >= near.len())? / 1000;
+        let summary = format!("the clock of {} differs from those of other nodes by {seconds} s", node.info.id);
+        Some(Problem::new(code::CLOCK_WRONG, Warning, summary, "synchronise it, for example with NTP"))
+    }
+
+    fn of_backups(&self, now_ms: u64) -> Option<Problem> {
+        let scheduled = || {
+            let known = self.nodes.iter().filter_map(|node| node.own.as_ref().zip(node.status.as_ref().ok()));
+            known.filter(|(own, _)| own.backup_interval_ms > 0)
+        };
+        let due_ms = scheduled().map(|(own, _)| own.backup_interval_ms).max()?.saturating_mul(2).saturating_add(BACKUP_GRACE_MS);
+        let (age_ms, summary) = match scheduled().map(|(own, _)| own.backup_ms).max()? {
+            0 => (scheduled().map(|(_, status)| status.uptime_ms).max()?, "no scheduled backup has succeeded".to_owned()),
+            // A backup from the future has the date of a wrong clock, and must not hide that later ones fail.
+            at_ms => (now_ms.abs_diff(at_ms), format!("the last good backup is dated {}", relative_time(at_ms, now_ms))),
+        };
+        let remedy = "search the nodes' logs for `scheduled backup`";
+        (age_ms > due_ms).then(|| Problem::new(code::BACKUP_OVERDUE, Warning, summary, remedy))
+    }
+}
+
+fn of_finding(id: PartitionId, finding: &Finding, now_ms: u64) -> Problem {
+    let span = if finding.span.is_empty() { String::new() } else { format!(", in the span {}", finding.span) };
+    let nodes = finding.replaced.iter().map(|replica| replica.node.to_string()).collect::<Vec<_>>().join(" and ");
+    let (severity, repair) = if nodes.is_empty() {
+        (Critical, "no majority agrees, so reads may fail or return wrong data: repair the partition by the manual".to_owned())
+    } else {
+        (Warning, format!("the data on {nodes} is replaced by a new copy: check the disk and the memory there"))
+    };
+    let summary = format!("a replica check of {id} failed {}{span}: {}", relative_time(finding.at_ms, now_ms), finding.detail);
+    Problem::new(code::CHECK_FAILED, severity, summary, format!("{repair}, then run `kontiki check --partition {id}`"))
+}
+
+fn named(ids: &[PartitionId]) -> String {
+    let first = ids.iter().take(NAMED_MAX).map(PartitionId::to_string).collect::<Vec<_>>().join(", ");
+    if ids.len() > NAMED_MAX { format!("{first} and {} more", ids.len() - NAMED_MAX) } else { first }
+}

@@ -1,0 +1,141 @@
+//! Something that is wrong with a cluster, and what to do about it. `status`, `doctor`, the console and the metrics all show
+//! these values.
+
+use std::fmt;
+
+use crate::NodeId;
+
+/// How urgently a [`Problem`] needs an operator. The more urgent severity compares greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Severity {
+    /// Worth knowing, and possibly intended.
+    Note,
+    /// The cluster serves, but tolerates less than it should.
+    Warning,
+    /// Calls fail, or may return wrong data.
+    Critical,
+}
+
+impl Severity {
+    /// Returns `note`, `warning` or `critical`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Note => "note",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// Something that is wrong with a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Problem {
+    /// The kind of problem, such as `disk-full`. Codes stay the same in all releases, while the texts may change.
+    pub code: String,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// The affected node, unless the problem concerns partitions or the whole cluster.
+    pub node: Option<NodeId>,
+    /// What is wrong.
+    pub summary: String,
+    /// What to do.
+    pub remedy: String,
+}
+
+impl Problem {
+    #[doc(hidden)]
+    pub fn new(code: &str, severity: Severity, summary: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { code: code.to_owned(), severity, node: None, summary: summary.into(), remedy: remedy.into() }
+    }
+
+    #[doc(hidden)]
+    pub fn on(self, node: NodeId) -> Self {
+        Self { node: Some(node), ..self }
+    }
+
+    /// Returns the page and section of the manual that explain the repair.
+    pub fn manual(&self) -> String {
+        let section = code::SECTIONS.iter().find(|(code, _)| *code == self.code);
+        "docs/operate/repair.md".to_owned() + &section.map(|(_, section)| format!("#{section}")).unwrap_or_default()
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {} [{} {}]", self.summary, self.remedy, self.severity.name(), self.code)
+    }
+}
+
+/// What one node contributes to the list of problems, beyond its status.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeProblems {
+    pub node: NodeId,
+    /// The problems that only this node can see. They quote no keys.
+    pub problems: Vec<Problem>,
+    /// The node's wall clock, in ms since the Unix epoch.
+    pub wall_ms: u64,
+    /// The interval of scheduled backups, or 0 without a schedule.
+    pub backup_interval_ms: u64,
+    /// The time of the newest scheduled backup that the node knows of, or 0.
+    pub backup_ms: u64,
+}
+
+/// The values of [`Problem::code`].
+#[doc(hidden)]
+pub mod code {
+    pub const NO_MAJORITY: &str = "no-majority";
+    pub const NO_LEADER: &str = "no-leader";
+    pub const UNDER_REPLICATED: &str = "under-replicated";
+    pub const TOO_FEW_REPLICAS: &str = "too-few-replicas";
+    pub const REPLICA_LAGS: &str = "replica-lags";
+    pub const HOT_KEY: &str = "hot-key";
+    pub const ZONE_RISK: &str = "zone-risk";
+    pub const CHECK_FAILED: &str = "check-failed";
+    pub const DATA_DAMAGED: &str = "data-damaged";
+    pub const NODE_DOWN: &str = "node-down";
+    pub const NODE_FAULT: &str = "node-fault";
+    pub const REPLICA_STOPPED: &str = "replica-stopped";
+    pub const NODE_NOT_READY: &str = "node-not-ready";
+    pub const NODE_DISTRUSTED: &str = "node-distrusted";
+    pub const NODE_LEAVING: &str = "node-leaving";
+    pub const MIXED_VERSIONS: &str = "mixed-versions";
+    pub const TWO_CLUSTERS: &str = "two-clusters";
+    pub const FOREIGN_NODE: &str = "foreign-node";
+    pub const DISK_FULL: &str = "disk-full";
+    pub const DISK_ALMOST_FULL: &str = "disk-almost-full";
+    pub const CERTIFICATE_EXPIRES: &str = "certificate-expires";
+    pub const BACKUP_OVERDUE: &str = "backup-overdue";
+    pub const CLOCK_WRONG: &str = "clock-wrong";
+    pub const BAD_SETTING: &str = "bad-setting";
+
+    /// Each code with its section in `docs/operate/repair.md`.
+    pub const SECTIONS: &[(&str, &str)] = &[
+        (NO_MAJORITY, "a-partition-has-no-leader"),
+        (NO_LEADER, "a-partition-has-no-leader"),
+        (UNDER_REPLICATED, "a-partition-has-too-few-replicas"),
+        (TOO_FEW_REPLICAS, "a-partition-has-too-few-replicas"),
+        (REPLICA_LAGS, "calls-are-slow"),
+        (HOT_KEY, "calls-are-slow"),
+        (ZONE_RISK, "one-zone-holds-a-majority"),
+        (CHECK_FAILED, "replicas-differ"),
+        (DATA_DAMAGED, "data-files-are-damaged"),
+        (NODE_DOWN, "a-node-is-down"),
+        (NODE_FAULT, "a-node-reports-a-fault"),
+        (REPLICA_STOPPED, "a-node-reports-a-fault"),
+        (NODE_NOT_READY, "a-node-is-not-ready"),
+        (NODE_DISTRUSTED, "a-node-is-rejected"),
+        (NODE_LEAVING, "a-change-is-under-way"),
+        (MIXED_VERSIONS, "a-change-is-under-way"),
+        (TWO_CLUSTERS, "there-are-two-clusters"),
+        (FOREIGN_NODE, "there-are-two-clusters"),
+        (DISK_FULL, "a-disk-is-full"),
+        (DISK_ALMOST_FULL, "a-disk-is-almost-full"),
+        (CERTIFICATE_EXPIRES, "a-certificate-expires"),
+        (BACKUP_OVERDUE, "a-backup-is-overdue"),
+        (CLOCK_WRONG, "a-clock-is-wrong"),
+        (BAD_SETTING, "a-setting-cannot-work"),
+    ];
+}
