@@ -1,6 +1,7 @@
 //! The background loops of replica checks (`docs/internals/design/checks.md`). Each node checks the partitions that it leads,
 //! removes the replicas that differ, and has its own replicas replaced if its data files are damaged.
 
+pub(crate) mod last_copy;
 pub(crate) mod page;
 pub(crate) mod span;
 mod verdict;
@@ -140,12 +141,7 @@ async fn give_up_damaged(this: &ThisNode) {
                         Ok(())
                     }
                     Role::Joining => client.change_replicas(partition, descriptor.epoch.conf, vec![], vec![replica]).await,
-                    // Transfer the leadership, because a damaged leader cannot send the snapshot that the replacement replica
-                    // waits for.
-                    Role::Leaving => match this.replica(partition).filter(Group::is_leader) {
-                        Some(group) => Ok(group.hand_over(|_| true, 0).await?),
-                        None => Ok(()),
-                    },
+                    Role::Leaving => Ok(()),
                 }
             };
             has_tried = true;

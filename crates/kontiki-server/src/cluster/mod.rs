@@ -31,3 +31,4 @@ pub(crate) mod rules;
 pub(crate) mod slowness;
 pub(crate) mod survey;
 pub(crate) mod system_write;
+pub(crate) mod unfit;

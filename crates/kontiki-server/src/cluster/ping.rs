@@ -14,6 +14,7 @@ use kontiki_types::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::cluster::rules;
+use crate::state::fitness::Condition;
 use crate::state::round_trips::REQUEST_TIMEOUT;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
@@ -45,14 +46,17 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
                 rules::hear(&this, *node, answer, since);
             }
             let fsync_us = answered.as_ref().map_or(0, |answer| answer.fsync_us);
+            let condition =
+                answered.as_ref().ok().map(|answer| Condition { is_full: answer.is_full, is_damaged: answer.is_damaged });
             this.metrics().etcd().ping(*node, answered.is_ok().then(|| since.elapsed()));
             trips.note(*node, answered.map(drop), since.elapsed());
-            (*node, fsync_us)
+            ((*node, fsync_us), condition.map(|condition| (*node, condition)))
         }));
-        let fsyncs_us = tokio::select! {
-            fsyncs_us = asked => fsyncs_us,
+        let (fsyncs_us, conditions): (Vec<_>, Vec<_>) = tokio::select! {
+            answers = asked => answers.into_iter().unzip(),
             () = this.stopping().cancelled() => return,
         };
+        this.fitness().note_peers(conditions.into_iter().flatten().collect());
         this.round_trips().note_fsyncs(&fsyncs_us);
         if let Some(groups) = this.groups() {
             groups.note_peer_disks(&fsyncs_us);

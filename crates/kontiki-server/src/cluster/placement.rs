@@ -19,6 +19,7 @@ use kontiki_types::partitioning::ReplicaReport;
 use kontiki_types::{Bytes, CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::checks::last_copy::LastCopy;
 use crate::cluster::failed_merges::FailedMerges;
 use crate::cluster::level::Raising;
 use crate::cluster::reshape::{Reshaper, map_update, reports};
@@ -64,6 +65,7 @@ struct Driver {
     /// The step that the previous round planned, if that step must be planned twice in a row before it runs.
     wanted: Option<Step>,
     failed_merges: FailedMerges,
+    last_copy: LastCopy,
 }
 
 /// The nodes that are alive, dead, and slow.
@@ -85,6 +87,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
         nodes: None,
         wanted: None,
         failed_merges: FailedMerges::default(),
+        last_copy: LastCopy::default(),
     };
     let mut pause = POLL_SOON;
     loop {
@@ -103,7 +106,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
             }
             None => {
                 driver.this.note_view(None);
-                driver.classifier = Classifier::default();
+                (driver.classifier, driver.last_copy) = Default::default();
                 (driver.heard, driver.nodes, driver.wanted) = (BTreeMap::new(), None, None);
                 POLL_SOON
             }
@@ -164,7 +167,7 @@ impl Driver {
                 return POLL_SOON;
             }
         }
-        if self.nodes == nodes_before {
+        if self.nodes == nodes_before && self.last_copy.allows(&self.this, &view, &step) {
             self.carry_out(system, &view, step).await;
         }
         POLL_SOON
@@ -239,6 +242,7 @@ impl Driver {
         let fsyncs = heard().map(|(node, status)| (node, status.fsync_us)).collect();
         let round_trips = heard().map(|(node, status)| (node, status.round_trips_us.clone())).collect();
         view.slow = self.slowness.judge(&fsyncs, &round_trips);
+        view.slow.extend(self.this.fitness().unfit(self.this.node()));
         view
     }
 

@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::answers::Answers;
 use super::origin;
 use crate::cluster::{audit, replica};
+use crate::state::fitness::Condition;
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 use crate::transport::{Peers, from_wire, store_from_wire, to_status, to_wire};
@@ -103,7 +104,8 @@ impl Peer for PeerService {
         }
         // Read the age of the access rules before their version, so that the age is also valid for that version.
         let rules_age_ms = self.this.rules_age().map(|age| age.as_millis() as u64 + 1);
-        Ok(Response::new(v1::PingResponse { fsync_us, rules_age_ms, rules_version: self.this.access().version(), distrust }))
+        let (rules_version, Condition { is_full, is_damaged }) = (self.this.access().version(), self.this.fitness().own());
+        Ok(Response::new(v1::PingResponse { fsync_us, rules_age_ms, rules_version, distrust, is_full, is_damaged }))
     }
 
     async fn rules(&self, request: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {

@@ -30,7 +30,7 @@ use crate::base::memory::MemorySettings;
 use crate::base::options::NodeOptions;
 use crate::cluster::{
     access_change, address_discovery, announce, audit, bootstrap, checks, disk_recovery, failure_detector, level, map_sync,
-    measure, membership, namespaces, ping, placement, readiness, readmission, reconcile, replica, restored, rivals, rules,
+    measure, membership, namespaces, ping, placement, readiness, readmission, reconcile, replica, restored, rivals, rules, unfit,
 };
 use crate::directory::identity::{self, Identity};
 use crate::directory::readmitted::Readmitted;
@@ -518,6 +518,7 @@ impl Starting<'_> {
             tokio::spawn(restored::invite(this.clone(), options.members.clone(), options.node_id)),
             tokio::spawn(rivals::watch(this.clone(), options.members.clone(), options.node_id)),
             tokio::spawn(this.clone().survey_for_scrapes()),
+            tokio::spawn(unfit::run(this.clone())),
             tokio::spawn(resolver::run(this.clone())),
             tokio::spawn(crate::leases::expiry_loop::run(this.clone())),
             tokio::spawn(address_discovery::run(this.clone(), address_discovery::configured_addrs(options))),

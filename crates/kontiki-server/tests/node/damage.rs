@@ -192,11 +192,66 @@ async fn a_compaction_finds_a_flipped_bit_and_the_node_gets_new_replicas() {
         for (key, value) in [0, 2 * DAMAGED].map(row) {
             client.put(key, value).await.expect("the other nodes are a majority");
         }
-        groups.flush().await.is_err() && groups.damage().is_some()
+        let _ = groups.flush().await;
+        groups.damage().is_some()
     })
     .await;
     drop(groups);
     expect_repair(damaged).await;
+}
+
+async fn lead_damaged_key(client: &Client, map: &PartitionMap) {
+    eventually("the damaged node leads", async || client.transfer_leader(map.partitions[1].id, N3).await.is_ok()).await;
+}
+
+async fn lists_damage(node: &Node) -> bool {
+    node.problems().await.expect("listed").iter().any(|problem| problem.code == "data-damaged")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_that_finds_a_flipped_bit_is_served_elsewhere_and_the_node_gets_new_replicas() {
+    let root = tempfile::tempdir().expect("a folder");
+    let damaged = with_flipped_bit(&options(root.path())).await;
+    let client = damaged.nodes[2].client().with_timeout(PATIENCE);
+    lead_damaged_key(&client, &damaged.before).await;
+    let rows: Vec<_> = client.scan(ScanOptions::all()).try_collect().await.expect("scanned");
+    assert_eq!(rows.len(), usize::from(KEYS));
+    expect_repair(damaged).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_node_keeps_voting_so_that_a_lost_disk_is_filled_from_the_only_sound_copy() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = options(root.path());
+    let mut damaged = with_flipped_bit(&options).await;
+    let client = damaged.nodes[0].client().with_timeout(PATIENCE);
+    stop([damaged.nodes.remove(1)]).await;
+    std::fs::remove_dir_all(&options[1].data_dir).expect("removed");
+    lead_damaged_key(&client, &damaged.before).await;
+    assert!(matches!(damaged.observed.compact().await, Health::Stuck(_)), "the compaction stops all writes");
+    let (key, value) = row(0);
+    client.put(key, value).await.expect("the damaged node completes the majority");
+    eventually("the damage is listed", async || lists_damage(&damaged.nodes[0]).await).await;
+    damaged.nodes.insert(1, Node::start(options[1].clone()).await.expect("it joins"));
+    expect_repair(damaged).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_are_compared_before_only_one_is_kept() {
+    let root = tempfile::tempdir().expect("a folder");
+    let Damaged { nodes, before, table, .. } = with_flipped_bit(&options(root.path())).await;
+    let client = nodes[0].client().with_timeout(PATIENCE);
+    lead_damaged_key(&client, &before).await;
+    client.set_replicas(1).await.expect("set");
+    eventually("one replica is left", async || {
+        client.refresh_map().await.is_ok_and(|map| map.partitions.iter().all(|partition| partition.replicas.len() == 1))
+    })
+    .await;
+    let (key, value) = row(DAMAGED);
+    assert_eq!(client.get(key).await.expect("a sound copy was kept").map(|row| row.value), Some(value));
+    let is_known = lists_damage(&nodes[0]).await || table.with_file_name("damaged-table").exists();
+    assert!(is_known, "the damage was not found");
+    stop(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,6 +268,7 @@ async fn a_single_node_reports_a_flipped_bit_and_keeps_its_data() {
     for (key, value) in [0, KEYS - 1].map(row) {
         assert_eq!(client.get(key).await.expect("its block is intact").map(|row| row.value), Some(value));
     }
+    eventually("the damage is listed", async || lists_damage(&nodes[0]).await).await;
     client.put("new", "row").await.expect("the node still accepts writes");
     stop(nodes).await;
     assert!(table.exists() && !table.with_file_name("damaged-table").exists());

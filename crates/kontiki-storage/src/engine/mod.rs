@@ -78,6 +78,11 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
+    /// Returns the first such fault that any read or write has met since the engine was opened or reset. Does not block.
+    fn damage(&self) -> Option<Fault> {
+        None
+    }
+
     /// Replaces all files, atomically and durably, with new ones that hold only `records`. The conditions of [`Engine::reopen`]
     /// apply. Blocks.
     fn reset(&self, _records: &[(Bytes, Bytes)], damage: &Fault) -> Result<(), Fault> {

@@ -26,12 +26,15 @@ impl Groups {
             let others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.id != group.replica());
             descriptor.node_of(group.replica()).is_none() || others.count() >= OTHER_VOTERS_MIN
         };
+        // Lock first, so that a fault from before a reset cannot start another rebuild after it.
+        let mut damage = self.damage.lock();
         if self.engine().is_damage(fault)
+            && self.engine().damage().is_some()
             && self.level().allows(Level::REPLICA_CHECKS)
             && self.broken.lock().is_empty()
             && self.all().iter().all(is_replaceable)
         {
-            self.damage.lock().get_or_insert_with(|| {
+            damage.get_or_insert_with(|| {
                 tracing::error!(%fault, "the data files are damaged, so all replicas of this node will be replaced; check its disk");
                 fault.clone()
             });

@@ -6,7 +6,7 @@
 //!   periodically, for all such replicas together, check the engine's health:
 //!     Well (writable) ──────► one flush ──► reopen the stopped replicas
 //!     Ill (rejects writes) ─► the disk is full or still failing: retry later
-//!     damaged ──────────────► replicas that have not stopped keep serving reads, until they are replaced (`damage`)
+//!     damaged ──────────────► as for Stuck; the replicas then keep voting until they are replaced (`damage`)
 //!     Stuck (must reopen) ──► stop ALL replicas ──► reopen the engine ──► reopen all replicas
 //!     the log had no space ─► once there is space: stop ALL replicas ──► resume the log ──► reopen all replicas
 //! ```
@@ -48,8 +48,13 @@ impl Groups {
 
     fn needs_reopening(&self) -> bool {
         let is_refused =
-            || self.flush.has_failed() || self.queue.fault().is_some() || self.all().iter().any(Group::is_stopped_by_disk);
+            || self.flush.has_failed() || self.queue.fault().is_some() || self.all().iter().any(|group| self.may_reopen(group));
         !self.stopping.is_cancelled() && !self.queue.has_ended() && is_refused()
+    }
+
+    /// Whether a replica was stopped by a disk fault, or by damage that may lie in another replica's keys.
+    fn may_reopen(&self, group: &Group) -> bool {
+        group.is_stopped_by_disk() || group.corruption().is_some_and(|fault| self.engine().is_damage(&fault))
     }
 
     async fn reopen(&self) -> Result<Vec<Group>, Fault> {
@@ -60,10 +65,11 @@ impl Groups {
             Health::Ill(fault) => return Err(fault),
             Health::Well => None,
             Health::Stuck(fault @ Fault::Io { .. }) => Some(fault),
-            Health::Stuck(fault) => {
+            Health::Stuck(fault) if self.engine().is_damage(&fault) => {
                 self.note_fault(&fault);
-                return Err(fault);
+                Some(fault)
             }
+            Health::Stuck(fault) => return Err(fault),
         };
         let refused = self.queue.fault();
         if refused.is_some() {
@@ -71,12 +77,12 @@ impl Groups {
             try_blocking(self.exec(), "looking for room for the raft log", move || room.check()).await?;
         }
         if let Some(fault) = stuck.as_ref().or(refused.as_ref()) {
-            tracing::warn!(%fault, "a disk fault has cleared; all replicas are opened again");
+            tracing::warn!(%fault, "the disk accepts writes after a fault; all replicas are opened again");
             self.all().iter().for_each(|group| group.progress().set_stopped_by(fault));
         }
         // Reopening a stuck engine reverts it to its flushed state. In that case stop all replicas, even those that will not be
         // reopened, because their readers have seen newer versions.
-        let ends = |group: &Group| stuck.is_some() || group.is_stopped_by_disk();
+        let ends = |group: &Group| stuck.is_some() || self.may_reopen(group);
         self.end(self.all().into_iter().filter(ends).collect()).await?;
         match refused {
             Some(_) => self.queue.resume().await?,
@@ -92,7 +98,7 @@ impl Groups {
         // Flush, because a newly opened replica assumes that its state is durable.
         self.flush.flush().await?;
         let mut open = Vec::new();
-        for group in self.all().into_iter().filter(Group::is_stopped_by_disk) {
+        for group in self.all().into_iter().filter(|group| self.may_reopen(group)) {
             let (partition, fault) = (group.partition(), group.fault().unwrap_or_default());
             match self.open_again(partition).await {
                 Ok(Some(group)) => {

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_types::Fault;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, ErrorKind, FlushOptions, WriteBatch, WriteOptions};
 
 use self::errors::fault;
@@ -64,6 +64,7 @@ pub struct RocksEngine {
     /// The open database, or the reason why it is closed.
     store: Arc<RwLock<Result<Arc<Store>, Fault>>>,
     horizons: Arc<Horizons>,
+    damage: Damage,
     /// The number of staging areas created so far.
     stages: AtomicU64,
     cache_budget: Arc<CacheBudget>,
@@ -73,6 +74,9 @@ pub struct RocksEngine {
     /// handle.
     cached: Option<Box<Self>>,
 }
+
+/// The first checksum failure in the database's files. It is kept when the database is reopened.
+type Damage = Arc<Mutex<Option<Fault>>>;
 
 /// The open database, shared with its views and staging areas. It is closed when the last reference is dropped.
 struct Store {
@@ -84,6 +88,7 @@ struct Store {
     /// Options of writes that fail instead of waiting.
     write_now_options: WriteOptions,
     horizons: Arc<Horizons>,
+    damage: Damage,
     /// The size of a full memtable, in bytes.
     memtable_bytes: u64,
     /// The compaction throttle.
@@ -107,14 +112,15 @@ impl RocksEngine {
     /// Opens the engine in a dedicated directory, and creates the database if the directory is empty or missing. Returns a
     /// fault if the directory is in use by another process, unreadable or corrupt.
     pub fn open(path: &Path, options: RocksOptions) -> Result<Arc<Self>, Fault> {
-        let horizons = Arc::default();
-        let store = Arc::new(RwLock::new(Ok(Store::open(path, &options, &horizons)?)));
+        let (horizons, damage) = (Arc::default(), Damage::default());
+        let store = Arc::new(RwLock::new(Ok(Store::open(path, &options, &horizons, &damage)?)));
         let cache_budget = Arc::default();
         let handle = |cached| Self {
             path: path.to_owned(),
             options: options.clone(),
             store: Arc::clone(&store),
             horizons: Arc::clone(&horizons),
+            damage: Arc::clone(&damage),
             stages: AtomicU64::new(0),
             cache_budget: Arc::clone(&cache_budget),
             disk_reads: CallAges::default(),
@@ -159,11 +165,16 @@ impl RocksEngine {
 }
 
 impl Store {
-    fn open(path: &Path, options: &RocksOptions, horizons: &Arc<Horizons>) -> Result<Arc<Self>, Fault> {
+    fn open(path: &Path, options: &RocksOptions, horizons: &Arc<Horizons>, damage: &Damage) -> Result<Arc<Self>, Fault> {
         let (action, memtable_bytes) = (|| format!("opening the data in {}", path.display()), options.memtable_bytes as u64);
         let throttle = Throttle::new(options::compaction_threads(options));
         let mut options = options::database(options).map_err(|error| fault(action(), path, error))?;
-        reset::complete(path, &options)?;
+        if reset::complete(path, &options)? {
+            *damage.lock() = None;
+        }
+        // A compaction that meets the damage stops all writes, and the node's replicas may be needed for a majority until they
+        // have been replaced.
+        options.set_disable_auto_compactions(damage.lock().is_some());
         refuse_headless(path)?;
         let (horizons, pace) = (Arc::clone(horizons), Arc::new(Pace::in_process()));
         options.set_compaction_filter_factory(filter::Filters { horizons: Arc::clone(&horizons), pace: Arc::clone(&pace) });
@@ -183,6 +194,7 @@ impl Store {
             write_options,
             write_now_options,
             horizons,
+            damage: Arc::clone(damage),
             memtable_bytes,
             pace,
             throttle,
@@ -257,8 +269,13 @@ impl Store {
         Ok(())
     }
 
+    /// Converts an error. All errors of an open database pass through here, so no caller can overlook damage.
     fn fault(&self, action: &str, error: rocksdb::Error) -> Fault {
-        fault(format!("{action} in {}", self.path.display()), &self.path, error)
+        let fault = fault(format!("{action} in {}", self.path.display()), &self.path, error);
+        if matches!(fault, Fault::Corrupt { .. }) {
+            self.damage.lock().get_or_insert_with(|| fault.clone());
+        }
+        fault
     }
 
     fn property(&self, name: &str) -> u64 {
@@ -336,7 +353,7 @@ impl Engine for RocksEngine {
         // opened.
         self.horizons.clear();
         // If an engine snapshot or a staging area still holds the old database open, opening it a second time fails.
-        let opened = Store::open(&self.path, &self.options, &self.horizons);
+        let opened = Store::open(&self.path, &self.options, &self.horizons, &self.damage);
         let failed = opened.as_ref().err().cloned();
         self.replace(opened)?;
         failed.map_or(Ok(()), Err)
@@ -344,6 +361,10 @@ impl Engine for RocksEngine {
 
     fn is_damage(&self, fault: &Fault) -> bool {
         matches!(fault, Fault::Corrupt { place, .. } if *place == self.path.display().to_string())
+    }
+
+    fn damage(&self) -> Option<Fault> {
+        self.damage.lock().clone()
     }
 
     fn reset(&self, records: &[(Bytes, Bytes)], damage: &Fault) -> Result<(), Fault> {
@@ -457,7 +478,7 @@ impl Engine for RocksEngine {
         let mut options = view::between(from, to);
         options.fill_cache(false);
         self.with(|store| {
-            let mut cursor = RocksCursor::new(&store.path, store.db.raw_iterator_opt(options));
+            let mut cursor = RocksCursor::new(store, store.db.raw_iterator_opt(options));
             Sample::take(&mut cursor, from, &mut self.horizons.sieve(), records_max)
         })
     }
@@ -475,6 +496,9 @@ impl Engine for RocksEngine {
     }
 
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault> {
+        if let Some(damage) = self.damage() {
+            return Err(damage);
+        }
         let mut options = CompactOptions::default();
         // Include the last level, which holds most of the overwritten data. Never block the automatic compactions that
         // writers wait for.

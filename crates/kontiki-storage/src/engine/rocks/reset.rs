@@ -56,13 +56,13 @@ fn named_table(message: &str) -> Option<String> {
     Some(format!("{number}.sst"))
 }
 
-/// Carries out a requested reset, if there is one. Call it before the database is opened.
-pub(super) fn complete(path: &Path, options: &Options) -> Result<(), Fault> {
+/// Carries out a requested reset, and returns whether there was one. Call it before the database is opened.
+pub(super) fn complete(path: &Path, options: &Options) -> Result<bool, Fault> {
     let marker = path.join(MARKER);
     let action = || format!("replacing the damaged data in {}", path.display());
     let bytes = match fs::read(&marker) {
         Ok(bytes) => bytes,
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return Ok(()),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return Ok(false),
         Err(error) => return Err(Fault::io(action(), error)),
     };
     let intact = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body) == u32::from_le_bytes(**sum));
@@ -82,7 +82,7 @@ pub(super) fn complete(path: &Path, options: &Options) -> Result<(), Fault> {
         fs::remove_file(&marker)?;
         File::open(path)?.sync_all()
     };
-    finish().map_err(|error| Fault::io(action(), error))
+    finish().map(|()| true).map_err(|error| Fault::io(action(), error))
 }
 
 /// Removes the files that RocksDB does not know, such as links to the old tables.

@@ -4,7 +4,6 @@
 //! from overwrites, and which costs nothing until something is overwritten. Cursors and snapshots borrow the database. To be
 //! movable, a view holds the database and its snapshot together in one self-referential cell.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,7 +12,6 @@ use rocksdb::{DBRawIterator, ReadOptions, ReadTier, Snapshot};
 use self_cell::self_cell;
 
 use super::Store;
-use super::errors::fault;
 use crate::engine::horizons::Pin;
 use crate::engine::{CallSlot, Cursor, View};
 
@@ -53,7 +51,7 @@ impl View for RocksView {
         // cache.
         options.fill_cache(false);
         let rows = self.pinned.borrow_dependent().raw_iterator_opt(options);
-        Ok(Box::new(RocksCursor::new(&self.pinned.borrow_owner().path, rows)))
+        Ok(Box::new(RocksCursor::new(self.pinned.borrow_owner(), rows)))
     }
 }
 
@@ -82,7 +80,7 @@ self_cell!(
 impl StoreCursor {
     /// Opens a cursor on the current state.
     fn between(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
-        Self::new(Arc::clone(store), |store| RocksCursor::new(&store.path, store.db.raw_iterator_opt(between(from, to))))
+        Self::new(Arc::clone(store), |store| RocksCursor::new(store, store.db.raw_iterator_opt(between(from, to))))
     }
 
     /// Opens a cursor on the current state that fails if a move would need the disk.
@@ -91,14 +89,14 @@ impl StoreCursor {
         options.set_read_tier(ReadTier::BlockCache);
         // Files that only this cursor pinned are deleted in the background, not by the thread that drops it.
         options.set_background_purge_on_iterator_cleanup(true);
-        Self::new(Arc::clone(store), |store| RocksCursor::new(&store.path, store.db.raw_iterator_opt(options)))
+        Self::new(Arc::clone(store), |store| RocksCursor::new(store, store.db.raw_iterator_opt(options)))
     }
 
     /// Opens a cursor on the unflushed data only.
     pub(super) fn in_memtables(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
         let mut options = between(from, to);
         options.set_read_tier(ReadTier::Memtable);
-        Self::new(Arc::clone(store), |store| RocksCursor::new(&store.path, store.db.raw_iterator_opt(options)))
+        Self::new(Arc::clone(store), |store| RocksCursor::new(store, store.db.raw_iterator_opt(options)))
     }
 }
 
@@ -190,13 +188,13 @@ pub(super) fn between(from: &[u8], to: &[u8]) -> ReadOptions {
 
 /// A cursor on the state of the database when the cursor was created.
 pub(super) struct RocksCursor<'a> {
-    path: &'a Path,
+    store: &'a Store,
     rows: DBRawIterator<'a>,
 }
 
 impl<'a> RocksCursor<'a> {
-    pub(super) fn new(path: &'a Path, rows: DBRawIterator<'a>) -> Self {
-        Self { path, rows }
+    pub(super) fn new(store: &'a Store, rows: DBRawIterator<'a>) -> Self {
+        Self { store, rows }
     }
 
     /// Returns the iterator's error, if any. An invalid iterator has either reached an end or failed.
@@ -204,8 +202,7 @@ impl<'a> RocksCursor<'a> {
         if self.rows.valid() {
             return Ok(());
         }
-        let action = || format!("moving a cursor in {}", self.path.display());
-        self.rows.status().map_err(|error| fault(action(), self.path, error))
+        self.rows.status().map_err(|error| self.store.fault("moving a cursor", error))
     }
 }
 

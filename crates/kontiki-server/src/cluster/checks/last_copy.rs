@@ -1,0 +1,49 @@
+//! Compares a partition's replicas before all but one are removed. Otherwise the planner could keep the only damaged copy.
+
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use kontiki_placement::{Step, View};
+use kontiki_types::command::Route;
+use kontiki_types::{Error, Level, PartitionId};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::state::this_node::ThisNode;
+
+/// The timeout for one span of the check.
+const SPAN_WITHIN: Duration = Duration::from_secs(10);
+
+/// The check that the placement driver is waiting for.
+#[derive(Default)]
+pub(crate) struct LastCopy(Option<(Route, AbortOnDropHandle<Result<bool, Error>>)>);
+
+impl LastCopy {
+    /// Returns whether a step may run now. If it needs a check first, starts the check.
+    pub(crate) fn allows(&mut self, this: &ThisNode, view: &View, step: &Step) -> bool {
+        let Step::ChangeReplicas { partition, add, remove, .. } = step else { return true };
+        let Some(descriptor) = view.map.get(*partition).filter(|one| !one.is_changing()) else { return true };
+        // A check needs every replica, and a failed one is no copy to prefer.
+        let works = |node| view.alive.contains(&node) && !view.stopped.contains(&(*partition, node));
+        let leaves_one = add.is_empty() && descriptor.replicas.len() == remove.len() + 1;
+        if !leaves_one || !descriptor.replicas.iter().all(|one| works(one.node)) || view.map.level < Level::REPLICA_CHECKS {
+            return true;
+        }
+        self.0.take_if(|(checked, _)| *checked != descriptor.route());
+        self.0
+            .get_or_insert_with(|| (descriptor.route(), AbortOnDropHandle::new(tokio::spawn(passes(this.clone(), *partition)))));
+        let finished = self.0.take_if(|(_, check)| check.is_finished()).and_then(|(_, check)| check.now_or_never());
+        matches!(finished, Some(Ok(Ok(true))))
+    }
+}
+
+async fn passes(this: ThisNode, partition: PartitionId) -> Result<bool, Error> {
+    let mut check = this.client(SPAN_WITHIN)?.check_partition(partition).await?;
+    while let Some(span) = check.next().await? {
+        if span.finding.is_some() {
+            // The finding is listed as a problem. Checking again at once would only repeat it.
+            tokio::time::sleep(SPAN_WITHIN).await;
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,59 @@
+//! Reports damage to this node's data files, and moves leaderships away while the files are damaged or the disk is full.
+//!
+//! The node does not wait for the placement driver, which moves no leadership during a change of replicas. A damaged leader
+//! cannot send the snapshot that such a change waits for.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_types::problem::{Problem, Severity, code};
+use tokio::time::sleep;
+
+use crate::state::this_node::ThisNode;
+
+const POLL_EVERY: Duration = Duration::from_millis(250);
+
+/// Runs until the node stops.
+pub(crate) async fn run(this: ThisNode) {
+    let polling = async {
+        loop {
+            sleep(POLL_EVERY).await;
+            note_damage(&this);
+            if !this.fitness().own().is_fit() {
+                hand_over(&this).await;
+            }
+        }
+    };
+    this.stopping().run_until_cancelled(polling).await;
+}
+
+fn note_damage(this: &ThisNode) {
+    let Some((groups, engine)) = this.groups().zip(this.engine()) else { return };
+    let (node, was_damaged) = (this.node(), this.fitness().own().is_damaged);
+    let damage = engine.damage().or_else(|| groups.damage());
+    this.fitness().note_damaged(damage.is_some());
+    let problem = damage.map(|fault| {
+        if !was_damaged {
+            tracing::error!(%fault, "a data file is damaged");
+        }
+        groups.note_fault(&fault);
+        let (severity, remedy) = match groups.damage() {
+            Some(_) => (Severity::Warning, "check its disk, and keep all nodes running while its replicas are replaced"),
+            None => (Severity::Critical, "too few other replicas exist to replace its own; add nodes, or restore a backup"),
+        };
+        Problem::new(code::DATA_DAMAGED, severity, format!("a data file of {node} is damaged; its log names it"), remedy).on(node)
+    });
+    this.note_problems("damage", problem);
+}
+
+async fn hand_over(this: &ThisNode) {
+    // Damage is worse than a full disk, with which a node still serves every read.
+    let is_damaged = this.fitness().own().is_damaged;
+    let is_better = |node| this.fitness().of_peer(node).is_some_and(|peer| !peer.is_damaged && (is_damaged || !peer.is_full));
+    let mut led = this.replicas();
+    led.retain(|group| group.is_leader() && group.descriptor().replicas.iter().any(|replica| is_better(replica.node)));
+    let transfers: Vec<_> = led.iter().enumerate().map(|(turn, group)| group.hand_over(is_better, turn)).collect();
+    for error in join_all(transfers).await.into_iter().filter_map(Result::err) {
+        tracing::debug!(%error, "a leadership is not handed over yet");
+    }
+}
