@@ -24,7 +24,7 @@ pub enum Exit {
     Storage = 5,
     /// The caller is not authenticated or lacks a permission, or the client trusts none of the nodes.
     Denied = 6,
-    /// The namespace has reached its storage quota.
+    /// The namespace has reached its storage quota, or the disks are full.
     Quota = 7,
     /// A bug in Kontiki.
     Internal = 70,

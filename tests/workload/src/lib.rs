@@ -89,6 +89,7 @@ pub fn failed_write(error: &Error) -> Outcome {
     match error.kind() {
         ErrorKind::Unavailable
         | ErrorKind::Overloaded
+        | ErrorKind::QuotaExceeded
         | ErrorKind::Invalid
         | ErrorKind::Version
         | ErrorKind::Denied

@@ -111,7 +111,7 @@ pub struct ServerArgs {
     /// Maximum bytes per second of snapshots sent to other nodes; a quarter of it while clients write [default: 64MiB, or four times the rate of writes if that is more]
     #[arg(long, env = "KONTIKI_SNAPSHOT_RATE", hide_env_values = true, value_name = "BYTES")]
     pub snapshot_rate: Option<String>,
-    /// Disk space reserved for the raft log: with less free, the node receives no snapshots [default: 256MiB]
+    /// Disk space reserved for the raft log: with less free, the node receives no snapshots [default: 256MiB, or a quarter of the volume if that is less]
     #[arg(long, env = "KONTIKI_DISK_RESERVE", hide_env_values = true, value_name = "BYTES")]
     pub disk_reserve: Option<String>,
     /// Memory budget, at least 128MiB: the sizes of caches, memtables and buffers derive from it [default: half of the cgroup's limit, or of the machine's memory]

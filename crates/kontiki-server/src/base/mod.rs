@@ -11,3 +11,4 @@ pub(crate) mod options;
 pub(crate) mod remote;
 pub(crate) mod security;
 pub(crate) mod small_file;
+pub(crate) mod volume;

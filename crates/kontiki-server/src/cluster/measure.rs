@@ -21,7 +21,7 @@ use kontiki_types::partitioning::{Figures, Hot, PartitionSettings};
 use kontiki_types::{Fault, PartitionId, Version};
 use tokio::time::{Instant, sleep};
 
-use crate::base::env::{DataDir, DataDirs};
+use crate::base::env::DataDirs;
 use crate::state::meters::{Meter, SizeFigures};
 use crate::state::this_node::ThisNode;
 
@@ -31,14 +31,13 @@ const EFFORT_BYTES_PER_TICK: u64 = 8 * 1024 * 1024;
 const URGENT_PARTS: u64 = 16;
 /// A partition counts as being appended to if the versions of its last keys are at most this much older than its clock.
 const END_WRITTEN_MS_MAX: u64 = 1000;
-/// The number of ticks between measurements of what changes slowly: the disk's free space, and the stored bytes of a
-/// partition without writes.
+/// The number of ticks between measurements of the stored bytes of a partition without writes.
 const SLOW_TICKS: u32 = 60;
 /// A partition without writes is estimated again if its stored bytes exceed its live bytes by at least this much.
 const OLD_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode, dirs: Arc<dyn DataDirs>, dir: Arc<dyn DataDir>) {
+pub(crate) async fn run(this: ThisNode, dirs: Arc<dyn DataDirs>) {
     let (periods, millicores) = (dirs.measuring(), dirs.millicores());
     this.meters().capacity.lock().millicores = millicores;
     // Run the loops concurrently, so that a slow disk does not delay the load measurements.
@@ -47,23 +46,6 @@ pub(crate) async fn run(this: ThisNode, dirs: Arc<dyn DataDirs>, dir: Arc<dyn Da
         () = this.stopping().cancelled() => {}
         () = follow_loads(&this, periods) => {}
         () = follow_sizes(&this, periods) => {}
-        () = follow_disk(&this, dir, periods) => {}
-    }
-}
-
-async fn follow_disk(this: &ThisNode, dir: Arc<dyn DataDir>, periods: Periods) {
-    let Ok(Ok(disk)) = this.blocking(move || dir.root()).await else {
-        tracing::warn!("the size of the disk is unknown, so it does not limit the size of partitions");
-        return std::future::pending().await;
-    };
-    loop {
-        let disk = disk.clone();
-        // After an error, the previous measurement stays.
-        if let Ok(Some((all, free))) = this.blocking(move || disk.total_bytes().ok()?.zip(disk.free_bytes().ok()?)).await {
-            let mut capacity = this.meters().capacity.lock();
-            (capacity.disk_bytes, capacity.disk_free_bytes) = (Some(all), Some(free));
-        }
-        sleep(periods.tick * SLOW_TICKS).await;
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod checks;
 pub(crate) mod disk_recovery;
+pub(crate) mod disk_space;
 pub(crate) mod failed_merges;
 pub(crate) mod failure_detector;
 pub(crate) mod founding;

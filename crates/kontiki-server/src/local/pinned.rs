@@ -14,6 +14,7 @@ use kontiki_types::txn::ReadRange;
 use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, Reject, Version, key};
 
 use super::Local;
+use crate::cluster::disk_space;
 use crate::cluster::namespaces::{full, pinning, total, usage};
 use crate::state::tenants::Demand;
 
@@ -100,6 +101,9 @@ impl Local {
         };
         // As in etcd, the size limit applies to a transaction with a put in any branch, and to a lease grant.
         if grows || (!only_removes && matches!(step.change, Change::Txn(_))) {
+            if self.this.fitness().is_any_full() {
+                disk_space::check_room(&self.this, &group.descriptor())?;
+            }
             total::check_room(&self.this, group, wait / 4).await?;
         }
         let _ticket = self.this.tenants().admit(namespace, Demand::of_write(keys, bytes).removing(only_removes)).await?;

@@ -12,6 +12,8 @@ use kontiki_types::{
 };
 
 use super::Local;
+use crate::cluster::disk_space;
+use crate::cluster::namespaces::full;
 use crate::txn::coordinator;
 
 /// How long a `Prepare` waits for locks. That is long enough for many commits, but short enough that waiting transaction steps do
@@ -61,6 +63,9 @@ impl Local {
         if is_local && !is_plain && txn.write.request.is_none() {
             return Box::pin(self.commit_in_own_session(&group, taken(txn), within)).await;
         }
+        if self.this.fitness().is_any_full() {
+            self.check_disk_space(&group, txn)?;
+        }
         let _ticket =
             if self.this.tenants().is_used() { Box::pin(self.admit_write(txn, within)).await?.map(Box::new) } else { None };
         if let Some(request) = txn.write.request
@@ -85,6 +90,15 @@ impl Local {
             self.this.metrics().txn().conflicts.inc();
         }
         committed
+    }
+
+    /// Checks that each partition to which the write may add data has room for it.
+    #[cold]
+    fn check_disk_space(&self, group: &Group, txn: &Txn) -> Result<(), CallError> {
+        let (own, map) = (group.descriptor(), self.this.map_copy().current());
+        let keys = txn.ops().filter(|op| full::added_bytes(std::slice::from_ref(*op)) > 0).map(|op| op.key());
+        let mut partitions = keys.filter_map(|key| if own.range.contains(key) { Some(&*own) } else { map.lookup(key) });
+        partitions.try_for_each(|partition| disk_space::check_room(&self.this, partition))
     }
 
     /// Registers a write's session in this partition (adopts it) if another partition opened it, or refuses the write.

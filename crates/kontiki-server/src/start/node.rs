@@ -29,8 +29,9 @@ use crate::base::etcd::WriteSnapshot;
 use crate::base::memory::MemorySettings;
 use crate::base::options::NodeOptions;
 use crate::cluster::{
-    access_change, address_discovery, announce, audit, bootstrap, checks, disk_recovery, failure_detector, level, map_sync,
-    measure, membership, namespaces, ping, placement, readiness, readmission, reconcile, replica, restored, rivals, rules, unfit,
+    access_change, address_discovery, announce, audit, bootstrap, checks, disk_recovery, disk_space, failure_detector, level,
+    map_sync, measure, membership, namespaces, ping, placement, readiness, readmission, reconcile, replica, restored, rivals,
+    rules, unfit,
 };
 use crate::directory::identity::{self, Identity};
 use crate::directory::readmitted::Readmitted;
@@ -253,7 +254,8 @@ impl Node {
         running.tasks.push(tokio::spawn(audit::run(this.clone(), peers.clone(), audit_rows)));
         running.tasks.push(tokio::spawn(level::follow(this.clone(), env.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
-        running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.clone(), dir.clone())));
+        running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.clone())));
+        running.tasks.push(tokio::spawn(disk_space::run(this.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)));
         running.tasks.push(tokio::spawn(watchdog::run(this.clone(), dir.clone(), finds_itself)));
         running.tasks.push(tokio::spawn(readmission::run(this.clone(), dir.clone())));

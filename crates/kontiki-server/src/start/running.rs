@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::base::counted_exec::CountedExec;
 use crate::base::env::{DataDir, Env};
 use crate::base::options::NodeOptions;
+use crate::base::volume;
 use crate::directory::identity::Identity;
 use crate::start::ending;
 use crate::state::map::MapCopy;
@@ -79,6 +80,11 @@ impl Ground {
         (map, peers): (&Arc<MapCopy>, &Arc<Peers>),
         changed: watch::Sender<u64>,
     ) -> Result<Self, Error> {
+        let (has_usual_retention, mut options, measured) =
+            (options.log_retention == LogRetention::default(), options.clone(), dir.clone());
+        if let Ok(Some(bytes @ 1..)) = env.blocking(move || measured.root()?.total_bytes()).await? {
+            volume::fit(&mut options, bytes);
+        }
         let memtable_bytes = staggered(identity.node, options.engine.memtable_bytes);
         let (opening, engine_options) = (dir.clone(), RocksOptions { memtable_bytes, ..options.engine.clone() });
         let engine = env.blocking(move || opening.engine(&engine_options)).await?;
@@ -125,7 +131,7 @@ impl Ground {
         let groups = Groups::open(config).await;
         let groups = groups.map_err(|fault| in_dir(dir.as_ref(), "the replicas cannot be opened", fault))?;
         // Keep extra log for lagging nodes only with the default retention, so that limits set by an operator are never exceeded.
-        if options.log_retention == LogRetention::default() {
+        if has_usual_retention {
             groups.keep_log_for_catch_up(options.dead_after);
         }
         Ok(Self { groups, exec, engine: (engine, engine_holders), log: (log, log_holders), dir })

@@ -44,6 +44,13 @@ pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(u64::from(about.blocks_available()).saturating_mul(u64::from(about.fragment_size())))
 }
 
+/// Returns the size of the file system that contains `path`.
+#[allow(clippy::useless_conversion, reason = "the count of blocks has 32 bits on macOS, and 64 on Linux")]
+pub(crate) fn total_bytes(path: &Path) -> io::Result<u64> {
+    let about = statvfs(path)?;
+    Ok(u64::from(about.blocks()).saturating_mul(u64::from(about.fragment_size())))
+}
+
 /// Flushes the write cache of the drive that holds `dir`, on systems whose `fsync` does not. Afterwards, everything
 /// previously synced on that drive is durable.
 pub(crate) fn flush_drive_cache(dir: &Path) -> io::Result<()> {
@@ -109,10 +116,8 @@ impl Disk for FileDisk {
         free_bytes(&self.dir).map(Some)
     }
 
-    #[allow(clippy::useless_conversion, reason = "the count of blocks has 32 bits on macOS, and 64 on Linux")]
     fn total_bytes(&self) -> io::Result<Option<u64>> {
-        let about = statvfs(self.dir.as_path())?;
-        Ok(Some(u64::from(about.blocks()).saturating_mul(u64::from(about.fragment_size()))))
+        total_bytes(&self.dir).map(Some)
     }
 
     fn place(&self, name: &str) -> String {

@@ -24,7 +24,7 @@ mod simulated;
 
 pub use call_ages::{CallAges, CallSlot};
 pub use file::{FileDisk, create_dir};
-pub(crate) use file::{flush_drive_cache, free_bytes};
+pub(crate) use file::{flush_drive_cache, free_bytes, total_bytes};
 pub use simulated::SimulatedDisk;
 
 /// One flat directory of files.

@@ -118,7 +118,7 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
 }
 
 /// Returns the number of bytes that the operations put, excluding the leased keys of locks and queue workers.
-fn added_bytes(ops: &[Op<Bytes>]) -> usize {
+pub(crate) fn added_bytes(ops: &[Op<Bytes>]) -> usize {
     let added = |op: &Op<Bytes>| {
         if let Op::Add { .. } | Op::PutKeepingTtl { .. } = op {
             return op.size_bytes().saturating_sub(key::NAMESPACE_PREFIX_BYTES) + FRAMING_BYTES;

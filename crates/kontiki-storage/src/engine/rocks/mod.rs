@@ -169,6 +169,7 @@ impl Store {
         let (action, memtable_bytes) = (|| format!("opening the data in {}", path.display()), options.memtable_bytes as u64);
         let throttle = Throttle::new(options::compaction_threads(options));
         let mut options = options::database(options).map_err(|error| fault(action(), path, error))?;
+        options::fit_to_volume(&mut options, path);
         if reset::complete(path, &options)? {
             *damage.lock() = None;
         }

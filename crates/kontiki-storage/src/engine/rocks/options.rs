@@ -64,6 +64,18 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     Ok(rocks)
 }
 
+/// Keeps compactions small on a small volume. A compaction frees its input only at the end, so its output must fit in the free
+/// space, and with RocksDB's defaults it may rewrite 1.6 GB.
+pub(super) fn fit_to_volume(rocks: &mut Options, path: &std::path::Path) {
+    const SMALL_BYTES: u64 = 8 << 30;
+    // A new database has no directory yet.
+    let volume_bytes = path.ancestors().find_map(|folder| crate::disk::total_bytes(folder).ok());
+    let Some(bytes) = volume_bytes.filter(|bytes| (1..SMALL_BYTES).contains(bytes)) else { return };
+    rocks.set_target_file_size_base(bytes / 128);
+    rocks.set_max_bytes_for_level_base(bytes / 32);
+    rocks.set_max_compaction_bytes(bytes / 16);
+}
+
 /// Returns the number of threads among which one compaction is divided.
 pub(super) fn compaction_threads(options: &RocksOptions) -> u32 {
     (options.background_jobs_max / 2).max(1)
