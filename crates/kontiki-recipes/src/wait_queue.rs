@@ -178,9 +178,13 @@ impl Candidate {
         let removed = async {
             loop {
                 let mut own = Mirror::new(&self.client, WatchOptions::key(self.key.clone()).keys_only());
-                while own.next().await.is_ok() {
-                    if own.rows.get(&self.key).is_none_or(|(_, version)| *version != self.version) {
-                        return;
+                loop {
+                    match own.next().await.map(drop) {
+                        Ok(()) if own.rows.get(&self.key).is_some_and(|(_, version)| *version == self.version) => {}
+                        Ok(()) => return,
+                        // The namespace or the cluster is gone, and its successor can have another holder at once.
+                        Err(error) if matches!(error.kind(), ErrorKind::NoNamespace | ErrorKind::HistoryChanged) => return,
+                        Err(_) => break,
                     }
                 }
                 // The watch has failed. Retrying is not urgent, because `in_doubt` still reports a possible lease expiry in time.

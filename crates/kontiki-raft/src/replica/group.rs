@@ -334,10 +334,13 @@ impl Group {
     /// already has a log. Also does nothing if the group was created by a split, because its empty replicas would otherwise start
     /// a second history without the data.
     pub async fn initialize(&self) -> Result<(), CallError> {
+        if self.descriptor().epoch.bounds > 1 { Ok(()) } else { self.initialize_empty().await }
+    }
+
+    /// Like [`Group::initialize`], even if a split created the partition. Its former data must have been given up.
+    #[doc(hidden)]
+    pub async fn initialize_empty(&self) -> Result<(), CallError> {
         let descriptor = self.descriptor();
-        if descriptor.epoch.bounds > 1 {
-            return Ok(());
-        }
         let voters = descriptor.replicas.iter().filter(|replica| replica.votes());
         let members: BTreeMap<u64, ReplicaNode> = voters.map(|voter| (voter.id.0, ReplicaNode { node: voter.node.0 })).collect();
         match self.raft().initialize(members).await {

@@ -16,7 +16,7 @@ use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, Pa
 
 use crate::cluster::survey::{led, newest_descriptors, stopped, stranger, who_has};
 use crate::cluster::system_write::{leading, node_is, put_node, write};
-use crate::cluster::{audit, level, readmission, replication, restored};
+use crate::cluster::{audit, given_up, level, readmission, replication, restored};
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a liveness probe. It is shorter than a caller's timeout for one attempt.
@@ -163,7 +163,8 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
         return Ok(replaced);
     }
     let seen = view(this, known.clone())?;
-    let Now { view, answer } = now(this, seen.clone()).await;
+    let Now { mut view, answer } = now(this, seen.clone()).await;
+    given_up::leave_out(this, &mut view);
     for old in &replaced {
         if answer.contains(&old.id) {
             let why = format!(
@@ -177,8 +178,10 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
         let why = match can_remove(&view, old.id, false) {
             Ok(()) if seen.alive.contains(&old.id) => "that node answered a moment ago".to_owned(),
             Ok(()) => continue,
-            Err(only @ Refusal::OnlyReplica { .. }) => return Err(Reject::invalid(in_its_place(old, &only)).into()),
-            Err(refusal) => refusal.to_string(),
+            Err(only @ Refusal::OnlyReplica { .. }) => {
+                return Err(Reject::invalid(in_its_place(old, &given_up::explain(this, &view, &only))).into());
+            }
+            Err(refusal) => given_up::explain(this, &view, &refusal),
         };
         return Err(CallError::unavailable(in_its_place(old, &why)));
     }
@@ -263,11 +266,12 @@ async fn now(this: &ThisNode, mut view: View) -> Now {
     Now { view, answer: answers.iter().flatten().map(|status| status.node.id).collect() }
 }
 
-fn refused(refusal: Refusal) -> CallError {
+fn refused(this: &ThisNode, view: &View, refusal: &Refusal) -> CallError {
+    let why = given_up::explain(this, view, refusal);
     match refusal {
         // Most likely an election or a replica change is in progress. The client retries automatically.
-        Refusal::NoLeader { .. } | Refusal::Changing { .. } => CallError::unavailable(refusal.to_string()),
-        refusal => Reject::invalid(refusal.to_string()).into(),
+        Refusal::NoLeader { .. } | Refusal::Changing { .. } => CallError::unavailable(why),
+        _ => Reject::invalid(why).into(),
     }
 }
 
@@ -280,7 +284,7 @@ async fn decommission(this: &ThisNode, system: &Group, user: &str, node: NodeId)
     if let Err(refusal) = can_decommission(&view, node) {
         let members = known.nodes.iter().filter(|info| info.state.is_member());
         let all = View { alive: members.map(|info| info.id).collect(), ..view };
-        can_decommission(&all, node).map_err(refused)?;
+        can_decommission(&all, node).map_err(|refusal| refused(this, &all, &refusal))?;
         // The only obstacle is nodes that did not respond, which may be transient. The client retries automatically.
         return Err(CallError::unavailable(format!("{refusal}; or start the nodes that do not answer")));
     }
@@ -294,7 +298,8 @@ async fn remove(this: &ThisNode, system: &Group, user: &str, node: NodeId, force
         // Count the node as alive even if it reports a fault, because it may be needed.
         view.alive.insert(node);
     }
-    can_remove(&view, node, force).map_err(refused)?;
+    given_up::leave_out(this, &mut view);
+    can_remove(&view, node, force).map_err(|refusal| refused(this, &view, &refusal))?;
     set_state(this, system, &known, node, NodeState::Lost, Some((user, "remove"))).await
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod disk_space;
 pub(crate) mod failed_merges;
 pub(crate) mod failure_detector;
 pub(crate) mod founding;
+pub(crate) mod given_up;
 pub(crate) mod level;
 pub(crate) mod map_sync;
 pub(crate) mod measure;

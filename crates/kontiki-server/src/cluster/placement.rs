@@ -26,7 +26,7 @@ use crate::cluster::reshape::{Reshaper, map_update, reports};
 use crate::cluster::slowness::Slowness;
 use crate::cluster::survey::{Statuses, led, newest_descriptors, of_the_right_nodes, stopped, who_has};
 use crate::cluster::system_write::{node_is, put_node, write_if};
-use crate::cluster::{access_change, changes, replication};
+use crate::cluster::{access_change, changes, given_up, replication};
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
@@ -141,6 +141,9 @@ impl Driver {
         self.lift_seals(system, &view, &reports).await;
         if !moves || !all_known || !map_is_true {
             return POLL_SOON;
+        }
+        if let Err(error) = given_up::begin_again(&self.this, system, &view).await {
+            tracing::info!(%error, "a lost partition is not replaced yet");
         }
         self.nodes = Some([view.alive.clone(), view.dead.clone(), view.slow.clone()]);
         let Some(step) = plan(&view) else { return POLL_EVERY };

@@ -42,11 +42,26 @@ pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Res
     let system = access_change::newest(this).await?;
     this.authorize(origin, "Cluster/Readmit", Need::Admin)?;
     let held = this.held(&system).await?;
+    check_not_displaced(this, &held.map, addr).await?;
     let Some(former) = to_readmit(&held.map, addr)?.filter(|former| !held.readmitted.contains(&former.id)) else { return Ok(()) };
     // The second condition fails if a node has joined meanwhile, perhaps at this address.
     let conditions = vec![node_is(former), Condition::Absent { key: system::node_key(held.map.next_node()) }];
     let change = format!("readmit node {} at {}", former.id, key::display(former.addr.as_bytes()));
     audit::write(this, &system, (&this.caller_name(origin), &change), conditions, vec![set_readmitted(former.id, true)]).await
+}
+
+/// Fails if a former member runs at the address of a member. That happens when a machine has joined without its volume, and the
+/// volume is mounted again.
+async fn check_not_displaced(this: &ThisNode, map: &PartitionMap, addr: &str) -> Result<(), CallError> {
+    let Some(NodeInfo { id, addr, .. }) = map.node_at(addr).filter(|node| node.state.is_member()) else { return Ok(()) };
+    let Ok(status) = this.member_at(addr)?.status(REQUEST_TIMEOUT / 4).await else { return Ok(()) };
+    let Some(former) = map.node(status.node.id).filter(|node| !node.state.is_member()) else { return Ok(()) };
+    Err(Reject::invalid(format!(
+        "the former member {} runs at {addr}, but {id} has replaced it there; run `kontiki node remove {id}` and then `kontiki node \
+         readmit {addr}`, or start the machine with the data directory of {id}",
+        former.id
+    ))
+    .into())
 }
 
 /// Returns the former member at an address, or `None` if a new node has already taken its place.

@@ -7,6 +7,7 @@ use kontiki_types::{Descriptor, Fault, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::given_up;
 use crate::state::this_node::ThisNode;
 
 /// The interval at which a new group without a leader starts another election.
@@ -52,18 +53,20 @@ pub(crate) fn wake(this: &ThisNode, group: &Group) {
     if first_voter(&descriptor) != Some(this.node()) {
         return;
     }
+    let is_given_up = !group.reader().has_state() && given_up::sole_holder(this, &descriptor).is_some();
     let (stopping, group) = (this.stopping().clone(), group.clone());
     tokio::spawn(async move {
         tokio::select! {
-            () = start_group(&group, &descriptor) => {}
+            () = start_group(&group, &descriptor, is_given_up) => {}
             () = stopping.cancelled() => {}
         }
     });
 }
 
-async fn start_group(group: &Group, descriptor: &Descriptor) {
+async fn start_group(group: &Group, descriptor: &Descriptor, is_given_up: bool) {
     let is_new = group.status().last_next == 0;
-    if let Err(error) = group.initialize().await {
+    let initialized = if is_given_up { group.initialize_empty().await } else { group.initialize().await };
+    if let Err(error) = initialized {
         tracing::warn!(partition = %descriptor.id, %error, "the group could not be initialised");
     }
     let votes_alone = descriptor.replicas.iter().filter(|replica| replica.votes()).count() == 1;

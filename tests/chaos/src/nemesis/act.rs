@@ -141,12 +141,9 @@ pub async fn end(operator: &Operator, going: &Going) -> Result<Option<String>, S
 }
 
 async fn mend(operator: &Operator, numbers: &[u64]) -> Result<Option<String>, String> {
-    let mut again = Vec::new();
-    for number in numbers {
-        if operator.mend(*number).await? {
-            again.push(*number);
-        }
-    }
+    // No node becomes ready without a majority, so none may wait before all have been restarted.
+    let restarted = futures::future::try_join_all(numbers.iter().map(|number| operator.mend(*number))).await?;
+    let again: Vec<_> = numbers.iter().zip(restarted).filter_map(|(number, was)| was.then_some(*number)).collect();
     Ok((!again.is_empty()).then(|| format!("{} said that it was broken, or had ended, and was started again", named(&again))))
 }
 
