@@ -142,14 +142,34 @@ async fn empty_and_start(cluster: &mut Cluster, ids: [u64; 2]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_cluster_stops_when_the_restored_member_starts_late() {
+async fn an_empty_cluster_yields_when_the_restored_member_starts_late() {
     let mut cluster = lost(&[2]).await;
     created_without_the_second(&mut cluster).await;
     cluster.node(2).start();
     for id in [1, 3] {
-        assert_eq!(cluster.node(id).ended().await.code(), Some(STORAGE));
-        cluster.node(id).says_often("empty the data directory of this node and start it again", 1).await;
+        cluster.node(id).says_often("this node has joined the cluster", 1).await;
     }
+    assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_of_a_restored_directory_do_not_serve_beside_it() {
+    let mut cluster = lost(&[2]).await;
+    for id in [1, 3] {
+        let folders = [2, id].map(|id| text(cluster.node(id).data()));
+        assert!(kontiki_launcher::command("cp").arg("-aT").args(folders).status().expect("cp runs").success());
+    }
+    cluster.node(2).start();
+    cluster.node(2).ready().await.expect("it serves alone");
+    let (code, said) = cluster.node(1).refuses().await;
+    assert!(code == Some(STORAGE) && said.contains("runs on a copy of this data directory"), "{code:?}: {said}");
+    // The other copy finds the original only after its start.
+    let original = Pid::from_raw(cluster.node(2).pid().expect("it runs") as i32);
+    kill(original, Signal::SIGSTOP).expect("it is our child");
+    cluster.node(3).start();
+    cluster.node(3).says_often("the node has started", 1).await;
+    kill(original, Signal::SIGCONT).expect("it is our child");
+    assert_eq!(cluster.node(3).ended().await.code(), Some(STORAGE));
     empty_and_start(&mut cluster, [1, 3]).await;
 }
 

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   no other voter knows of a cluster ──> it is being created: this node votes
-//!   some do not respond ──> after a timeout the rest start without them, unless the member list has no ids or they have
+//!   some do not respond ──> after a timeout a majority starts without them, unless the member list has no ids or they have
 //!                           seen a restored cluster
 //!   one has the map ──> the cluster exists: this node votes once the map lists its store, and never if it lists another
 //! ```
@@ -84,6 +84,8 @@ pub(crate) async fn is_to_begin(
         let have_all_answered = founding.know_of_none.len() == others.len();
         let may_begin = voters.contains(&this.node())
             && enough(answered_voters, voters.len() - 1, is_late)
+            // The number of replicas may have been raised since, so the voters of a new cluster can be a minority of an existing one.
+            && enough(founding.know_of_none.len(), others.len(), true)
             && (have_all_answered || !needs_all);
         if may_begin && founding.settle_id(is_late || have_all_answered).await {
             let silent = others.iter().filter(|(id, _)| voters.contains(id) && !founding.know_of_none.contains_key(id));
@@ -106,6 +108,8 @@ pub(crate) async fn is_to_begin(
                     tracing::warn!("a cluster is created from members without ids only once all of them answer; start them");
                 } else if needs_all {
                     tracing::warn!("another member had a restored cluster, so this node waits for all members; start them");
+                } else if !enough(founding.know_of_none.len(), others.len(), true) {
+                    tracing::warn!("a cluster is created only by a majority of its members; start the others");
                 }
             }
         }

@@ -41,9 +41,14 @@ pub(crate) fn is_derived(id: ClusterId) -> bool {
     Uuid::from_bytes(id.0).get_version_num() == DERIVED_VERSION
 }
 
+/// Whether two clusters were created with the same name and members.
+pub(crate) fn have_same_list(one: ClusterId, other: ClusterId) -> bool {
+    one.0[..SHARED_BYTES] == other.0[..SHARED_BYTES]
+}
+
 /// Whether two ids may name the same cluster: they are equal, or one is the derived id that the other has replaced.
 pub(crate) fn may_be_same(one: ClusterId, other: ClusterId) -> bool {
-    one == other || (one.0[..SHARED_BYTES] == other.0[..SHARED_BYTES] && is_derived(one) != is_derived(other))
+    one == other || (have_same_list(one, other) && is_derived(one) != is_derived(other))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ const FILES: [&str; 9] = [
     IDENTITY_FILE,
 ];
 
-/// A former member that has learned of its readmission.
+/// A former member that has learned of its readmission, or a node that yields to an older cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Readmitted {
     pub node: NodeId,
@@ -67,11 +67,7 @@ impl Readmitted {
             let fail = |error| io_error(dir.path(), &format!("has the data of {}, which cannot be set aside", found.node), error);
             dir.set_aside(&folder, &files).map_err(fail)?;
             let kept = dir.path().join(folder);
-            tracing::warn!(
-                "{} was readmitted, and joins as a new node; its former data is in {}, which you may delete",
-                found.node,
-                kept.display()
-            );
+            tracing::warn!("{} joins as a new node; its former data is in {}, which you may delete", found.node, kept.display());
         }
         Ok(Some(found))
     }

@@ -21,7 +21,7 @@ use futures::StreamExt as _;
 use futures::future::{join_all, ready};
 use futures::stream::FuturesUnordered;
 use kontiki_client::{ClientOptions, ClusterChange, Dial, Endpoint, Join, Joined, Remote};
-use kontiki_types::{CallError, ClusterId, Denial, Error, ErrorKind, Level, NodeId, NodeState, Reject, StoreId};
+use kontiki_types::{CallError, ClusterId, Denial, Error, ErrorKind, Level, NodeId, NodeState, Reject, StoreId, address};
 use tokio::time::{Instant, sleep};
 
 use crate::base::env::{DataDir, Env};
@@ -189,10 +189,13 @@ impl Newcomer<'_> {
 /// Otherwise the node would silently continue in its old cluster, or alone. A member that does not respond quickly is assumed to
 /// belong to this cluster. `finds_itself` means that the node has no configured id, and that the addresses come from its list of
 /// members.
+///
+/// Another cluster at the address of a known member says nothing against the options. The node starts, and `rivals` reports it.
 pub(super) async fn check_cluster(
     env: &Env,
     options: &NodeOptions,
     identity: Identity,
+    last_members: &[(NodeId, String)],
     finds_itself: bool,
 ) -> Result<Identity, Error> {
     let others = options.members.iter().filter(|member| member.0 != options.node_id && !identity.members.contains(member));
@@ -207,14 +210,23 @@ pub(super) async fn check_cluster(
     let asked = others.map(|(_, addr)| addr).chain(&options.join).map(|addr| async move {
         let member = remote(&env.dial, addr, None, &ClientOptions::default()).ok()?;
         let status = member.status(MOMENT).await.ok().filter(|status| !(ignores_empty && status.partitions.is_empty()))?;
-        (!may_be_same(status.cluster, identity.cluster)).then_some((addr, status.cluster))
+        Some((addr, status))
     });
     let mut foreign = None;
-    for (addr, other) in join_all(asked).await.into_iter().flatten() {
+    let is_known = |addr: &str| last_members.iter().chain(&identity.members).any(|(_, known)| address::same(known, addr));
+    for (addr, status) in join_all(asked).await.into_iter().flatten() {
+        if status.node.store == Some(identity.store) && status.fault.is_none() {
+            return Err(Error::new(ErrorKind::Storage, rivals::copy_at(addr)));
+        }
+        let other = status.cluster;
+        if may_be_same(other, identity.cluster) {
+            continue;
+        }
         let own = restored::addr_of(&options.members, options.node_id);
         match if identity.is_restored() { rivals::rival_at(&env.dial, addr, own).await } else { None } {
             Some(Rival::Empty) => {}
             Some(Rival::Written) => return Err(Error::new(ErrorKind::Storage, rivals::written_at(addr))),
+            None if is_known(addr) => {}
             None => foreign = foreign.or(Some((addr, other))),
         }
     }

@@ -163,7 +163,7 @@ impl Node {
         let (bare_dial, env) = (env.dial.clone(), Env { dial: secured(&env.dial, &access, tls_only.grpc), ..env });
         let identity = match known {
             // During this check, requests from other nodes to this one wait.
-            Some(identity) => joining::check_cluster(&env, &options, identity, finds_itself).await?,
+            Some(identity) => joining::check_cluster(&env, &options, identity, &last_members, finds_itself).await?,
             None => {
                 let (is_unlisted, port) = (list.as_ref().is_some_and(|list| list.own.is_none()), sockets.grpc.as_mut());
                 let meanwhile = async move { if is_unlisted { answer_probes(port, store).await } else { turn_away(port).await } };
@@ -394,8 +394,10 @@ impl Node {
     /// This also returns, with the kind `Unavailable`, if the next start will join the cluster as a new node. In that case, stop
     /// the node and start it again with the same options. That happens when a former member has been
     /// [readmitted](Client::readmit), and when a node without data discovers a cluster that it should join, such as a restored
-    /// one. If a new cluster was created alongside a restored one, this returns on the nodes of one of the two clusters, and the
-    /// message explains how to proceed.
+    /// one.
+    ///
+    /// It also returns if a copy of the directory runs elsewhere, or if the other members have gone on without this restored node.
+    /// The message then explains how to proceed.
     pub async fn lost(&self) -> Error {
         let why = self.this.lost().await;
         Error::new(if self.this.may_start_again() { ErrorKind::Unavailable } else { ErrorKind::Storage }, why)
@@ -518,7 +520,7 @@ impl Starting<'_> {
             tokio::spawn(readiness::run(this.clone(), options.balance)),
             tokio::spawn(announce::run(this.clone())),
             tokio::spawn(restored::invite(this.clone(), options.members.clone(), options.node_id)),
-            tokio::spawn(rivals::watch(this.clone(), options.members.clone(), options.node_id)),
+            tokio::spawn(rivals::watch(this.clone(), address_discovery::configured_addrs(options))),
             tokio::spawn(this.clone().survey_for_scrapes()),
             tokio::spawn(unfit::run(this.clone())),
             tokio::spawn(resolver::run(this.clone())),
