@@ -12,6 +12,7 @@ mod embedding;
 mod etcd;
 mod founding;
 mod kill;
+mod mistakes;
 mod nodes;
 mod passing;
 mod recipes;

@@ -180,3 +180,29 @@ fn removing_a_node_again_withdraws_its_readmission() {
         Ok(())
     });
 }
+
+#[test]
+fn a_lost_namespace_of_one_replica_is_given_up_as_the_refusal_says() {
+    Cluster::builder().seed(7).run(|cluster| async move {
+        let client = connect(&cluster).await?;
+        client.put("k", "v").await?;
+        let cache = client.create_namespace("cache", QuotaChange::default()).await?;
+        cache.put("k", "v").await?;
+        client.set_namespace_replicas("cache", Some(1)).await?;
+        until(&client, |map| count_of(map, cache.namespace_id()) == 1).await?;
+        let lost = client.map().lookup(&KeyRange::namespace(cache.namespace_id()).start).ok_or("a partition")?.replicas[0].node;
+        cluster.wipe(lost).await?;
+        let refused = client.remove_node(lost, true).await.expect_err("the namespace would be lost");
+        assert!(refused.to_string().ends_with("only there: `kontiki namespace delete cache --now`"), "{refused}");
+
+        client.change_namespace(NamespaceChange::Delete { name: "cache".into(), now: true }).await?;
+        cluster.restart(lost).await?;
+        let is_gone = |map: &PartitionMap| map.node(lost).is_some_and(|node| node.state == NodeState::Gone);
+        until(&client, |map| is_gone(map) && counts(map).iter().all(|count| *count == 3)).await?;
+        cluster.ready().await?;
+        let cache = client.create_namespace("cache", QuotaChange::default()).await?;
+        assert_eq!((cache.get("k").await?, client.get("k").await?.is_some()), (None, true));
+        cluster.converged().await?;
+        Ok(())
+    });
+}

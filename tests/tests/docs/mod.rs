@@ -14,6 +14,7 @@
 mod grpc;
 mod limits;
 mod links;
+mod problems;
 mod references;
 
 use std::path::{Path, PathBuf};

@@ -215,3 +215,19 @@ fn names_do_not_meet_and_wrong_ones_are_refused() {
         Ok(())
     });
 }
+
+#[test]
+fn a_lock_is_lost_with_its_namespace() {
+    for now in [false, true] {
+        Cluster::builder().run(move |cluster| async move {
+            let client = cluster.client().await?;
+            kontiki_tests::progress::level_risen(&client, 60 * SECOND).await?;
+            let team = client.create_namespace("team", Default::default()).await?;
+            let held = Lock::new(&team, "job").ttl(60 * SECOND).acquire().await?;
+            let mut lost = std::pin::pin!(held.lost());
+            assert!(timeout(SECOND, &mut lost).await.is_err());
+            client.change_namespace(kontiki::NamespaceChange::Delete { name: "team".into(), now }).await?;
+            Ok(timeout(SECOND, lost).await?)
+        });
+    }
+}

@@ -1,0 +1,334 @@
+//! Simulates an operator who starts machines without their volume, with a copy of another's, or with yesterday's.
+//!
+//! 1. **No problem listed means that nothing is wrong.** Some seconds after all machines can talk, each node lists a problem, or
+//!    serves every acknowledged write.
+//! 2. **Following the remedies ends in a healthy cluster.**
+//!
+//! One voter of the system partition always keeps its volume. No node can detect that all volumes were lost or reverted together.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use kontiki::testing::dice::Dice;
+use kontiki::testing::host::Disks;
+use kontiki::testing::{Cluster, Outcome};
+use kontiki::{Client, ClusterId, NodeId, Problem, Severity};
+use kontiki_tests::progress::level_risen;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Longer than new members wait for a silent one.
+const LATE: u32 = 14;
+/// The seconds within which a mistake must be listed.
+const NOTICED_WITHIN: u32 = 8;
+/// How often the operator follows the remedies before they count as a dead end.
+const REMEDY_ROUNDS: u32 = 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Volume {
+    Own,
+    Missing,
+    Yesterdays,
+    CopyOf(NodeId),
+}
+
+struct Operator {
+    cluster: Cluster,
+    /// The cluster that the operator wants to keep.
+    meant: ClusterId,
+    yesterdays: BTreeMap<NodeId, Disks>,
+    /// The right volumes of the machines that were started with others.
+    unmounted: BTreeMap<NodeId, Disks>,
+    /// Each acknowledged key, and the cluster that acknowledged it.
+    written: Vec<(String, ClusterId)>,
+}
+
+impl Operator {
+    /// Runs a cluster for two days, which end with a power cut each.
+    async fn after_two_days(cluster: Cluster, replicas: u32) -> Outcome<Self> {
+        let client = cluster.client().await?.with_timeout(60 * SECOND);
+        level_risen(&client, 60 * SECOND).await?;
+        client.set_replicas(replicas).await?;
+        let meant = cluster.status(1)?.ok_or("it runs")?.cluster;
+        let mut this = Self { cluster, meant, yesterdays: BTreeMap::new(), unmounted: BTreeMap::new(), written: Vec::new() };
+        for is_first in [true, false] {
+            this.supervise(3).await?;
+            while !this.is_healthy().await {
+                sleep(SECOND).await;
+            }
+            this.write().await?;
+            assert!(!this.written.is_empty());
+            this.cluster.blackout().await;
+            if is_first {
+                this.yesterdays = this.volumes()?;
+                this.cluster.restart_all().await;
+            }
+        }
+        Ok(this)
+    }
+
+    fn volumes(&self) -> Outcome<BTreeMap<NodeId, Disks>> {
+        self.cluster.nodes().into_iter().map(|node| Ok((node, self.cluster.host(node)?.disks()))).collect()
+    }
+
+    /// Gives each stopped machine a volume.
+    fn mount(&mut self, choices: &[Volume]) -> Outcome {
+        self.cluster.tell(format!("the machines get these volumes: {choices:?}"));
+        self.unmounted = self.volumes()?;
+        for (node, choice) in self.cluster.nodes().into_iter().zip(choices) {
+            self.cluster.host(node)?.replace_disks(match choice {
+                Volume::Own => continue,
+                Volume::Missing => None,
+                Volume::Yesterdays => self.yesterdays.get(&node),
+                Volume::CopyOf(other) => self.unmounted.get(other),
+            });
+        }
+        self.unmounted.retain(|node, _| choices[node.0 as usize - 1] != Volume::Own);
+        Ok(())
+    }
+
+    async fn start(&self, machines: impl IntoIterator<Item = u64>, seconds: u32) -> Outcome {
+        try_join_all(machines.into_iter().map(|node| self.cluster.restart(node))).await?;
+        self.supervise(seconds).await
+    }
+
+    /// Restarts the nodes that ask for it, as a supervisor does.
+    async fn supervise(&self, seconds: u32) -> Outcome {
+        for _ in 0..seconds {
+            sleep(SECOND).await;
+            for node in self.cluster.nodes() {
+                let why = self.cluster.status(node)?.and_then(|status| status.fault).or(self.cluster.host(node)?.refused());
+                if why.is_some_and(|why| why.contains("start this node again") || why.contains("could not join within")) {
+                    self.cluster.restart(node).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Tries to write a new key through each node.
+    async fn write(&mut self) -> Outcome {
+        let writes = self.cluster.nodes().into_iter().map(|node| {
+            let key = format!("{node} at {:?}", self.cluster.now());
+            self.cluster.on(node, |node| async move {
+                node.client().with_timeout(2 * SECOND).put(key.clone(), "").await.map(|_| (key, node.status().cluster))
+            })
+        });
+        let acknowledged: Vec<_> = join_all(writes).await.into_iter().flatten().flatten().collect();
+        self.written.extend(acknowledged);
+        Ok(())
+    }
+
+    /// Returns the problems that a node lists, or `None` if it does not get that far.
+    async fn problems(&self, node: NodeId) -> Option<Vec<Problem>> {
+        let listed =
+            self.cluster.on(node, |node| async move { node.client().with_timeout(SECOND).problems().await }).await.ok()?.ok()?;
+        Some(listed.into_iter().filter(|problem| problem.severity > Severity::Note).collect())
+    }
+
+    async fn lists(&self, node: u64, code: &str) -> bool {
+        self.problems(NodeId(node)).await.into_iter().flatten().any(|problem| problem.code == code)
+    }
+
+    async fn is_healthy(&self) -> bool {
+        let listed = join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
+        listed.iter().all(|problems| problems.as_ref().is_some_and(Vec::is_empty))
+    }
+
+    /// The first invariant. A node that returns wrong data must list a critical problem, not merely that a peer is down.
+    async fn check_that_nothing_is_hidden(&self) -> Outcome {
+        let check = async |node| {
+            let Some(problems) = self.problems(node).await else { return Ok(()) };
+            let keys: Vec<_> = self.written.iter().map(|(key, _)| key.clone()).collect();
+            let read = |client: Client| async move { try_join_all(keys.into_iter().map(|key| client.get(key))).await };
+            let is_fine = match self.cluster.on(node, |node| read(node.client().with_timeout(3 * SECOND))).await? {
+                Ok(rows) => rows.iter().all(Option::is_some) || problems.iter().any(|one| one.severity == Severity::Critical),
+                Err(_) => !problems.is_empty(),
+            };
+            assert!(
+                is_fine,
+                "{node} does not serve every write, and lists only {problems:?}\n{}",
+                self.cluster.situation().await
+            );
+            Ok(())
+        };
+        try_join_all(self.cluster.nodes().into_iter().map(check)).await.map(drop)
+    }
+
+    /// The second invariant.
+    async fn repair(&mut self) -> Outcome {
+        self.written.retain(|(_, cluster)| *cluster == self.meant);
+        for _ in 0..REMEDY_ROUNDS {
+            for node in self.cluster.nodes() {
+                self.follow_remedy(node).await?;
+            }
+            self.supervise(4).await?;
+            if self.is_healthy().await {
+                return self.check_that_nothing_is_hidden().await;
+            }
+        }
+        panic!("the remedies lead nowhere: {:?}\n{}", self.problems(NodeId(1)).await, self.cluster.situation().await)
+    }
+
+    async fn follow_remedy(&mut self, node: NodeId) -> Outcome {
+        let (status, host) = (self.cluster.status(node)?, self.cluster.host(node)?);
+        let is_member = status.as_ref().is_some_and(|status| status.cluster == self.meant && status.fault.is_none());
+        if is_member {
+            return Ok(());
+        }
+        // The remedies for a node that is down, in another cluster or on a copy all begin with its own volume.
+        if let Some(volume) = self.unmounted.remove(&node) {
+            self.cluster.crash(node).await?;
+            host.replace_disks(Some(&volume));
+            return Ok(self.cluster.restart(node).await?);
+        }
+        let advice = status.and_then(|status| status.fault).or(host.refused()).unwrap_or_default();
+        if advice.contains("empty directory") && !advice.contains("readmit") {
+            self.cluster.wipe(node).await?;
+            return Ok(self.cluster.restart(node).await?);
+        }
+        if let Err(refusal) = self.paste(&advice).await {
+            // What is still refused is tried again in the next round.
+            let _ = self.paste(&refusal.to_string()).await;
+        }
+        Ok(())
+    }
+
+    /// Runs the commands that a message names.
+    async fn paste(&self, message: &str) -> Outcome {
+        for command in message.split('`') {
+            if let Some(addr) = command.strip_prefix("kontiki node readmit ") {
+                self.cluster.client().await?.readmit(addr).await?;
+            } else if let Some(id) = command.strip_prefix("kontiki node remove n") {
+                self.cluster.client().await?.remove_node(NodeId(id.parse()?), false).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn err_and_repair(seed: u64) {
+    let mut dice = Dice::of(seed, "mistakes");
+    let (nodes, replicas) = *dice.pick(&[(3, 3), (3, 3), (5, 3), (5, 5)]);
+    Cluster::builder().seed(seed).nodes(nodes).within(600 * SECOND).run(move |cluster| async move {
+        let client = cluster.client().await?;
+        let mut operator = Operator::after_two_days(cluster, replicas).await?;
+        let kept = dice.pick(&client.map().partitions[0].replicas).node;
+        let choices = [
+            Volume::Own,
+            Volume::Own,
+            Volume::Missing,
+            Volume::Missing,
+            Volume::Missing,
+            Volume::Yesterdays,
+            Volume::CopyOf(kept),
+        ];
+        let volumes: Vec<_> = (1..=nodes).map(|node| if node == kept.0 { Volume::Own } else { *dice.pick(&choices) }).collect();
+        operator.mount(&volumes)?;
+        // A mistake does most harm while the machines that could reveal it are off.
+        let lateness = |node: &u64| if volumes[*node as usize - 1] == Volume::Own { 3 } else { 1 };
+        let (late, early): (Vec<_>, Vec<_>) = (1..=nodes).partition(|node| dice.chance(lateness(node), 5));
+        operator.start(early, LATE).await?;
+        if dice.chance(1, 2) {
+            operator.write().await?;
+        }
+        operator.start(late, NOTICED_WITHIN).await?;
+        operator.check_that_nothing_is_hidden().await?;
+        operator.repair().await
+    });
+}
+
+#[test]
+fn mistakes_with_volumes_are_listed_and_their_remedies_work() {
+    (0..8).for_each(err_and_repair);
+}
+
+#[test]
+#[ignore = "takes minutes: make drill NAME=mistakes"]
+#[allow(clippy::disallowed_methods, reason = "the drill chooses the seeds")]
+fn new_seeds_hide_no_mistake() {
+    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let seeds = (number("FIRST_SEED").unwrap_or(0)..).take(number("SEEDS").unwrap_or(500) as usize);
+    let failed: Vec<_> = seeds.filter(|seed| std::panic::catch_unwind(|| err_and_repair(*seed)).is_err()).collect();
+    assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
+}
+
+#[test]
+fn two_empty_members_of_five_create_no_cluster() {
+    Cluster::builder().seed(1).nodes(5).run(|cluster| async move {
+        let mut operator = Operator::after_two_days(cluster, 5).await?;
+        operator.mount(&[Volume::Missing, Volume::Missing, Volume::Own, Volume::Own, Volume::Own])?;
+        operator.start([1, 2], LATE).await?;
+        assert_eq!(operator.cluster.status(1)?.ok_or("it runs")?.partitions.len(), 0);
+        operator.start([3, 4, 5], NOTICED_WITHIN).await?;
+        operator.repair().await
+    });
+}
+
+#[test]
+fn a_cluster_that_was_created_by_accident_yields_unless_it_was_written() {
+    for is_written in [false, true] {
+        Cluster::builder().seed(2).run(move |cluster| async move {
+            let mut operator = Operator::after_two_days(cluster, 3).await?;
+            operator.mount(&[Volume::Missing, Volume::Missing, Volume::Own])?;
+            operator.start([1, 2], LATE).await?;
+            if is_written {
+                operator.write().await?;
+            }
+            operator.start([3], NOTICED_WITHIN).await?;
+            operator.check_that_nothing_is_hidden().await?;
+            for node in 1..=3 {
+                assert_eq!(operator.lists(node, "two-clusters").await, is_written, "n{node}");
+            }
+            assert_eq!(operator.cluster.status(1)?.is_some(), is_written, "an empty node waits to join");
+            operator.repair().await
+        });
+    }
+}
+
+#[test]
+fn a_volume_that_is_mounted_after_its_machine_has_joined_without_it_is_readmitted() {
+    Cluster::builder().seed(3).run(|cluster| async move {
+        let mut operator = Operator::after_two_days(cluster, 3).await?;
+        operator.mount(&[Volume::Own, Volume::Own, Volume::Missing])?;
+        operator.start(1..=3, LATE).await?;
+        assert_eq!(operator.cluster.status(3)?.ok_or("it runs")?.node.id, NodeId(4));
+        operator.cluster.crash(3).await?;
+        operator.repair().await
+    });
+}
+
+#[test]
+fn a_wrong_clock_is_listed_and_reaches_the_metrics() {
+    Cluster::builder().seed(4).run(|cluster| async move {
+        let client = cluster.client().await?;
+        level_risen(&client, 60 * SECOND).await?;
+        let metrics = || cluster.on(1, |node| async move { node.metrics() });
+        assert_eq!(client.problems().await?, []);
+        assert!(!metrics().await?.contains("kontiki_problems{"));
+        cluster.jump_clock(2, 60_000).await?;
+        let listed: Vec<_> = client.problems().await?.into_iter().map(|problem| (problem.code, problem.node)).collect();
+        assert_eq!(listed, [("clock-wrong".to_owned(), Some(NodeId(2)))]);
+        sleep(11 * SECOND).await;
+        assert!(metrics().await?.contains(r#"kontiki_problems{code="clock-wrong",severity="warning"} 1"#));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_schedule_without_a_recent_backup_is_listed() {
+    Cluster::builder().seed(5).nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let set = |newest| cluster.on(1, move |node| async move { node.backup_gauges()(SECOND, newest) });
+        for _ in 0..2 {
+            let is_overdue = async || client.problems().await.map(|all| all.iter().any(|one| one.code == "backup-overdue"));
+            let now = std::time::UNIX_EPOCH + Duration::from_millis(client.put("k", "v").await?.ms());
+            set(is_overdue().await?.then_some(now)).await?;
+            assert!(!is_overdue().await?);
+            sleep(20 * SECOND).await;
+            assert!(is_overdue().await?);
+        }
+        Ok(())
+    });
+}
