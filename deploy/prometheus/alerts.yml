@@ -1,4 +1,4 @@
-# Alerting rules for Kontiki. docs/operate/monitoring.md says what to do about each, and `make alerts` tests them.
+# Alerting rules for Kontiki. docs/operate/monitoring.md says what to do about each, and `make drill NAME=rules` tests them.
 # They assume one scrape job for each cluster, with `kontiki` in its name.
 
 groups:

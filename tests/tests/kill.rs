@@ -1,6 +1,6 @@
 //! Kills three real processes with SIGKILL, each in turn and then all at once, while clients write. Acknowledged writes
 //! survive, no retry is applied twice, and the cluster serves again. The stalls are printed
-//! (`make test ARGS="--show kill::"`).
+//! (`make test ARGS='--show kill::'`).
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

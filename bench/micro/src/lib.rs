@@ -47,7 +47,7 @@ pub struct Figures {
 }
 
 const HEAD: &str = "\
-# What one operation of each hot path costs, counted. `make bench-guard` compares with this file; `make bench-guard ARGS=--record` rewrites it.
+# What one operation of each hot path costs, counted. `make bench ARGS='micro guard'` compares with this file; `make bench ARGS='micro guard --record'` rewrites it.
 # `micro list` describes the paths, and the section bench-guard of CONTRIBUTING.md the method.
 ";
 /// The first word of the header line of the table of hot paths.

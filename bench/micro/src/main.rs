@@ -3,9 +3,9 @@
 //!
 //! ```text
 //!   paths   the hot paths, with their data from one seed
-//!     ├── guard      each under callgrind ──► figures.txt, or a comparison with it     make bench-guard
+//!     ├── guard      each under callgrind ──► figures.txt, or a comparison with it     make bench ARGS='micro guard'
 //!     │     meter    where counting begins and ends
-//!     └── time       each under criterion                                              make bench-micro
+//!     └── time       each under criterion                                              make bench ARGS='micro time'
 //! ```
 //!
 //! The program is not in `benches/`, where each benchmark would be another executable that `make test` links with RocksDB.
@@ -116,7 +116,7 @@ fn run(asked: &Guard) -> Result<bool, Failure> {
     }
     if !comparison.better.is_empty() {
         println!(
-            "better: {}; record that (`make bench-guard ARGS=--record`), or it may be lost again unseen",
+            "better: {}; record that (`make bench ARGS='micro guard --record'`), or it may be lost again unseen",
             comparison.better.join(", ")
         );
     }
@@ -128,7 +128,7 @@ fn run(asked: &Guard) -> Result<bool, Failure> {
         println!("TOO MUCH  {worse}");
     }
     println!(
-        "Where it goes: callgrind_annotate --threshold=100 {}\nIf it is worth it, record it: make bench-guard ARGS=--record",
+        "Where it goes: callgrind_annotate --threshold=100 {}\nIf it is worth it, record it: make bench ARGS='micro guard --record'",
         profiles.join("PATH.callgrind.1").display()
     );
     Ok(false)

@@ -1,7 +1,7 @@
 //! The hot paths. Each is the work that one layer does for every request, under a typical load: values of 256 B, and 64
 //! writers whose writes share an entry. All data comes from one seed.
 //!
-//! To add a path, add a line to [`ALL`] and a function that prepares it, then run `make bench-guard ARGS=--record`.
+//! To add a path, add a line to [`ALL`] and a function that prepares it, then run `make bench ARGS='micro guard --record'`.
 
 mod access;
 mod client;

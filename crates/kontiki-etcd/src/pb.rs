@@ -1,4 +1,4 @@
-//! etcd's messages, generated from `proto/etcd` (`make proto`).
+//! etcd's messages, generated from `proto/etcd` (`make generate`).
 
 #![allow(missing_docs, clippy::all, reason = "generated; etcd documents them")]
 

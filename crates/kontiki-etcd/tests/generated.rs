@@ -1,4 +1,4 @@
-//! Checks that the generated code matches `proto/etcd`. `make proto` runs this test with `KONTIKI_WRITE=1` to regenerate
+//! Checks that the generated code matches `proto/etcd`. `make generate` runs this test with `KONTIKI_WRITE=1` to regenerate
 //! the code.
 
 #![allow(clippy::disallowed_methods, reason = "a test that reads and writes the files of the checkout")]
@@ -22,7 +22,7 @@ fn the_generated_code_is_that_of_the_proto_files() {
         if std::env::var_os("KONTIKI_WRITE").is_some() {
             std::fs::write(committed, new).expect("the checkout can be written");
         } else {
-            assert!(std::fs::read(committed).ok() == Some(new), "{name} is older than proto/: run `make proto`");
+            assert!(std::fs::read(committed).ok() == Some(new), "{name} is older than proto/: run `make generate`");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The messages, clients and servers generated from `proto/kontiki/v1/*.proto` (`make proto`).
+//! The messages, clients and servers generated from `proto/kontiki/v1/*.proto` (`make generate`).
 
 #![allow(missing_docs, unreachable_pub, clippy::all, reason = "generated; documented in the proto files")]
 

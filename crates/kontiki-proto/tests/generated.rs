@@ -1,4 +1,4 @@
-//! Checks that the generated code matches `proto/`. `make proto` regenerates it by running this test with
+//! Checks that the generated code matches `proto/`. `make generate` regenerates it by running this test with
 //! `KONTIKI_WRITE=1`.
 //!
 //! The generated code is checked in, so that a build needs no protobuf compiler and a packaged crate needs no folder
@@ -49,7 +49,7 @@ fn the_generated_code_is_that_of_the_proto_files() {
         if std::env::var_os("KONTIKI_WRITE").is_some() {
             std::fs::write(committed, new).expect("the checkout can be written");
         } else {
-            assert!(std::fs::read(committed).ok() == Some(new), "{name} is older than proto/: run `make proto`");
+            assert!(std::fs::read(committed).ok() == Some(new), "{name} is older than proto/: run `make generate`");
         }
     }
 }

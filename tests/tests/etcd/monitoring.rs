@@ -1,5 +1,5 @@
 //! Tests what monitoring tools read: etcd's metric series, the health checks, and which members are voters.
-//! `make etcd-alerts-drill` tests etcd's own alerting rules.
+//! `make drill NAME=etcd-alerts` tests etcd's own alerting rules.
 
 use kontiki_tests::processes::{figure, get};
 use kontiki_tests::program;

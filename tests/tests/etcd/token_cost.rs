@@ -33,7 +33,7 @@ async fn cost(etcd: &Etcd, pid: u32, method: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement that needs an idle machine: make token-cost"]
+#[ignore = "a measurement that needs an idle machine: make drill NAME=token-cost"]
 async fn a_token_costs_at_most_five_percent() {
     let (open, protected) = tokio::join!(Fronts::start(1, &[]), Fronts::start(1, &[]));
     protected.at[0].add_root_and_app().await;

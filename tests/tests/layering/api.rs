@@ -21,7 +21,7 @@ pub use tree::Tree;
 
 /// The first lines of the recorded listing.
 const HEADER: &str =
-    "# The released API, one fact a line. `make api` adds lines; none is ever changed or removed (CONTRIBUTING.md).";
+    "# The released API, one fact a line. `make generate` adds lines; none is ever changed or removed (CONTRIBUTING.md).";
 
 /// Parses a recorded API listing into its facts. A fact is one line, such as an item's signature.
 pub fn parse(recorded: &str) -> BTreeSet<String> {
@@ -55,7 +55,7 @@ pub fn check_compatible(recorded: &BTreeSet<String>, now: &Listing) -> Vec<Strin
 
 /// Returns the facts about the current API that the next release will promise, but that are not recorded yet.
 pub fn check_recorded(recorded: &BTreeSet<String>, now: &Listing) -> Vec<String> {
-    now.to_record.difference(recorded).map(|fact| format!("not recorded, run `make api`: {fact}")).collect()
+    now.to_record.difference(recorded).map(|fact| format!("not recorded, run `make generate`: {fact}")).collect()
 }
 
 /// The number of methods of the trait `Endpoint`. The number must not grow, because a released method can never be removed. New

@@ -140,7 +140,7 @@ fn outside_forces_enter_through_their_seams() {
     none(sources::check_seams(&all_sources()));
 }
 
-/// `make api` runs this test with `KONTIKI_WRITE=1`, which records additions to the API. A breaking change fails even then.
+/// `make generate` runs this test with `KONTIKI_WRITE=1`, which records additions to the API. A breaking change fails even then.
 #[test]
 fn the_released_api_is_unchanged() {
     let file = root().join("tests/released/api.txt");

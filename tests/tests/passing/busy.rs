@@ -1,5 +1,5 @@
 //! Health probes are still answered promptly during an import that saturates the disk. The import's size can be set for
-//! measurements: `KONTIKI_TEST_IMPORT_MIB=1024 make test ARGS="--show passing::busy"`.
+//! measurements: `KONTIKI_TEST_IMPORT_MIB=1024 make test ARGS='--show passing::busy'`.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
