@@ -80,18 +80,15 @@ mod one_node {
 #[rustfmt::skip]
 mod three_nodes {
     async fn start(machine: usize) -> Result<kontiki::Node, kontiki::Error> {
-        let members = [(1_u64, "10.0.0.1:7601"), (2, "10.0.0.2:7601"), (3, "10.0.0.3:7601")];
-        let (id, addr) = members[machine];
-        kontiki::Node::builder("./data").node_id(id).listen(addr).members(members).start().await
+        let members = ["10.0.0.1:7601", "10.0.0.2:7601", "10.0.0.3:7601"];
+        kontiki::Node::builder("./data").listen(members[machine]).member_addresses(members).start().await
     }
 
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), kontiki::Error> {
-        let members = [(1_u64, "10.0.0.1:7601"), (2, "10.0.0.2:7601"), (3, "10.0.0.3:7601")];
-        let other = |(id, addr): (u64, &'static str)| {
-            kontiki::Node::builder(format!("./{id}")).node_id(id).listen(addr).members(members).start()
-        };
-        let (first, _second, _third) = tokio::try_join!(start(0), other(members[1]), other(members[2]))?;
+        let members = ["10.0.0.1:7601", "10.0.0.2:7601", "10.0.0.3:7601"];
+        let other = |at: usize| kontiki::Node::builder(format!("./{at}")).listen(members[at]).member_addresses(members).start();
+        let (first, _second, _third) = tokio::try_join!(start(0), other(1), other(2))?;
         first.ready(std::time::Duration::from_secs(30)).await?;
         Ok(())
     }

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than new members wait for a silent one.
-const LATE: u32 = 14;
+const LATE: u32 = 24;
 /// The seconds within which a mistake must be listed.
 const NOTICED_WITHIN: u32 = 8;
 /// How often the operator follows the remedies before they count as a dead end.

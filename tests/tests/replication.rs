@@ -193,7 +193,7 @@ fn a_lost_namespace_of_one_replica_is_given_up_as_the_refusal_says() {
         let lost = client.map().lookup(&KeyRange::namespace(cache.namespace_id()).start).ok_or("a partition")?.replicas[0].node;
         cluster.wipe(lost).await?;
         let refused = client.remove_node(lost, true).await.expect_err("the namespace would be lost");
-        assert!(refused.to_string().ends_with("only there: `kontiki namespace delete cache --now`"), "{refused}");
+        assert!(refused.to_string().ends_with("keys there: `kontiki namespace delete cache --now`"), "{refused}");
 
         client.change_namespace(NamespaceChange::Delete { name: "cache".into(), now: true }).await?;
         cluster.restart(lost).await?;

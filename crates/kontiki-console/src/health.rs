@@ -23,5 +23,6 @@ pub(crate) fn of_partition(partition: &Partition) -> (Tone, &'static str) {
         PartitionState::UnderReplicated => (Tone::Warning, "under-replicated"),
         PartitionState::NoLeader => (Tone::Critical, "no leader"),
         PartitionState::NoMajority => (Tone::Critical, "no majority"),
+        _ => (Tone::Warning, "unknown"),
     }
 }

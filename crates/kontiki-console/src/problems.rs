@@ -45,7 +45,8 @@ mod tests {
             partition.note_checks(&report, shows_keys);
             partition
         };
-        let health = Health { partitions: (1..=5).map(partition).collect(), ..Health::default() };
+        let mut health = Health::default();
+        health.partitions = (1..=5).map(partition).collect();
         Problems::of(&health).render().into_string()
     }
 

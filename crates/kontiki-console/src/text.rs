@@ -121,11 +121,6 @@ pub(crate) fn time_of(version: Version) -> String {
     if version.ms() < YEAR_2001_MS { "–".to_owned() } else { time(version.ms()) }
 }
 
-/// Formats a number with a noun that takes an `s` in the plural.
-pub(crate) fn count(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

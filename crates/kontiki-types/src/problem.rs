@@ -71,6 +71,7 @@ impl fmt::Display for Problem {
 /// What one node contributes to the list of problems, beyond its status.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeProblems {
     pub node: NodeId,
     /// The problems that only this node can see. They quote no keys.
@@ -81,6 +82,12 @@ pub struct NodeProblems {
     pub backup_interval_ms: u64,
     /// The time of the newest scheduled backup that the node knows of, or 0.
     pub backup_ms: u64,
+}
+
+impl NodeProblems {
+    pub fn new(node: NodeId, problems: Vec<Problem>, wall_ms: u64, [backup_interval_ms, backup_ms]: [u64; 2]) -> Self {
+        Self { node, problems, wall_ms, backup_interval_ms, backup_ms }
+    }
 }
 
 /// The values of [`Problem::code`].

@@ -41,7 +41,7 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// The maximum number of calls rechecked over all attempts, which is 10 to 20 s of work in the dev profile.
+/// The maximum number of calls rechecked over all attempts, which is 10 to 20 s of work in the optimised build.
 const WORK_MAX: usize = 10_000_000;
 
 /// Explains a violation that [`linear::check`] found in `history` with this budget.

@@ -8,7 +8,7 @@
 //! Objects are checked one at a time. This misses no violation, because a history is linearizable if and only if the history of
 //! each object is (locality: Herlihy and Wing 1990, theorem 1).
 //!
-//! As a rough guide, on one core in the dev profile, a million operations by ten clients on 1000 registers take 1.7 s and 300 MB
+//! As a rough guide, on one core in the test build, a million operations by ten clients on 1000 registers take 1.7 s and 300 MB
 //! including the history, with or without versions. 100,000 operations on one register take 0.7 s with versions. Without
 //! versions, the search must keep every order of the writes that overlap on one key. Ten concurrent writes give a thousand search
 //! states (configurations), and each further write doubles that.

@@ -142,13 +142,12 @@ const ETCD: [(&str, &str, &str); 2] =
 
 /// The features that enable RocksDB. They are on by default, and only the test kit and remote users of backups build without
 /// them.
-const ROCKSDB: [(&str, &str, &str); 6] = [
+const ROCKSDB: [(&str, &str, &str); 5] = [
     ("kontiki-backup", "default", "rocksdb"),
     ("kontiki-backup", "rocksdb", "dep:kontiki"),
     ("kontiki-server", "default", "rocksdb"),
     ("kontiki-server", "rocksdb", "kontiki-storage/rocksdb"),
     ("kontiki-storage", "default", "rocksdb"),
-    ("kontiki-storage", "rocksdb", "dep:rocksdb"),
 ];
 
 /// The feature that lets backups use S3, as (crate, feature, what it enables): the object store's client, and the HTTP client
@@ -304,7 +303,12 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
         let is_this =
             |(name, known, content): &(&str, &str, &str)| *name == manifest.name && known == feature && *contents == [*content];
         let is_s3 = manifest.name == S3.0 && feature == S3.1 && *contents == S3.2;
-        if !is_s3 && !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &(home, testing, content)]).any(is_this) {
+        let is_engine =
+            manifest.name == "kontiki-storage" && feature == "rocksdb" && contents.iter().all(|one| one.starts_with("dep:"));
+        if !is_s3
+            && !is_engine
+            && !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &(home, testing, content)]).any(is_this)
+        {
             violations.push(format!(
                 "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `console`, `recipes`, `etcd`, `rocksdb` and `s3` exist, which only add dependencies",
                 manifest.name

@@ -118,7 +118,7 @@ async fn fill_and_drain(mib: u32) {
     assert!(!disk_problems(&client).await.is_empty());
     let backup = folder.path().join("backup");
     program::run_at(&[server.addr().to_owned()], &["backup", "--to", &backup.to_string_lossy()]).await.expect_ok();
-    client.delete_prefix("junk/").await.expect("deletes are accepted");
+    client.delete_range("junk/", "junk0").await.expect("deletes are accepted");
 
     server.kill().await;
     server.set("--retention", "1s");

@@ -68,6 +68,10 @@ fn none_is_critical(problems: &[Problem]) -> Result<(), Stop> {
 pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let health = Health::survey(client, true).await?;
     let problems = health.problems();
+    if health.nodes.iter().all(|node| node.own.is_none()) {
+        // Older releases report no clock, so only this machine's can show that their certificates expire.
+        health.statuses().for_each(|status| access::warn(status.node.id, &status.access));
+    }
     let statuses: Statuses = health.nodes.into_iter().map(|node| (node.info, node.status)).collect();
     let rows = statuses.iter().map(|(node, status)| {
         let mut cells = vec![node.id.to_string(), node.addr.clone(), state(status).to_owned()];

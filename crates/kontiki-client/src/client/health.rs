@@ -19,6 +19,7 @@ use crate::endpoint::status::{NodeStatus, PartitionStatus};
 const LAG_ENTRIES_MAX: u64 = 5000;
 
 #[derive(Default)]
+#[non_exhaustive]
 pub struct Health {
     pub nodes: Vec<Member>,
     /// The partitions in key order. Empty if no node has responded, because then no node has confirmed that the caller has
@@ -30,6 +31,7 @@ pub struct Health {
     pub sole_domain: Option<String>,
 }
 
+#[non_exhaustive]
 pub struct Member {
     pub info: NodeInfo,
     pub status: Result<NodeStatus, Error>,
@@ -39,6 +41,7 @@ pub struct Member {
     pub clock_ms: Option<RangeInclusive<u64>>,
 }
 
+#[non_exhaustive]
 pub struct Partition {
     pub descriptor: Descriptor,
     pub replicas: Vec<(NodeId, ReplicaState)>,
@@ -54,6 +57,7 @@ pub struct Partition {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ReplicaState {
     Leader,
     Follower,
@@ -65,6 +69,7 @@ pub enum ReplicaState {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum PartitionState {
     Healthy,
     Moving,

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use kontiki_types::access::{EXPIRY_WARNING_MS, relative_time};
 use kontiki_types::check::Finding;
@@ -16,6 +17,8 @@ use super::health::{Health, Member, Partition, PartitionState, ReplicaState};
 const NAMED_MAX: usize = 8;
 /// The maximum number of failed replica checks that are described in full. A damaged disk can cause one in every partition.
 const FINDINGS_MAX: usize = 3;
+/// The time within which a usual election ends.
+const ELECTION: Duration = Duration::from_secs(1);
 /// Clocks that differ by more than this are not synchronised.
 const CLOCK_OFFSET_MS_MAX: u64 = 5000;
 /// A backup is overdue after two intervals and this time, which allows for electing the node that takes it.
@@ -26,6 +29,12 @@ impl Client {
     /// works without a quorum. Requires the permission `observe`.
     #[doc(alias = "doctor", alias = "health")]
     pub async fn problems(&self) -> Result<Vec<Problem>, Error> {
+        let problems = Health::survey(self, true).await?.problems();
+        if problems.iter().all(|problem| problem.code != code::NO_LEADER) {
+            return Ok(problems);
+        }
+        // A healthy cluster holds elections too, at each split and leadership transfer.
+        tokio::time::sleep(ELECTION).await;
         Ok(Health::survey(self, true).await?.problems())
     }
 }

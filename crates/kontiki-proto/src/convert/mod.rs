@@ -14,6 +14,7 @@ pub mod lease;
 mod map;
 pub mod namespace;
 mod partitioning;
+mod problem;
 mod read;
 mod report;
 mod space;

@@ -3115,7 +3115,7 @@ pub mod access_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Returns etcd's accounts and roles, for use in a backup. Only the leader of the system partition serves it. Requires cluster
-        /// level 16. Other programs should use etcd's `Auth` service (docs/etcd.md).
+        /// level 16. Other programs should use etcd's `Auth` service (docs/etcd/migrate.md).
         pub async fn logins(
             &mut self,
             request: impl tonic::IntoRequest<super::LoginsRequest>,
@@ -3232,7 +3232,7 @@ pub mod access_server {
             request: tonic::Request<super::AuditRequest>,
         ) -> std::result::Result<tonic::Response<Self::AuditStream>, tonic::Status>;
         /// Returns etcd's accounts and roles, for use in a backup. Only the leader of the system partition serves it. Requires cluster
-        /// level 16. Other programs should use etcd's `Auth` service (docs/etcd.md).
+        /// level 16. Other programs should use etcd's `Auth` service (docs/etcd/migrate.md).
         async fn logins(
             &self,
             request: tonic::Request<super::LoginsRequest>,
@@ -5500,6 +5500,12 @@ pub struct PingResponse {
     /// switched to `ACCESS_MODE_CLOSED`.
     #[prost(string, optional, tag = "4")]
     pub distrust: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the node's free disk space is below its reserve.
+    #[prost(bool, tag = "5")]
+    pub is_full: bool,
+    /// Whether one of the node's data files has failed its checksum.
+    #[prost(bool, tag = "6")]
+    pub is_damaged: bool,
 }
 /// Requests the access rules.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6657,6 +6663,47 @@ pub struct Denied {
     #[prost(string, tag = "1")]
     pub message: ::prost::alloc::string::String,
 }
+/// Requests the node's own problems.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProblemsRequest {}
+/// The response to `Problems`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProblemsResponse {
+    /// The node that responds.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The problems, in no particular order.
+    #[prost(message, repeated, tag = "2")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// The node's wall clock, in ms since the Unix epoch.
+    #[prost(uint64, tag = "3")]
+    pub wall_ms: u64,
+    /// The interval of scheduled backups, or 0 if the node has no schedule.
+    #[prost(uint64, tag = "4")]
+    pub backup_interval_ms: u64,
+    /// The time of the newest scheduled backup that the node knows of, in ms since the Unix epoch, or 0.
+    #[prost(uint64, tag = "5")]
+    pub backup_ms: u64,
+}
+/// Something that is wrong with a cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Problem {
+    /// The kind of problem, such as "disk-full". Codes stay the same in all releases.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    /// "note", "warning" or "critical".
+    #[prost(string, tag = "2")]
+    pub severity: ::prost::alloc::string::String,
+    /// The affected node, unless the problem concerns partitions or the whole cluster.
+    #[prost(uint64, optional, tag = "3")]
+    pub node_id: ::core::option::Option<u64>,
+    /// What is wrong.
+    #[prost(string, tag = "4")]
+    pub summary: ::prost::alloc::string::String,
+    /// What to do.
+    #[prost(string, tag = "5")]
+    pub remedy: ::prost::alloc::string::String,
+}
 /// Requests the node's slow calls.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SlowCallsRequest {}
@@ -6886,6 +6933,32 @@ pub mod diagnostics_client {
                 .insert(GrpcMethod::new("kontiki.v1.Diagnostics", "SlowCalls"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the problems that only this node can see. `kontiki doctor` combines them with the statuses of all nodes. Requires the
+        /// permission `observe`.
+        pub async fn problems(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ProblemsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ProblemsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kontiki.v1.Diagnostics/Problems",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kontiki.v1.Diagnostics", "Problems"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Compares the replicas of a partition in one span of its keys, which takes about half a second. A replica that differs from a
         /// majority is stopped and replaced. Call the partition's leader. Requires the permission `admin` and cluster level 14.
         pub async fn check_span(
@@ -6959,6 +7032,15 @@ pub mod diagnostics_server {
             request: tonic::Request<super::SlowCallsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SlowCallsResponse>,
+            tonic::Status,
+        >;
+        /// Returns the problems that only this node can see. `kontiki doctor` combines them with the statuses of all nodes. Requires the
+        /// permission `observe`.
+        async fn problems(
+            &self,
+            request: tonic::Request<super::ProblemsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ProblemsResponse>,
             tonic::Status,
         >;
         /// Compares the replicas of a partition in one span of its keys, which takes about half a second. A replica that differs from a
@@ -7086,6 +7168,51 @@ pub mod diagnostics_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SlowCallsSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kontiki.v1.Diagnostics/Problems" => {
+                    #[allow(non_camel_case_types)]
+                    struct ProblemsSvc<T: Diagnostics>(pub Arc<T>);
+                    impl<
+                        T: Diagnostics,
+                    > tonic::server::UnaryService<super::ProblemsRequest>
+                    for ProblemsSvc<T> {
+                        type Response = super::ProblemsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ProblemsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Diagnostics>::problems(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ProblemsSvc(inner);
                         let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -9441,7 +9568,8 @@ pub mod change_namespace_request {
         /// Removes it permanently if it was deleted at least 24 hours ago. The cluster does this automatically.
         #[prost(message, tag = "7")]
         Expire(Empty),
-        /// Creates it as a pinned (etcd-compatible) namespace, unless it already is one (docs/etcd.md). Requires cluster level 9.
+        /// Creates it as a pinned (etcd-compatible) namespace, unless it already is one (docs/etcd/migrate.md). Requires cluster level
+        /// 9.
         #[prost(message, tag = "8")]
         Pin(Empty),
         /// Atomically transfers its names, quotas and grants to the namespace named in this field. The replaced namespace is renamed

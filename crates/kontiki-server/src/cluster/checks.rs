@@ -27,7 +27,7 @@ const SPAN_WITHIN: Duration = Duration::from_secs(60);
 const CALL_WITHIN: Duration = Duration::from_secs(5);
 /// The bounds of the pause between attempts at a repair. It doubles while the repair makes no progress.
 const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY_MAX: Duration = Duration::from_secs(8);
 
 /// Returns the period of background checks, if it is not too short.
 pub(crate) fn valid_period(period: Duration) -> Result<Duration, Error> {

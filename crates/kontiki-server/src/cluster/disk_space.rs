@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_raft::SnapshotOptions;
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, Denial, Descriptor, NodeId};
 use tokio::time::sleep;
@@ -23,14 +24,15 @@ const POLL_MS_MAX: u64 = 1000;
 const REMEDY: &str = "enlarge the disk, or delete keys; deleted and overwritten values stay for the retention, so to drop them now, \
                       restart the nodes with `--retention 10s`, or run `etcdctl compact` for etcd's keys";
 
-/// Measures the disk until the node stops.
-pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
+/// Measures the disk until the node stops. If the operator has set a reserve, writes need no more than that.
+pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: u64) {
+    let reserve_max = if set_reserve == SnapshotOptions::default().disk_reserve_bytes { u64::MAX } else { set_reserve };
     let measuring = async {
         loop {
             let dir = dir.clone();
             let sizes = move || dir.root().and_then(|disk| Ok(disk.total_bytes()?.zip(disk.free_bytes()?)));
             let pause_ms = match this.blocking(sizes).await {
-                Ok(Ok(Some((all @ 1.., free)))) => note(&this, all, free) / BYTES_PER_MS_MAX,
+                Ok(Ok(Some((all @ 1.., free)))) => note(&this, all, free, reserve_max) / BYTES_PER_MS_MAX,
                 // This file system has no size.
                 Ok(Ok(_)) => return,
                 // After an error, the previous measurement stays.
@@ -43,13 +45,13 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
 }
 
 /// Records a measurement, and returns the bytes that may be written until the next one.
-fn note(this: &ThisNode, all: u64, free: u64) -> u64 {
+fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
     {
         let mut capacity = this.meters().capacity.lock();
         (capacity.disk_bytes, capacity.disk_free_bytes) = (Some(all), Some(free));
     }
     let (node, stats) = (this.node(), this.groups().map(|groups| groups.engine_stats()).unwrap_or_default());
-    let (reserve, left) = (reserve_bytes(all, stats.data_bytes), free.saturating_sub(stats.unflushed_bytes));
+    let (reserve, left) = (reserve_bytes(all, stats.data_bytes).min(reserve_max), free.saturating_sub(stats.unflushed_bytes));
     // A full node needs some more room to recover, or its leaderships would move back and forth.
     let is_full = left < reserve + if this.fitness().own().is_full { reserve / 8 } else { 0 };
     this.fitness().note_full(is_full);

@@ -41,13 +41,19 @@ pub(crate) fn explain(this: &ThisNode, view: &View, refusal: &Refusal) -> String
     // Neither these nor the range of future namespaces can be deleted.
     let is_permanent = |one: &Descriptor| one.id == PartitionId::SYSTEM || one.range.end.is_empty();
     if lost.is_empty() || lost.contains_key(&NamespaceId::DEFAULT) || held().any(is_permanent) {
-        return format!(
-            "{refusal}; if the disk of {holder} is lost, `kontiki recover --accept-loss` saves the other nodes' keys"
-        );
+        return format!("{refusal}; if the disk of {holder} is lost, see \"A majority is lost\" in docs/operate/repair.md");
     }
     let commands: Vec<_> = lost.values().map(|name| format!("`kontiki namespace delete {name} --now`")).collect();
+    let others = view.map.partitions.iter().filter(|one| sole(one) != Some(holder));
+    let also_deleted = others.filter(|one| policy.namespaces().within(&one.range).any(|one| lost.contains_key(&one.id)));
+    let warning = match also_deleted.map(|one| one.id.to_string()).collect::<Vec<_>>().join(", ") {
+        none if none.is_empty() => none,
+        ids => format!(
+            "; that also deletes their intact keys in {ids}, so export those first (`kontiki partitions` shows the ranges)"
+        ),
+    };
     format!(
-        "{refusal}; if the disk of {holder} is lost, give up each namespace that had keys only there: {}",
+        "{refusal}; if the disk of {holder} is lost, give up the namespaces that had keys there{warning}: {}",
         commands.join(", ")
     )
 }

@@ -64,8 +64,8 @@ pub(crate) fn written_at(addr: &str) -> String {
 /// Returns the message of a process whose data directory is in use at `addr`.
 pub(crate) fn copy_at(addr: &str) -> String {
     format!(
-        "the node at {addr} runs on a copy of this data directory, or on its original; keep one of the two, and start the other \
-         with an empty directory, so that it joins as a new node"
+        "the node at {addr} runs on a copy of this data directory, or on its original; keep one of the two; move the other away, \
+         because it may hold writes of its own, and start that machine with an empty directory"
     )
 }
 
@@ -91,15 +91,20 @@ async fn look(this: &ThisNode, configured: &[String]) {
     let own = if doubtful.is_empty() { None } else { answer(&this.info().addr, this.now(), &map) };
     let Some(own) = own else { return this.note_problems("rivals", None) };
     let mut others = ask(this, doubtful).await;
-    if matches!(decide(&own, &others), Decision::Yield(_)) {
-        // Another member may hold a write.
-        others.extend(ask(this, proven).await);
+    if others.iter().any(|other| other.cluster != own.cluster) {
+        others.extend(ask(this, proven.clone()).await);
     }
     match decide(&own, &others) {
         Decision::Serve { rivals, strangers } => this.note_problems("rivals", problems(&own, &rivals, &strangers)),
         Decision::StopAsCopy(original) => this.note_lost(copy_at(&original.addr)),
         Decision::StopAsRestored(rival) => this.note_lost(written_at(&rival.addr)),
-        Decision::Yield(rival) => yield_to(this, rival).await,
+        Decision::Yield(rival) => {
+            // The other members decide only while all respond, so stay until they have asked too.
+            sleep(3 * ASK_SOON).await;
+            if ask(this, proven).await.iter().all(|peer| peer.cluster != own.cluster || peer.content != Content::Written) {
+                yield_to(this, rival).await;
+            }
+        }
     }
 }
 
@@ -136,9 +141,10 @@ fn answer(addr: &str, status: NodeStatus, map: &PartitionMap) -> Option<Answer> 
     };
     let members =
         map.nodes.iter().filter(|node| node.state.is_member()).map(|node| (canonical(&node.addr), node.store.is_some()));
+    let written = data().map(|replica| replica.clock).max().unwrap_or_default();
     let NodeStatus { node, cluster, cluster_name, uptime_ms, .. } = status;
     let (addr, nonce, members) = (canonical(addr), node.incarnation.nonce, members.collect());
-    Some(Answer { addr, cluster, cluster_name, store: node.store, nonce, uptime_ms, content, members })
+    Some(Answer { addr, cluster, cluster_name, store: node.store, nonce, uptime_ms, written, content, members })
 }
 
 fn problems(own: &Answer, rivals: &[&Answer], strangers: &[&Answer]) -> Vec<Problem> {
@@ -168,8 +174,11 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
     }
     let replicas = groups.all();
     groups.shutdown().await;
-    if replicas.iter().any(|group| group.partition() != PartitionId::SYSTEM && group.reader().clock() > Version::ZERO) {
-        return this.note_start_again(format!("{why}; a write arrived as it stopped, so start this node again, and choose"));
+    let data = replicas.iter().filter(|group| group.partition() != PartitionId::SYSTEM);
+    // An entry that is not applied here may be an acknowledged write.
+    if data.map(|group| group.status()).any(|now| now.clock > Version::ZERO || now.last_next > now.applied_next.max(1)) {
+        return this
+            .note_start_again(format!("{why}; a write may have arrived as it stopped, so start this node again, and choose"));
     }
     let (node, store, members) = (this.node(), this.identity().store, vec![rival.addr.clone()]);
     let next = Readmitted { node, store, cluster: rival.cluster, cluster_name: rival.cluster_name.clone(), members };

@@ -8,7 +8,7 @@ use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
 use kontiki_types::{
-    Bytes, CallError, Level, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits,
+    Bytes, CallError, Level, Op, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits,
 };
 
 use super::Local;
@@ -64,7 +64,7 @@ impl Local {
             return Box::pin(self.commit_in_own_session(&group, taken(txn), within)).await;
         }
         if self.this.fitness().is_any_full() {
-            self.check_disk_space(&group, txn)?;
+            Box::pin(self.check_disk_space(&group, txn, within)).await?;
         }
         let _ticket =
             if self.this.tenants().is_used() { Box::pin(self.admit_write(txn, within)).await?.map(Box::new) } else { None };
@@ -93,12 +93,15 @@ impl Local {
     }
 
     /// Checks that each partition to which the write may add data has room for it.
-    #[cold]
-    fn check_disk_space(&self, group: &Group, txn: &Txn) -> Result<(), CallError> {
+    async fn check_disk_space(&self, group: &Group, txn: &Txn, within: Duration) -> Result<(), CallError> {
         let (own, map) = (group.descriptor(), self.this.map_copy().current());
-        let keys = txn.ops().filter(|op| full::added_bytes(std::slice::from_ref(*op)) > 0).map(|op| op.key());
-        let mut partitions = keys.filter_map(|key| if own.range.contains(key) { Some(&*own) } else { map.lookup(key) });
-        partitions.try_for_each(|partition| disk_space::check_room(&self.this, partition))
+        let room = txn.ops().filter(|op| full::added_bytes(std::slice::from_ref(*op)) > 0).try_for_each(|op| {
+            let partition = if own.range.contains(op.key()) { Some(&*own) } else { map.lookup(op.key()) };
+            partition.map_or(Ok(()), |partition| disk_space::check_room(&self.this, partition))
+        });
+        // A write that deletes more than it puts, such as the end of a job, drains the store. A smaller overwrite only adds history.
+        let deletes = txn.ops().any(|op| matches!(op, Op::Delete { .. } | Op::DeleteRange { .. }));
+        if room.is_err() && deletes && full::accepts(&self.this, txn, within / 2).await? { Ok(()) } else { room }
     }
 
     /// Registers a write's session in this partition (adopts it) if another partition opened it, or refuses the write.

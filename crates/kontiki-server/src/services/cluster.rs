@@ -9,6 +9,7 @@ use kontiki_proto::{CLUSTER_METADATA, convert};
 use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId};
 use tonic::{Request, Response, Status};
 
+use super::implement::implement;
 use super::{administering, client_failed, counted, failed, origin, time_for};
 use crate::local::Local;
 use crate::state::metrics::Metrics;
@@ -106,131 +107,140 @@ impl ClusterService {
     }
 }
 
-#[tonic::async_trait]
-impl Cluster for ClusterService {
-    async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
-        let result = Ok(Response::new(v1::StatusResponse { status: Some((&self.local.this().now()).into()) }));
-        self.metrics.grpc("Cluster/Status", &result);
-        result
-    }
-
-    async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
-        let map = self.local.this().map_copy().current();
-        let result = Ok(Response::new(v1::NodesResponse { nodes: map.nodes.iter().map(convert::node_info_to).collect() }));
-        self.metrics.grpc("Cluster/Nodes", &result);
-        result
-    }
-
-    async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
-        let map = self.local.this().map_for(&origin(request.extensions()), self.local.this().advertised_map());
-        let mut response = Response::new(convert::partitions_response(&map, &self.local.this().leaders()));
-        // Omit the cluster id while it is provisional, because a client keeps the first id that it receives.
-        if !self.local.this().is_id_provisional()
-            && let Ok(cluster) = self.local.this().identity().cluster.to_string().parse()
-        {
-            response.metadata_mut().insert(CLUSTER_METADATA, cluster);
+implement!(
+    #[async_trait]
+    impl Cluster for ClusterService {
+        async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
+            let result = Ok(Response::new(v1::StatusResponse { status: Some((&self.local.this().now()).into()) }));
+            self.metrics.grpc("Cluster/Status", &result);
+            result
         }
-        let result = Ok(response);
-        self.metrics.grpc("Cluster/Partitions", &result);
-        result
-    }
 
-    async fn transfer_leader(
-        &self,
-        request: Request<v1::TransferLeaderRequest>,
-    ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let result = self.transfer(request).await;
-        self.metrics.grpc("Cluster/TransferLeader", &result);
-        result
-    }
+        async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
+            let map = self.local.this().map_copy().current();
+            let result = Ok(Response::new(v1::NodesResponse { nodes: map.nodes.iter().map(convert::node_info_to).collect() }));
+            self.metrics.grpc("Cluster/Nodes", &result);
+            result
+        }
 
-    async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
-        let result = self.take_in(request).await;
-        self.metrics.grpc("Cluster/Join", &result);
-        result
-    }
+        async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
+            let map = self.local.this().map_for(&origin(request.extensions()), self.local.this().advertised_map());
+            let mut response = Response::new(convert::partitions_response(&map, &self.local.this().leaders()));
+            // Omit the cluster id while it is provisional, because a client keeps the first id that it receives.
+            if !self.local.this().is_id_provisional()
+                && let Ok(cluster) = self.local.this().identity().cluster.to_string().parse()
+            {
+                response.metadata_mut().insert(CLUSTER_METADATA, cluster);
+            }
+            let result = Ok(response);
+            self.metrics.grpc("Cluster/Partitions", &result);
+            result
+        }
 
-    async fn change_replicas(
-        &self,
-        request: Request<v1::ChangeReplicasRequest>,
-    ) -> Result<Response<v1::ChangeReplicasResponse>, Status> {
-        let (local, time) = self.caller(&request);
-        let v1::ChangeReplicasRequest { partition_id, conf, add_node_ids, remove_replica_ids, local_only } = request.into_inner();
-        let change = ClusterChange::Replicas {
-            partition: PartitionId(partition_id),
-            conf,
-            add: add_node_ids.into_iter().map(NodeId).collect(),
-            remove: remove_replica_ids.into_iter().map(ReplicaId).collect(),
-        };
-        let result = self.change(local, change, local_only, time).await.map(|_| Response::new(v1::ChangeReplicasResponse {}));
-        self.metrics.grpc("Cluster/ChangeReplicas", &result);
-        result
-    }
+        async fn transfer_leader(
+            &self,
+            request: Request<v1::TransferLeaderRequest>,
+        ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
+            let result = self.transfer(request).await;
+            self.metrics.grpc("Cluster/TransferLeader", &result);
+            result
+        }
 
-    async fn decommission(
-        &self,
-        request: Request<v1::DecommissionRequest>,
-    ) -> Result<Response<v1::DecommissionResponse>, Status> {
-        let (local, time) = self.caller(&request);
-        let v1::DecommissionRequest { node_id, local_only } = request.into_inner();
-        let change = ClusterChange::Decommission(NodeId(node_id));
-        let result = self.change(local, change, local_only, time).await.map(|_| Response::new(v1::DecommissionResponse {}));
-        self.metrics.grpc("Cluster/Decommission", &result);
-        result
-    }
+        async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
+            let result = self.take_in(request).await;
+            self.metrics.grpc("Cluster/Join", &result);
+            result
+        }
 
-    async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Result<Response<v1::RemoveNodeResponse>, Status> {
-        let (local, time) = self.caller(&request);
-        let v1::RemoveNodeRequest { node_id, local_only, force } = request.into_inner();
-        let change = ClusterChange::Remove { node: NodeId(node_id), force };
-        let result = self.change(local, change, local_only, time).await.map(|_| Response::new(v1::RemoveNodeResponse {}));
-        self.metrics.grpc("Cluster/RemoveNode", &result);
-        result
-    }
+        async fn change_replicas(
+            &self,
+            request: Request<v1::ChangeReplicasRequest>,
+        ) -> Result<Response<v1::ChangeReplicasResponse>, Status> {
+            let (local, time) = self.caller(&request);
+            let v1::ChangeReplicasRequest { partition_id, conf, add_node_ids, remove_replica_ids, local_only } =
+                request.into_inner();
+            let change = ClusterChange::Replicas {
+                partition: PartitionId(partition_id),
+                conf,
+                add: add_node_ids.into_iter().map(NodeId).collect(),
+                remove: remove_replica_ids.into_iter().map(ReplicaId).collect(),
+            };
+            let result = self.change(local, change, local_only, time).await.map(|_| Response::new(v1::ChangeReplicasResponse {}));
+            self.metrics.grpc("Cluster/ChangeReplicas", &result);
+            result
+        }
 
-    async fn readmit(&self, request: Request<v1::ReadmitRequest>) -> Result<Response<v1::ReadmitResponse>, Status> {
-        let caller = self.caller(&request);
-        let v1::ReadmitRequest { addr, local_only } = request.into_inner();
-        let done = self.ask(caller, NodeRequest::Readmit(addr), local_only).await;
-        counted(&self.local, "Cluster/Readmit", done.map(|_| v1::ReadmitResponse {}))
-    }
+        async fn decommission(
+            &self,
+            request: Request<v1::DecommissionRequest>,
+        ) -> Result<Response<v1::DecommissionResponse>, Status> {
+            let (local, time) = self.caller(&request);
+            let v1::DecommissionRequest { node_id, local_only } = request.into_inner();
+            let change = ClusterChange::Decommission(NodeId(node_id));
+            let result = self.change(local, change, local_only, time).await.map(|_| Response::new(v1::DecommissionResponse {}));
+            self.metrics.grpc("Cluster/Decommission", &result);
+            result
+        }
 
-    async fn readmissions(
-        &self,
-        request: Request<v1::ReadmissionsRequest>,
-    ) -> Result<Response<v1::ReadmissionsResponse>, Status> {
-        let answer = self.ask(self.caller(&request), NodeRequest::Readmissions, request.get_ref().local_only).await;
-        let response = answer.and_then(|answer| match answer {
-            NodeResponse::Readmissions(addrs) => Ok(v1::ReadmissionsResponse { addrs }),
-            _ => Err(mixed_up()),
-        });
-        counted(&self.local, "Cluster/Readmissions", response)
-    }
+        async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Result<Response<v1::RemoveNodeResponse>, Status> {
+            let (local, time) = self.caller(&request);
+            let v1::RemoveNodeRequest { node_id, local_only, force } = request.into_inner();
+            let change = ClusterChange::Remove { node: NodeId(node_id), force };
+            let result = self.change(local, change, local_only, time).await.map(|_| Response::new(v1::RemoveNodeResponse {}));
+            self.metrics.grpc("Cluster/RemoveNode", &result);
+            result
+        }
 
-    async fn replication(&self, request: Request<v1::ReplicationRequest>) -> Result<Response<v1::ReplicationResponse>, Status> {
-        let answer = self.ask(self.caller(&request), NodeRequest::Replication, request.get_ref().local_only).await;
-        let response = answer.and_then(|answer| match answer {
-            NodeResponse::Replication(factors) => Ok(v1::ReplicationResponse {
-                replicas: factors.cluster,
-                namespaces: factors.namespaces.into_iter().map(|(id, replicas)| (id.0, replicas)).collect(),
-            }),
-            _ => Err(mixed_up()),
-        });
-        counted(&self.local, "Cluster/Replication", response)
-    }
+        async fn readmit(&self, request: Request<v1::ReadmitRequest>) -> Result<Response<v1::ReadmitResponse>, Status> {
+            let caller = self.caller(&request);
+            let v1::ReadmitRequest { addr, local_only } = request.into_inner();
+            let done = self.ask(caller, NodeRequest::Readmit(addr), local_only).await;
+            counted(&self.local, "Cluster/Readmit", done.map(|_| v1::ReadmitResponse {}))
+        }
 
-    async fn set_replicas(&self, request: Request<v1::SetReplicasRequest>) -> Result<Response<v1::SetReplicasResponse>, Status> {
-        let caller = self.caller(&request);
-        let v1::SetReplicasRequest { replicas, namespace, inherit, local_only } = request.into_inner();
-        let done = if inherit && replicas != 0 {
-            Err(failed(Reject::invalid("the request has both replicas and inherit; give one of them")))
-        } else {
-            let (namespace, replicas) = ((!namespace.is_empty()).then_some(namespace), (!inherit).then_some(replicas));
-            self.ask(caller, NodeRequest::SetReplicas { namespace, replicas }, local_only).await
-        };
-        counted(&self.local, "Cluster/SetReplicas", done.map(|_| v1::SetReplicasResponse {}))
+        async fn readmissions(
+            &self,
+            request: Request<v1::ReadmissionsRequest>,
+        ) -> Result<Response<v1::ReadmissionsResponse>, Status> {
+            let answer = self.ask(self.caller(&request), NodeRequest::Readmissions, request.get_ref().local_only).await;
+            let response = answer.and_then(|answer| match answer {
+                NodeResponse::Readmissions(addrs) => Ok(v1::ReadmissionsResponse { addrs }),
+                _ => Err(mixed_up()),
+            });
+            counted(&self.local, "Cluster/Readmissions", response)
+        }
+
+        async fn replication(
+            &self,
+            request: Request<v1::ReplicationRequest>,
+        ) -> Result<Response<v1::ReplicationResponse>, Status> {
+            let answer = self.ask(self.caller(&request), NodeRequest::Replication, request.get_ref().local_only).await;
+            let response = answer.and_then(|answer| match answer {
+                NodeResponse::Replication(factors) => Ok(v1::ReplicationResponse {
+                    replicas: factors.cluster,
+                    namespaces: factors.namespaces.into_iter().map(|(id, replicas)| (id.0, replicas)).collect(),
+                }),
+                _ => Err(mixed_up()),
+            });
+            counted(&self.local, "Cluster/Replication", response)
+        }
+
+        async fn set_replicas(
+            &self,
+            request: Request<v1::SetReplicasRequest>,
+        ) -> Result<Response<v1::SetReplicasResponse>, Status> {
+            let caller = self.caller(&request);
+            let v1::SetReplicasRequest { replicas, namespace, inherit, local_only } = request.into_inner();
+            let done = if inherit && replicas != 0 {
+                Err(failed(Reject::invalid("the request has both replicas and inherit; give one of them")))
+            } else {
+                let (namespace, replicas) = ((!namespace.is_empty()).then_some(namespace), (!inherit).then_some(replicas));
+                self.ask(caller, NodeRequest::SetReplicas { namespace, replicas }, local_only).await
+            };
+            counted(&self.local, "Cluster/SetReplicas", done.map(|_| v1::SetReplicasResponse {}))
+        }
     }
-}
+);
 
 fn mixed_up() -> Status {
     Status::internal("the response does not match the request")

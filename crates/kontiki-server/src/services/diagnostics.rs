@@ -15,6 +15,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use tracing::{Instrument as _, Span};
 
+use super::implement::implement;
 use super::{counted, failed, origin, time_for};
 use crate::local::Local;
 
@@ -39,39 +40,41 @@ impl DiagnosticsService {
     }
 }
 
-#[tonic::async_trait]
-impl Diagnostics for DiagnosticsService {
-    async fn slow_calls(&self, _: Request<v1::SlowCallsRequest>) -> Result<Response<v1::SlowCallsResponse>, Status> {
-        let calls = self.0.this().slow_calls().recent().into_iter().map(Into::into).collect();
-        counted(&self.0, "Diagnostics/SlowCalls", Ok(v1::SlowCallsResponse { node_id: self.0.this().node().0, calls }))
-    }
+implement!(
+    #[async_trait]
+    impl Diagnostics for DiagnosticsService {
+        async fn slow_calls(&self, _: Request<v1::SlowCallsRequest>) -> Result<Response<v1::SlowCallsResponse>, Status> {
+            let calls = self.0.this().slow_calls().recent().into_iter().map(Into::into).collect();
+            counted(&self.0, "Diagnostics/SlowCalls", Ok(v1::SlowCallsResponse { node_id: self.0.this().node().0, calls }))
+        }
 
-    async fn problems(&self, _: Request<v1::ProblemsRequest>) -> Result<Response<v1::ProblemsResponse>, Status> {
-        counted(&self.0, "Diagnostics/Problems", Ok(self.0.this().own_problems().into()))
-    }
+        async fn problems(&self, _: Request<v1::ProblemsRequest>) -> Result<Response<v1::ProblemsResponse>, Status> {
+            counted(&self.0, "Diagnostics/Problems", Ok(self.0.this().own_problems().into()))
+        }
 
-    async fn check_span(&self, request: Request<v1::CheckSpanRequest>) -> Result<Response<v1::CheckSpanResponse>, Status> {
-        let call = |v1::CheckSpanRequest { route, from }| {
-            let route = route.ok_or_else(|| Reject::invalid("the request has no route; take one from Cluster.Partitions"))?;
-            Ok(CheckCall::Span(convert::route_from(route), from))
-        };
-        let response = |reply| if let CheckReply::Span(span) = reply { Some(span.into()) } else { None };
-        self.check("Diagnostics/CheckSpan", request, call, response).await
-    }
+        async fn check_span(&self, request: Request<v1::CheckSpanRequest>) -> Result<Response<v1::CheckSpanResponse>, Status> {
+            let call = |v1::CheckSpanRequest { route, from }| {
+                let route = route.ok_or_else(|| Reject::invalid("the request has no route; take one from Cluster.Partitions"))?;
+                Ok(CheckCall::Span(convert::route_from(route), from))
+            };
+            let response = |reply| if let CheckReply::Span(span) = reply { Some(span.into()) } else { None };
+            self.check("Diagnostics/CheckSpan", request, call, response).await
+        }
 
-    async fn check_page(&self, request: Request<v1::CheckPageRequest>) -> Result<Response<v1::CheckPageResponse>, Status> {
-        let call = |v1::CheckPageRequest { page }| {
-            encoding::decode(&page)
-                .map(CheckCall::Page)
-                .map_err(|error| Reject::invalid(format!("the page does not parse: {error}")))
-        };
-        let response = |reply| match reply {
-            CheckReply::Page(page) => Some(v1::CheckPageResponse { reply: encoding::encode(&page).into() }),
-            CheckReply::Span(_) => None,
-        };
-        self.check("Diagnostics/CheckPage", request, call, response).await
+        async fn check_page(&self, request: Request<v1::CheckPageRequest>) -> Result<Response<v1::CheckPageResponse>, Status> {
+            let call = |v1::CheckPageRequest { page }| {
+                encoding::decode(&page)
+                    .map(CheckCall::Page)
+                    .map_err(|error| Reject::invalid(format!("the page does not parse: {error}")))
+            };
+            let response = |reply| match reply {
+                CheckReply::Page(page) => Some(v1::CheckPageResponse { reply: encoding::encode(&page).into() }),
+                CheckReply::Span(_) => None,
+            };
+            self.check("Diagnostics/CheckPage", request, call, response).await
+        }
     }
-}
+);
 
 /// Returns the tracing span of a request to `method`. Only a request that reads or writes data may start a new trace. Other
 /// requests get a span only if they have a `traceparent`.

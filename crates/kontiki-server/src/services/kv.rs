@@ -34,6 +34,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::answers::Answers;
 use super::held::Holding;
+use super::implement::implement;
 use super::metered::{Calls, Undecoded};
 use super::{client_failed, failed, names_caller, origin, space_of, time_for};
 use crate::local::Local;
@@ -210,161 +211,169 @@ impl KvService {
 type Scanned = BoxStream<'static, Result<v1::ScanResponse, Status>>;
 type Changed = BoxStream<'static, Result<v1::ChangesResponse, Status>>;
 
-#[tonic::async_trait]
-impl Pinned for KvService {
-    async fn call(&self, request: Request<v1::PinnedRequest>) -> Result<Response<v1::PinnedResponse>, Status> {
-        let (service, time) = (self.caller(&request), time_for(&request));
-        service.answer_pinned(request.into_inner(), time).await.map(Response::new)
+implement!(
+    #[async_trait]
+    impl Pinned for KvService {
+        async fn call(&self, request: Request<v1::PinnedRequest>) -> Result<Response<v1::PinnedResponse>, Status> {
+            let (service, time) = (self.caller(&request), time_for(&request));
+            service.answer_pinned(request.into_inner(), time).await.map(Response::new)
+        }
     }
-}
+);
 
-#[tonic::async_trait]
-impl Kv for KvService {
-    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        kv.answer_get(request.into_inner(), time).await.map(Response::new)
+implement!(
+    #[async_trait]
+    impl Kv for KvService {
+        type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
+        type ChangesStream = Pin<Box<dyn Stream<Item = Result<v1::ChangesResponse, Status>> + Send>>;
+        type StreamStream = Answers;
+
+        async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            kv.answer_get(request.into_inner(), time).await.map(Response::new)
+        }
+
+        async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            kv.answer_batch_get(request.into_inner(), time).await.map(Response::new)
+        }
+
+        async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            kv.answer_put(request.into_inner(), time).await.map(Response::new)
+        }
+
+        async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            kv.answer_delete(request.into_inner(), time).await.map(Response::new)
+        }
+
+        async fn delete_range(
+            &self,
+            request: Request<v1::DeleteRangeRequest>,
+        ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            let mut request = request.into_inner();
+            kv.counted("Kv/DeleteRange", async {
+                let space = kv.space(&mut request)?;
+                let (start, end) = (request.start.clone(), request.end.clone());
+                let asked = convert::write_of_delete_range(request).map_err(failed)?;
+                if let Some(route) = asked.route {
+                    let reply = kv.write_here(route, asked.body, time).await?;
+                    return convert::delete_range_response(kv.answerer(route), &reply).map_err(failed);
+                }
+                let (client, _place) = kv.forward(space, time)?;
+                let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
+                let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));
+                Ok(v1::DeleteRangeResponse { header, deleted: seen.value, resume: None })
+            })
+            .await
+        }
+
+        async fn delete_prefix(
+            &self,
+            request: Request<v1::DeletePrefixRequest>,
+        ) -> Result<Response<v1::DeletePrefixResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            let mut request = request.into_inner();
+            kv.counted("Kv/DeletePrefix", async {
+                let space = kv.space(&mut request)?;
+                let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(failed)?;
+                let (client, _place) = kv.forward(space, time)?;
+                let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
+                let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));
+                Ok(v1::DeletePrefixResponse { header, deleted: seen.value })
+            })
+            .await
+        }
+
+        async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            let mut request = request.into_inner();
+            kv.counted("Kv/Scan", async {
+                let space = kv.space(&mut request)?;
+                if request.route.is_some() {
+                    let page = kv.scan_page(request, time).await?;
+                    return Ok(stream::iter([Ok(page)]).boxed() as Self::ScanStream);
+                }
+                kv.scan_all(space, request, time)
+            })
+            .await
+        }
+
+        async fn changes(&self, request: Request<v1::ChangesRequest>) -> Result<Response<Self::ChangesStream>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            let mut request = request.into_inner();
+            kv.counted("Kv/Changes", async {
+                let space = kv.space(&mut request)?;
+                if request.route.is_some() {
+                    let page = kv.changes_page(request, time).await?;
+                    return Ok(stream::iter([Ok(page)]).boxed() as Self::ChangesStream);
+                }
+                kv.changes_all(space, request, time)
+            })
+            .await
+        }
+
+        async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            kv.answer_write(request.into_inner(), time).await.map(Response::new)
+        }
+
+        async fn validate(&self, request: Request<v1::ValidateRequest>) -> Result<Response<v1::ValidateResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            kv.answer_validate(request.into_inner(), time).await.map(Response::new)
+        }
+
+        async fn step(&self, request: Request<v1::StepRequest>) -> Result<Response<v1::StepResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            kv.answer_step(request.into_inner(), time).await.map(Response::new)
+        }
+
+        async fn transactions(
+            &self,
+            request: Request<v1::TransactionsRequest>,
+        ) -> Result<Response<v1::TransactionsResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            kv.counted("Kv/Transactions", async {
+                let listed = kv.local.transactions(time).await.map_err(failed)?;
+                Ok(v1::TransactionsResponse { transactions: listed.into_iter().map(Into::into).collect() })
+            })
+            .await
+        }
+
+        async fn open_session(
+            &self,
+            request: Request<v1::OpenSessionRequest>,
+        ) -> Result<Response<v1::OpenSessionResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            let mut request = request.into_inner();
+            kv.counted("Kv/OpenSession", async {
+                let space = kv.space(&mut request)?;
+                if request.route.is_some() {
+                    let route = route_of(request.route)?;
+                    let session = kv.local.open_session(route, time).await.map_err(failed)?;
+                    return Ok(convert::open_session_response(kv.answerer(route), session));
+                }
+                let (client, _place) = kv.forward(space, time)?;
+                let seen = client.open_session(request.key).await.map_err(client_failed)?;
+                let from = Answerer { node: kv.local.this().node(), partition: seen.value.partition };
+                let header = Some(header_with_token(kv.local.this().node(), &seen.token, 0));
+                Ok(v1::OpenSessionResponse { header, ..convert::open_session_response(from, seen.value) })
+            })
+            .await
+        }
+
+        async fn clock(&self, request: Request<v1::ClockRequest>) -> Result<Response<v1::ClockResponse>, Status> {
+            let (kv, time) = (self.caller(&request), time_for(&request));
+            kv.answer_clock(request.into_inner(), time).await.map(Response::new)
+        }
+
+        async fn stream(&self, request: Request<Streaming<v1::StreamRequest>>) -> Result<Response<Self::StreamStream>, Status> {
+            let kv = self.caller(&request);
+            let body = request.extensions().get::<Undecoded>().expect("invariant: the service is wrapped in `Metered`");
+            let calls = kv.calls_of(body);
+            kv.counted("Kv/Stream", async { Ok(Answers::new(kv.clone(), calls)) }).await
+        }
     }
-
-    async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        kv.answer_batch_get(request.into_inner(), time).await.map(Response::new)
-    }
-
-    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        kv.answer_put(request.into_inner(), time).await.map(Response::new)
-    }
-
-    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        kv.answer_delete(request.into_inner(), time).await.map(Response::new)
-    }
-
-    async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        let mut request = request.into_inner();
-        kv.counted("Kv/DeleteRange", async {
-            let space = kv.space(&mut request)?;
-            let (start, end) = (request.start.clone(), request.end.clone());
-            let asked = convert::write_of_delete_range(request).map_err(failed)?;
-            if let Some(route) = asked.route {
-                let reply = kv.write_here(route, asked.body, time).await?;
-                return convert::delete_range_response(kv.answerer(route), &reply).map_err(failed);
-            }
-            let (client, _place) = kv.forward(space, time)?;
-            let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
-            let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));
-            Ok(v1::DeleteRangeResponse { header, deleted: seen.value, resume: None })
-        })
-        .await
-    }
-
-    async fn delete_prefix(
-        &self,
-        request: Request<v1::DeletePrefixRequest>,
-    ) -> Result<Response<v1::DeletePrefixResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        let mut request = request.into_inner();
-        kv.counted("Kv/DeletePrefix", async {
-            let space = kv.space(&mut request)?;
-            let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(failed)?;
-            let (client, _place) = kv.forward(space, time)?;
-            let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
-            let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));
-            Ok(v1::DeletePrefixResponse { header, deleted: seen.value })
-        })
-        .await
-    }
-
-    type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
-
-    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        let mut request = request.into_inner();
-        kv.counted("Kv/Scan", async {
-            let space = kv.space(&mut request)?;
-            if request.route.is_some() {
-                let page = kv.scan_page(request, time).await?;
-                return Ok(stream::iter([Ok(page)]).boxed() as Self::ScanStream);
-            }
-            kv.scan_all(space, request, time)
-        })
-        .await
-    }
-
-    type ChangesStream = Pin<Box<dyn Stream<Item = Result<v1::ChangesResponse, Status>> + Send>>;
-
-    async fn changes(&self, request: Request<v1::ChangesRequest>) -> Result<Response<Self::ChangesStream>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        let mut request = request.into_inner();
-        kv.counted("Kv/Changes", async {
-            let space = kv.space(&mut request)?;
-            if request.route.is_some() {
-                let page = kv.changes_page(request, time).await?;
-                return Ok(stream::iter([Ok(page)]).boxed() as Self::ChangesStream);
-            }
-            kv.changes_all(space, request, time)
-        })
-        .await
-    }
-
-    async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        kv.answer_write(request.into_inner(), time).await.map(Response::new)
-    }
-
-    async fn validate(&self, request: Request<v1::ValidateRequest>) -> Result<Response<v1::ValidateResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        kv.answer_validate(request.into_inner(), time).await.map(Response::new)
-    }
-
-    async fn step(&self, request: Request<v1::StepRequest>) -> Result<Response<v1::StepResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        kv.answer_step(request.into_inner(), time).await.map(Response::new)
-    }
-
-    async fn transactions(
-        &self,
-        request: Request<v1::TransactionsRequest>,
-    ) -> Result<Response<v1::TransactionsResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        kv.counted("Kv/Transactions", async {
-            let listed = kv.local.transactions(time).await.map_err(failed)?;
-            Ok(v1::TransactionsResponse { transactions: listed.into_iter().map(Into::into).collect() })
-        })
-        .await
-    }
-
-    async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> Result<Response<v1::OpenSessionResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        let mut request = request.into_inner();
-        kv.counted("Kv/OpenSession", async {
-            let space = kv.space(&mut request)?;
-            if request.route.is_some() {
-                let route = route_of(request.route)?;
-                let session = kv.local.open_session(route, time).await.map_err(failed)?;
-                return Ok(convert::open_session_response(kv.answerer(route), session));
-            }
-            let (client, _place) = kv.forward(space, time)?;
-            let seen = client.open_session(request.key).await.map_err(client_failed)?;
-            let from = Answerer { node: kv.local.this().node(), partition: seen.value.partition };
-            let header = Some(header_with_token(kv.local.this().node(), &seen.token, 0));
-            Ok(v1::OpenSessionResponse { header, ..convert::open_session_response(from, seen.value) })
-        })
-        .await
-    }
-
-    async fn clock(&self, request: Request<v1::ClockRequest>) -> Result<Response<v1::ClockResponse>, Status> {
-        let (kv, time) = (self.caller(&request), time_for(&request));
-        kv.answer_clock(request.into_inner(), time).await.map(Response::new)
-    }
-
-    type StreamStream = Answers;
-
-    async fn stream(&self, request: Request<Streaming<v1::StreamRequest>>) -> Result<Response<Self::StreamStream>, Status> {
-        let kv = self.caller(&request);
-        let body = request.extensions().get::<Undecoded>().expect("invariant: the service is wrapped in `Metered`");
-        let calls = kv.calls_of(body);
-        kv.counted("Kv/Stream", async { Ok(Answers::new(kv.clone(), calls)) }).await
-    }
-}
+);

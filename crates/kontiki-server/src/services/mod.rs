@@ -11,6 +11,7 @@ mod gate;
 pub(crate) mod grpc;
 mod held;
 pub(crate) mod http;
+mod implement;
 mod kv;
 mod leases;
 mod metered;

@@ -8,6 +8,7 @@ use kontiki_proto::v1;
 use kontiki_proto::v1::namespaces_server::Namespaces;
 use tonic::{Request, Response, Status};
 
+use super::implement::implement;
 use super::{administering, client_failed, counted, failed, origin, time_for};
 use crate::local::Local;
 
@@ -29,40 +30,45 @@ impl NamespacesService {
     }
 }
 
-#[tonic::async_trait]
-impl Namespaces for NamespacesService {
-    async fn list(&self, request: Request<v1::ListNamespacesRequest>) -> Result<Response<v1::ListNamespacesResponse>, Status> {
-        let (local, time, message) = self.open(request);
-        let list = if message.local_only {
-            local.namespaces(message.into(), time).await.map_err(failed)
-        } else {
-            administering(&self.client, &local, time).list_namespaces(message.into()).await.map_err(client_failed)
-        };
-        counted(&self.local, "Namespaces/List", list.map(Into::into))
-    }
+implement!(
+    #[async_trait]
+    impl Namespaces for NamespacesService {
+        async fn list(
+            &self,
+            request: Request<v1::ListNamespacesRequest>,
+        ) -> Result<Response<v1::ListNamespacesResponse>, Status> {
+            let (local, time, message) = self.open(request);
+            let list = if message.local_only {
+                local.namespaces(message.into(), time).await.map_err(failed)
+            } else {
+                administering(&self.client, &local, time).list_namespaces(message.into()).await.map_err(client_failed)
+            };
+            counted(&self.local, "Namespaces/List", list.map(Into::into))
+        }
 
-    async fn change(
-        &self,
-        request: Request<v1::ChangeNamespaceRequest>,
-    ) -> Result<Response<v1::ChangeNamespaceResponse>, Status> {
-        let (local, time, message) = self.open(request);
-        let changed = match (message.after_version, message.try_into()) {
-            (_, Err(reject)) => Err(failed(reject)),
-            (Some(after), Ok(change)) => {
-                local.change_namespace(change, after, time).await.map(|version| (version, vec![])).map_err(failed)
-            }
-            (None, Ok(change)) => {
-                let changed = administering(&self.client, &local, time).change_namespace(change).await.map_err(client_failed);
-                changed.map(|changed| (changed.version, changed.unconfirmed.iter().map(|node| node.0).collect()))
-            }
-        };
-        let response = |(version, unconfirmed_node_ids)| v1::ChangeNamespaceResponse { version, unconfirmed_node_ids };
-        counted(&self.local, "Namespaces/Change", changed.map(response))
-    }
+        async fn change(
+            &self,
+            request: Request<v1::ChangeNamespaceRequest>,
+        ) -> Result<Response<v1::ChangeNamespaceResponse>, Status> {
+            let (local, time, message) = self.open(request);
+            let changed = match (message.after_version, message.try_into()) {
+                (_, Err(reject)) => Err(failed(reject)),
+                (Some(after), Ok(change)) => {
+                    local.change_namespace(change, after, time).await.map(|version| (version, vec![])).map_err(failed)
+                }
+                (None, Ok(change)) => {
+                    let changed = administering(&self.client, &local, time).change_namespace(change).await.map_err(client_failed);
+                    changed.map(|changed| (changed.version, changed.unconfirmed.iter().map(|node| node.0).collect()))
+                }
+            };
+            let response = |(version, unconfirmed_node_ids)| v1::ChangeNamespaceResponse { version, unconfirmed_node_ids };
+            counted(&self.local, "Namespaces/Change", changed.map(response))
+        }
 
-    async fn usage(&self, request: Request<v1::UsageRequest>) -> Result<Response<v1::UsageResponse>, Status> {
-        let (local, time, message) = self.open(request);
-        let usages = local.usages(message.into(), time).await.map_err(failed);
-        counted(&self.local, "Namespaces/Usage", usages.map(|usages| v1::UsageResponse { usages: usages_to(usages) }))
+        async fn usage(&self, request: Request<v1::UsageRequest>) -> Result<Response<v1::UsageResponse>, Status> {
+            let (local, time, message) = self.open(request);
+            let usages = local.usages(message.into(), time).await.map_err(failed);
+            counted(&self.local, "Namespaces/Usage", usages.map(|usages| v1::UsageResponse { usages: usages_to(usages) }))
+        }
     }
-}
+);

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::answers::Answers;
+use super::implement::implement;
 use super::origin;
 use crate::cluster::{audit, replica};
 use crate::state::fitness::Condition;
@@ -74,79 +75,84 @@ impl Sender {
 /// A stream of responses.
 type Envelopes = Pin<Box<dyn Stream<Item = Result<v1::Envelope, Status>> + Send>>;
 
-#[tonic::async_trait]
-impl Peer for PeerService {
-    type ConverseStream = Pin<Box<dyn Stream<Item = Result<v1::PeerAnswers, Status>> + Send>>;
+implement!(
+    #[async_trait]
+    impl Peer for PeerService {
+        type ConverseStream = Pin<Box<dyn Stream<Item = Result<v1::PeerAnswers, Status>> + Send>>;
+        type AppendStream = Envelopes;
+        type SnapshotStream = Self::AppendStream;
 
-    async fn converse(&self, request: Request<Streaming<v1::PeerCalls>>) -> Result<Response<Self::ConverseStream>, Status> {
-        let groups = self.this.groups().ok_or_else(stopping)?;
-        Ok(Response::new(self.until_stopped(Answers::new(groups, self.sender(&request), request.into_inner()))))
-    }
-
-    async fn open_replica(&self, request: Request<v1::OpenReplicaRequest>) -> Result<Response<v1::OpenReplicaResponse>, Status> {
-        self.check_node(&request, "Peer/OpenReplica")?;
-        open(&self.this, request.into_inner()).await.map_err(to_status)?;
-        Ok(Response::new(v1::OpenReplicaResponse {}))
-    }
-
-    async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
-        let (own, origin, asked) = (self.this.identity(), origin(request.extensions()), request.into_inner());
-        if asked.cluster_id != own.cluster.0[..] || asked.to_node_id != own.node.0 {
-            let why = format!("the ping is meant for n{} or another cluster, this is {}", asked.to_node_id, own.node);
-            return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));
+        async fn converse(&self, request: Request<Streaming<v1::PeerCalls>>) -> Result<Response<Self::ConverseStream>, Status> {
+            let groups = self.this.groups().ok_or_else(stopping)?;
+            Ok(Response::new(self.until_stopped(Answers::new(groups, self.sender(&request), request.into_inner()))))
         }
-        let fsync_us = self.this.groups().map_or(0, |groups| groups.fsync_us());
-        let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
-        let distrust =
-            is_encrypted.then(|| self.this.as_if_closed(&origin, Need::Node).err()).flatten().map(|denied| denied.message);
-        if let Some(link) = origin.link.filter(|_| distrust.is_some()) {
-            link.refused.notify_one();
+
+        async fn open_replica(
+            &self,
+            request: Request<v1::OpenReplicaRequest>,
+        ) -> Result<Response<v1::OpenReplicaResponse>, Status> {
+            self.check_node(&request, "Peer/OpenReplica")?;
+            open(&self.this, request.into_inner()).await.map_err(to_status)?;
+            Ok(Response::new(v1::OpenReplicaResponse {}))
         }
-        // Read the age of the access rules before their version, so that the age is also valid for that version.
-        let rules_age_ms = self.this.rules_age().map(|age| age.as_millis() as u64 + 1);
-        let (rules_version, Condition { is_full, is_damaged }) = (self.this.access().version(), self.this.fitness().own());
-        Ok(Response::new(v1::PingResponse { fsync_us, rules_age_ms, rules_version, distrust, is_full, is_damaged }))
-    }
 
-    async fn rules(&self, request: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
-        // Read the rules before authorizing the caller, so that the returned rules are never newer than those that authorized it.
-        let policy = self.this.access().policy();
-        self.check_node(&request, "Peer/Rules")?;
-        let asked = request.into_inner();
-        self.check_cluster(&asked.cluster_id)?;
-        let is_newer = policy.rules().head.version > asked.known_version;
-        Ok(Response::new(v1::RulesResponse { rules: if is_newer { policy.encode().into() } else { Bytes::new() } }))
-    }
-
-    async fn record(&self, request: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
-        // Require a node as the caller even in a cluster without authentication, so that unauthenticated callers cannot write
-        // audit rows in users' names.
-        let is_node = self.this.as_if_closed(&origin(request.extensions()), Need::Node);
-        is_node.map_err(|denied| Status::permission_denied(denied.message))?;
-        let asked = request.into_inner();
-        self.check_cluster(&asked.cluster_id)?;
-        audit::record(&self.this, &asked.user, &asked.change).await.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(v1::RecordResponse {}))
-    }
-
-    type AppendStream = Envelopes;
-
-    async fn append(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
-        self.serve(request, Groups::receive_stream)
-    }
-
-    type SnapshotStream = Self::AppendStream;
-
-    async fn snapshot(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {
-        let (peers, link) = (self.peers.clone(), origin(request.extensions()).link);
-        let note_sender = move |message: &Envelope| {
-            if let Some(link) = &link {
-                peers.note_snapshot_from(message.from_node, &link.activity);
+        async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
+            let (own, origin, asked) = (self.this.identity(), origin(request.extensions()), request.into_inner());
+            if asked.cluster_id != own.cluster.0[..] || asked.to_node_id != own.node.0 {
+                let why = format!("the ping is meant for n{} or another cluster, this is {}", asked.to_node_id, own.node);
+                return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));
             }
-        };
-        self.serve(request, |groups, messages| groups.receive_snapshot(messages.inspect(note_sender).boxed()))
+            let fsync_us = self.this.groups().map_or(0, |groups| groups.fsync_us());
+            let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
+            let distrust =
+                is_encrypted.then(|| self.this.as_if_closed(&origin, Need::Node).err()).flatten().map(|denied| denied.message);
+            if let Some(link) = origin.link.filter(|_| distrust.is_some()) {
+                link.refused.notify_one();
+            }
+            // Read the age of the access rules before their version, so that the age is also valid for that version.
+            let rules_age_ms = self.this.rules_age().map(|age| age.as_millis() as u64 + 1);
+            let (rules_version, Condition { is_full, is_damaged }) = (self.this.access().version(), self.this.fitness().own());
+            Ok(Response::new(v1::PingResponse { fsync_us, rules_age_ms, rules_version, distrust, is_full, is_damaged }))
+        }
+
+        async fn rules(&self, request: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
+            // Read the rules before authorizing the caller, so that the returned rules are never newer than those that authorized it.
+            let policy = self.this.access().policy();
+            self.check_node(&request, "Peer/Rules")?;
+            let asked = request.into_inner();
+            self.check_cluster(&asked.cluster_id)?;
+            let is_newer = policy.rules().head.version > asked.known_version;
+            Ok(Response::new(v1::RulesResponse { rules: if is_newer { policy.encode().into() } else { Bytes::new() } }))
+        }
+
+        async fn record(&self, request: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
+            // Require a node as the caller even in a cluster without authentication, so that unauthenticated callers cannot write
+            // audit rows in users' names.
+            let is_node = self.this.as_if_closed(&origin(request.extensions()), Need::Node);
+            is_node.map_err(|denied| Status::permission_denied(denied.message))?;
+            let asked = request.into_inner();
+            self.check_cluster(&asked.cluster_id)?;
+            audit::record(&self.this, &asked.user, &asked.change)
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?;
+            Ok(Response::new(v1::RecordResponse {}))
+        }
+
+        async fn append(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
+            self.serve(request, Groups::receive_stream)
+        }
+
+        async fn snapshot(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {
+            let (peers, link) = (self.peers.clone(), origin(request.extensions()).link);
+            let note_sender = move |message: &Envelope| {
+                if let Some(link) = &link {
+                    peers.note_snapshot_from(message.from_node, &link.activity);
+                }
+            };
+            self.serve(request, |groups, messages| groups.receive_snapshot(messages.inspect(note_sender).boxed()))
+        }
     }
-}
+);
 
 /// The groups' responses to a stream of messages.
 type Received = BoxStream<'static, Result<Envelope, TransportError>>;

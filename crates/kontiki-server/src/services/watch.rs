@@ -11,6 +11,7 @@ use kontiki_proto::{convert, error, v1};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::source::Sources;
+use super::implement::implement;
 use super::origin;
 use crate::local::Local;
 
@@ -27,24 +28,26 @@ impl WatchService {
     }
 }
 
-#[tonic::async_trait]
-impl Watch for WatchService {
-    type StreamStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
-    type PartitionsStream = BoxStream<'static, Result<v1::PartitionsResponse, Status>>;
+implement!(
+    #[async_trait]
+    impl Watch for WatchService {
+        type StreamStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
+        type PartitionsStream = BoxStream<'static, Result<v1::PartitionsResponse, Status>>;
 
-    async fn stream(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<Self::StreamStream>, Status> {
-        let sources = Sources::new(self.local.called_from(origin(request.extensions())), self.client.clone());
-        let result = Ok(Response::new(stream::responses(sources, request.into_inner().boxed())));
-        self.local.this().metrics().grpc("Watch/Stream", &result);
-        result
-    }
+        async fn stream(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<Self::StreamStream>, Status> {
+            let sources = Sources::new(self.local.called_from(origin(request.extensions())), self.client.clone());
+            let result = Ok(Response::new(stream::responses(sources, request.into_inner().boxed())));
+            self.local.this().metrics().grpc("Watch/Stream", &result);
+            result
+        }
 
-    async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<Self::PartitionsStream>, Status> {
-        let (origin, this) = (origin(request.extensions()), self.local.this().clone());
-        let maps = self.local.called_from(origin.clone()).maps_now();
-        let maps = maps.map_ok(move |map| convert::partitions_response(&this.map_for(&origin, map.into()), &this.leaders()));
-        let result = Ok(Response::new(maps.map_err(|error| error::to_status(&error)).boxed()));
-        self.local.this().metrics().grpc("Watch/Partitions", &result);
-        result
+        async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<Self::PartitionsStream>, Status> {
+            let (origin, this) = (origin(request.extensions()), self.local.this().clone());
+            let maps = self.local.called_from(origin.clone()).maps_now();
+            let maps = maps.map_ok(move |map| convert::partitions_response(&this.map_for(&origin, map.into()), &this.leaders()));
+            let result = Ok(Response::new(maps.map_err(|error| error::to_status(&error)).boxed()));
+            self.local.this().metrics().grpc("Watch/Partitions", &result);
+            result
+        }
     }
-}
+);

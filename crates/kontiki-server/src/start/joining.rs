@@ -214,7 +214,9 @@ pub(super) async fn check_cluster(
     });
     let mut foreign = None;
     let is_known = |addr: &str| last_members.iter().chain(&identity.members).any(|(_, known)| address::same(known, addr));
-    for (addr, status) in join_all(asked).await.into_iter().flatten() {
+    let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+    let is_alone = answers.iter().all(|(_, status)| status.cluster != identity.cluster);
+    for (addr, status) in answers {
         if status.node.store == Some(identity.store) && status.fault.is_none() {
             return Err(Error::new(ErrorKind::Storage, rivals::copy_at(addr)));
         }
@@ -223,7 +225,7 @@ pub(super) async fn check_cluster(
             continue;
         }
         let own = restored::addr_of(&options.members, options.node_id);
-        match if identity.is_restored() { rivals::rival_at(&env.dial, addr, own).await } else { None } {
+        match if identity.is_restored() && is_alone { rivals::rival_at(&env.dial, addr, own).await } else { None } {
             Some(Rival::Empty) => {}
             Some(Rival::Written) => return Err(Error::new(ErrorKind::Storage, rivals::written_at(addr))),
             None if is_known(addr) => {}

@@ -255,7 +255,7 @@ impl Node {
         running.tasks.push(tokio::spawn(level::follow(this.clone(), env.clone(), dir.clone())));
         running.tasks.push(tokio::spawn(map_sync::keep_members(this.clone(), dir.clone(), last_members)));
         running.tasks.push(tokio::spawn(measure::run(this.clone(), env.data_dirs.clone())));
-        running.tasks.push(tokio::spawn(disk_space::run(this.clone(), dir.clone())));
+        running.tasks.push(tokio::spawn(disk_space::run(this.clone(), dir.clone(), options.snapshots.disk_reserve_bytes)));
         running.tasks.push(tokio::spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)));
         running.tasks.push(tokio::spawn(watchdog::run(this.clone(), dir.clone(), finds_itself)));
         running.tasks.push(tokio::spawn(readmission::run(this.clone(), dir.clone())));

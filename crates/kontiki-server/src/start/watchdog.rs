@@ -22,7 +22,8 @@ use kontiki_types::{Incarnation, StoreId};
 use tokio::time::{Instant, sleep};
 
 use crate::base::env::DataDir;
-use crate::base::layout::{IDENTITY_FILE, STARTS_FILE};
+use crate::base::layout::{IDENTITY_FILE, JOINING_FILE, STARTS_FILE};
+use crate::base::small_file;
 use crate::directory::identity::Identity;
 use crate::directory::incarnation;
 use crate::state::this_node::ThisNode;
@@ -124,6 +125,12 @@ fn loss(dir: &dyn DataDir, store: StoreId, written: Incarnation) -> Option<Strin
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Some("was deleted or moved".to_owned()),
         Err(_) => return None,
     };
+    // The node itself is resetting the directory, to join another member's cluster.
+    if names.iter().any(|name| name == JOINING_FILE)
+        && small_file::read::<StoreId>(dir, JOINING_FILE, "").is_ok_and(|own| own == store)
+    {
+        return None;
+    }
     if let Some(file) = [IDENTITY_FILE, STARTS_FILE].into_iter().find(|file| names.iter().all(|name| name != file)) {
         return Some(format!("lost its file {file}: it was deleted"));
     }

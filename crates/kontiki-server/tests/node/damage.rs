@@ -87,19 +87,8 @@ struct Damaged {
     table_bytes: Vec<u8>,
 }
 
-/// Starts the nodes and writes all rows. Then restarts the last node with a flipped bit.
-async fn with_flipped_bit(options: &[NodeOptions]) -> Damaged {
-    let mut nodes = start(options).await;
-    let client = nodes[0].client().with_timeout(PATIENCE);
-    try_join_all((0..KEYS).map(row).map(|(key, value)| client.put(key, value))).await.expect("put");
-    eventually("the level has risen", async || nodes.iter().all(|node| node.status().cluster_level == Level::NEWEST)).await;
-    // A replica check also waits until every replica has applied the rows.
-    assert_eq!(first_finding(&client).await, None);
-    let before = client.refresh_map().await.expect("a map");
-    drop(client);
-    stop(nodes.pop()).await;
-
-    let options = options.last().expect("a node");
+/// Damages a table of a stopped node, and returns its path and its bytes.
+fn flip_bit(options: &NodeOptions) -> (PathBuf, Vec<u8>) {
     // Compact into a single table. Otherwise a compaction could be due when the node starts, and find the damage too early.
     let engine = RocksEngine::open(&options.data_dir.join("data"), RocksOptions::default()).expect("opens");
     engine.compact(b"", b"").expect("compacts");
@@ -114,7 +103,23 @@ async fn with_flipped_bit(options: &[NodeOptions]) -> Damaged {
     let (table, mut bytes, at) = tables.filter_map(holds_it).max().expect("a table holds the value");
     bytes[at] ^= 1;
     std::fs::write(&table, &bytes).expect("writes");
+    (table, bytes)
+}
 
+/// Starts the nodes and writes all rows. Then restarts the last node with a flipped bit.
+async fn with_flipped_bit(options: &[NodeOptions]) -> Damaged {
+    let mut nodes = start(options).await;
+    let client = nodes[0].client().with_timeout(PATIENCE);
+    try_join_all((0..KEYS).map(row).map(|(key, value)| client.put(key, value))).await.expect("put");
+    eventually("the level has risen", async || nodes.iter().all(|node| node.status().cluster_level == Level::NEWEST)).await;
+    // A replica check also waits until every replica has applied the rows.
+    assert_eq!(first_finding(&client).await, None);
+    let before = client.refresh_map().await.expect("a map");
+    drop(client);
+    stop(nodes.pop()).await;
+
+    let options = options.last().expect("a node");
+    let (table, bytes) = flip_bit(options);
     let observed = Observed::default();
     let env = Env { data_dirs: Arc::new(observed.clone()), ..Env::production() };
     let node = Node::start_in(env, options.clone()).await.expect("opening does not read the damaged block");
@@ -233,6 +238,19 @@ async fn a_damaged_node_keeps_voting_so_that_a_lost_disk_is_filled_from_the_only
     client.put(key, value).await.expect("the damaged node completes the majority");
     eventually("the damage is listed", async || lists_damage(&damaged.nodes[0]).await).await;
     damaged.nodes.insert(1, Node::start(options[1].clone()).await.expect("it joins"));
+    expect_repair(damaged).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_damaged_nodes_are_repaired_from_the_third() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = options(root.path());
+    let mut damaged = with_flipped_bit(&options).await;
+    stop([damaged.nodes.remove(1)]).await;
+    let (table, _) = flip_bit(&options[1]);
+    damaged.nodes.insert(1, Node::start(options[1].clone()).await.expect("it starts"));
+    first_finding(&damaged.nodes[0].client().with_timeout(PATIENCE)).await.expect("the damage is found");
+    eventually("the first node has dropped its files", async || table.with_file_name("damaged-table").exists()).await;
     expect_repair(damaged).await;
 }
 

@@ -93,6 +93,11 @@ impl Preallocation {
         self.keep > 0 && (state.ready.len() > self.keep || state.ready.is_empty() && is_due)
     }
 
+    /// Returns whether the disk is known to have fewer free bytes than these.
+    pub(crate) fn is_free_below(&self, bytes: u64) -> bool {
+        matches!(self.disk.free_bytes(), Ok(Some(free)) if free < bytes)
+    }
+
     /// Records that the log has grown by a frame.
     pub(crate) fn follow(&self, frame_bytes: u64) {
         let mut state = self.state.lock();

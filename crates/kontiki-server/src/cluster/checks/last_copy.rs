@@ -22,10 +22,16 @@ impl LastCopy {
     pub(crate) fn allows(&mut self, this: &ThisNode, view: &View, step: &Step) -> bool {
         let Step::ChangeReplicas { partition, add, remove, .. } = step else { return true };
         let Some(descriptor) = view.map.get(*partition).filter(|one| !one.is_changing()) else { return true };
-        // A check needs every replica, and a failed one is no copy to prefer.
-        let works = |node| view.alive.contains(&node) && !view.stopped.contains(&(*partition, node));
         let leaves_one = add.is_empty() && descriptor.replicas.len() == remove.len() + 1;
-        if !leaves_one || !descriptor.replicas.iter().all(|one| works(one.node)) || view.map.level < Level::REPLICA_CHECKS {
+        let is_sound = |node| {
+            let condition = if node == this.node() { Some(this.fitness().own()) } else { this.fitness().of_peer(node) };
+            !view.stopped.contains(&(*partition, node)) && condition.is_none_or(|condition| !condition.is_damaged)
+        };
+        let drops_sound = remove.iter().filter_map(|replica| descriptor.node_of(*replica)).any(is_sound);
+        // A check needs every replica.
+        let can_check =
+            view.map.level >= Level::REPLICA_CHECKS && descriptor.replicas.iter().all(|one| view.alive.contains(&one.node));
+        if !(leaves_one && drops_sound && can_check) {
             return true;
         }
         self.0.take_if(|(checked, _)| *checked != descriptor.route());

@@ -3,12 +3,14 @@
 use kontiki_types::Replica;
 use kontiki_types::check::{Digest, PageReply};
 
+use super::page::MALFORMED_RECORD;
+
 /// The result of a comparison.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// All replicas have this digest.
     Equal(Digest),
-    /// A majority has the digest `agreed`, and the replicas in `replaced` do not.
+    /// A majority or every readable replica has the digest `agreed`, and the replicas in `replaced` do not.
     Outvoted { agreed: Digest, replaced: Vec<Replica>, detail: String },
     /// No digest has a majority.
     Undecided { detail: String },
@@ -23,6 +25,11 @@ pub(super) fn compare(replies: &[(Replica, PageReply)], voters: usize) -> Verdic
     let agreeing = commonest.map(holders).unwrap_or_default();
     let damage =
         |(replica, reply): &(Replica, PageReply)| Some(format!("{} is damaged: {}", name(replica), reply.as_ref().err()?));
+    // Failed checksums say which copies are wrong, so they need no majority. The damaged replicas are needed as voters though, and
+    // are replaced one at a time. All partitions begin with the same node, which recovers only once it has no replica left.
+    let failed = || replies.iter().filter(|(_, reply)| reply.as_ref().is_err_and(|why| !why.starts_with(MALFORMED_RECORD)));
+    let next =
+        failed().min_by_key(|(replica, _)| replica.node).filter(|_| voters >= 3 && agreeing.len() + failed().count() == voters);
     match commonest {
         Some(digest) if agreeing.len() == replies.len() => Verdict::Equal(digest.clone()),
         Some(digest) if agreeing.len() * 2 > voters => {
@@ -31,6 +38,10 @@ pub(super) fn compare(replies: &[(Replica, PageReply)], voters: usize) -> Verdic
             let details: Vec<_> = outvoted().map(|reply| damage(reply).unwrap_or_else(|| differs(&reply.0))).collect();
             let replaced = outvoted().map(|(replica, _)| *replica).collect();
             Verdict::Outvoted { agreed: digest.clone(), replaced, detail: details.join("; ") }
+        }
+        Some(digest) if next.is_some() => {
+            let replaced = next.iter().map(|(replica, _)| *replica).collect();
+            Verdict::Outvoted { agreed: digest.clone(), replaced, detail: next.and_then(damage).unwrap_or_default() }
         }
         _ => {
             let readable: Vec<_> = replies.iter().filter(|(_, reply)| reply.is_ok()).map(|(replica, _)| *replica).collect();
@@ -74,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_agreeing_majority_of_all_voters_replaces_a_replica() {
+    fn only_an_agreeing_majority_or_a_failed_checksum_replaces_a_replica() {
         for (replies, voters, expected) in [
             ("a", 1, "equal"),
             ("aa", 3, "equal"),
@@ -86,6 +97,7 @@ mod tests {
                 5,
                 "replace n2, n3: replica r2 on n2 differs from the replicas on n1, n4, n5; replica r3 on n3 is damaged: bad block",
             ),
+            ("a!!", 3, "replace n2: replica r2 on n2 is damaged: bad block"),
             ("!", 1, "undecided: replica r1 on n1 is damaged: bad block"),
             ("a!", 2, "undecided: replica r2 on n2 is damaged: bad block"),
             ("ab", 2, "undecided: the replicas on n1, n2 differ"),

@@ -2,11 +2,11 @@
 //! and what they answer.
 //!
 //! ```text
-//!   the same data directory, running for longer ─────────────────────────────> this process stops
+//!   the same data directory, with a newer write, or else older ──────────────> this process stops
 //!   another cluster that does not count this node as a member (a stranger) ──> reported
 //!   another cluster of the same members (a rival)
 //!       this cluster was created without that member, and never written ─────> this node sets its data aside, and joins
-//!       this node is restored, and that cluster was created and written ─────> this node stops
+//!       this node is restored and alone, and that cluster is new and written > this node stops
 //!       otherwise ───────────────────────────────────────────────────────────> reported; the operator chooses
 //! ```
 //!
@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_types::{ClusterId, StoreId};
+use kontiki_types::{ClusterId, StoreId, Version};
 
 use crate::cluster::restored::began_alone;
 use crate::directory::cluster_ids::{have_same_list, may_be_same};
@@ -39,6 +39,8 @@ pub(crate) struct Answer {
     /// Identifies the process among those that have run on the store.
     pub nonce: u64,
     pub uptime_ms: u64,
+    /// The version of the newest write of a client.
+    pub written: Version,
     pub content: Content,
     /// The address of each member, and whether a data directory was ever registered for it. Empty if the node has no map.
     pub members: BTreeMap<String, bool>,
@@ -73,19 +75,24 @@ pub(crate) enum Decision<'a> {
     Yield(&'a Answer),
 }
 
-/// Decides for the node `own`. Its uptime must be from before the others were asked, so that of two copies at least one stops.
+/// Decides for the node `own`. Its answer must be from before the others were asked, so that of two copies at least one stops.
 pub(crate) fn decide<'a>(own: &Answer, others: &'a [Answer]) -> Decision<'a> {
-    let is_copy = |other: &&Answer| other.store == own.store && other.nonce != own.nonce && other.uptime_ms >= own.uptime_ms;
+    let is_copy = |other: &&Answer| {
+        other.store == own.store && other.nonce != own.nonce && (other.written, other.uptime_ms) >= (own.written, own.uptime_ms)
+    };
     if let Some(original) = others.iter().find(is_copy) {
         return Decision::StopAsCopy(original);
     }
     let (peers, foreign): (Vec<_>, Vec<_>) = others.iter().partition(|other| may_be_same(other.cluster, own.cluster));
     let (rivals, strangers): (Vec<_>, Vec<_>) = foreign.into_iter().partition(|other| other.claims(own));
-    let is_empty = own.content == Content::Empty && peers.iter().all(|peer| peer.content == Content::Empty);
+    let registered = || own.members.iter().filter(|(addr, is_ours)| **is_ours && **addr != own.addr).map(|(addr, _)| addr);
+    // A silent member may hold a write.
+    let have_all_answered = registered().all(|addr| others.iter().any(|other| other.addr == *addr));
+    let is_empty = have_all_answered && own.content == Content::Empty && peers.iter().all(|peer| peer.content == Content::Empty);
     for rival in rivals.iter().filter(|rival| own.lacks(&rival.addr)) {
         let is_written = rival.content == Content::Written;
         if began_alone(own.cluster) {
-            if is_written && !began_alone(rival.cluster) && rival.lacks(&own.addr) {
+            if is_written && !began_alone(rival.cluster) && rival.lacks(&own.addr) && registered().next().is_none() {
                 return Decision::StopAsRestored(rival);
             }
             continue;
@@ -114,6 +121,7 @@ mod tests {
             store: Some(StoreId([at as u8; 16])),
             nonce: at.into(),
             uptime_ms: 0,
+            written: Version::ZERO,
             content,
             members: (0..count).map(|member| (member.to_string(), founders >> member & 1 == 1)).collect(),
         }
@@ -126,7 +134,7 @@ mod tests {
         for own in &all {
             let side = side(own.nonce as u32).expect("it runs");
             let ((_, founders, content), theirs) = (clusters[side], running[1 - side]);
-            let is_accident = content == Content::Empty && theirs & !founders != 0;
+            let is_accident = content == Content::Empty && theirs & !founders != 0 && founders & !(running[0] | running[1]) == 0;
             match decide(own, &all) {
                 Decision::Yield(to) => {
                     assert!(is_accident && to.cluster != own.cluster, "{own:?} in {all:?}");
@@ -174,10 +182,21 @@ mod tests {
     }
 
     #[test]
-    fn of_two_processes_on_one_store_the_younger_stops() {
+    fn of_two_processes_on_one_store_the_one_behind_or_else_the_younger_stops() {
         let younger = answer(0, 3, (1, 0b111, Content::Written));
         let both = [Answer { nonce: 7, uptime_ms: 1, ..younger.clone() }, younger];
         assert_eq!(decide(&both[1], &both), Decision::StopAsCopy(&both[0]));
         assert_eq!(decide(&both[0], &both), Decision::Serve { rivals: vec![], strangers: vec![] });
+        let ahead = [Answer { written: Version(1), ..both[1].clone() }];
+        assert_eq!(decide(&both[0], &ahead), Decision::StopAsCopy(&ahead[0]));
+    }
+
+    #[test]
+    fn a_restored_node_stops_for_a_written_rival_only_while_it_is_alone() {
+        let cluster = ClusterId(uuid::Builder::from_random_bytes([1; 16]).into_uuid().into_bytes());
+        let restored = |members| Answer { cluster, ..answer(2, 3, (1, members, Content::Written)) };
+        let rival = [answer(1, 3, (2, 0b011, Content::Written))];
+        assert_eq!(decide(&restored(0b100), &rival), Decision::StopAsRestored(&rival[0]));
+        assert_eq!(decide(&restored(0b101), &rival), Decision::Serve { rivals: vec![&rival[0]], strangers: vec![] });
     }
 }

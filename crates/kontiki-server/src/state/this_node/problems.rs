@@ -52,8 +52,7 @@ impl ThisNode {
     pub(crate) fn own_problems(&self) -> NodeProblems {
         let mut problems: Vec<_> = self.inner.problems.by_finder.lock().values().flatten().cloned().collect();
         problems.extend(self.too_few_replicas());
-        let [backup_interval_ms, backup_ms] = self.metrics().backups().get_ms();
-        NodeProblems { node: self.node(), problems, wall_ms: self.wall_ms(), backup_interval_ms, backup_ms }
+        NodeProblems::new(self.node(), problems, self.wall_ms(), self.metrics().backups().get_ms())
     }
 
     /// Compares the partitions with their replication factors, which the leader of the system partition knows best. A store that

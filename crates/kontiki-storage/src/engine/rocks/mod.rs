@@ -239,7 +239,8 @@ impl Store {
         let tables = self.property("rocksdb.num-files-at-level0");
         self.pace.set(tables);
         if let Some(installed) = self.level0.extra() {
-            self.throttle.set(tables.saturating_sub(installed));
+            // A damaged database compacts nothing, so there is nothing for writes to wait for.
+            self.throttle.set(if self.damage.lock().is_some() { 0 } else { tables.saturating_sub(installed) });
         }
         let is_due = self.property("rocksdb.compaction-pending") > 0;
         self.pace.set_queued(is_due && self.property("rocksdb.num-running-compactions") == 0);
