@@ -1,6 +1,8 @@
 """The blocking API against one real node. Faults are the subject of tests/conformance."""
 
+import gc
 import random
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,8 +14,7 @@ import pytest
 import kontiki_kv as kv
 from kontiki_kv import Batch, Client, _connection, _scan, _transaction
 from kontiki_kv.testing import _reserve_address, start_node
-
-HOUR = 3600
+from waiting import HOUR, until
 
 
 @pytest.fixture
@@ -26,14 +27,6 @@ def db(kontiki_client, monkeypatch):
 @pytest.fixture
 def split(kontiki_node, kontiki_namespace):
     return lambda key: kontiki_node.run("-n", kontiki_namespace, "partition", "split", "--at", key)
-
-
-def until(check):
-    deadline = time.monotonic() + 120
-    while not (result := check()):
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-    return result
 
 
 def test_reads_at_each_level(db):
@@ -250,18 +243,15 @@ def test_closing_ends_waiting_calls_and_threads(kontiki_node, kontiki_namespace)
 
 
 @pytest.mark.parametrize("call", [lambda db: db.get("k"), lambda db: next(db.watch())], ids=["get", "watch"])
-def test_channel_is_not_used_after_an_interrupt_inside_grpc(db, call):
-    def interrupted(*_args, **_kwargs):
-        assert not uses, "the channel's mutex may still be locked"
-        uses.append(1)
-        raise KeyboardInterrupt
-
-    call(db)
-    uses, stubs = [], db._core._scope.connection._stubs
-    stubs.update(dict.fromkeys(stubs, interrupted))
-    with pytest.raises(KeyboardInterrupt):
+def test_no_interrupt_can_arrive_inside_grpc(db, call):
+    modules = set()
+    gc.collect()
+    sys.setprofile(lambda frame, *_: modules.add(frame.f_globals["__name__"].partition(".")[0]))
+    try:
         call(db)
-    call(db)
+    finally:
+        sys.setprofile(None)
+    assert "kontiki_kv" in modules and not modules & {"grpc", "threading"}, "an interrupt could leave a mutex locked"
 
 
 def test_version_from_the_far_future_blocks_no_write(db):

@@ -4,9 +4,11 @@ Each layer uses only those below it:
 
     _blocking, aio                                       the two APIs
     _transaction, _batch, _lock, _lease, _watch, _scan   one feature each
-    _scope, _session                                     namespace and timeout; request ids
-    _connection                                          channels, retries and the cluster id
-    _runtime, _values, _errors                           threads or tasks; plain data
+    _scope, _session, _stream                            namespace and timeout; request ids; a watch's call
+    _connection                                          retries, the cluster id, and forks
+    _channels, _credentials, _token, _fork               names, connections and TLS
+    _runtime, _gevent                                    threads, greenlets or tasks
+    _values, _errors, _clock                             plain data; the real time
 """
 
 from . import aio

@@ -18,7 +18,7 @@ def set_put(op: kv_pb2.Op, key: Data, value: Data, ttl: float | None, lease: Lea
         if not isinstance(lease, LeaseState):
             raise TypeError(f"lease is {lease!r}; give the result of `client.lease`")
         put = op.put_for
-        put.life.lease.CopyFrom(lease._ref)
+        put.life.lease.CopyFrom(lease._share())
     else:
         put = op.put_keeping_ttl if keep_ttl else op.put
     put.key, put.value = encode(key), encode(value)

@@ -51,7 +51,9 @@ class Scan:
     def __next__(self) -> Row:
         if not self._rows and not finish(self._core._fill()):
             raise StopIteration
-        return self._rows.popleft()
+        row = self._rows[0]
+        del self._rows[0]  # A signal handler could run after `popleft`, and the row would be lost.
+        return row
 
 
 class Watch:
@@ -88,20 +90,23 @@ class Lease(LeaseState):
 
     def revoke(self) -> None:
         """Deletes the lease and its keys. If this fails, they expire after the TTL."""
+        self._renewal.is_abandoned = True
         finish(self._revoke())
 
     def __enter__(self: L) -> L:
-        return self
+        return self._enter()
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        finish(self._leave(error))
+        self._renewal.is_abandoned = True
+        finish(self._exit(error))
 
 
 class Lock(LockState, Lease):
-    """A held lock. Pass it to `guard` to make a write depend on it. Leaving `with` releases it."""
+    """A held lock. Pass it to `guard` to make a write depend on it. Leaving `with`, or dropping it, releases it."""
 
     def release(self) -> None:
         """Lets the next waiter acquire the lock. If this fails, the lock expires after its TTL."""
+        self._renewal.is_abandoned = True
         finish(self._revoke())
 
 
@@ -130,13 +135,16 @@ def _around(core: aio.Client) -> "Client":
 
 
 class Client:
-    """A client that threads can share. It connects on its first call.
+    """A client that threads, greenlets and forked processes can share. It connects on its first call.
 
     All times are in seconds. `timeout` covers one call with all its retries.
+    `token` is the line that `kontiki user add` prints, and needs the extra `kontiki-kv[token]`.
     """
 
-    def __init__(self, endpoints: str | Iterable[str], *, timeout: float = 10.0, tls: Tls | None = None) -> None:
-        self._core: aio.Client = _Core(endpoints, timeout=timeout, tls=tls)
+    def __init__(
+        self, endpoints: str | Iterable[str], *, timeout: float = 10.0, tls: Tls | None = None, token: str | None = None
+    ) -> None:
+        self._core: aio.Client = _Core(endpoints, timeout=timeout, tls=tls, token=token)
 
     def __enter__(self) -> "Client":
         return self
@@ -176,7 +184,7 @@ class Client:
     def lease(self, at: Data, *, ttl: float = 10.0) -> Lease:
         """Grants a lease. Its home key `at` selects its partition and permissions, and is not read or written."""
         lease = Lease(self._core._scope, encode(at), ttl)
-        finish(lease._grant())
+        finish(lease._open())
         return lease
 
     def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None) -> Lock:

@@ -1,4 +1,4 @@
-"""Channels to the nodes, and the retry loop. Any node serves any call, so a client stays with one node until it fails."""
+"""The retry loop. Any node serves any call, so a client stays with one node until it fails."""
 
 import asyncio
 import os
@@ -6,55 +6,31 @@ import random
 import re
 import threading
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
-from pathlib import Path
-from time import monotonic
-from typing import Any, Generic, TypeVar
+from copy import copy
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
 
 from . import _errors as errors
+from ._channels import Channels, Method, R
+from ._clock import Timeout, monotonic
+from ._credentials import read_credentials
 from ._proto import cluster_pb2, kv_pb2, lease_pb2, namespace_pb2, watch_pb2
-from ._runtime import Metadata, Runtime, Signal
+from ._runtime import CallCancelledError, Metadata, Runtime, Signal
 from ._values import Tls
 
-R = TypeVar("R", bound=Message)
-
 ATTEMPT_TIMEOUT = 2.0
+ATTEMPT_ERRORS = (grpc.RpcError, grpc.aio.UsageError, CallCancelledError, errors.UnavailableError, ValueError)
 # A node that has been silent for this long when its caller gives up may be frozen.
 _SUSPECT_AFTER = 0.05
 _REQUEST_BYTES_MAX = 5 << 20
-_CHANNEL_OPTIONS: dict[str, int | str] = {
-    # Every attempt must be known here, to tell whether a write may have been applied.
-    "grpc.enable_retries": 0,
-    # Like the other clients, ignore `https_proxy` and its relatives.
-    "grpc.enable_http_proxy": 0,
-    "grpc.use_local_subchannel_pool": 1,
-    "grpc.initial_reconnect_backoff_ms": 100,
-    "grpc.max_reconnect_backoff_ms": 1000,
-    "grpc.dns_min_time_between_resolutions_ms": 1000,
-    # Only pings detect a connection that has failed silently.
-    "grpc.keepalive_time_ms": 10_000,
-    "grpc.keepalive_timeout_ms": 10_000,
-    "grpc.http2.ping_timeout_ms": 10_000,
-    "grpc.keepalive_permit_without_calls": 1,
-    "grpc.http2.max_pings_without_data": 0,
-    "grpc.max_receive_message_length": 16 << 20,
-}
 # A host of only digits is a port that lacks its host, but the resolver would read it as an IPv4 address.
 _ENDPOINT = re.compile(r"(?:https?://)?((?![0-9]+(?:[:/]|$))[\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?", re.IGNORECASE)
 # The application may have seeded the module's own generator, and must not see it advance.
 _random = random.SystemRandom()
-
-
-@dataclass(eq=False)
-class Method(Generic[R]):
-    """A gRPC method, with the type of its responses."""
-
-    name: str
-    response: type[R]
-    streams: bool = False
 
 
 BATCH_GET = Method("Kv/BatchGet", kv_pb2.BatchGetResponse)
@@ -89,21 +65,6 @@ def parse_endpoints(endpoints: str | Iterable[str], has_tls: bool) -> list[str]:
     if not addresses:
         raise errors.InvalidError("no endpoint is given; give at least one HOST:PORT")
     return addresses
-
-
-def _credentials(tls: Tls) -> grpc.ChannelCredentials:
-    if not isinstance(tls, Tls):
-        raise TypeError(f"tls is {tls!r}; give Tls(ca, cert, key) with the paths of PEM files")
-    if (tls.cert is None) != (tls.key is None):
-        raise errors.InvalidError("only one of cert and key is given; give both or neither")
-
-    def read(path: str | os.PathLike[str] | None, label: str) -> bytes | None:
-        pem = None if path is None else Path(path).read_bytes()
-        if pem is not None and f"{label}-----".encode() not in pem:
-            raise errors.InvalidError(f"{path} contains no {label.lower()}; give a PEM file that has one")
-        return pem
-
-    return grpc.ssl_channel_credentials(read(tls.ca, "CERTIFICATE"), read(tls.key, "PRIVATE KEY"), read(tls.cert, "CERTIFICATE"))
 
 
 class Retries:
@@ -145,7 +106,8 @@ class Retries:
         remembered = (errors.ConditionFailedError, errors.CounterError, errors.LeaseEndedError)
         if self._may_have_applied and not isinstance(error, remembered):
             return errors.AmbiguousError(f"the write may have been applied, so read its keys before you repeat it: {error}")
-        return error
+        # The frames of its traceback refer to the original. That cycle would keep a lock alive that the caller has dropped.
+        return copy(error)
 
     def timed_out(self) -> errors.KontikiError:
         if not self.count:
@@ -154,58 +116,60 @@ class Retries:
         return self.final(kind(f"the timeout passed after {self.count} attempts: {self._wrong_node or self._last}"))
 
 
+@dataclass
+class Process:
+    """The part of a connection that a forked child must neither use nor close."""
+
+    runtime: Runtime
+    channels: Channels
+    mutex: threading.Lock
+    running: dict[str, Signal] = field(default_factory=dict)
+    on_close: set[Signal] = field(default_factory=set)
+
+
+# The finalizers of a parent's channels could hang in the child, so they stay referenced.
+_inherited: list[Process] = []
+
+
 class Connection:
     """The state that a client shares with the clients derived from it. Channels are opened on first use."""
 
-    def __init__(self, runtime: Runtime, endpoints: str | Iterable[str], tls: Tls | None) -> None:
-        self.runtime = runtime
-        self.addresses = parse_endpoints(endpoints, tls is not None)
+    def __init__(self, runtime: type[Runtime], endpoints: str | Iterable[str], tls: Tls | None, token: str | None) -> None:
+        self.addresses = parse_endpoints(endpoints, tls is not None or token is not None)
         self.node = _random.randrange(len(self.addresses))
         self.metadata: Metadata = ()
         self.highest_seen = 0
         self.is_closed = False
-        self.on_close: set[Callable[[], None]] = set()
-        self._credentials = None if tls is None else _credentials(tls)
-        self._options = _CHANNEL_OPTIONS | ({"grpc.ssl_target_name_override": tls.node_name} if tls and tls.node_name else {})
-        self._mutex = threading.Lock()
-        self._channels: dict[int, Any] = {}
-        self._abandoned: list[Any] = []
-        self._stubs: dict[tuple[int, Method[Any]], Any] = {}
-        self._running: dict[str, Signal] = {}
-        self._pid, self._loop = 0, object()
+        self._new_runtime, self._credentials = runtime, read_credentials(tls, token)
+        self._processes: dict[int, Process] = {}
+
+    @property
+    def process(self) -> Process:
+        # Servers that fork in C do not always run the hooks of `os.register_at_fork`.
+        if process := self._processes.get(os.getpid()):
+            return process
+        _inherited.extend(process for pid, process in self._processes.copy().items() if pid != os.getpid())
+        runtime = self._new_runtime()
+        process = Process(runtime, Channels(runtime, self.addresses, self._credentials), threading.Lock())
+        return self._processes.setdefault(os.getpid(), process)
+
+    @property
+    def runtime(self) -> Runtime:
+        return self.process.runtime
 
     def observe(self, version: int) -> None:
         """Notes a version that later writes must exceed, so that no snapshot has an effect without its cause."""
         if version > self.highest_seen:
-            with self._mutex:
+            with self.process.mutex:
                 self.highest_seen = max(version, self.highest_seen)
 
-    def is_inherited(self) -> bool:
-        """Whether this process was forked from the one that uses the channels. Closing them here could hang."""
-        return self._pid not in (os.getpid(), 0)
-
-    def stub(self, node: int, method: Method[Any]) -> Any:
-        if self.is_inherited():
-            # Parent and child would share a session, and one's write could be mistaken for a retry of the other's.
-            raise errors.InvalidError("the client was used before this process was forked; create one in each process")
-        if self._loop is not self.runtime.loop() and self._pid and not self.is_closed:
+    def check_usable(self, runtime: Runtime) -> None:
+        if self.is_closed:
+            raise errors.InvalidError("the client is closed; create a new one")
+        if not runtime.survives_fork and len(self._processes) > 1:
+            raise errors.InvalidError("the asyncio client was used before this process was forked; first use it after the fork")
+        if not runtime.is_at_home():
             raise errors.InvalidError("the client was first used in another event loop; create one in each loop")
-        if stub := self._stubs.get((node, method)):
-            return stub
-        with self._mutex:
-            if self.is_closed:
-                raise errors.InvalidError("the client is closed; create a new one")
-            if node not in self._channels:
-                self._pid, self._loop = os.getpid(), self.runtime.loop()
-                target, options = f"dns:///{self.addresses[node]}", list(self._options.items())
-                if self._credentials is None:
-                    self._channels[node] = self.runtime.channels.insecure_channel(target, options)
-                else:
-                    self._channels[node] = self.runtime.channels.secure_channel(target, self._credentials, options)
-            make = self._channels[node].unary_stream if method.streams else self._channels[node].unary_unary
-            stub = make(f"/kontiki.v1.{method.name}", None, method.response.FromString, _registered_method=True)
-            self._stubs[node, method] = stub
-            return stub
 
     async def call(self, method: Method[R], request: Message, deadline: float, attempt_timeout: float | None = None) -> R:
         """Sends a request to one node after another until the deadline. Of a stream, it returns the first response."""
@@ -216,14 +180,10 @@ class Connection:
         node, retries, call_timeout = self.node, None, deadline - monotonic()
         allowance = len(payload) >> 18  # Large writes take longer to replicate.
         timeout = (attempt_timeout or ATTEMPT_TIMEOUT) + allowance
+        process = self.process
         while (started := monotonic()) < deadline:
-            try:
-                outcome = await self._attempt(node, method, payload, min(timeout, deadline - started))
-            except asyncio.CancelledError:
-                # Callers whose own timeout is shorter than an attempt would otherwise never leave a frozen node.
-                if monotonic() - started > _SUSPECT_AFTER:
-                    self._move_on(node)
-                raise
+            until = min(started + timeout, deadline)
+            outcome = await process.runtime.in_worker(partial(self._attempt, process, node, method, payload, until))
             if not isinstance(outcome, errors.Failure):
                 if retries:
                     self.node = node
@@ -237,44 +197,59 @@ class Connection:
             await self.runtime.sleep(delay if delay + retries.time_needed(call_timeout, allowance) < left else left + 0.002)
         raise (retries or Retries(0)).timed_out()
 
-    async def _attempt(self, node: int, method: Method[R], payload: bytes, timeout: float) -> R | errors.Failure:
-        response: R
+    async def _attempt(
+        self, process: Process, node: int, method: Method[R], payload: bytes, deadline: float
+    ) -> R | errors.Failure:
+        channel, is_suspect, started = None, False, monotonic()
         try:
-            stub = self.stub(node, method)
-            if method is IDENTIFY:
-                if not (cluster := (await self.runtime.headers(stub, payload, timeout)).get("kontiki-cluster")):
-                    return errors.Failure(errors.UnavailableError("the cluster is being created"))
-                self.metadata, response = (("kontiki-cluster", cluster),), method.response()
-            elif method.streams:
-                call = stub(payload, timeout=timeout, metadata=self.metadata)
-                try:
-                    response = await self.runtime.first(call) or method.response()
-                finally:
-                    call.cancel()
-            else:
-                response = await self.runtime.resolve(stub(payload, timeout=timeout, metadata=self.metadata))
+            self.check_usable(process.runtime)
+            channel = await process.channels.acquire(node, deadline - started)
+            response = await self._send(process.runtime, channel.stub(method), method, payload, Timeout(deadline - monotonic()))
+            channel.has_answered = True
             return response
-        except grpc.RpcError as error:
-            return errors.from_rpc(error, self.addresses[node])
-        except (ValueError, grpc.aio.UsageError) as error:  # The client is closed, or belongs to another process or loop.
-            return errors.Failure(errors.InvalidError(str(error)))
+        except ATTEMPT_ERRORS as error:
+            failure = self.classify(error, node)
+            is_suspect = failure.blames_node
+            return failure
         except asyncio.CancelledError:
-            # Closing a channel cancels its calls, which must not end the tasks that made them. Python 3.10 cannot tell.
-            if not self.is_closed or getattr(asyncio.current_task(), "cancelling", int)():
-                raise
-            return errors.Failure(errors.InvalidError("the client was closed"), may_have_applied=True)
-        except (KeyboardInterrupt, SystemExit):
-            self.abandon_channels()
+            # Callers whose own timeout is shorter than an attempt would otherwise never leave a frozen node.
+            is_suspect = monotonic() - started > _SUSPECT_AFTER
             raise
+        finally:
+            if is_suspect:
+                self._move_on(node)
+            if channel:
+                if is_suspect:
+                    process.channels.suspect(channel)
+                await process.channels.release(channel)
 
-    def abandon_channels(self) -> None:
-        """Makes later calls use new channels, after a signal handler has raised an exception inside gRPC.
+    async def _send(self, runtime: Runtime, stub: Any, method: Method[R], payload: bytes, timeout: float) -> R:
+        response: R
+        if method is IDENTIFY:
+            if not (cluster := (await runtime.headers(stub, payload, timeout)).get("kontiki-cluster")):
+                raise errors.UnavailableError("the cluster is being created")
+            self.metadata, response = (("kontiki-cluster", cluster),), method.response()
+        elif method.streams:
+            call = stub(payload, timeout=timeout, metadata=self.metadata)
+            try:
+                response = await runtime.read(call) or method.response()
+            finally:
+                call.cancel()
+        else:
+            response = await runtime.unary(stub, payload, timeout, self.metadata)
+        return response
 
-        The exception can leave a channel's mutex locked. That would block the renewal of leases, and closing the channel.
-        """
-        with self._mutex:
-            self._abandoned += self._channels.values()
-            self._channels, self._stubs = {}, {}
+    def classify(self, error: Exception, node: int) -> errors.Failure:
+        """Converts one of `ATTEMPT_ERRORS`."""
+        if isinstance(error, grpc.RpcError):
+            return errors.from_rpc(error, self.addresses[node])
+        if isinstance(error, errors.UnavailableError):
+            return errors.Failure(copy(error), is_unsent=True)
+        if isinstance(error, CallCancelledError):
+            return errors.Failure(
+                errors.UnavailableError(f"the call to {self.addresses[node]} was cancelled"), may_have_applied=True
+            )
+        return errors.Failure(errors.InvalidError(str(error)))  # The client is closed, or belongs to another process or loop.
 
     def _move_on(self, node: int) -> int:
         following = (node + 1) % len(self.addresses)
@@ -294,25 +269,32 @@ class Connection:
 
     async def share(self, purpose: str, work: Callable[[], Awaitable[None]], deadline: float) -> None:
         """Does the work, or waits for the caller that is already doing it. That caller may fail, so check the effect."""
-        mine = self.runtime.Signal()
-        running = self._running.setdefault(purpose, mine)
-        if running is mine:
-            try:
-                await work()
-            finally:
-                del self._running[purpose]
-                mine.set()
-        elif not await running.wait(deadline - monotonic()):
-            raise errors.UnavailableError(f"the timeout passed while waiting to {purpose}; check the nodes at {self.addresses}")
+        process = self.process
+
+        async def work_or_wait() -> None:
+            mine = process.runtime.Signal()
+            running = process.running.setdefault(purpose, mine)
+            if running is mine:
+                try:
+                    await work()
+                finally:
+                    del process.running[purpose]
+                    mine.set()
+            elif not await running.wait(deadline - monotonic()):
+                raise errors.UnavailableError(
+                    f"the timeout passed while waiting to {purpose}; check the nodes at {self.addresses}"
+                )
+
+        await process.runtime.in_worker(work_or_wait)
 
     async def close(self) -> None:
-        if self.is_inherited():
-            return
-        with self._mutex:
+        process = self.process
+
+        async def close() -> None:
             self.is_closed = True
-            channels, self._channels, self._stubs = self._channels, {}, {}
-        for stop in self.on_close.copy():
-            stop()
-        await self.runtime.stop()
-        for channel in channels.values():
-            await self.runtime.resolve(channel.close())
+            for signal in process.on_close.copy():
+                signal.set()
+            await process.channels.close()
+            await process.runtime.stop()
+
+        await process.runtime.in_worker(close)

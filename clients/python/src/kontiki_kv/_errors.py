@@ -9,6 +9,9 @@ from google.protobuf.message import DecodeError
 
 from ._proto import error_pb2, kv_pb2
 
+NODE_HOST = "node.kontiki.internal"
+"""A name in the certificate of every node that has a cluster secret."""
+
 
 class KontikiError(Exception):
     """The base of all errors. A write that fails with any but `AmbiguousError` was not applied."""
@@ -125,6 +128,11 @@ class Failure:
     retry_after: float = 0.0
     is_unsent: bool = False
 
+    @property
+    def blames_node(self) -> bool:
+        """Whether another node behind the same endpoint might do better. New connections would only add to an overload."""
+        return self.is_unsent or self.error.kind in ("unavailable", "history_changed")
+
 
 _NOT_APPLIED: dict[str | None, type[KontikiError]] = {
     **dict.fromkeys(["too_large", "invalid", "cross_partition"], InvalidError),
@@ -142,7 +150,7 @@ _NOT_APPLIED: dict[str | None, type[KontikiError]] = {
 _LEASE_INDEX = 2**32 - 1
 _COUNTER_REASONS = {2**32 - 2: "not_a_number", 2**32 - 3: "overflow", 2**32 - 4: "out_of_bounds"}
 # gRPC reports only in its message that a call never had a connection. Any other wording errs on the side of doubt.
-_UNSENT = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
+_UNSENT = "failed to connect to all addresses"
 _UNTRUSTED = ("CERTIFICATE_VERIFY_FAILED", "Hostname Verification", "is not in peer certificate")
 
 
@@ -179,7 +187,7 @@ def from_rpc(error: Any, address: str) -> Failure:
         return Failure(InvalidError(f"the server at {address} does not know this call; check the address, or upgrade the node"))
     is_unsent = code == grpc.StatusCode.UNAVAILABLE and message.startswith(_UNSENT)
     if is_unsent and any(sign in message for sign in _UNTRUSTED):
-        remedy = "check `ca`, and pass `node_name` if its certificate lacks this host"
+        remedy = f"check `ca` or the token, and pass `node_name` if its certificate lacks this host ({NODE_HOST} with a secret)"
         return Failure(DeniedError(f"the node at {address} is not trusted; {remedy}: {message}"), is_unsent=True)
     unavailable = UnavailableError(f"{code.name} from {address}: {message}")
     return Failure(unavailable, may_have_applied=not is_unsent, is_unsent=is_unsent)

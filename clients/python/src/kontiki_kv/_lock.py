@@ -5,8 +5,8 @@ watches only its predecessor.
 """
 
 from contextlib import closing
-from time import monotonic
 
+from ._clock import monotonic
 from ._errors import InvalidError, KontikiError, LeaseEndedError, LockBusyError, UnavailableError, VersionError
 from ._lease import Lease, LeaseState
 from ._proto import kv_pb2, watch_pb2
@@ -22,6 +22,8 @@ _RETRY_DELAY = 0.2
 
 class LockState(LeaseState):
     """A lease that has one entry in a wait queue. The blocking and the asyncio handle share this part."""
+
+    _is_scoped = True
 
     def __init__(self, scope: Scope, name: bytes, ttl: float) -> None:
         if not 0 < len(name) <= _NAME_BYTES_MAX or b"/.lock" in name:
@@ -39,10 +41,7 @@ class LockState(LeaseState):
             self._key = self._prefix + self.number.to_bytes(8, "big") + bytes(2)
             await self._await_turn(deadline)
         except BaseException as error:
-            # A cancelled or interrupted waiter must not block the others. A discarded coroutine can no longer wait.
-            was_rejected = isinstance(error, KontikiError) and error.kind != "ambiguous" and not self.number
-            if not was_rejected and not isinstance(error, GeneratorExit):
-                await self._leave(error)
+            await self._give_up(error)  # A waiter that has left must not block the others.
             raise
 
     async def _await_turn(self, deadline: float) -> None:
@@ -82,7 +81,7 @@ class LockState(LeaseState):
         create = watch_pb2.CreateWatch(start=key, end=key + b"\0", after_version=version, without_puts=True)
         with closing(Watch(self._scope, create)) as watch:
             while not self.has_ended and monotonic() < deadline:
-                if (update := await watch._poll(min(deadline, monotonic() + 1))) and update.events:
+                if (await watch._next(min(deadline, monotonic() + 1))).events:
                     return
 
     async def _wait_lost(self, deadline: float) -> bool:
@@ -91,20 +90,20 @@ class LockState(LeaseState):
             while not self.in_doubt:
                 if monotonic() >= deadline:
                     return False
-                until = min(deadline, self._valid_until, monotonic() + 1)
+                until = min(deadline, self._renewal.valid_until, monotonic() + 1)
                 try:
-                    update = await watch._poll(until)
+                    update = await watch._next(until)
                 except KontikiError:
                     # Even without a watch, the lease reports a possible expiry in time.
                     await super()._wait_lost(until)
                     continue
-                if update and (update.restarts or update.events) and [e.version for e in update.events] != [self.number]:
+                if (update.restarts or update.events) and [e.version for e in update.events] != [self.number]:
                     break
         return True
 
 
 class Lock(LockState, Lease):
-    """A held lock. Pass it to `guard` to make a write depend on it. Leaving `async with` releases it."""
+    """A held lock. Pass it to `guard` to make a write depend on it. Leaving `async with`, or dropping it, releases it."""
 
     async def release(self) -> None:
         """Lets the next waiter acquire the lock. If this fails, the lock expires after its TTL."""

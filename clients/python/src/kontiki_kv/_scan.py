@@ -2,6 +2,7 @@
 
 import sys
 from collections import deque
+from copy import copy
 
 from ._proto import kv_pb2
 from ._scope import Scope
@@ -34,12 +35,15 @@ class Scan:
 
     async def _fill(self) -> bool:
         while self._left and not self._rows:
-            self._request.limit = min(self._left, self._page_rows)
-            page = await self._scope.page(self._request, self._scope.deadline())
-            if not self._request.level.HasField("bounded_stale_ms"):
-                self.version = self._request.level.snapshot_version = page.snapshot_version
-            self._rows.extend([Row(row.key, row.value, row.version) for row in page.rows])
-            self._left = self._left - len(page.rows) if page.HasField("resume") else 0
+            request = copy(self._request)
+            request.limit = min(self._left, self._page_rows)
+            page = await self._scope.page(request, self._scope.deadline())
+            if not request.level.HasField("bounded_stale_ms"):
+                self.version = request.level.snapshot_version = page.snapshot_version
+            rows = [Row(row.key, row.value, row.version) for row in page.rows]
+            # No call separates these assignments, so an interruption neither skips nor repeats a page.
+            self._request, self._left = request, self._left - len(rows) if page.HasField("resume") else 0
+            self._rows += rows
             # If the rows asked for do not fit in one page, the node reads further pages ahead in vain.
             fitting = len(page.rows) * _PAGE_BYTES_MAX // (page.ByteSize() + 1) if page.rows else self._page_rows
             self._page_rows = min(max(fitting, 1), _PAGE_ROWS_MAX)

@@ -1,8 +1,8 @@
 """A connection together with a namespace and a timeout, and the requests that several features share."""
 
 from dataclasses import dataclass, field
-from time import monotonic
 
+from ._clock import monotonic
 from ._connection import BATCH_GET, SCAN, Connection
 from ._errors import InvalidError
 from ._proto import kv_pb2

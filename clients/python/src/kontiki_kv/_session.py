@@ -1,8 +1,9 @@
 """Applies each write exactly once, by giving it a request id that all of its attempts share."""
 
+import os
 import threading
-from time import monotonic
 
+from ._clock import monotonic
 from ._connection import OPEN_SESSION, WRITE, Connection, backoff
 from ._errors import FutureVersionError, SessionExpiredError
 from ._proto import kv_pb2
@@ -13,12 +14,15 @@ class _Session:
         self._id, self._window = opened.session, opened.limits.replies_max
         # A write whose retry meets an expired session is ambiguous, so a session is replaced long before it can be idle.
         self.usable_until = monotonic() + opened.limits.idle_ms_max / 2000
+        self._pid = os.getpid()
         self._mutex = threading.Lock()
         self._next = self._oldest = 1
         self.in_flight: set[int] = set()
 
     def begin(self, request_id: kv_pb2.RequestId) -> int:
-        """Fills in a request id. Returns its sequence number, or 0 if the session is too old or has no room."""
+        """Fills in a request id. Returns its sequence number, or 0 if the session is inherited, too old or full."""
+        if self._pid != os.getpid():
+            return 0  # A child's write could be mistaken for a retry of its parent's.
         with self._mutex:
             sequence, oldest = self._next, self._oldest
             while oldest < sequence and oldest not in self.in_flight:

@@ -5,10 +5,12 @@ Invariant: neither a result nor an exception of the body reaches the caller unle
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
-from time import monotonic
+from itertools import pairwise
+from traceback import walk_tb
 from typing import TypeVar
 
 from ._batch import Batch, set_put
+from ._clock import monotonic
 from ._connection import VALIDATE, backoff
 from ._errors import AmbiguousError, ConditionFailedError, ConflictError, InvalidError, UnavailableError, VersionError
 from ._lease import LeaseState
@@ -129,6 +131,16 @@ class Transaction:
         return True
 
 
+def _is_from_signal_handler(error: Exception) -> bool:
+    """Recognises a time limit such as Celery's. A signal handler gets the frame that it interrupts as an argument."""
+    for (caller, _), (frame, _) in pairwise(walk_tb(error.__traceback__)):
+        names, rest, _, values = inspect.getargvalues(frame)
+        others = values.get(rest or "")
+        if any(value is caller for value in [*map(values.get, names), *(others if isinstance(others, tuple) else ())]):
+            return True
+    return False
+
+
 async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) -> T:
     deadline, runs = scope.deadline(), 0
     while True:
@@ -141,8 +153,8 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
             finally:
                 tx._is_over = True
         except Exception as error:
-            # Reads that do not fit together may have caused the exception, unless it reports an outage.
-            if isinstance(error, (AmbiguousError, UnavailableError)) or await tx._validate():
+            # Reads that do not fit together may have caused the exception, unless it reports an outage or a signal.
+            if isinstance(error, (AmbiguousError, UnavailableError)) or _is_from_signal_handler(error) or await tx._validate():
                 raise
         else:
             if await tx._commit():

@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from numbers import Integral, Real
 from os import PathLike
-from time import monotonic
 from typing import NamedTuple
 
+from ._clock import monotonic
 from ._errors import InvalidError
 from ._proto import kv_pb2
 

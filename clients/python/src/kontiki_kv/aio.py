@@ -48,12 +48,15 @@ class Client:
     """A client that the tasks of one event loop can share. It connects on its first call.
 
     All times are in seconds. `timeout` covers one call with all its retries. A cancelled write may still be applied.
+    `token` is the line that `kontiki user add` prints, and needs the extra `kontiki-kv[token]`.
     """
 
-    _runtime: ClassVar[Callable[[], Runtime]] = Tasks
+    _runtime: ClassVar[type[Runtime]] = Tasks
 
-    def __init__(self, endpoints: str | Iterable[str], *, timeout: float = 10.0, tls: Tls | None = None) -> None:
-        connection = Connection(type(self)._runtime(), endpoints, tls)
+    def __init__(
+        self, endpoints: str | Iterable[str], *, timeout: float = 10.0, tls: Tls | None = None, token: str | None = None
+    ) -> None:
+        connection = Connection(self._runtime, endpoints, tls, token)
         self._scope = Scope(connection, Writer(connection), timeout)
 
     async def __aenter__(self) -> "Client":
@@ -213,7 +216,7 @@ class Client:
     async def lease(self, at: Data, *, ttl: float = 10.0) -> Lease:
         """Grants a lease. Its home key `at` selects its partition and permissions, and is not read or written."""
         lease = Lease(self._scope, encode(at), ttl)
-        await lease._grant()
+        await lease._open()
         return lease
 
     async def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None) -> Lock:

@@ -9,13 +9,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from time import monotonic
 
 from . import AmbiguousError, Batch, Client, UnavailableError
+from ._clock import monotonic
 
 __all__ = ["Node", "start_node"]
 
 _TIMEOUT = 120
+# Runs a command, and kills its process group once standard input is closed. That happens however this process ends.
+_TETHER = 'exec 3<&0 </dev/null; (read -r _ <&3; kill -KILL 0) & exec "$@" 3<&-'
 
 
 def _program() -> str:
@@ -42,6 +44,22 @@ def _reserve_address() -> Iterator[str]:
         yield address
 
 
+@contextmanager
+def _run_tethered(command: list[str], log: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    ours, theirs = socket.socketpair()
+    with ours:
+        with theirs, log.open("wb") as output:
+            command = ["/bin/sh", "-c", _TETHER, "sh", *command]
+            process = subprocess.Popen(
+                command, env=_environment(), stdin=theirs.fileno(), stdout=output, stderr=output, start_new_session=True
+            )
+        try:
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+
 class Node:
     """A running node, which clients reach at `address`."""
 
@@ -62,9 +80,7 @@ def start_node(*args: str) -> Iterator[Node]:
     """Runs an empty single-node cluster without TLS on a free port of loopback. `args` go to `kontiki server`."""
     with TemporaryDirectory(prefix="kontiki-") as folder, _reserve_address() as address:
         command, log = [_program(), "server", "--data", f"{folder}/data", "--listen", address, *args], Path(folder, "log")
-        with log.open("wb") as output:
-            server = subprocess.Popen(command, env=_environment(), stdin=subprocess.DEVNULL, stdout=output, stderr=output)
-        try:
+        with _run_tethered(command, log) as server:
             deadline = monotonic() + _TIMEOUT
             with Client(address, timeout=2) as client:
                 while True:
@@ -74,6 +90,3 @@ def start_node(*args: str) -> Iterator[Node]:
                     if server.poll() is not None or monotonic() > deadline:
                         raise RuntimeError(f"the node did not start; its log is:\n{log.read_text()}")
             yield Node(address)
-        finally:
-            server.kill()
-            server.wait()
