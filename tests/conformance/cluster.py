@@ -1,10 +1,10 @@
-"""Three real nodes behind a proxy. The nodes reach each other directly, and so does the runner."""
+"""Three real nodes behind a proxy. The runner reaches them directly. So do the other nodes, unless one is to be cut off."""
 
 import asyncio
 import shutil
 import subprocess
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 from kontiki_kv import Client, aio
 from kontiki_kv._connection import OPEN_SESSION
@@ -25,13 +25,15 @@ def until(check, what):
 
 
 class Cluster(ExitStack):
-    def __init__(self, folder):
+    def __init__(self, folder, *, can_cut=False):
         super().__init__()
         self.folder, self.servers = folder, {}
         self.nodes = [self.enter_context(_reserve_address()) for _ in range(3)]
         self.environment = _environment()
         self.proxy = Proxy(self.nodes)
         self.callback(self.proxy.close)
+        self.peers = self.enter_context(closing(Proxy(self.nodes))) if can_cut else None
+        self.advertised = self.peers.addresses if can_cut else {node: node for node in self.nodes}
         self.callback(self.wipe)
         self.direct = self.enter_context(Client(self.nodes, timeout=PATIENCE))
 
@@ -49,10 +51,11 @@ class Cluster(ExitStack):
         return until(attempt, f"kontiki {args} succeeds").stdout.strip()
 
     def start(self, *nodes):
-        members = ",".join(f"{number}={node}" for number, node in enumerate(self.nodes, 1))
+        members = ",".join(f"{number}={node}" for number, node in enumerate(self.advertised.values(), 1))
         for node in nodes:
             number = self.nodes.index(node) + 1
-            args = f"server --data n{number} --node-id {number} --listen {node} --members {members}".split()
+            args = f"server --data n{number} --node-id {number} --listen {node} --advertise {self.advertised[node]}".split()
+            args += ["--members", members]
             self.servers[node] = subprocess.Popen([_program(), *args], env=self.environment, cwd=self.folder)
 
     def create(self):

@@ -36,6 +36,13 @@ def cluster(shared_cluster):
 
 
 @pytest.fixture(scope="class")
+def divisible_cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("divisible"), can_cut=True) as cluster:
+        cluster.create()
+        yield cluster
+
+
+@pytest.fixture(scope="class")
 def closed_cluster(tmp_path_factory):
     """A cluster with TLS, in which `anna` may use the prefix `anna/`. The folder has her certificate files."""
     with Cluster(tmp_path_factory.mktemp("closed")) as cluster:
@@ -58,7 +65,7 @@ def p():
 def connect(pytestconfig):
     """A function that starts a driver, and connects it to a cluster."""
 
-    def start(flavour, cluster, timeout=PATIENCE, **fields):
+    def start(flavour, cluster, timeout=PATIENCE, proxies=None, **fields):
         if flavour == "custom":
             command = shlex.split(pytestconfig.getoption("driver"))
         elif flavour == "rust":
@@ -66,7 +73,7 @@ def connect(pytestconfig):
         else:
             command = [sys.executable, Path(__file__).with_name("python_driver.py"), flavour]
         driver = drivers.enter_context(closing(Driver(command)))
-        driver("connect", proxies=cluster.proxy.addresses, timeout_ms=timeout * 1000, **fields)
+        driver("connect", proxies=proxies or cluster.proxy.addresses, timeout_ms=timeout * 1000, **fields)
         return driver
 
     with ExitStack() as drivers:

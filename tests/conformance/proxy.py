@@ -2,22 +2,50 @@
 
 import asyncio
 import math
+import os
 import threading
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
 
 POISON = "<the reply to this request is lost>"
+
+
+def _has_port(pid, port):
+    """Whether a process has a socket with this local port. This needs Linux."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines() if f":{port:04X} " in line]
+    sockets = {f"socket:[{row[9]}]" for row in rows if row[1].endswith(f":{port:04X}")}
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if os.readlink(link) in sockets:
+                return True
+    return False
 
 
 class Proxy:
     def __init__(self, nodes):
         self.struck = None
         """The address of the node at which the current fault last dropped something."""
-        self._loses_replies, self._budget = False, math.inf
+        self._loses_replies, self._budget, self._is_cut = False, math.inf, None
         self._servers, self._writers = [], {}
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
-        self.addresses = {node: self._run(self._listen(node)) for node in nodes}
+        self.addresses = {node: self._run(self._listen(lambda node=node: node)) for node in nodes}
+
+    def add_balancer(self, choose):
+        """Returns an address at which each new connection goes to the node that `choose` returns."""
+        return self._run(self._listen(choose))
+
+    def add_hosts(self, port):
+        """Gives each node an IP address of its own with this port, as behind a DNS name, and returns those addresses."""
+        hosts = {node: f"127.0.0.{number}" for number, node in enumerate(self.addresses, 2)}
+        for node, host in hosts.items():
+            self._run(self._listen(lambda node=node: node, host, port))
+        return hosts
+
+    def cut_off(self, node, pid):
+        """Drops everything on the connections to this node, and on those that its process has opened."""
+        self._is_cut = cache(lambda target, source_port: target == node or _has_port(pid, source_port))
 
     def lose_replies(self):
         """Makes each connection drop everything from its node, once it has delivered a request that contains `POISON`."""
@@ -39,7 +67,7 @@ class Proxy:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     async def _heal(self, spare):
-        self._loses_replies, self._budget = False, math.inf
+        self._loses_replies, self._budget, self._is_cut = False, math.inf, None
         for writer, node in self._writers.items():
             if node != spare:
                 writer.transport.abort()
@@ -51,11 +79,12 @@ class Proxy:
             await self._heal(None)
             await asyncio.wait(others, timeout=0.1)
 
-    async def _listen(self, node):
-        self._servers.append(await asyncio.start_server(partial(self._serve, node), "127.0.0.1", 0))
-        return f"127.0.0.1:{self._servers[-1].sockets[0].getsockname()[1]}"
+    async def _listen(self, choose, host="127.0.0.1", port=0):
+        self._servers.append(await asyncio.start_server(partial(self._serve, choose), host, port))
+        return f"{host}:{self._servers[-1].sockets[0].getsockname()[1]}"
 
-    async def _serve(self, node, from_client, to_client):
+    async def _serve(self, choose, from_client, to_client):
+        node, source = choose(), to_client.get_extra_info("peername")
         try:
             from_node, to_node = await asyncio.open_connection(*node.split(":"))
         except OSError:
@@ -64,19 +93,22 @@ class Proxy:
         self._writers |= {to_client: node, to_node: node}
         is_deaf, recent = False, b""
 
+        def is_cut():
+            return self._is_cut and self._is_cut(node, source[1])
+
         def upstream(data):
             nonlocal is_deaf, recent
             recent = recent[1 - len(POISON) :] + data
             if self._loses_replies and POISON.encode() in recent:
                 is_deaf, self.struck = True, node
-            return data
+            return b"" if is_cut() else data
 
         def downstream(data):
             nonlocal is_deaf
             self._budget -= len(data)
             if self._budget < 0:
                 is_deaf, self.struck = True, node
-            return b"" if is_deaf else data
+            return b"" if is_deaf or is_cut() else data
 
         await asyncio.gather(self._pump(from_client, upstream, to_node), self._pump(from_node, downstream, to_client))
 

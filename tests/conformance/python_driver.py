@@ -6,6 +6,7 @@ The last is a blocking client that is broken on purpose, to show that the suite 
 import asyncio
 import inspect
 import json
+import socket
 import sys
 
 from kontiki_kv import Batch, Client, KontikiError, Tls, _session, aio
@@ -23,7 +24,9 @@ class Commands:
     def __init__(self, is_async):
         self.is_async = is_async
 
-    async def connect(self, proxies, timeout_ms, tls=None):
+    async def connect(self, proxies, timeout_ms, tls=None, hosts=None):
+        if hosts:
+            socket.getaddrinfo = lambda _name, port, *_, **__: [(0, 0, 0, "", (host, port)) for host in hosts]
         kind = aio.Client if self.is_async else Client
         self.client = kind(proxies.values(), timeout=timeout_ms / 1000, tls=tls and Tls(**tls))
 

@@ -2,14 +2,18 @@
 
 import signal
 import subprocess
+import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
 from cluster import PATIENCE, Cluster, until
 from driver import ClientError
-from kontiki_kv import Batch
+from kontiki_kv import Batch, Client
+from kontiki_kv.testing import _reserve_address
 from proxy import POISON
 
 SHORT_TIMES_MS = [1000, 3000, 10_000, 40_000]
@@ -311,6 +315,77 @@ def test_namespace_whose_name_is_reused(cluster, client, p):
     cluster.run("namespace", "delete", name, "--now")
     cluster.run("namespace", "create", name)
     assert until(lambda: error_of(lambda: client("get", key=p)), "the old namespace is rejected") == "no_namespace"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and several loopback addresses")
+class TestOneNameForManyNodes:
+    """A writer, a watcher and an idle lock holder each know one endpoint, which leads to a node that then fails."""
+
+    @staticmethod
+    @contextmanager
+    def failed(cluster, node, fault):
+        if fault == "silent":
+            with paused(cluster.servers[node]):
+                yield
+        else:
+            cluster.peers.cut_off(node, cluster.servers[node].pid)
+            try:
+                yield
+            finally:
+                cluster.peers.heal()
+
+    @staticmethod
+    def endpoint(cluster, kind, ready):
+        """Returns the fields of `connect`. The balancer follows the list `ready`, but the name keeps all its addresses."""
+        if kind == "balancer":
+            address = cluster.proxy.add_balancer(lambda: ready[0])
+            return {"proxies": {address: address}}
+        port = int(cluster.enter_context(_reserve_address()).split(":")[1])
+        return {
+            "proxies": {f"kontiki.test:{port}": f"kontiki.test:{port}"},
+            "hosts": list(cluster.proxy.add_hosts(port).values()),
+        }
+
+    def attempt(self, cluster, connect, kind, fault, p):
+        """Returns the seconds until a write succeeds and until the watch delivers it, and the error of a guarded write."""
+        cluster.await_redundancy()
+        ready = list(cluster.nodes)
+        fields = self.endpoint(cluster, kind, ready)
+        writer, watcher, holder = (connect(cluster, **fields) for _ in range(3))
+        writer("add", key=p + "n", delta=1)
+        start_watch(watcher, p + "n")
+        holder("lock", name=p + "job", ttl_ms=3000)
+        with (
+            self.failed(cluster, ready.pop(0), fault),
+            Client(ready[0], timeout=PATIENCE) as direct,
+            ThreadPoolExecutor() as pool,
+        ):
+            started = time.monotonic()
+            events = pool.submit(read_events, watcher, 1)
+            # This write also makes the next node find the new leader, which is not part of the client's 3 s.
+            timer = pool.submit(direct.put, p + "timer", "", ttl=3.2)
+            assert writer("add", key=p + "n", delta=1) == 2
+            written = time.monotonic() - started
+            assert events.result() == [[p + "n", "2"]]
+            delivered = time.monotonic() - started
+            timer.result()
+            until(lambda: not direct.get(p + "timer"), "the lock's TTL has passed")
+            return written, delivered, error_of(lambda: holder("write", guarded=True, put={p + "report": ""}))
+
+    @pytest.mark.parametrize("fault", ["silent", "cut_off"])
+    @pytest.mark.parametrize("kind", ["balancer", "name"])
+    def test_leaves_the_node(self, divisible_cluster, connect, flavour, kind, fault, p):
+        if kind == "name" and flavour not in ("blocking", "asyncio"):
+            pytest.skip("the driver cannot be given a name's addresses")
+        if (flavour, fault) == ("rust", "cut_off"):
+            pytest.xfail("the Rust client keeps its connection to a node that is cut off")
+        results = []
+        for number in range(5):  # A busy machine may delay a round.
+            results.append(self.attempt(divisible_cluster, partial(connect, flavour), kind, fault, f"{p}{number}/"))
+            written, delivered, error = results[-1]
+            if max(written, delivered) < 3 and not error:
+                return
+        pytest.fail(f"the client stayed for more than 3 s, or lost its lock: {results}")
 
 
 class TestTls:
