@@ -32,7 +32,7 @@ class Cluster(ExitStack):
         self.environment = _environment()
         self.proxy = Proxy(self.nodes)
         self.callback(self.proxy.close)
-        self.peers = self.enter_context(closing(Proxy(self.nodes))) if can_cut else None
+        self.peers = self.enter_context(closing(Proxy(self.nodes, can_cut=True))) if can_cut else None
         self.advertised = self.peers.addresses if can_cut else {node: node for node in self.nodes}
         self.callback(self.wipe)
         self.direct = self.enter_context(Client(self.nodes, timeout=PATIENCE))

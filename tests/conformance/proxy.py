@@ -3,6 +3,7 @@
 import asyncio
 import math
 import os
+import re
 import threading
 from contextlib import suppress
 from functools import cache, partial
@@ -11,19 +12,26 @@ from pathlib import Path
 POISON = "<the reply to this request is lost>"
 
 
-def _has_port(pid, port):
-    """Whether a process has a socket with this local port. This needs Linux."""
-    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines() if f":{port:04X} " in line]
-    sockets = {f"socket:[{row[9]}]" for row in rows if row[1].endswith(f":{port:04X}")}
+def _find_socket(local_port, remote_port):
+    """Returns Linux's name for a socket. The table is slow to read, and may omit a row while other rows change."""
+    row = rf":{local_port:04X} \w+:{remote_port:04X}(?: +\S+){{6}} +(\d+)"
+    for _ in range(3):
+        if found := re.search(row, Path("/proc/net/tcp").read_text()):
+            return f"socket:[{found[1]}]"
+    return None
+
+
+def _has_socket(pid, socket):
     for link in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):
-            if os.readlink(link) in sockets:
+            if os.readlink(link) == socket:
                 return True
     return False
 
 
 class Proxy:
-    def __init__(self, nodes):
+    def __init__(self, nodes, *, can_cut=False):
+        self._can_cut = can_cut
         self.struck = None
         """The address of the node at which the current fault last dropped something."""
         self._loses_replies, self._budget, self._is_cut = False, math.inf, None
@@ -45,7 +53,7 @@ class Proxy:
 
     def cut_off(self, node, pid):
         """Drops everything on the connections to this node, and on those that its process has opened."""
-        self._is_cut = cache(lambda target, source_port: target == node or _has_port(pid, source_port))
+        self._is_cut = cache(lambda target, source: target == node or _has_socket(pid, source))
 
     def lose_replies(self):
         """Makes each connection drop everything from its node, once it has delivered a request that contains `POISON`."""
@@ -84,7 +92,9 @@ class Proxy:
         return f"{host}:{self._servers[-1].sockets[0].getsockname()[1]}"
 
     async def _serve(self, choose, from_client, to_client):
-        node, source = choose(), to_client.get_extra_info("peername")
+        node, source = choose(), None
+        if self._can_cut and (peer := to_client.get_extra_info("peername")):
+            source = await asyncio.to_thread(_find_socket, peer[1], to_client.get_extra_info("sockname")[1])
         try:
             from_node, to_node = await asyncio.open_connection(*node.split(":"))
         except OSError:
@@ -94,7 +104,7 @@ class Proxy:
         is_deaf, recent = False, b""
 
         def is_cut():
-            return self._is_cut and self._is_cut(node, source[1])
+            return self._is_cut and self._is_cut(node, source)
 
         def upstream(data):
             nonlocal is_deaf, recent

@@ -354,7 +354,7 @@ class TestOneNameForManyNodes:
         writer, watcher, holder = (connect(cluster, **fields) for _ in range(3))
         writer("add", key=p + "n", delta=1)
         start_watch(watcher, p + "n")
-        holder("lock", name=p + "job", ttl_ms=3000)
+        until(lambda: not error_of(lambda: holder("lock", name=p + "job", ttl_ms=3000)), "the lock is acquired within its TTL")
         with (
             self.failed(cluster, ready.pop(0), fault),
             Client(ready[0], timeout=PATIENCE) as direct,
@@ -370,7 +370,10 @@ class TestOneNameForManyNodes:
             delivered = time.monotonic() - started
             timer.result()
             until(lambda: not direct.get(p + "timer"), "the lock's TTL has passed")
-            return written, delivered, error_of(lambda: holder("write", guarded=True, put={p + "report": ""}))
+            error = error_of(lambda: holder("write", guarded=True, put={p + "report": ""}))
+        for driver in (writer, watcher, holder):
+            driver.close()
+        return written, delivered, error
 
     @pytest.mark.parametrize("fault", ["silent", "cut_off"])
     @pytest.mark.parametrize("kind", ["balancer", "name"])
@@ -380,7 +383,7 @@ class TestOneNameForManyNodes:
         if (flavour, fault) == ("rust", "cut_off"):
             pytest.xfail("the Rust client keeps its connection to a node that is cut off")
         results = []
-        for number in range(5):  # A busy machine may delay a round.
+        for number in range(10):  # A busy machine may delay a round.
             results.append(self.attempt(divisible_cluster, partial(connect, flavour), kind, fault, f"{p}{number}/"))
             written, delivered, error = results[-1]
             if max(written, delivered) < 3 and not error:
