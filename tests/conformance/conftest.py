@@ -22,6 +22,14 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("flavour", ["custom"] if metafunc.config.getoption("driver") else ["rust", "blocking", "asyncio"])
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Runs the cases of one cluster in one process. A copy of each cluster in each process would overload a small machine."""
+    for item in items:
+        for name in {"shared_cluster", "divisible_cluster", "closed_cluster"}.intersection(item.fixturenames):
+            item.add_marker(pytest.mark.xdist_group(name))
+
+
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
