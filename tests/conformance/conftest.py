@@ -22,6 +22,14 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("flavour", ["custom"] if metafunc.config.getoption("driver") else ["rust", "blocking", "asyncio"])
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Runs the cases of one cluster in one process. A copy of each cluster in each process would overload a small machine."""
+    for item in items:
+        for name in {"shared_cluster", "divisible_cluster", "closed_cluster"}.intersection(item.fixturenames):
+            item.add_marker(pytest.mark.xdist_group(name))
+
+
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
@@ -33,6 +41,13 @@ def shared_cluster(tmp_path_factory):
 def cluster(shared_cluster):
     yield shared_cluster
     shared_cluster.proxy.heal()
+
+
+@pytest.fixture(scope="class")
+def divisible_cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("divisible"), can_cut=True) as cluster:
+        cluster.create()
+        yield cluster
 
 
 @pytest.fixture(scope="class")
@@ -58,7 +73,7 @@ def p():
 def connect(pytestconfig):
     """A function that starts a driver, and connects it to a cluster."""
 
-    def start(flavour, cluster, timeout=PATIENCE, **fields):
+    def start(flavour, cluster, timeout=PATIENCE, proxies=None, **fields):
         if flavour == "custom":
             command = shlex.split(pytestconfig.getoption("driver"))
         elif flavour == "rust":
@@ -66,7 +81,7 @@ def connect(pytestconfig):
         else:
             command = [sys.executable, Path(__file__).with_name("python_driver.py"), flavour]
         driver = drivers.enter_context(closing(Driver(command)))
-        driver("connect", proxies=cluster.proxy.addresses, timeout_ms=timeout * 1000, **fields)
+        driver("connect", proxies=proxies or cluster.proxy.addresses, timeout_ms=timeout * 1000, **fields)
         return driver
 
     with ExitStack() as drivers:
