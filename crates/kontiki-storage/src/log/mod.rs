@@ -211,9 +211,7 @@ impl Log {
 
     /// Rolls early if unneeded segments take much of a nearly full disk. Such a disk gets too few writes to fill the segment.
     fn release_if_scarce(&mut self) -> Result<(), Fault> {
-        let unneeded = self.size_bytes() - self.reader().needed_bytes();
-        if unneeded > 2 * self.active.size
-            && self.spares.is_free_below(8 * unneeded)
+        if self.spares.is_scarce(self.size_bytes() - self.reader().needed_bytes())
             && let Err(Failure::Midway(fault)) = self.roll(0)
         {
             return Err(self.end(fault));

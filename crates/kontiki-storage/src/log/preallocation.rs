@@ -93,9 +93,9 @@ impl Preallocation {
         self.keep > 0 && (state.ready.len() > self.keep || state.ready.is_empty() && is_due)
     }
 
-    /// Returns whether the disk is known to have fewer free bytes than these.
-    pub(crate) fn is_free_below(&self, bytes: u64) -> bool {
-        matches!(self.disk.free_bytes(), Ok(Some(free)) if free < bytes)
+    /// Returns whether so many bytes of unneeded segments are a large part of the free disk space.
+    pub(crate) fn is_scarce(&self, unneeded: u64) -> bool {
+        unneeded > 2 * self.segment_bytes && matches!(self.disk.free_bytes(), Ok(Some(free)) if free < 8 * unneeded)
     }
 
     /// Records that the log has grown by a frame.
@@ -218,10 +218,13 @@ impl Preallocation {
     /// this call, and removing a file can take a tenth of a second on a file system mounted with `discard`.
     pub(crate) fn recycle(&self, segments: &[Retired]) -> Result<(), Fault> {
         let mut renamed = Vec::new();
+        // Surplus spares are removed slowly, which a nearly full disk cannot wait for.
+        let is_scarce = self.is_scarce(segments.iter().map(|retired| retired.size).sum());
         for retired in segments {
             let name = FileKind::Segment(retired.id).name();
             let place = self.disk.place(&name);
-            let reuse = self.keep > 0 && retired.reuse && retired.size == self.segment_bytes;
+            let is_wanted = self.keep > 0 && !(is_scarce && self.ready() + renamed.len() >= self.keep);
+            let reuse = is_wanted && retired.reuse && retired.size == self.segment_bytes;
             let number = reuse.then(|| self.state.lock().take_number());
             let done = match number {
                 Some(number) => self.disk.rename(&name, &FileKind::Spare(number).name()),
