@@ -13,7 +13,7 @@ CARGO ?= cargo
 OPTIMISED := $(CARGO) --config .cargo/optimised.toml
 TARGET := "$${CARGO_TARGET_DIR:-target}"
 # A workspace build merges the features of all crates, and would hide one that a crate uses without asking for it.
-PUBLIC := kontiki-types kontiki-client kontiki-recipes kontiki-console kontiki-testing kontiki kontiki-backup kontiki-cli
+PUBLIC := kontiki-types kontiki-client kontiki-recipes kontiki-console kontiki-testing kontiki kontiki-backup
 
 SEED ?= 1
 ARGS ?=

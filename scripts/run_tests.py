@@ -2,7 +2,8 @@
 """Runs the tests of all test programs side by side, each in a process of its own.
 
 Most tests wait for timers, so several can share a processor. tests/schedule.txt names those that cannot. `make test` builds the
-workspace and then calls this script.
+workspace and then calls this script. nextest could do most of this, but Debian 12 does not package it, so every
+newcomer would have to compile it first.
 """
 
 import argparse
@@ -27,9 +28,9 @@ CARGO = shlex.split(os.environ.pop("CARGO", "cargo --config .cargo/optimised.tom
 PROCESSORS = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 # The share of a processor, in thirds, that a test of each class is given. tests/schedule.txt explains the classes.
-THIRDS = {"alone": 3 * PROCESSORS, "timed": 3, "heavy": 3, "waiting": 1, "background": 3}
+THIRDS = {"alone": 3 * PROCESSORS, "timed": 3, "idle": 1, "heavy": 3, "waiting": 1, "background": 3}
 # A phase ends before the next begins. Each is a list of queues, and each queue is given all processors.
-PHASES = [[["heavy", "waiting"], ["background"]], [["timed"]], [["alone"]]]
+PHASES = [[["heavy", "waiting"], ["background"]], [["idle", "timed"]], [["alone"]]]
 
 POLL_S = 0.005
 REPORT_AFTER_S = 180

@@ -58,11 +58,13 @@ fn key(at: u64) -> String {
 /// Returns incompressible bytes (Marsaglia's xorshift).
 fn noise(seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let mut next = || {
+    // This crate is not optimised, and a chain of iterators would be much slower.
+    let mut bytes = Vec::with_capacity(VALUE_BYTES as usize);
+    while bytes.len() < VALUE_BYTES as usize {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        state.to_le_bytes()
-    };
-    (0..VALUE_BYTES / 8).flat_map(|_| next()).collect()
+        bytes.extend_from_slice(&state.to_le_bytes());
+    }
+    bytes
 }

@@ -141,6 +141,8 @@ pub enum Role {
 pub struct Callers {
     /// The calls recorded so far.
     pub history: Arc<History>,
+    /// The pause before each call of the callers that are started from now on.
+    pub pause: Duration,
     stopping: Arc<AtomicBool>,
     running: JoinSet<()>,
 }
@@ -150,7 +152,9 @@ impl Callers {
     pub fn spawn(&mut self, client: &Client, partition: u64, role: Role, key: String) {
         let (history, stopping) = (Arc::clone(&self.history), Arc::clone(&self.stopping));
         let id = self.running.len() as u64 + 1;
-        self.running.spawn(Caller { id, client: client.clone(), partition, key, values: 0, history, stopping }.run(role));
+        self.running.spawn(
+            Caller { id, client: client.clone(), partition, key, values: 0, pause: self.pause, history, stopping }.run(role),
+        );
     }
 
     /// Lets every caller finish its call, and returns all calls.
@@ -178,6 +182,7 @@ struct Caller {
     key: String,
     /// The number of values generated so far.
     values: u64,
+    pause: Duration,
     history: Arc<History>,
     stopping: Arc<AtomicBool>,
 }
@@ -233,6 +238,9 @@ impl kontiki_workload::Caller for Caller {
     }
 
     async fn turn(&mut self) -> bool {
+        if !self.pause.is_zero() {
+            sleep(self.pause).await;
+        }
         !self.stopping.load(Ordering::Relaxed)
     }
 

@@ -98,7 +98,21 @@ impl Load {
     ///
     /// If a partition acknowledges no write in time.
     pub async fn on(client: Client, patient: Client, groups: Vec<Group>) -> Self {
+        Self::paced(client, patient, groups, Duration::ZERO).await
+    }
+
+    /// Like [`Load::start`], but with about 200 calls a second, for a test that mostly waits or has unoptimised nodes.
+    ///
+    /// # Panics
+    ///
+    /// If a partition acknowledges no write in time.
+    pub async fn start_light(cluster: &Cluster) -> Self {
+        Self::paced(cluster.client().await, patient(cluster).await, groups(), Duration::from_millis(100)).await
+    }
+
+    async fn paced(client: Client, patient: Client, groups: Vec<Group>, pause: Duration) -> Self {
         let mut callers = Callers::default();
+        callers.pause = pause;
         for Group { partition, prefix } in &groups {
             let mut spawn = |client, role, name: &str| {
                 callers.spawn(client, *partition, role, format!("{}{name}", prefix.trim_end_matches('/')));

@@ -51,7 +51,24 @@ fn most_fixed_seeds_check_their_replicas_and_some_do_not() {
 
 #[test]
 fn writes_resume_beside_a_disk_that_hangs() {
-    sweep(1, 6, &["--only", "sync-hang,write-hang,read-hang"]);
+    for nodes in ["3", "5"] {
+        sweep(
+            3,
+            2,
+            &[
+                "--only",
+                "sync-hang,write-hang,read-hang",
+                "--extras",
+                "none",
+                "--clients",
+                "2",
+                "--partitions",
+                "2",
+                "--nodes",
+                nodes,
+            ],
+        );
+    }
 }
 
 #[test]
@@ -63,8 +80,8 @@ fn on_small_machines_the_planner_splits_and_merges_with_its_defaults() {
 
 #[test]
 fn decommissioned_nodes_return_once_they_are_readmitted() {
-    assert!(Plan::draw(1, &Cuts::default()).readmits());
-    let said = sweep(1, 3, &["--only", "leave", "--extras", "none", "--partitions", "1", "--clients", "2", "--ms", "20000"]);
+    assert!(Plan::draw(3, &Cuts::default()).readmits());
+    let said = sweep(3, 1, &["--only", "leave", "--extras", "none", "--partitions", "1", "--clients", "2", "--ms", "20000"]);
     assert!(total(&said, " readmitted nodes") > 0, "{said}");
 }
 

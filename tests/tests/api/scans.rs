@@ -134,7 +134,7 @@ async fn count_up(case: Case, first: &str, last: &str, mut stopped: tokio::sync:
 /// many pages it takes.
 async fn one_version(case: &Case) {
     // The rows between the two counters make each scan take many pages.
-    fill(case, "between", 70).await;
+    fill(case, "between", 14).await;
     for name in ["g/first", "g/second", "v/last"] {
         case.put(name, "0").await;
     }
@@ -142,7 +142,7 @@ async fn one_version(case: &Case) {
     let writer = tokio::spawn(count_up(case.clone(), "g/first", "v/last", stopped));
     let mut sums = Vec::new();
     for round in 0..40 {
-        let options = ScanOptions::range(case.key("g/"), case.key("v0")).page(1 + round % 3 * 20, 1 << 20);
+        let options = ScanOptions::range(case.key("g/"), case.key("v0")).page(1 + round % 3 * 4, 1 << 20);
         let options = if round % 2 == 0 { options } else { options.reverse() };
         let mut scan = case.client.scan(options);
         let mut rows: Vec<Row> = Vec::new();

@@ -18,7 +18,7 @@ const SILENT: Duration = Duration::from_secs(12);
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_node_missed_is_trimmed_and_it_comes_back_by_a_snapshot() {
     let mut cluster = Cluster::start(3, cuts()).await;
-    let load = Load::start(&cluster).await;
+    let load = Load::start_light(&cluster).await;
     let from_us = load.history().now_us();
     cluster.node(3).kill().await;
     let silent = Instant::now() + SILENT;

@@ -23,7 +23,7 @@ async fn a_disk_that_fills_during_a_snapshot_costs_the_snapshot_and_not_the_node
     cluster.each_with("--dead-after", "2s");
     cluster.start_all();
     cluster.all_ready().await;
-    let load = Load::start(&cluster).await;
+    let load = Load::start_light(&cluster).await;
     let bulk = Bulk::put(&load.client, DATA_MIB).await;
     let mut small = Server::joining(cluster.folder(), 4, &cluster.addrs()).with("--dead-after", "2s");
     small.set("--data", &disk.path().join("node-4").to_string_lossy());

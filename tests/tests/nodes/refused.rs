@@ -102,7 +102,7 @@ async fn a_copy_that_was_taken_while_the_node_ran_is_refused_too() {
     cluster.node(3).frozen(|node| copy_all(node.data(), &copy));
     let copied = starts(&client.refresh_map().await.expect("a map"));
     // All writes of this load are acknowledged after the data directory was copied.
-    let load = Load::start(&cluster).await;
+    let load = Load::start_light(&cluster).await;
     until("the original was counted on", &cluster, &client, |map| starts(map) > copied).await;
     cluster.node(3).kill().await;
     cluster.node(3).set("--data", &copy.to_string_lossy());

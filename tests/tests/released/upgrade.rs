@@ -163,7 +163,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
     }
     cluster.start_all();
     cluster.all_ready().await;
-    let (load, others) = (Load::start(&cluster).await, OldClients::start(&cluster, &old));
+    let (load, others) = (Load::start_light(&cluster).await, OldClients::start(&cluster, &old));
     let old_level = level_risen(&load.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
 
     for (id, program) in [(1, &new), (2, &new), (2, &old), (1, &old), (3, &new), (1, &new)] {
@@ -210,7 +210,7 @@ async fn a_cluster_is_created_by_released_and_present_programs_together() {
         }
         cluster.start_all();
         cluster.all_ready().await;
-        let load = Load::start(&cluster).await;
+        let load = Load::start_light(&cluster).await;
         for leader in 1..=3 {
             led_by(&load, leader).await;
         }

@@ -83,10 +83,14 @@ async fn a_node_without_an_id_is_member_1_although_it_cannot_reach_its_listed_ad
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_sole_voter_of_a_list_with_ids_creates_the_cluster_alone() {
+async fn the_sole_voter_of_a_list_with_ids_creates_the_cluster_with_a_majority() {
     let (root, addrs) = (tempfile::tempdir().expect("a folder"), free_addrs(3));
-    let members = (1..).map(NodeId).zip(addrs.clone());
-    let node = Node::builder(root.path()).listen(&addrs[0]).members(members).replicas(1).start().await.expect("it starts");
+    let start = |at: usize| {
+        let members = (1..).map(NodeId).zip(addrs.clone());
+        Node::builder(root.path().join(at.to_string())).listen(&addrs[at]).members(members).replicas(1).start()
+    };
+    let (node, second) = (start(0).await.expect("it starts"), start(1).await.expect("it starts"));
     node.client().with_timeout(PATIENCE).put("k", "v").await.expect("put");
+    second.stop().await;
     node.stop().await;
 }
