@@ -160,8 +160,10 @@ impl Operator {
     async fn repair(&mut self) -> Outcome {
         self.written.retain(|(_, cluster)| *cluster == self.meant);
         for _ in 0..REMEDY_ROUNDS {
+            let listed = join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
+            let listed: Vec<_> = listed.into_iter().flatten().flatten().collect();
             for node in self.cluster.nodes() {
-                self.follow_remedy(node).await?;
+                self.follow_remedy(node, &listed).await?;
             }
             self.supervise(4).await?;
             if self.is_healthy().await {
@@ -171,10 +173,13 @@ impl Operator {
         panic!("the remedies lead nowhere: {:?}\n{}", self.problems(NodeId(1)).await, self.cluster.situation().await)
     }
 
-    async fn follow_remedy(&mut self, node: NodeId) -> Outcome {
+    async fn follow_remedy(&mut self, node: NodeId, listed: &[Problem]) -> Outcome {
         let (status, host) = (self.cluster.status(node)?, self.cluster.host(node)?);
         let is_member = status.as_ref().is_some_and(|status| status.cluster == self.meant && status.fault.is_none());
-        if is_member {
+        let blames =
+            |one: &&Problem| one.node == Some(host.who().node) && ["two-clusters", "node-distrusted"].contains(&&*one.code);
+        let remedy = listed.iter().find(blames).map(|problem| problem.remedy.clone());
+        if is_member && remedy.is_none() {
             return Ok(());
         }
         // The remedies for a node that is down, in another cluster or on a copy all begin with its own volume.
@@ -183,7 +188,7 @@ impl Operator {
             host.replace_disks(Some(&volume));
             return Ok(self.cluster.restart(node).await?);
         }
-        let advice = status.and_then(|status| status.fault).or(host.refused()).unwrap_or_default();
+        let advice = status.and_then(|status| status.fault).or(host.refused()).or(remedy).unwrap_or_default();
         if advice.contains("empty directory") && !advice.contains("readmit") {
             self.cluster.wipe(node).await?;
             return Ok(self.cluster.restart(node).await?);
@@ -230,18 +235,24 @@ fn err_and_repair(seed: u64) {
         let lateness = |node: &u64| if volumes[*node as usize - 1] == Volume::Own { 3 } else { 1 };
         let (late, early): (Vec<_>, Vec<_>) = (1..=nodes).partition(|node| dice.chance(lateness(node), 5));
         operator.start(early, LATE).await?;
+        let before = operator.written.len();
         if dice.chance(1, 2) {
             operator.write().await?;
         }
         operator.start(late, NOTICED_WITHIN).await?;
         operator.check_that_nothing_is_hidden().await?;
+        // A reverted majority is a second cluster with the same id, whose writes the operator gives up.
+        if volumes.iter().filter(|volume| **volume == Volume::Yesterdays).count() * 2 > replicas as usize {
+            operator.written.truncate(before);
+        }
         operator.repair().await
     });
 }
 
 #[test]
 fn mistakes_with_volumes_are_listed_and_their_remedies_work() {
-    (0..8).for_each(err_and_repair);
+    // In 1040 an older copy acknowledges entries before it is found out, and in 1077 a majority is reverted.
+    (0..6).chain([1040, 1077]).for_each(err_and_repair);
 }
 
 #[test]

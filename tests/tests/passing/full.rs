@@ -121,7 +121,7 @@ async fn fill_and_drain(mib: u32) {
     client.delete_range("junk/", "junk0").await.expect("deletes are accepted");
 
     server.kill().await;
-    server.set("--retention", "1s");
+    server.add("--retention", "1s");
     server.start();
     eventually("the space is back", || async { ensure(disk.mib().1 * 10 > u64::from(mib) * 7, format!("{:?}", disk.mib())) })
         .await;

@@ -7,6 +7,7 @@
 //! **Invariant:** nothing is deleted. A node that yields moves its data aside.
 
 mod decision;
+mod reverted;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -79,7 +80,15 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
             sleep(if is_complete { ASK_EVERY } else { ASK_SOON }).await;
         }
     };
-    this.stopping().run_until_cancelled(watching).await;
+    let watching_copies = async {
+        let mut reverted = reverted::Reverted::default();
+        while !this.is_excluded() {
+            sleep(ASK_EVERY).await;
+            reverted.look(&this).await;
+        }
+        this.note_problems("reverted", None);
+    };
+    this.stopping().run_until_cancelled(futures::future::join(watching, watching_copies)).await;
 }
 
 async fn look(this: &ThisNode, configured: &[String]) {
