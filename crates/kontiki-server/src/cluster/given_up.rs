@@ -71,7 +71,7 @@ pub(crate) async fn begin_again(this: &ThisNode, system: &Group, view: &View) ->
         }
         let replicas = vec![Replica { id: old.next_replica, node: this.node(), role: Role::Voter }];
         let mut new = Descriptor { replicas, next_replica: ReplicaId(old.next_replica.0 + 1), ..old.clone() };
-        // The lost replica may have begun one change that nobody has heard of.
+        // The lost replica may have begun one change that the map does not show.
         new.epoch.conf += 2;
         let change = format!("replace the lost partition {} of deleted namespaces with an empty one", old.id);
         audit::write(this, system, (&this.node().to_string(), &change), vec![descriptor_is(old)], vec![put_descriptor(&new)])

@@ -75,7 +75,7 @@ impl ThisNode {
         surveyed.unwrap_or_else(|| self.own_problems().problems)
     }
 
-    /// Surveys the cluster for as long as the metrics are scraped, so that a node that nobody monitors sends nothing.
+    /// Surveys the cluster for as long as the metrics are scraped, so that an unmonitored node sends nothing.
     pub(crate) async fn survey_for_scrapes(self) {
         let Noted { surveyed, scraped, .. } = &self.inner.problems;
         let surveying = async {
