@@ -75,8 +75,6 @@ pub struct View {
     pub dead: BTreeSet<NodeId>,
     /// The nodes whose disk or network is so slow that they should lead nothing.
     pub slow: BTreeSet<NodeId>,
-    /// The nodes that should lead nothing because their disk is full or their data files are damaged.
-    pub unfit: BTreeSet<NodeId>,
     /// For each partition, the nodes whose replica has applied (nearly) the whole log. Only they may become leader, because
     /// a group cannot serve while its new leader catches up.
     pub caught_up: BTreeMap<PartitionId, BTreeSet<NodeId>>,
@@ -237,7 +235,7 @@ impl View {
 
     /// Returns whether a node is fit to lead partitions. Leadership is moved away from nodes that are not.
     pub(crate) fn is_fit_to_lead(&self, node: NodeId) -> bool {
-        self.state(node) == NodeState::Active && !self.slow.contains(&node) && !self.unfit.contains(&node)
+        self.state(node) == NodeState::Active && !self.slow.contains(&node)
     }
 
     /// Returns whether the leadership of `partition` may be transferred to `node` now. The node must be fit to lead,

@@ -245,7 +245,7 @@ impl Driver {
         let fsyncs = heard().map(|(node, status)| (node, status.fsync_us)).collect();
         let round_trips = heard().map(|(node, status)| (node, status.round_trips_us.clone())).collect();
         view.slow = self.slowness.judge(&fsyncs, &round_trips);
-        view.unfit = self.this.fitness().unfit(self.this.node());
+        view.slow.extend(self.this.fitness().unfit(self.this.node()));
         view
     }
 
