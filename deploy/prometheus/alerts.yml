@@ -131,9 +131,10 @@ groups:
           runbook: docs/operate/monitoring.md#kontikicertificateexpiring
 
       # A node without a schedule reports the interval 0. One that knows of no backup reports the time 0.
+      # A backup that a wrong clock has dated in the future must not hide that later ones fail.
       - alert: KontikiBackupOverdue
         expr: |
-          time() - max by (job) (kontiki_last_backup_timestamp_seconds)
+          abs(time() - max by (job) (kontiki_last_backup_timestamp_seconds))
             > 2 * max by (job) (kontiki_backup_interval_seconds > 0)
         for: 15m
         labels:

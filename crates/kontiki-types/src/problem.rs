@@ -82,11 +82,13 @@ pub struct NodeProblems {
     pub backup_interval_ms: u64,
     /// The time of the newest scheduled backup that the node knows of, or 0.
     pub backup_ms: u64,
+    /// The time of the newest scheduled backup that was found equal to the cluster, or 0.
+    pub backup_proven_ms: u64,
 }
 
 impl NodeProblems {
     pub fn new(node: NodeId, problems: Vec<Problem>, wall_ms: u64, [backup_interval_ms, backup_ms]: [u64; 2]) -> Self {
-        Self { node, problems, wall_ms, backup_interval_ms, backup_ms }
+        Self { node, problems, wall_ms, backup_interval_ms, backup_ms, backup_proven_ms: 0 }
     }
 }
 
@@ -115,6 +117,9 @@ pub mod code {
     pub const DISK_ALMOST_FULL: &str = "disk-almost-full";
     pub const CERTIFICATE_EXPIRES: &str = "certificate-expires";
     pub const BACKUP_OVERDUE: &str = "backup-overdue";
+    pub const BACKUP_FAILED: &str = "backup-failed";
+    pub const BACKUP_DIFFERS: &str = "backup-differs";
+    pub const BACKUP_LEFTOVERS: &str = "backup-leftovers";
     pub const CLOCK_WRONG: &str = "clock-wrong";
     pub const BAD_SETTING: &str = "bad-setting";
 
@@ -142,6 +147,9 @@ pub mod code {
         (DISK_ALMOST_FULL, "a-disk-is-almost-full"),
         (CERTIFICATE_EXPIRES, "a-certificate-expires"),
         (BACKUP_OVERDUE, "a-backup-is-overdue"),
+        (BACKUP_FAILED, "a-backup-is-overdue"),
+        (BACKUP_DIFFERS, "a-backup-differs-from-the-cluster"),
+        (BACKUP_LEFTOVERS, "old-backups-are-left-over"),
         (CLOCK_WRONG, "a-clock-is-wrong"),
         (BAD_SETTING, "a-setting-cannot-work"),
     ];

@@ -183,7 +183,7 @@ impl Health {
             // A backup from the future has the date of a wrong clock, and must not hide that later ones fail.
             at_ms => (now_ms.abs_diff(at_ms), format!("the last good backup is dated {}", relative_time(at_ms, now_ms))),
         };
-        let remedy = "search the nodes' logs for `scheduled backup`";
+        let remedy = "see the problem backup-failed if it is listed, or search the nodes' logs for `scheduled backup`";
         (age_ms > due_ms).then(|| Problem::new(code::BACKUP_OVERDUE, Warning, summary, remedy))
     }
 }

@@ -3817,8 +3817,8 @@ pub struct NodeStatus {
     /// that all members support, and that may therefore be used. 0 means level 1.
     #[prost(uint32, tag = "14")]
     pub cluster_level: u32,
-    /// The earlier starts from this data directory, oldest first. They are reported until the cluster has registered the current
-    /// start. Empty if the node is too old to report them.
+    /// The earlier starts from this data directory, oldest first, from the last one that the cluster had
+    /// registered. Empty if the node is too old to report them.
     #[prost(message, repeated, tag = "15")]
     pub earlier_starts: ::prost::alloc::vec::Vec<Start>,
     /// The cluster's replication factor. 0 if this node has no replica of the system partition, or is too old to report it.
@@ -6684,6 +6684,9 @@ pub struct ProblemsResponse {
     /// The time of the newest scheduled backup that the node knows of, in ms since the Unix epoch, or 0.
     #[prost(uint64, tag = "5")]
     pub backup_ms: u64,
+    /// The time of the newest scheduled backup that was found equal to the cluster, in ms since the Unix epoch, or 0.
+    #[prost(uint64, tag = "6")]
+    pub backup_proven_ms: u64,
 }
 /// Something that is wrong with a cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,8 +1,11 @@
-//! The metrics of scheduled backups. The schedule runs outside the node, and sets them.
+//! The metrics and the problems of scheduled backups. The schedule runs outside the node, and sets them.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use kontiki_types::problem::{NodeProblems, Problem};
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
@@ -11,6 +14,8 @@ use prometheus_client::registry::{Registry, Unit};
 pub(crate) struct BackupMetrics {
     interval: Gauge<f64, AtomicU64>,
     newest: Gauge<f64, AtomicU64>,
+    /// The schedule's problems, and the time of its newest proven backup in ms.
+    findings: Arc<Mutex<(Vec<Problem>, u64)>>,
 }
 
 impl BackupMetrics {
@@ -24,6 +29,20 @@ impl BackupMetrics {
     /// Returns the interval of the schedule and the time of its newest backup, in ms.
     pub(crate) fn get_ms(&self) -> [u64; 2] {
         [&self.interval, &self.newest].map(|seconds| (seconds.get() * 1000.0) as u64)
+    }
+
+    /// Sets the schedule's problems, and the time of its newest proven backup.
+    pub(crate) fn set_findings(&self, problems: Vec<Problem>, proven: Option<SystemTime>) {
+        let proven = proven.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+        *self.findings.lock() = (problems, proven.as_millis() as u64);
+    }
+
+    /// Adds what the schedule has found to a node's problems.
+    pub(crate) fn with_findings(&self, mut own: NodeProblems) -> NodeProblems {
+        let (problems, proven_ms) = self.findings.lock().clone();
+        own.problems.extend(problems);
+        own.backup_proven_ms = proven_ms;
+        own
     }
 
     /// Sets the interval of the schedule, and the time of its newest backup.

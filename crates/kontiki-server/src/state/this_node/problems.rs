@@ -52,7 +52,8 @@ impl ThisNode {
     pub(crate) fn own_problems(&self) -> NodeProblems {
         let mut problems: Vec<_> = self.inner.problems.by_finder.lock().values().flatten().cloned().collect();
         problems.extend(self.too_few_replicas());
-        NodeProblems::new(self.node(), problems, self.wall_ms(), self.metrics().backups().get_ms())
+        let backups = self.metrics().backups();
+        backups.with_findings(NodeProblems::new(self.node(), problems, self.wall_ms(), backups.get_ms()))
     }
 
     /// Compares the partitions with their replication factors, which the leader of the system partition knows best. A store that
