@@ -11,7 +11,9 @@
 
 pub(crate) mod contents;
 mod job;
+pub(crate) mod lineage;
 pub(crate) mod pages;
+mod pinned;
 pub(crate) mod snapshot;
 
 use std::fmt;
@@ -22,6 +24,7 @@ use kontiki_client::Client;
 use kontiki_types::{ClusterId, Error};
 
 use self::job::{Job, broken_chain};
+use self::lineage::Lineage;
 use crate::blocking::blocking;
 use crate::error::{bad_file, cancelled, internal, usage};
 use crate::format::PART_BYTES;
@@ -46,7 +49,8 @@ pub struct Backup {
     part_bytes: u64,
     reporter: Reporter,
     cancel: BoxFuture<'static, ()>,
-    pub(crate) is_scheduled: bool,
+    /// Set for the backups of a schedule.
+    pub(crate) lineage: Option<Lineage>,
     pub(crate) pace: Pace,
 }
 
@@ -68,7 +72,7 @@ impl Backup {
             part_bytes: PART_BYTES,
             reporter: Reporter::default(),
             cancel: Box::pin(std::future::pending()),
-            is_scheduled: false,
+            lineage: None,
             pace: Pace::default(),
         }
     }
@@ -84,7 +88,8 @@ impl Backup {
         Self { only: Some(name.into()), ..self }
     }
 
-    /// Skips reading and verifying the base and the earlier backups of its chain.
+    /// Skips reading and verifying the base and the earlier backups of its chain. The backup then cannot notice that the cluster
+    /// was reverted to a state from before its base.
     pub fn skip_chain_check(self) -> Self {
         Self { checks_chain: false, ..self }
     }
@@ -115,15 +120,15 @@ impl Backup {
 
     /// Makes the backup, or completes one that was interrupted, and reads it back.
     pub async fn run(self) -> Result<Summary, Error> {
-        let Self { client, to, base, only, checks_chain, part_bytes, reporter, mut cancel, is_scheduled, pace } = self;
+        let Self { client, to, base, only, checks_chain, part_bytes, reporter, mut cancel, lineage, pace } = self;
         to.check()?;
         let (cluster, base) = tokio::select! {
             biased;
             () = &mut cancel => Err(cancelled()),
             checked = check(&client, &to, base, checks_chain) => checked,
         }?;
-        let target = Target::claim(to, is_scheduled, reporter.clone()).await?;
-        let job = Job { client, cluster, only, base, checks_chain, target, part_bytes, reporter, pace };
+        let target = Target::claim(to, lineage.is_some(), reporter.clone()).await?;
+        let job = Job { client, cluster, only, base, checks_chain, target, part_bytes, reporter, pace, lineage };
         let made = job.run(cancel).await;
         job.target.release().await;
         made

@@ -4,6 +4,8 @@
 //! each of its parts is listed with the right length, and its base is whole.
 
 pub(crate) mod choice;
+pub(crate) mod dates;
+pub(crate) mod history;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
@@ -12,14 +14,19 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use kontiki_types::Error;
 
+use self::history::histories;
 use crate::blocking::blocking;
 use crate::error::ErrorExt as _;
 use crate::format::chain::{Chain, LINKS_MAX, Stored};
-use crate::format::manifest::Manifest;
+use crate::format::manifest::{Manifest, TOO_NEW};
 use crate::format::{MANIFEST, PARTS, PROGRESS, WRITER, part};
-use crate::store::{Item, Location};
+use crate::store::{Item, Location, is_refusal};
 use crate::summary::Summary;
 
+/// The file that a schedule adds to a backup which it has found equal to the cluster.
+pub(crate) const PROVEN: &str = "PROVEN";
+/// The file that a schedule adds to a backup which differs from the cluster.
+pub(crate) const DIFFERS: &str = "DIFFERS";
 /// The number of manifests that are read concurrently.
 const READ_AT_ONCE: usize = 16;
 /// The code with which S3 refuses to read an object that a lifecycle rule has moved to an archive.
@@ -35,25 +42,38 @@ pub struct Listed {
     pub summary: Option<Summary>,
     /// Why the backup cannot be restored, or `None` if it and the earlier backups of its chain have all their files.
     pub problem: Option<String>,
+    /// The id of the backup's history, for [`Restore::history`](crate::Restore::history), if the backup has a summary.
+    pub history: Option<String>,
+    /// Whether a schedule has compared the backup with the cluster, and found them equal.
+    pub is_proven: bool,
 }
 
-/// Lists the backups directly below a location, such as that of a schedule, oldest first. If the location is itself a backup,
-/// lists that backup's chain instead.
+/// Lists the backups directly below a location, such as that of a schedule, one history after another and oldest first. If the
+/// location is itself a backup, lists that backup's chain instead.
 ///
 /// This checks only that files exist and have the right length. `Restore::verify` checks their contents.
 pub async fn list(location: impl Into<Location>) -> Result<Vec<Listed>, Error> {
     let location: Location = location.into();
     location.check()?;
-    let mut listed = Vec::new();
-    for found in Catalog::default().around(&location, &[]).await? {
-        if found.backup.is_some() || found.has_files {
-            let summary = found.backup.as_ref().map(|backup| Summary::of(&backup.dir, &backup.manifest));
-            listed.push(Listed { location: found.dir, summary, problem: found.problem });
-        }
+    let found = Catalog::default().around(&location, &[]).await?;
+    let listed = |found: &Found, history: Option<String>| Listed {
+        location: found.dir.clone(),
+        summary: found.backup.as_ref().map(|backup| Summary::of(&backup.dir, &backup.manifest)),
+        problem: found.problem.clone(),
+        history,
+        is_proven: found.is_proven,
+    };
+    let mut all = Vec::new();
+    for history in histories(&found) {
+        all.extend(history.members.iter().map(|member| listed(member.found, Some(history.name()))));
     }
-    // Backups without a version come last. The sort is stable, so equal versions stay in their order.
-    listed.sort_by_key(|one| one.summary.as_ref().map_or(u64::MAX, |summary| summary.version.0));
-    Ok(listed)
+    all.extend(found.iter().filter(|one| one.backup.is_none() && one.has_files).map(|one| listed(one, None)));
+    Ok(all)
+}
+
+/// Says why a backup with the file `DIFFERS` is not restored.
+pub(crate) fn difference(dir: &Location) -> String {
+    format!("it differed from the cluster, as {} describes; remove that file to restore it anyway", dir.join(DIFFERS))
 }
 
 /// One folder of a location.
@@ -71,6 +91,12 @@ pub(crate) struct Found {
     pub has_files: bool,
     pub has_manifest: bool,
     pub has_writer: bool,
+    pub is_proven: bool,
+    pub differs: bool,
+    /// Whether the backup may be whole, but this caller cannot read its manifest: access is denied, or the format is too new.
+    pub is_denied: bool,
+    /// When the manifest was written, by the store's clock, in ms since the Unix epoch.
+    pub completed_ms: u64,
     /// Whether a part file was modified after the manifest was written. If so, the file is not the one that the backup verified.
     pub is_modified: bool,
     /// When any of its files was last written, in ms since the Unix epoch.
@@ -93,7 +119,7 @@ impl Files {
     fn add(&mut self, path: &str, item: &Item) {
         self.modified_ms = self.modified_ms.max(item.modified_ms);
         let is_part = path.split_once('/').is_some_and(|(folder, name)| folder == PARTS && part::is_file_name(name));
-        if is_part || [MANIFEST, PROGRESS, WRITER].contains(&path) {
+        if is_part || [MANIFEST, PROGRESS, WRITER, PROVEN, DIFFERS].contains(&path) {
             self.items.insert(path.to_owned(), item.clone());
         }
     }
@@ -116,21 +142,22 @@ fn folders(location: &Location) -> Result<Vec<(String, Files)>, Error> {
 }
 
 /// Converts an error about one backup into the reason why it cannot be restored. A failed request to an object store says nothing
-/// about the backup, so it stays an error. The exception is a request for an archived object, which would otherwise make every
-/// listing fail, and so stop the schedule.
+/// about the backup, so it stays an error. The exception is the refusal of one object, such as an archived one or another owner's,
+/// which would otherwise make every listing fail, and so stop the schedule.
 fn problem_of(error: Error, dir: &Location) -> Result<String, Error> {
-    if error.is_bad_file() || dir.local().is_some() || error.message().contains(ARCHIVED) {
-        Ok(error.to_string())
-    } else {
-        Err(error)
-    }
+    if error.is_bad_file() || dir.local().is_some() || is_refusal(&error) { Ok(error.to_string()) } else { Err(error) }
 }
 
 /// Describes the backup in one folder, without checking its base.
 fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<Stored>, Error>>) -> Result<Found, Error> {
     let manifest = files.items.get(MANIFEST);
+    let is_denied = opened.as_ref().and_then(|opened| opened.as_ref().err()).is_some_and(|error| {
+        let is_withheld = is_refusal(error) && !error.message().contains(ARCHIVED) && files.items.contains_key(WRITER);
+        is_withheld || error.message().contains(TOO_NEW)
+    });
+    let differs = files.items.contains_key(DIFFERS);
     let (backup, mut problem) = match opened {
-        Some(Ok(backup)) => (Some(backup), None),
+        Some(Ok(backup)) => (Some(backup), differs.then(|| difference(&dir))),
         Some(Err(error)) => (None, Some(problem_of(error, &dir)?)),
         None => (None, Some("it is unfinished".to_owned())),
     };
@@ -152,6 +179,10 @@ fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<S
         has_files: !files.items.is_empty(),
         has_manifest: manifest.is_some(),
         has_writer: files.items.contains_key(WRITER),
+        is_proven: files.items.contains_key(PROVEN),
+        differs,
+        is_denied,
+        completed_ms: manifest.map_or(0, |item| item.modified_ms),
         is_modified,
         modified_ms: files.modified_ms,
     })

@@ -15,9 +15,12 @@
 //! manifest is read first although it comes last.
 
 pub(crate) mod chain;
+pub(crate) mod feed;
 pub(crate) mod manifest;
 pub(crate) mod merge;
+pub(crate) mod origin;
 pub(crate) mod part;
+pub(crate) mod pinned;
 pub(crate) mod row;
 pub(crate) mod snapshot;
 pub(crate) mod spool;

@@ -33,6 +33,7 @@
 //! | let an embedded node answer `etcdctl snapshot save` | [`etcd_snapshot`] |
 //! | find the backups in a location | [`list`] |
 //! | check every byte of a backup | [`Restore::verify`] |
+//! | compare a backup with the running cluster | [`Restore::compare`] |
 //! | restore as a new cluster | `Restore::into_directory`, with the default feature `rocksdb` |
 //! | restore a point in time | [`Restore::at`] |
 //! | restore one namespace into a running cluster | [`Restore::into_namespace`] |
@@ -50,6 +51,7 @@
 //!   rebuild     builds a data directory from rows
 //!   load        writes rows into namespaces
 //!   backup      reads the cluster, and writes the parts and the manifest
+//!   proof       compares a chain with the running cluster
 //!   catalog     finds the backups in a location
 //!   target      reserves a location for one backup
 //!   summary     describes a backup
@@ -65,6 +67,7 @@ mod error;
 mod format;
 mod load;
 mod pace;
+mod proof;
 #[cfg(feature = "rocksdb")]
 mod rebuild;
 mod report;
@@ -78,6 +81,7 @@ pub use backup::Backup;
 pub use backup::snapshot::etcd_snapshot;
 pub use catalog::{Listed, list};
 pub use error::Cause;
+pub use proof::Compared;
 pub use report::Copied;
 pub use restore::Restore;
 #[cfg(feature = "rocksdb")]

@@ -3,7 +3,11 @@
 //! ```text
 //!   worker     campaigns; the leader backs up, prunes and waits, and the others only watch the location
 //!   election   elects the leader, with keys in a dedicated namespace
-//!   shelf      the schedule's own backups in the location: what to build on, and what to remove
+//!   problems   what the node reports about the schedule
+//!   proving    compares a backup with the cluster, about once a day
+//!   pruning    removes one expired chain for each new one
+//!   shelf      the schedule's own backups in the location, and what to build on
+//!   policy     what the settings keep, and which of them are doubtful
 //!   name       the names by which the schedule recognises its backups
 //! ```
 //!
@@ -13,12 +17,15 @@
 
 mod election;
 pub(crate) mod name;
+pub(crate) mod policy;
+mod problems;
+mod proving;
+mod pruning;
 pub(crate) mod shelf;
-mod worker;
+pub(crate) mod worker;
 
 use std::fmt;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use kontiki_client::Client;
 use kontiki_types::{Error, ErrorKind, Version, limits};
@@ -26,16 +33,14 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::shelf::Keep;
+use self::policy::{Keep, Policy};
+use self::problems::{Findings, Gauges};
 use self::worker::Worker;
 use crate::store::Location;
 use crate::summary::Summary;
 
 /// The shortest interval between backups.
 const EVERY_MIN: Duration = Duration::from_millis(100);
-
-/// Receives the interval of a schedule, and the time of its newest whole backup.
-type Gauges = Arc<dyn Fn(Duration, Option<SystemTime>) + Send + Sync>;
 
 /// Takes full and incremental backups at regular intervals, and removes old ones.
 ///
@@ -60,85 +65,88 @@ type Gauges = Arc<dyn Fn(Duration, Option<SystemTime>) + Send + Sync>;
 pub struct Schedule {
     client: Client,
     to: Location,
-    every: Duration,
-    full_every: Duration,
-    keep: Keep,
-    retention: Duration,
-    gauges: Option<Gauges>,
+    policy: Policy,
+    node: Option<(Gauges, Findings)>,
 }
 
 impl fmt::Debug for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Schedule").field("to", &self.to).field("every", &self.every).finish_non_exhaustive()
+        f.debug_struct("Schedule").field("to", &self.to).field("every", &self.policy.every).finish_non_exhaustive()
     }
 }
 
 impl Schedule {
     /// Prepares a schedule that keeps its backups directly below `to`. It takes a backup every 30 minutes and a full one every
-    /// day, and keeps seven chains.
+    /// day, and keeps a week of backups, but at least seven chains.
     pub fn new(client: &Client, to: impl Into<Location>) -> Self {
         Self {
             client: client.clone(),
             to: to.into(),
-            every: Duration::from_secs(30 * 60),
-            full_every: Duration::from_secs(24 * 3600),
-            keep: Keep::Chains(7),
-            retention: Duration::from_millis(limits::RETENTION_MS),
-            gauges: None,
+            policy: Policy::new(Duration::from_millis(limits::RETENTION_MS)),
+            node: None,
         }
     }
 
     /// Sets the interval between backups, at least 100 ms. Incremental backups need an interval well below the cluster's
     /// retention of old versions.
     pub fn every(self, every: Duration) -> Self {
-        Self { every, ..self }
+        Self { policy: Policy { every, ..self.policy }, ..self }
     }
 
     /// Sets the interval between full backups. The backups in between are incremental where possible.
     pub fn full_every(self, full_every: Duration) -> Self {
-        Self { full_every, ..self }
+        Self { policy: Policy { full_every: Some(full_every), ..self.policy }, ..self }
     }
 
-    /// Keeps this many chains, each a full backup with its incremental ones.
+    /// Keeps this many chains, each a full backup with its incremental ones. Each new full backup removes at most one chain.
     pub fn keep(self, chains: u32) -> Self {
-        Self { keep: Keep::Chains(chains), ..self }
+        Self { policy: Policy { keep: Keep::chains(chains), ..self.policy }, ..self }
     }
 
     /// Keeps the chains that are needed to restore any time within the last `period`, instead of a fixed number of chains.
     pub fn keep_for(self, period: Duration) -> Self {
-        Self { keep: Keep::For(period), ..self }
+        Self { policy: Policy { keep: Keep::period(period), ..self.policy }, ..self }
     }
 
     /// Tells the schedule how long the cluster's nodes retain old versions, if the retention is not the default of one hour. The
     /// schedule does not try to build on a backup that is older than the retention, and it throttles a backup for at most a
     /// quarter of the retention.
     pub fn retention(self, retention: Duration) -> Self {
-        Self { retention, ..self }
+        Self { policy: Policy { retention, ..self.policy }, ..self }
     }
 
-    /// Reports the time of the newest backup in the node's metrics. Needs the default feature `rocksdb`.
+    /// Sets how often a new backup is [compared](crate::Restore::compare) with the cluster. The default is a day.
+    pub fn prove_every(self, prove_every: Duration) -> Self {
+        Self { policy: Policy { prove_every, ..self.policy }, ..self }
+    }
+
+    /// Marks the settings as doubtful. It exists for the command line, which knows how they were spelled.
+    #[doc(hidden)]
+    pub fn doubt(mut self, summary: String, remedy: String) -> Self {
+        self.policy.doubts.push((summary, remedy));
+        self
+    }
+
+    /// Reports the schedule's state in the node's metrics, its status and its list of problems. Needs the default feature
+    /// `rocksdb`.
     #[cfg(feature = "rocksdb")]
     pub fn metrics_of(self, node: &kontiki::Node) -> Self {
-        Self { gauges: Some(node.backup_gauges()), ..self }
+        Self { node: Some((node.backup_gauges(), node.backup_findings())), ..self }
     }
 
     /// Starts the schedule in a task of the current tokio runtime. Fails only if a setting is invalid.
     pub fn start(self) -> Result<Scheduler, Error> {
-        let Self { every, full_every, retention, .. } = self;
+        let every = self.policy.every;
         self.to.check()?;
         if every < EVERY_MIN {
             return Err(Error::new(ErrorKind::Config, format!("backups are due every {every:?}; give at least {EVERY_MIN:?}")));
         }
-        if self.keep == Keep::Chains(0) {
+        if self.policy.keep.chains == 0 {
             return Err(Error::new(ErrorKind::Config, "the schedule would keep 0 chains of backups; give at least 1"));
         }
-        if every < full_every && every > retention / 2 {
-            let which = if every >= retention { "every backup" } else { "a backup after a slow or late one" };
-            let [every, retention] = [every, retention].map(humantime::format_duration);
-            tracing::warn!(
-                "backups are due every {every}, but the retention is only {retention}, so {which} will be a full one; for \
-                 incremental backups, set the retention to at least twice the interval"
-            );
+        tracing::info!("the schedule in {} {}", self.to, self.policy.sentence());
+        for problem in self.policy.problems() {
+            tracing::warn!("{problem}");
         }
         let ((newest, receiver), stopping) = (watch::channel(None), CancellationToken::new());
         let task = tokio::spawn(Worker::new(self, newest).run(stopping.clone()));

@@ -32,6 +32,7 @@ pub struct Summary {
     pub parts: usize,
     /// Whether the manifest lists namespaces. It lists none if the cluster uses only `default`.
     has_namespaces: bool,
+    time_ms: u64,
 }
 
 impl Summary {
@@ -48,13 +49,14 @@ impl Summary {
             bytes,
             parts: manifest.parts.len(),
             has_namespaces: manifest.has_internal_keys(),
+            time_ms: manifest.time_ms(),
         }
     }
 
     /// Returns the time of the state that the backup holds, by the cluster's clock. Returns `None` for a backup that holds only a
     /// pinned (etcd-compatible) namespace.
     pub fn time(&self) -> Option<SystemTime> {
-        (self.version > Version::ZERO).then(|| time_of(self.version.ms()))
+        (self.version > Version::ZERO).then(|| time_of(self.time_ms))
     }
 }
 

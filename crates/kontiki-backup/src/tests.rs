@@ -4,20 +4,28 @@
 mod bucket;
 mod choice;
 mod faults;
+mod histories;
+mod mock;
+mod pinned;
+mod proofs;
 mod pruning;
 mod schedules;
 mod servers;
+mod stores;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use kontiki::Node;
 use kontiki_types::{ClusterId, Error, Version};
 use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
 
 use crate::blocking::blocking;
 use crate::format::chain::Stored;
 use crate::format::manifest::Manifest;
+use crate::format::origin::Origin;
 use crate::format::part::{Entry, PartWriter};
 use crate::format::{MANIFEST, PARTS};
 use crate::target::Destination as _;
@@ -36,6 +44,10 @@ async fn node() -> (TempDir, Node) {
 
 /// Writes a backup of one row at the time `ms` as a schedule does, but without a cluster.
 async fn write(dir: Location, cluster: ClusterId, ms: u64, base: Option<Location>) -> Result<(), Error> {
+    write_with(dir, cluster, ms, base, Origin::default()).await
+}
+
+async fn write_with(dir: Location, cluster: ClusterId, ms: u64, base: Option<Location>, origin: Origin) -> Result<(), Error> {
     let writing = blocking(move || {
         let (claimed, version) = (Claimed::claim(&dir)?, Version::from_ms(ms));
         let recorded = base.as_ref().map(|base| Stored::open(base)?.as_base_of(&dir)).transpose()?;
@@ -43,6 +55,7 @@ async fn write(dir: Location, cluster: ClusterId, ms: u64, base: Option<Location
         let mut part = PartWriter::create(&dir.join(PARTS), &progress.manifest.header(1))?;
         part.push(&Entry { key: ms.to_string().into(), value: Some("value".into()), version, ttl_ms: None })?;
         progress.done(part.finish()?, "".into());
+        progress.manifest.set_origin(origin);
         claimed.record(&progress)?;
         claimed.commit(&progress.manifest, base.as_ref())
     });
@@ -61,6 +74,15 @@ async fn files(location: &Location) -> BTreeSet<String> {
         Ok(names)
     });
     listing.await.expect("listed")
+}
+
+/// Waits for a condition that no event announces.
+async fn until(mut holds: impl AsyncFnMut() -> bool) {
+    let since = Instant::now();
+    while !holds().await {
+        assert!(since.elapsed() < Duration::from_secs(60), "it does not happen");
+        sleep(Duration::from_millis(20)).await;
+    }
 }
 
 async fn remove(file: Location) {

@@ -140,6 +140,21 @@ async fn a_backup_that_cannot_resume_starts_over() {
     fs::remove_file(cluster.folder().join("lost-a-part/parts/000001")).expect("removed");
     starts_over(&cluster, "lost-a-part", "is missing").await;
 
+    // The finished part holds a row that the reverted cluster never had.
+    cluster.node(1).stop().await;
+    let (data, copy) = (cluster.node(1).data().to_owned(), cluster.folder().join("copy"));
+    assert!(std::process::Command::new("cp").arg("-a").args([&data, &copy]).status().expect("it runs").success());
+    cluster.node(1).start();
+    client.put("0", "undone").await.expect("put");
+    interrupt(&cluster, "reverted", "").await;
+    cluster.node(1).stop().await;
+    fs::remove_dir_all(&data).and_then(|()| fs::rename(&copy, &data)).expect("reverted");
+    cluster.node(1).start();
+    cluster.all_ready().await;
+    let client = cluster.client().await.with_timeout(DEADLINE);
+    client.put("later", "1").await.expect("put");
+    starts_over(&cluster, "reverted", "another history").await;
+
     let begun = interrupt(&cluster, "too-old", "").await;
     cluster.node(1).stop().await;
     cluster.node(1).set("--retention", "10s");

@@ -18,8 +18,8 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-backup",
         &[
-            "schedule", "restore", "rebuild", "load", "backup", "catalog", "target", "summary", "format", "store", "pace",
-            "report", "blocking", "error",
+            "schedule", "restore", "rebuild", "load", "backup", "proof", "catalog", "target", "summary", "format", "store",
+            "pace", "report", "blocking", "error",
         ],
     ),
     (
@@ -66,7 +66,21 @@ const FOLDERS: &[(&str, &[&str])] = &[
     ("kontiki-raft", &["upkeep", "node", "replica", "adapter", "snapshot", "log", "base"]),
     (
         "kontiki-recipes",
-        &["table", "queue", "registry", "watched", "election", "lock", "wait_queue", "live", "mirror", "lease_guard", "calls"],
+        &[
+            "table",
+            "queue",
+            "registry",
+            "watched",
+            "election",
+            "lock",
+            "wait_queue",
+            "live",
+            "mirror",
+            "lease_guard",
+            "unknown_fields",
+            "panics",
+            "calls",
+        ],
     ),
     (
         "kontiki-server",
@@ -94,6 +108,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-testing",
         &[
+            "node",
             "builder",
             "cluster",
             "stage",
@@ -115,6 +130,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-tls",
         &[
+            "https",
             "tls",
             "guard",
             "verify",

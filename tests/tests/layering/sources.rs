@@ -15,7 +15,7 @@ const HOMES: &[(&str, &str, usize)] = &[
     ("bincode", "crates/kontiki-types/src/", 1),
     ("rocksdb", "crates/kontiki-storage/src/engine/rocks/", usize::MAX),
     ("object_store", "crates/kontiki-backup/src/", usize::MAX),
-    ("reqwest", "crates/kontiki-backup/src/store/s3.rs", 1),
+    ("reqwest", "crates/kontiki-backup/src/store/s3", usize::MAX),
     ("openraft", "crates/kontiki-raft/", usize::MAX),
     ("openraft_macros", "crates/kontiki-raft/", usize::MAX),
     ("openraft_rt", "crates/kontiki-raft/", usize::MAX),
@@ -33,6 +33,7 @@ const SEAMS: &[&str] = &[
     "tests/",
     "crates/kontiki/examples/",
     "crates/kontiki-backup/src/blocking.rs",
+    "crates/kontiki-backup/src/catalog/dates.rs", // a restore has no cluster to ask for the time
     "crates/kontiki-backup/src/rebuild/place.rs", // clears and moves the files of a restored data directory
     "crates/kontiki-backup/src/store/local.rs",
     "crates/kontiki-backup/src/target/resumable.rs", // locks and clears the directory of a backup

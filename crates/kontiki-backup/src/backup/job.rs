@@ -6,17 +6,19 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use kontiki_client::Client;
-use kontiki_types::{ClusterId, Error, ErrorKind};
+use kontiki_types::{ClusterId, Error, ErrorKind, Level};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::contents;
+use super::lineage::{self, Lineage};
 use super::pages::{Page, Pages, pages};
 use crate::blocking::blocking;
 use crate::error::{ErrorExt as _, bad_file, cancelled, usage};
 use crate::format::PARTS;
 use crate::format::chain::{Chain, Stored};
 use crate::format::manifest::{Base, Manifest, Progress};
+use crate::format::origin::Origin;
 use crate::format::part::PartWriter;
 use crate::pace::Pace;
 use crate::report::{Copied, Reporter};
@@ -39,6 +41,7 @@ pub(super) struct Job {
     pub part_bytes: u64,
     pub reporter: Reporter,
     pub pace: Pace,
+    pub lineage: Option<Lineage>,
 }
 
 impl Job {
@@ -100,9 +103,12 @@ impl Job {
     /// Chooses the snapshot version, and records the start.
     async fn begin(&self) -> Result<Progress, Error> {
         let base = self.recorded_base().await?;
-        let manifest = contents::manifest(&self.client, self.only.as_deref(), self.cluster, base, &self.reporter).await?;
+        let mut manifest = contents::manifest(&self.client, self.only.as_deref(), self.cluster, base, &self.reporter).await?;
         if let Some(base) = &self.base {
             check_selection(base, &manifest)?;
+        }
+        if self.client.map().level >= Level::ACCESS {
+            manifest.set_origin(Origin { taken_ms: Some(self.client.users().await?.now_ms), ..Origin::default() });
         }
         self.target.run(move |destination| destination.begin(manifest)).await
     }
@@ -114,7 +120,8 @@ impl Job {
 
     /// Copies the remaining rows and reads everything back. Removes the backup if it can never be completed.
     async fn complete(&self, progress: Progress) -> Result<Manifest, Error> {
-        let completed = async { self.read_back(self.copy(progress).await?).await }.await;
+        let is_resumed = !progress.manifest.parts.is_empty();
+        let completed = async { self.read_back(self.copy(progress).await?, is_resumed).await }.await;
         if self.target.is_resumable
             && completed.as_ref().is_err_and(is_permanent)
             && let Err(failure) = self.target.run(|destination| destination.clear()).await
@@ -126,8 +133,7 @@ impl Job {
 
     async fn copy(&self, progress: Progress) -> Result<Manifest, Error> {
         let Some(from) = progress.next() else { return Ok(progress.manifest) };
-        let base = self.base.as_ref().map(|base| &base.manifest);
-        let pages = pages(&self.client, &progress.manifest, base, from, self.reporter.clone());
+        let pages = pages(&self.client, &progress.manifest, self.base.as_ref(), from, self.reporter.clone());
         let (sender, receiver) = mpsc::channel(PAGES_WAITING_MAX);
         let (folder, part_bytes) = (self.target.dir.join(PARTS), self.part_bytes);
         let writing = self.target.run(move |destination| write(destination, &folder, progress, part_bytes, receiver));
@@ -153,21 +159,34 @@ impl Job {
         }
     }
 
-    /// Reads back and verifies the new part files and the chain of earlier backups. This is done last for two reasons: the
-    /// cluster need not retain the snapshot version meanwhile, and an earlier backup may be deleted while this one runs.
-    async fn read_back(&self, mut manifest: Manifest) -> Result<Manifest, Error> {
+    /// Reads back the new part files. If they continue earlier backups or an interrupted run, also compares the result with the
+    /// cluster. This is done last, because an earlier backup may be deleted while this one runs.
+    async fn read_back(&self, mut manifest: Manifest, is_resumed: bool) -> Result<Manifest, Error> {
         // The base may have moved since the backup was interrupted.
         manifest.base = self.recorded_base().await?;
-        if self.checks_chain
-            && let Some(base) = &self.base
-        {
-            let dir = base.dir.clone();
-            let chain = blocking(move || Chain::to_continue(&dir)).await.map_err(broken_chain)?;
-            chain.verify().await.map_err(broken_chain)?;
-        }
         let new = Arc::new(Stored { dir: self.target.dir.clone(), manifest, manifest_crc32: 0, is_one_file: false });
         new.verify(self.pace).await?;
-        Ok(new.manifest.clone())
+        let (mut manifest, base) = (new.manifest.clone(), self.base.as_ref().map(|base| base.dir.clone()));
+        let is_compared = match (&base, &self.lineage) {
+            (None, _) => is_resumed,
+            (Some(_), Some(lineage)) => !lineage.is_unbroken(&self.client).await,
+            (Some(_), None) => self.checks_chain,
+        };
+        if is_compared {
+            let chain = blocking(move || Chain::ending_in(new, base.as_ref())).await.map_err(broken_chain)?;
+            let checked = lineage::check(&self.client, chain, is_resumed, self.pace).await;
+            let advice = "an incremental backup on this base could not be restored: make a full one, without --base";
+            checked
+                .map_err(|error| if error.is_bad_file() && self.base.is_some() { error.with_advice(advice) } else { error })?;
+        } else if base.is_some() && self.lineage.is_none() {
+            self.reporter
+                .note("the chain is not compared with the cluster; if a disk was reverted since the base, make a full backup");
+        }
+        if let Some(lineage) = &self.lineage {
+            let position = Some(lineage.advance(&self.client).await?);
+            manifest.set_origin(Origin { position, replaces: lineage.replaces, is_fork: lineage.is_fork, ..manifest.origin() });
+        }
+        Ok(manifest)
     }
 
     /// Adds advice to the error of an unfinished backup.
@@ -240,6 +259,9 @@ fn write(
     mut pages: mpsc::Receiver<Page>,
 ) -> Result<Manifest, Error> {
     let mut part: Option<PartWriter> = None;
+    // In an increment, a pinned namespace begins with a new part, so that later increments can read its changes alone.
+    let pinned = progress.manifest.pinned().into_keys().filter(|_| progress.manifest.base.is_some());
+    let cuts: Vec<Bytes> = pinned.map(|id| kontiki_types::key::internal(id, b"")).collect();
     while let Some(page) = pages.blocking_recv() {
         let number = progress.manifest.parts.len() as u32 + 1;
         let mut writer = match part.take() {
@@ -250,7 +272,9 @@ fn write(
             writer.push(change)?;
         }
         page.deleted.into_iter().for_each(|id| progress.manifest.leave_out(id));
-        if writer.bytes() < part_bytes && !page.next.is_empty() {
+        page.continues.into_iter().for_each(|(id, after)| progress.continue_pinned(id, after));
+        let is_cut = writer.has_entries() && cuts.contains(&page.next);
+        if writer.bytes() < part_bytes && !page.next.is_empty() && !is_cut {
             part = Some(writer);
             continue;
         }

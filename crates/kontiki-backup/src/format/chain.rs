@@ -72,8 +72,13 @@ impl Stored {
 
     /// Iterates over all entries in key order. The iterator ends after an error.
     pub(super) fn entries(&self, range_bytes: u64) -> Entries<'_> {
+        self.entries_after(0, range_bytes)
+    }
+
+    /// Like [`Stored::entries`], but skips the first `parts` parts.
+    pub(super) fn entries_after(&self, parts: usize, range_bytes: u64) -> Entries<'_> {
         let end = self.manifest.parts.len();
-        Entries { backup: self, range_bytes, number: 0, end, part: None, last: Bytes::new(), failed: false }
+        Entries { backup: self, range_bytes, number: parts, end, part: None, last: Bytes::new(), failed: false }
     }
 }
 
@@ -82,7 +87,7 @@ impl Stored {
 ///
 /// Older Kontiki versions could record a symbolic link, which may now point to another backup. In that case, the siblings of the
 /// link's target are searched too.
-fn recorded_place(dir: &Location, base: &Base) -> Option<Location> {
+pub(super) fn recorded_place(dir: &Location, base: &Base) -> Option<Location> {
     if scheme(&base.directory).is_some() {
         let key = base.directory.to_str()?.strip_prefix(dir.store.root()).filter(|_| dir.local().is_none())?;
         return Some(dir.at(key.into()));
@@ -180,6 +185,13 @@ impl Chain {
             return Err(bad_file(format!("{dir} depends on {LINKS_MAX} backups, which is the limit")));
         }
         Ok(chain)
+    }
+
+    /// Returns the chain that a backup will have once it is complete.
+    pub(crate) fn ending_in(new: Arc<Stored>, base: Option<&Location>) -> Result<Self, Error> {
+        let mut links = base.map(Self::to_continue).transpose()?.map(|chain| chain.links).unwrap_or_default();
+        links.push(new);
+        Ok(Self { links })
     }
 
     /// Opens a chain. `advice` is appended to the error message if a base is not found.

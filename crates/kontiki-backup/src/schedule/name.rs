@@ -19,6 +19,11 @@ fn with(started_ms: u64, is_full: bool, cluster: ClusterId, random: u16) -> Stri
     format!("{time}-{kind}-{:08x}-{random:04x}", crc32fast::hash(&cluster.0))
 }
 
+/// Whether a name that a schedule has generated is that of a full backup.
+pub(super) fn is_full(name: &str) -> bool {
+    name.contains("Z-full-")
+}
+
 /// Returns the start time in a backup's name, or `None` unless a schedule of this cluster has generated the name.
 pub(super) fn started_ms(name: &str, cluster: ClusterId) -> Option<u64> {
     let (date, rest) = name.split_once('T')?;

@@ -1,55 +1,69 @@
-//! The backups that a schedule has in its location: which of them the next backup builds on, and which are removed.
+//! The backups that a schedule has in its location, and which of them the next backup builds on.
 //!
-//! **Invariant:** only folders that this cluster's schedule has named are ever changed. The backups of a former cluster are kept,
-//! so an empty or wrongly restored cluster cannot displace them with its own.
+//! **Invariant:** only folders that this cluster's schedule has named in its present history count as its own. Other backups are
+//! kept, so an empty, reverted or wrongly restored cluster cannot displace them.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kontiki_types::{ClusterId, Error};
+use kontiki_types::ClusterId;
 
 use super::name;
-use crate::blocking::blocking;
+use crate::catalog::history::histories;
 use crate::catalog::{Found, chain_of};
 use crate::format::chain::LINKS_MAX;
 use crate::report::millis;
 use crate::store::Location;
 use crate::summary::Summary;
-use crate::target::claimed::{remove_complete, remove_folders, remove_unfinished};
 
-/// Which chains are kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Keep {
-    /// This many of the newest chains.
-    Chains(u32),
-    /// The chains that are needed to restore any time within this period before now.
-    For(Duration),
-}
-
-/// One listing of a schedule's location. An index refers to the same folder in `found` and `own`, and a higher index means a
-/// newer backup.
+/// One listing of a schedule's location. An index refers to the same folder in `found` and `own`, which are sorted by name.
 pub(crate) struct Shelf {
-    found: Vec<Found>,
-    /// The start time of each backup that the schedule has written, and `None` for other folders.
-    own: Vec<Option<u64>>,
+    pub(super) found: Vec<Found>,
+    /// The start time of each of the schedule's own backups, and `None` for other folders.
+    pub(super) own: Vec<Option<u64>>,
+    /// The indexes of the own backups that have a manifest, in the order in which they were taken.
+    order: Vec<usize>,
+    pub(super) has_other_histories: bool,
+    /// Whether another history in the location belongs to the same cluster.
+    is_reverted: bool,
     /// The cluster's clock at the time of the listing.
     pub now_ms: u64,
 }
 
 impl Shelf {
-    pub(crate) fn new(found: Vec<Found>, cluster: ClusterId, now_ms: u64) -> Self {
-        let is_of_cluster = |one: &Found| one.backup.as_ref().is_none_or(|backup| backup.manifest.cluster == cluster);
-        let own = found.iter().map(|one| name::started_ms(&one.name, cluster).filter(|_| is_of_cluster(one))).collect();
-        Self { found, own, now_ms }
+    pub(crate) fn new(found: Vec<Found>, cluster: ClusterId, history: u32, now_ms: u64) -> Self {
+        let all = histories(&found);
+        // The backups of older releases record no history, and are continued unless the cluster has another.
+        let is_alone = all.iter().filter(|one| one.cluster == cluster).count() == 1;
+        let (present, others): (Vec<_>, Vec<_>) = all
+            .into_iter()
+            .partition(|one| one.cluster == cluster && (one.id == history || (is_alone && one.sequences.is_none())));
+        let (has_other_histories, is_reverted) = (!others.is_empty(), others.iter().any(|other| other.cluster == cluster));
+        let mut own: Vec<_> = found.iter().map(|one| name::started_ms(&one.name, cluster)).collect();
+        others.iter().flat_map(|other| &other.members).for_each(|member| own[member.at] = None);
+        let mut order: Vec<usize> = present.iter().flat_map(|one| &one.members).map(|member| member.at).collect();
+        order.retain(|at| own[*at].is_some());
+        // Only its name places a backup whose manifest is unreadable, and the name does not give the history.
+        for (at, _) in found.iter().enumerate().filter(|(_, one)| one.has_manifest && one.backup.is_none()) {
+            own[at] = own[at].filter(|_| !is_reverted);
+            if own[at].is_some() {
+                order.insert(order.iter().rposition(|other| *other < at).map_or(0, |before| before + 1), at);
+            }
+        }
+        Self { found, own, order, has_other_histories, is_reverted, now_ms }
     }
 
-    /// Iterates over the schedule's own folders with their start times, newest first.
-    fn newest_first(&self) -> impl Iterator<Item = (usize, u64)> {
-        self.own.iter().enumerate().rev().filter_map(|(at, started_ms)| Some((at, (*started_ms)?)))
+    /// Iterates over the schedule's own complete backups with their start times, newest first.
+    pub(super) fn newest_first(&self) -> impl DoubleEndedIterator<Item = (usize, u64)> {
+        self.order.iter().rev().filter_map(|at| Some((*at, self.own[*at]?)))
+    }
+
+    /// Returns the newest of those backups that meets a condition, and its start time.
+    pub(super) fn newest_with(&self, is_wanted: impl Fn(&Found) -> bool) -> Option<(&Found, u64)> {
+        self.newest_first().map(|(at, started_ms)| (&self.found[at], started_ms)).find(|(found, _)| is_wanted(found))
     }
 
     /// Returns the oldest backup in the chain of `at`, considering only the backups in this location.
-    fn root(&self, at: usize) -> usize {
+    pub(super) fn root(&self, at: usize) -> usize {
         chain_of(&self.found, at).last().unwrap_or(at)
     }
 
@@ -60,7 +74,7 @@ impl Shelf {
     /// Whether the schedule may rely on a backup. The backup and the earlier ones in its chain must be whole, and unchanged since
     /// they were verified. Each must also have its `WRITER` file, because a backup without that file may be in the process of
     /// being removed.
-    fn is_sound(&self, at: usize) -> bool {
+    pub(super) fn is_sound(&self, at: usize) -> bool {
         let is_intact = |link: usize| {
             let Found { problem, has_writer, is_modified, .. } = &self.found[link];
             self.own[link].is_some() && problem.is_none() && *has_writer && !*is_modified
@@ -69,26 +83,24 @@ impl Shelf {
     }
 
     /// Iterates over the sound full backups, newest first.
-    fn fulls(&self) -> impl Iterator<Item = (usize, u64)> {
+    pub(super) fn fulls(&self) -> impl Iterator<Item = (usize, u64)> {
         self.newest_first().filter(move |(at, _)| self.is_full(*at) && self.is_sound(*at))
     }
 
     /// Returns the schedule's newest whole backup, and its start time.
     pub(super) fn newest(&self) -> Option<(Summary, u64)> {
-        let (at, started_ms) = self.newest_first().find(|(at, _)| self.found[*at].problem.is_none())?;
-        let backup = self.found[at].backup.as_ref()?;
+        let (found, started_ms) = self.newest_with(|found| found.problem.is_none())?;
+        let backup = found.backup.as_ref()?;
         Some((Summary::of(&backup.dir, &backup.manifest), started_ms))
-    }
-
-    /// Returns the time for the name of a new backup. Names increase even if the clock goes back.
-    pub(crate) fn next_ms(&self) -> u64 {
-        self.newest_first().next().map_or(0, |(_, started_ms)| started_ms + 1).max(self.now_ms)
     }
 
     /// Returns the base for the next backup, or the reason why the next backup must be a full one.
     pub(crate) fn base(&self, every: Duration, full_every: Duration, retention: Duration) -> Result<Location, &'static str> {
-        let (at, _) =
-            self.newest_first().find(|(at, _)| self.found[*at].has_manifest).ok_or("there is no backup of this cluster yet")?;
+        let (at, _) = self.newest_first().next().ok_or(if self.is_reverted {
+            "the cluster was reverted to a state from before its newest backup"
+        } else {
+            "there is no backup of this cluster yet"
+        })?;
         let backup = self.found[at].backup.as_ref().filter(|_| self.is_sound(at));
         let backup = backup.ok_or("the newest backup, or an earlier one of its chain, is damaged or was changed")?;
         let full = self.fulls().next().filter(|(full, _)| *full == self.root(at));
@@ -100,58 +112,10 @@ impl Shelf {
             Err("a full backup is due")
         } else if links > LINKS_MAX {
             Err("the chain has reached its maximum length")
-        } else if self.now_ms.saturating_sub(backup.manifest.version.ms()) >= millis(retention) {
+        } else if self.now_ms.saturating_sub(backup.manifest.time_ms()) >= millis(retention) {
             Err("the newest backup is older than the retention")
         } else {
             Ok(backup.dir.clone())
         }
-    }
-
-    /// Returns the unfinished backups that are older than a sound backup, or that have not been written to for the time `idle`.
-    fn abandoned(&self, idle: Duration) -> Vec<&Found> {
-        let newest = self.newest_first().map(|(at, _)| at).find(|at| self.is_sound(*at));
-        let is_abandoned = |at: &usize| {
-            let Found { has_manifest, modified_ms, .. } = &self.found[*at];
-            !*has_manifest && (Some(*at) < newest || self.now_ms.saturating_sub(*modified_ms) >= millis(idle))
-        };
-        self.newest_first().map(|(at, _)| at).filter(is_abandoned).map(|at| &self.found[at]).collect()
-    }
-
-    /// Returns the backups of the chains that have expired, newest first. A chain is kept as long as a backup from outside the
-    /// schedule builds on it.
-    fn expired(&self, keep: Keep) -> Vec<Location> {
-        let oldest_kept = match keep {
-            Keep::Chains(count) => self.fulls().nth(count.saturating_sub(1) as usize),
-            Keep::For(period) => self.fulls().find(|(_, started_ms)| started_ms.saturating_add(millis(period)) <= self.now_ms),
-        };
-        let Some((oldest_kept, _)) = oldest_kept else { return Vec::new() };
-        let needed: BTreeSet<usize> =
-            (0..self.found.len()).filter(|at| self.own[*at].is_none()).map(|at| self.root(at)).collect();
-        let is_expired = |at: &usize| {
-            let root = self.root(*at);
-            self.found[*at].has_manifest && root < oldest_kept && !needed.contains(&root)
-        };
-        self.newest_first().map(|(at, _)| at).filter(is_expired).map(|at| self.found[at].dir.clone()).collect()
-    }
-
-    /// Removes abandoned and expired backups. It stops at the first failure, so a backup never outlives its base.
-    pub(crate) async fn prune(&self, keep: Keep, idle: Duration) -> Result<(), Error> {
-        for Found { dir, has_files, .. } in self.abandoned(idle) {
-            let removed = dir.clone();
-            if !*has_files {
-                blocking(move || remove_folders(&removed)).await?;
-            } else if blocking(move || remove_unfinished(&removed)).await? {
-                tracing::info!("the unfinished backup {dir} is removed");
-            } else {
-                // Stop pruning. The backup was completed after the listing, and may build on a chain that seems to have expired.
-                return Ok(());
-            }
-        }
-        for dir in self.expired(keep) {
-            let removed = dir.clone();
-            blocking(move || remove_complete(&removed)).await?;
-            tracing::info!("the expired backup {dir} is removed");
-        }
-        Ok(())
     }
 }

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use kontiki_types::{Error, ErrorKind};
+use kontiki_types::{ClusterId, Error, ErrorKind};
 use parking_lot::Mutex;
 
 use super::bucket::{Bucket, Fate};
-use super::{CLUSTER, remove, write};
+use super::{CLUSTER, remove, write, write_with};
+use crate::format::origin::{Origin, Position};
 use crate::report::time_of;
+use crate::schedule::name;
 use crate::{Location, Restore, list};
 
 /// Writes two chains: a, b and c at 1, 2 and 3 s, and d and e at 4 and 5 s.
@@ -55,6 +57,76 @@ async fn the_newest_whole_backup_at_or_before_the_time_is_chosen_and_named() {
         assert_eq!(listed.iter().map(|one| one.problem.is_none()).collect::<Vec<_>>(), [true, false, false, true, false]);
         assert_eq!((&listed[4].location, &listed[4].summary), (&root.join("e"), &None));
     }
+}
+
+#[tokio::test]
+async fn a_second_cluster_is_offered_with_its_times_and_rows_even_if_the_first_is_damaged() {
+    let root = Bucket::default().sound();
+    two_chains(&root).await;
+    write(root.join("f"), ClusterId([7; 16]), 6000, None).await.expect("written");
+    let id = list(&root).await.expect("listed").remove(0).history.expect("a history");
+    let error = chosen(&root, None).await.expect_err("it asks");
+    let line =
+        format!("--history {id}  1970-01-01T00:00:01.000Z to 1970-01-01T00:00:05.000Z, cluster kontiki ({CLUSTER}): 2 rows");
+    assert!(error.message().contains(&line), "{error}");
+    assert_eq!(chosen(&root, Some(5500)).await.expect("only one had begun").0, "de");
+    let restore = || Restore::new(&root);
+    for good in [restore().history(&id), restore().history(CLUSTER.to_string()), restore().named("e/").at(time_of(1000))] {
+        assert_eq!(good.verify().await.expect("found")[1].location, root.join("e"));
+    }
+    for (bad, words) in
+        [(restore(), "--at latest"), (restore().history("7"), &line), (restore().history(&id).named("f"), "named `f`")]
+    {
+        assert!(bad.verify().await.expect_err(words).message().contains(words));
+    }
+    remove(root.join("a/parts/000001")).await;
+    remove(root.join("d/parts/000001")).await;
+    assert!(chosen(&root, None).await.expect_err("it still asks").message().contains("no whole backup"));
+}
+
+#[tokio::test]
+async fn a_clock_that_was_ahead_hides_no_backup_and_one_that_was_behind_raises_a_question() {
+    const FUTURE_MS: u64 = 9_000_000_000_000;
+    let root = Bucket::default().sound();
+    let add = async |name: &str, version_ms: u64, taken_ms: u64| {
+        let origin = Origin { taken_ms: Some(taken_ms), ..Origin::default() };
+        write_with(root.join(name), CLUSTER, version_ms, None, origin).await.expect("written");
+    };
+    add("a", 100_000, 100_000).await;
+    add("b", FUTURE_MS, FUTURE_MS).await;
+    add("c", FUTURE_MS + 1, 300_000).await;
+    for (at_ms, name, note) in [(250_000, "a", "--at b/"), (350_000, "c", ""), (FUTURE_MS, "c", "is in the future")] {
+        let (names, notes) = chosen(&root, Some(at_ms)).await.expect("found");
+        assert!(names == name && notes.contains(note), "{names}: {notes}");
+    }
+    add("d", FUTURE_MS + 2, 5).await;
+    let error = chosen(&root, Some(150_000)).await.expect_err("d holds later writes");
+    assert!(error.message().contains("--at a/ or --at d/"), "{error}");
+}
+
+#[tokio::test]
+async fn a_backup_is_not_chosen_if_its_date_its_history_or_its_rivals_are_unknown() {
+    let refused = async |restore: Restore, words: &str| {
+        let error = restore.verify().await.expect_err(words);
+        assert!(error.message().contains(words), "{error}");
+    };
+    let bucket = Bucket::default();
+    let (root, slow) = (bucket.sound(), Origin { taken_ms: Some(100_000), ..Origin::default() });
+    write_with(root.join("a"), CLUSTER, 200_000, None, slow).await.expect("written");
+    refused(Restore::new(&root).at(time_of(150_000)), "may hold writes up to").await;
+    refused(Restore::new(&root).named("elsewhere/a"), "no backup named").await;
+
+    let former = ClusterId([7; 16]);
+    write(root.join(name::new(1000, true, former)), former, 1000, None).await.expect("written");
+    let (archived, _) = bucket.client(|_, request| if request.starts_with("get 1970") { Fate::Archived } else { Fate::Succeeds });
+    refused(Restore::new(archived).latest(), "a backup of another cluster").await;
+
+    // The manual backup c may be from before or after the revert.
+    for (name, ms, history) in [("b", 300_000, Some(1)), ("c", 400_000, None), ("d", 500_000, Some(2))] {
+        let origin = Origin { position: history.map(|history| Position { history, sequence: ms }), ..Origin::default() };
+        write_with(root.join(name), CLUSTER, ms, None, origin).await.expect("written");
+    }
+    assert_eq!(Restore::new(&root).history("00000001").verify().await.expect("found")[0].location, root.join("b"));
 }
 
 #[tokio::test]

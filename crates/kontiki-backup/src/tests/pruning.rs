@@ -7,23 +7,30 @@ use kontiki_types::ClusterId;
 use proptest::prelude::*;
 
 use super::bucket::{Bucket, Fate};
-use super::{CLUSTER, files, is_whole, remove, write};
+use super::{CLUSTER, files, is_whole, remove, write, write_with};
 use crate::Location;
 use crate::blocking::blocking;
 use crate::catalog::Catalog;
+use crate::format::origin::Origin;
 use crate::schedule::name;
-use crate::schedule::shelf::{Keep, Shelf};
+use crate::schedule::policy::Keep;
+use crate::schedule::shelf::Shelf;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 async fn shelf(root: &Location, now_ms: u64) -> Shelf {
-    Shelf::new(Catalog::default().survey(root, &[]).await.expect("listed"), CLUSTER, now_ms)
+    Shelf::new(Catalog::default().survey(root, &[]).await.expect("listed"), CLUSTER, 0, now_ms)
 }
 
-/// Writes a backup of the schedule, and returns its name.
+/// Writes a backup of the schedule, and returns its name. A full backup replaces the oldest chain that no other has replaced.
 async fn scheduled(root: &Location, ms: u64, base: Option<&String>) -> String {
+    keeping(Keep::chains(1), root, ms, base).await
+}
+
+async fn keeping(keep: Keep, root: &Location, ms: u64, base: Option<&String>) -> String {
     let name = name::new(ms, base.is_none(), CLUSTER);
-    write(root.join(&name), CLUSTER, ms, base.map(|base| root.join(base))).await.expect("written");
+    let origin = Origin { replaces: shelf(root, ms).await.replaceable(keep).filter(|_| base.is_none()), ..Origin::default() };
+    write_with(root.join(&name), CLUSTER, ms, base.map(|base| root.join(base)), origin).await.expect("written");
     name
 }
 
@@ -62,6 +69,8 @@ struct History {
     needed: BTreeSet<usize>,
     foreign: Vec<String>,
     killed: Vec<String>,
+    /// The number of damaged full backups. They replace no chain, so each lets one more chain stay.
+    damaged: usize,
 }
 
 impl History {
@@ -80,7 +89,10 @@ impl History {
                         .expect("written");
                 }
             }
-            Event::Damaged => remove(root.join(scheduled(root, ms, None).await).join("parts/000001")).await,
+            Event::Damaged => {
+                self.damaged += 1;
+                remove(root.join(scheduled(root, ms, None).await).join("parts/000001")).await;
+            }
             Event::Killed => {
                 let name = scheduled(root, ms, None).await;
                 remove(root.join(&name).join("MANIFEST")).await;
@@ -101,7 +113,8 @@ impl History {
             let is_kept = at + keep >= self.chains.len() || self.needed.contains(&at);
             for name in chain {
                 assert!(is_whole(&root.join(name)).await || !is_kept, "{name} is lost");
-                assert!(is_kept || !is_pruned || files(&root.join(name)).await.is_empty(), "{name} is left");
+                let may_stay = is_kept || at + keep + self.damaged >= self.chains.len();
+                assert!(may_stay || !is_pruned || files(&root.join(name)).await.is_empty(), "{name} is left");
             }
         }
         for name in &self.foreign {
@@ -130,9 +143,9 @@ proptest! {
             }
             let is_over = move |number: usize, request: &str| request.starts_with("delete ") && number >= stops_at;
             let (failing, _) = bucket.client(move |number, request| if is_over(number, request) { Fate::Fails } else { Fate::Succeeds });
-            let _ = shelf(&failing, u64::MAX).await.prune(Keep::Chains(keep), HOUR).await;
+            let _ = shelf(&failing, u64::MAX).await.prune(Keep::chains(keep), HOUR).await;
             history.check(&root, keep as usize, false).await;
-            shelf(&root, u64::MAX).await.prune(Keep::Chains(keep), HOUR).await.expect("pruned");
+            shelf(&root, u64::MAX).await.prune(Keep::chains(keep), HOUR).await.expect("pruned");
             history.check(&root, keep as usize, true).await;
         });
     }
@@ -148,10 +161,30 @@ async fn a_period_keeps_the_chain_that_restores_its_start_and_other_files_stay()
     }
     let note = root.join(&fulls[0]).join("notes.txt");
     blocking(move || note.create_new(b"mine")).await.expect("written");
-    shelf(&root, 4500).await.prune(Keep::For(Duration::from_millis(1000)), HOUR).await.expect("pruned");
+    shelf(&root, 4500).await.prune(Keep::period(Duration::from_millis(1000)), HOUR).await.expect("pruned");
     assert_eq!(files(&root.join(&fulls[0])).await, BTreeSet::from(["notes.txt".to_owned()]));
     assert!(root.join(&fulls[1]).resolved().is_err(), "its folder is removed too");
     assert!(is_whole(&root.join(&fulls[2])).await && is_whole(&root.join(&fulls[3])).await);
+}
+
+#[tokio::test]
+async fn neither_a_clock_nor_a_setting_removes_more_than_one_chain_for_a_new_one() {
+    const DAY_MS: u64 = 86_400_000;
+    let week = Keep::period(Keep::DEFAULT.period);
+    for (keep, now_ms) in [(week, 400 * DAY_MS), (Keep::chains(1), 11 * DAY_MS)] {
+        let root = Bucket::default().sound();
+        let pruned = async |keep: Keep, now_ms: u64| {
+            shelf(&root, now_ms).await.prune(keep, HOUR).await.expect("pruned");
+            crate::list(&root).await.expect("listed").len()
+        };
+        for day in 1..=10 {
+            keeping(week, &root, day * DAY_MS, None).await;
+            assert_eq!(pruned(week, day * DAY_MS).await, day.min(8) as usize);
+        }
+        assert_eq!(pruned(keep, now_ms).await, 8);
+        keeping(keep, &root, now_ms, None).await;
+        assert_eq!([pruned(keep, now_ms).await, pruned(keep, now_ms).await], [8, 8]);
+    }
 }
 
 #[tokio::test]
@@ -159,10 +192,10 @@ async fn a_backup_that_is_being_written_stays_until_it_is_idle_or_overtaken() {
     let root = Bucket::default().sound();
     let unfinished = root.join(scheduled(&root, 1000, None).await);
     remove(unfinished.join("MANIFEST")).await;
-    shelf(&root, 2000).await.prune(Keep::Chains(1), HOUR).await.expect("pruned");
+    shelf(&root, 2000).await.prune(Keep::chains(1), HOUR).await.expect("pruned");
     assert!(!files(&unfinished).await.is_empty());
     scheduled(&root, 3000, None).await;
-    shelf(&root, 4000).await.prune(Keep::Chains(1), HOUR).await.expect("pruned");
+    shelf(&root, 4000).await.prune(Keep::chains(1), HOUR).await.expect("pruned");
     assert!(files(&unfinished).await.is_empty());
 }
 
@@ -177,7 +210,6 @@ async fn a_backup_is_incremental_only_on_a_young_and_unchanged_chain_of_the_own_
     assert_eq!(base(3000, HOUR).await, Ok(root.join(&next)));
     assert_eq!(base(11_000, 10 * second).await, Err("a full backup is due"));
     assert_eq!(base(0, 2 * second).await, Err("a full backup is due"), "the clock has gone back");
-    assert_eq!(shelf(&root, 0).await.next_ms(), 2001);
     assert_eq!(base(3_602_000, 24 * HOUR).await, Err("the newest backup is older than the retention"));
 
     // The store's clock has a resolution of a millisecond.

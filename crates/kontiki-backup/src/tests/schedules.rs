@@ -10,7 +10,7 @@ use kontiki_types::ErrorKind;
 use tokio::time::timeout;
 
 use super::bucket::{Bucket, Fate};
-use super::{is_whole, node, remove};
+use super::{is_whole, node, remove, until};
 use crate::backup::contents::ELECTIONS;
 use crate::{Backup, Schedule, Scheduler, Summary, list};
 
@@ -23,7 +23,7 @@ async fn next(client: &Client, scheduler: &Scheduler) -> Summary {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_schedule_outlasts_failures_reads_each_part_once_and_replaces_a_damaged_chain() {
+async fn a_schedule_outlasts_failures_rereads_no_chain_and_replaces_a_damaged_chain() {
     let ((_folder, node), bucket, refusals) = (node().await, Bucket::default(), Arc::new(AtomicUsize::new(0)));
     let (client, counted) = (node.client(), Arc::clone(&refusals));
     // A leader resigns after three failures, so the fourth failure happens in its next term.
@@ -33,13 +33,15 @@ async fn a_schedule_outlasts_failures_reads_each_part_once_and_replaces_a_damage
     });
     let scheduler = Schedule::new(&client, root).every(EVERY).keep(1).start().expect("valid");
     let mut newest = next(&client, &scheduler).await;
+    // The first backup is read again for its proof.
+    until(async || list(&newest.location).await.expect("its chain")[0].is_proven).await;
+    let full = list(&newest.location).await.expect("its chain").remove(0).location;
+    let first_part = format!("get {}/parts/000001", full.path.display());
     for _ in 0..3 {
         newest = next(&client, &scheduler).await;
     }
     assert!(refusals.load(SeqCst) > 4 && newest.base.is_some(), "{newest}");
-    let full = list(&newest.location).await.expect("its chain").remove(0).location;
-    let first_part = format!("get {}/parts/000001", full.path.display());
-    assert_eq!(requests.log().iter().filter(|request| **request == first_part).count(), 2, "its length and its bytes");
+    assert_eq!(requests.log().iter().filter(|request| **request == first_part).count(), 4, "its length and its bytes, twice");
 
     remove(full.join("parts/000001")).await;
     // The backup that was under way may still be an increment. The next is a full one, after which the old chain is removed.

@@ -1,0 +1,150 @@
+//! What a schedule keeps, and which of its settings are unlikely to be meant.
+
+use std::time::Duration;
+
+use humantime::format_duration;
+use kontiki_types::problem::{Problem, Severity, code};
+
+use crate::format::chain::LINKS_MAX;
+
+const HOUR: Duration = Duration::from_secs(3600);
+pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
+const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Which chains are kept. A chain expires once neither field needs it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Keep {
+    /// This many of the newest chains.
+    pub chains: u32,
+    /// The chains that are needed to restore any time within this period before now.
+    pub period: Duration,
+}
+
+impl Keep {
+    pub(crate) const DEFAULT: Self = Self { chains: 7, period: WEEK };
+
+    pub(crate) fn chains(chains: u32) -> Self {
+        Self { chains, period: Duration::ZERO }
+    }
+
+    pub(crate) fn period(period: Duration) -> Self {
+        Self { chains: 1, period }
+    }
+}
+
+/// The settings of a schedule, as they were given.
+#[derive(Clone, Debug)]
+pub(super) struct Policy {
+    pub every: Duration,
+    pub full_every: Option<Duration>,
+    pub keep: Keep,
+    pub retention: Duration,
+    pub prove_every: Duration,
+    /// The doubts that the caller has about the spelling of a setting, each with its remedy.
+    pub doubts: Vec<(String, String)>,
+}
+
+impl Policy {
+    pub(super) fn new(retention: Duration) -> Self {
+        Self { every: HOUR / 2, full_every: None, keep: Keep::DEFAULT, retention, prove_every: DAY, doubts: Vec::new() }
+    }
+
+    pub(super) fn full_every(&self) -> Duration {
+        self.full_every.unwrap_or(DAY)
+    }
+
+    /// Returns a problem for each doubtful setting.
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let problem = |(summary, remedy): (String, String)| {
+            let remedy = format!("{remedy}; until then the schedule {}", self.sentence());
+            Problem::new(code::BAD_SETTING, Severity::Warning, summary, remedy)
+        };
+        self.all_doubts().into_iter().map(problem).collect()
+    }
+
+    fn all_doubts(&self) -> Vec<(String, String)> {
+        let (mut doubts, period) = (self.doubts.clone(), self.keep.period);
+        let [every, twice, full_every, retention, kept] =
+            [self.every, self.every.saturating_mul(2), self.full_every(), self.retention, period].map(as_setting);
+        if self.every < self.full_every() && self.every > self.retention / 2 {
+            let which = if self.every >= self.retention { "every backup" } else { "a backup after a slow or late one" };
+            doubts.push((
+                format!("backups are due every {every}, but the retention is only {retention}, so {which} will be a full one"),
+                format!("set --retention {twice} for incremental backups, or --backup-full-every {every} if full ones are meant"),
+            ));
+        }
+        if self.full_every.is_some_and(|full_every| full_every < self.every) {
+            doubts.push((
+                format!(
+                    "--backup-full-every is {full_every}, less than the interval of {every}, so every backup will be a full one"
+                ),
+                format!("give it a time of at least {every}, such as 7d"),
+            ));
+        }
+        if !period.is_zero() && self.keep != Keep::DEFAULT && period < self.every.max(self.full_every().min(HOUR)) {
+            doubts.push((
+                format!("--backup-keep is only {kept}, less than the time between two full backups"),
+                "give a longer period such as 180d (the unit m means minutes), or a number of chains".to_owned(),
+            ));
+        }
+        doubts
+    }
+
+    /// Returns what is really kept. While a setting is doubtful, chains may be much shorter than the operator thinks, so their
+    /// number alone removes none.
+    pub(super) fn kept(&self) -> Keep {
+        if self.all_doubts().is_empty() {
+            return self.keep;
+        }
+        let meant = self.full_every().saturating_mul(self.keep.chains);
+        Keep { period: self.keep.period.max(meant).max(WEEK), ..self.keep }
+    }
+
+    /// Says what the schedule takes and keeps.
+    pub(super) fn sentence(&self) -> String {
+        let Keep { chains, period } = self.kept();
+        let chain = if self.every >= self.retention { self.every } else { self.full_every().max(self.every) };
+        let chain = chain.min(self.every.saturating_mul(LINKS_MAX as u32 + 1));
+        let reach = period.max(chain.saturating_mul(chains.saturating_sub(1)));
+        let fulls = reach.as_millis().div_ceil(chain.as_millis().max(1)) + 1;
+        let kept = if reach.is_zero() {
+            "only the newest chain".to_owned()
+        } else {
+            format!("about {fulls} chains, which restore the last {}", as_setting(reach))
+        };
+        format!("takes a backup every {} and a full one every {}, and keeps {kept}", as_setting(self.every), as_setting(chain))
+    }
+}
+
+/// Formats a time so that a setting accepts it, such as `45d1h30m`.
+fn as_setting(time: Duration) -> String {
+    let days = time.as_secs() / DAY.as_secs();
+    let rest = time - Duration::from_secs(days * DAY.as_secs());
+    let parts =
+        [(days > 0).then(|| format!("{days}d")), (days == 0 || !rest.is_zero()).then(|| format_duration(rest).to_string())];
+    parts.into_iter().flatten().collect::<String>().replace(' ', "")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_and_every_doubtful_setting_keep_a_week() {
+        let (usual, seconds) = (|| Policy::new(HOUR), Duration::from_secs);
+        for (policy, doubt, kept) in [
+            (usual(), None, "every 30m and a full one every 1d, and keeps about 8 chains, which restore the last 7d"),
+            (Policy { every: 2 * WEEK, ..usual() }, None, "7 chains, which restore the last 84d"),
+            (Policy { full_every: Some(HOUR), ..usual() }, None, "169 chains, which restore the last 7d"),
+            (Policy { keep: Keep::chains(1), ..usual() }, None, "only the newest chain"),
+            (Policy { every: 2 * HOUR, ..usual() }, Some("--retention 4h"), "85 chains, which restore the last 7d"),
+            (Policy { every: 2 * HOUR, keep: Keep::chains(30), ..usual() }, Some("a full one"), "the last 30d"),
+            (Policy { full_every: Some(seconds(7)), keep: Keep::chains(7), ..usual() }, Some("is 7s"), "the last 7d"),
+            (Policy { every: seconds(60), keep: Keep::period(seconds(360)), ..usual() }, Some("only 6m"), "the last 7d"),
+        ] {
+            let said = policy.problems().pop().map(|problem| problem.to_string());
+            assert_eq!(said.as_ref().map(|said| said.contains(doubt.unwrap_or_default())), doubt.map(|_| true), "{said:?}");
+            assert!(policy.sentence().ends_with(kept), "{}", policy.sentence());
+        }
+    }
+}
