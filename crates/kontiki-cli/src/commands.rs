@@ -99,6 +99,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Export(export) => export::run(&with_keys().await?, output, export).await,
         Task::Backup(asked) => backup::run(&connect().await?, namespace, output, asked).await,
         Task::VerifyBackup(from) => backup::verify(output, from).await,
+        Task::CompareBackup(from) => backup::compare(&connect().await?, output, from).await,
         Task::ListBackups(location) => backup::list(output, location).await,
         Task::Restore(asked) => restore::run(output, asked, !credentials()?.is_empty()).await,
         Task::RestoreInto(asked) => restore::into(&connect().await?, namespace, output, asked).await,

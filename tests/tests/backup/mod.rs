@@ -12,6 +12,7 @@ mod cut;
 mod ends;
 mod loader;
 mod members;
+mod proof;
 mod recover;
 mod reshapes;
 mod restores;

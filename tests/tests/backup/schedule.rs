@@ -88,6 +88,17 @@ async fn a_server_takes_backups_that_are_listed_and_restored_by_their_time() {
     let restored = json(said);
     assert_eq!((&restored["rows"], &restored["backup"]), (&serde_json::json!(1), &found[0]["directory"]));
     run(&cluster, "restore --from backups --at 2001-01-01 --data new").await.expect_failure(2, &["its backups range from"]);
+
+    let [name, history] = ["directory", "history"].map(|field| found[1][field].as_str().expect("listed"));
+    assert_eq!(
+        json(run(&cluster, &format!("backup verify backups --compare --at {name} --history {history}")).await)["compared"],
+        2
+    );
+    let until = Instant::now() + DEADLINE;
+    while !run(&cluster, "status").await.out.contains(r#""last_proven":"2"#) {
+        assert!(Instant::now() < until, "no backup is proven");
+        sleep(ASK_EVERY * 5).await;
+    }
 }
 
 #[tokio::test]

@@ -38,6 +38,7 @@ async fn a_backup_is_made_and_restored() {
     shell.line("kontiki put drill/between 'in the second one'").await;
     shell.run(incremental).await;
     shell.run(verify).await;
+    shell.paste(blocks::PROVE).await;
     shell.line("kontiki put drill/late 'in none'").await;
     end_all(&mut shell).await;
 

@@ -43,6 +43,7 @@ blocks! {
     "docs/operate/backup.md" {
         BACK_UP = "Back up", 1;
         SCHEDULE = "Scheduled backups", 1;
+        PROVE = "Prove a backup", 1;
         RESTORE = "Restore", 1;
         POINT_IN_TIME = "Restore a point in time", 1;
         LOST_DISKS_SETTINGS = "Replace three lost disks", 1;

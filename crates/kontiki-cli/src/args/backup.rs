@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 
 use crate::settings::TypedLocation;
-use crate::values::amounts;
+use crate::values::{amounts, times};
 
 /// Arguments of `backup`.
 #[derive(Debug, Args)]
@@ -37,7 +37,7 @@ pub struct BackupArgs {
 /// The subcommands of `backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Verify every byte of a backup and of the backups it is based on
+    /// Verify every byte of a backup and of the backups it is based on, and optionally compare it with the cluster
     Verify(VerifyArgs),
     /// List the backups in a location, such as that of a schedule, with their times in UTC
     List {
@@ -56,4 +56,22 @@ pub struct VerifyArgs {
     /// New location of a base backup that was moved; may be given several times
     #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
     pub base: Vec<TypedLocation>,
+    /// Which of several backups is verified.
+    #[command(flatten)]
+    pub choice: ChoiceArgs,
+    /// Also compare the rows with those that the running cluster had at the backup's version, which must be within its --retention
+    #[arg(long)]
+    pub compare: bool,
+}
+
+/// The arguments that choose one of the backups in a location.
+#[derive(Debug, Args)]
+pub struct ChoiceArgs {
+    /// Choose the newest backup at or before this time, among the backups in the location or in its chain: 2026-01-05T02:30:00Z,
+    /// "2026-01-05 03:30+01:00", "1 hour ago", latest, or the name of a backup. A time without a zone is in UTC
+    #[arg(long, value_name = "TIME", value_parser = times::at)]
+    pub at: Option<times::At>,
+    /// Choose among the backups of this history, or of the cluster with this id; `kontiki backup list` shows both
+    #[arg(long, value_name = "ID")]
+    pub history: Option<String>,
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use kontiki::Level;
 use kontiki_backup::Location;
 
+use super::backup::ChoiceArgs;
 use crate::failure::Failure;
 use crate::settings::{self, Cut, TypedLocation};
 use crate::values::times::At;
@@ -22,11 +23,13 @@ pub fn level_max(typed: &str) -> Result<Level, String> {
 }
 
 /// Selects a backup, and the new locations of earlier backups in its chain.
-pub fn source(from: TypedLocation, bases: Vec<TypedLocation>, at: Option<At>) -> Result<kontiki_backup::Restore, Failure> {
+pub fn source(from: TypedLocation, bases: Vec<TypedLocation>, choice: ChoiceArgs) -> Result<kontiki_backup::Restore, Failure> {
     let from = kontiki_backup::Restore::new(from.location()?);
-    let from = match at {
+    let from = choice.history.into_iter().fold(from, kontiki_backup::Restore::history);
+    let from = match choice.at {
         None => from,
         Some(At::Time(time)) => from.at(time),
+        Some(At::Name(name, time)) => time.into_iter().fold(from.named(name), kontiki_backup::Restore::at),
         Some(At::Latest) => from.latest(),
     };
     bases.into_iter().try_fold(from, |from, base| Ok(from.base(base.location()?)))

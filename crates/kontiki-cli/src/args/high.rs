@@ -133,6 +133,8 @@ pub enum Task {
     Backup(BackupTo),
     /// Check a backup.
     VerifyBackup(kontiki_backup::Restore),
+    /// Check a backup, and compare it with the cluster.
+    CompareBackup(kontiki_backup::Restore),
     /// List the backups in a location.
     ListBackups(kontiki_backup::Location),
     /// Create a new cluster from a backup.
@@ -414,7 +416,8 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
 }
 
 fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
-    let (from, is_chosen) = (source(args.from, args.base, args.at)?, args.at.is_some());
+    let is_chosen = args.choice.at.is_some() || args.choice.history.is_some();
+    let from = source(args.from, args.base, args.choice)?;
     let data = match (args.data, args.into, namespace) {
         (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, is_chosen, name, replace: args.replace })),
         (Some(data), None, None) => data,
@@ -434,7 +437,9 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
 
 fn backup(args: BackupArgs) -> Result<Task, Failure> {
     match (args.to, args.other) {
-        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base }))) => Ok(Task::VerifyBackup(source(dir, base, None)?)),
+        (_, Some(BackupCommand::Verify(VerifyArgs { dir, base, choice, compare }))) => {
+            source(dir, base, choice).map(if compare { Task::CompareBackup } else { Task::VerifyBackup })
+        }
         (_, Some(BackupCommand::List { location })) => Ok(Task::ListBackups(location.location()?)),
         (Some(to), None) => {
             let (to, base) = (to.location()?, args.base.map(TypedLocation::location).transpose()?);

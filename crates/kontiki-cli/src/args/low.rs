@@ -7,7 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki::{Level, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, UserCommand};
-use super::backup::BackupArgs;
+use super::backup::{BackupArgs, ChoiceArgs};
 use super::check::CheckArgs;
 use super::console::ConsoleArgs;
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
@@ -22,7 +22,7 @@ use crate::encoding::Encoding;
 use crate::paths;
 use crate::settings::{CredentialArgs, LogFormat, ServerArgs, TypedLocation};
 use crate::values::addresses::{self, Addresses};
-use crate::values::{self, NodeName, OneOf, amounts, times};
+use crate::values::{self, NodeName, OneOf, amounts};
 
 /// The help heading for options that every command except `server` takes. They are still declared global, so that they can
 /// precede the command name.
@@ -408,10 +408,9 @@ pub struct RestoreArgs {
     /// The backup: a directory, s3://BUCKET/PREFIX, or a file of `etcdctl snapshot save`
     #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
     pub from: TypedLocation,
-    /// Restore the newest backup at or before this time, among the backups below --from or in its chain: 2026-01-05T02:30:00Z,
-    /// "2026-01-05 03:30+01:00", or latest. A time without a zone is in UTC
-    #[arg(long, value_name = "TIME", value_parser = times::at)]
-    pub at: Option<times::At>,
+    /// Which of several backups is restored.
+    #[command(flatten)]
+    pub choice: ChoiceArgs,
     /// New location of a base backup that was moved; may be given several times
     #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
     pub base: Vec<TypedLocation>,

@@ -3,7 +3,9 @@
 
 use indicatif::ProgressBar;
 use kontiki::Client;
-use kontiki_backup::{Backup, Copied, Listed, Location, Restore, Summary};
+use kontiki::access::relative_time;
+use kontiki_backup::{Backup, Compared, Copied, Listed, Location, Restore, Summary};
+use kontiki_client::health::Health;
 use serde_json::{Value, json};
 
 use super::import::bar;
@@ -11,7 +13,7 @@ use crate::args::BackupTo;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::signals::Signals;
-use crate::values::{show_bytes, show_rows};
+use crate::values::{show_bytes, show_rows, time_of};
 
 /// Prints a note from `kontiki-backup`.
 pub fn note(text: &str) {
@@ -48,7 +50,21 @@ pub async fn run(client: &Client, only: Option<&str>, output: Output, asked: Bac
 
 /// Reads and checks every byte of a backup and of the earlier backups in its chain.
 pub async fn verify(output: Output, backup: Restore) -> Result<(), Stop> {
-    let chain = backup.on_note(note).verify().await?;
+    verified(output, &backup.on_note(note).verify().await?, "", json!({}))
+}
+
+/// Like `verify`, but also compares the rows with the cluster's.
+pub async fn compare(client: &Client, output: Output, backup: Restore) -> Result<(), Stop> {
+    let Compared { chain, rows, skipped, .. } = backup.on_note(note).compare(client).await?;
+    let mut verdict = format!(", and equals the cluster at its version in {}", show_rows(rows));
+    if skipped > 0 {
+        verdict += &format!("; the cluster has deleted or compacted {skipped} more");
+    }
+    verified(output, &chain, &verdict, json!({ "compared": rows, "skipped": skipped }))
+}
+
+fn verified(output: Output, chain: &[Summary], verdict: &str, mut object: Value) -> Result<(), Stop> {
+    (object["ok"], object["backups"]) = (json!(true), chain.iter().map(described).collect());
     let rows = chain.iter().map(|backup| {
         vec![
             backup.location.to_string(),
@@ -61,18 +77,16 @@ pub async fn verify(output: Output, backup: Restore) -> Result<(), Stop> {
     });
     let header = ["BACKUP", "KIND", "VERSION", "ROWS", "REMOVED", "BYTES"];
     let newest = chain.last().map(|backup| backup.location.to_string()).unwrap_or_default();
-    output.print(
-        || output::table(Some(&header), rows) + &format!("\n{newest} is whole"),
-        || json!({ "ok": true, "backups": chain.iter().map(described).collect::<Vec<_>>() }),
-    )
+    output.print(|| output::table(Some(&header), rows) + &format!("\n{newest} is whole{verdict}"), || object)
 }
 
 /// Lists the backups in a location.
 pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
     let listed = kontiki_backup::list(&location).await?;
-    let row = |Listed { location, summary, problem, .. }: &Listed| {
+    let has_histories = listed.iter().any(|one| one.history.is_some() && one.history != listed[0].history);
+    let row = |Listed { location, summary, problem, history, .. }: &Listed| {
         let cell = |of: &dyn Fn(&Summary) -> Option<String>| summary.as_ref().and_then(of).unwrap_or_else(|| "-".to_owned());
-        vec![
+        let mut cells = vec![
             location.to_string(),
             cell(&|backup| Some(kind(backup).to_owned())),
             cell(&time),
@@ -80,16 +94,20 @@ pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
             cell(&|backup| Some(backup.removed.to_string())),
             cell(&|backup| Some(show_bytes(backup.bytes))),
             cell(&|backup| Some(backup.cluster.to_string())),
-            problem.clone().unwrap_or_else(|| "whole".to_owned()),
-        ]
+        ];
+        cells.extend(has_histories.then(|| cell(&|_| history.clone())));
+        cells.push(problem.clone().unwrap_or_else(|| "whole".to_owned()));
+        cells
     };
-    let object = |Listed { location, summary, problem, .. }: &Listed| {
+    let object = |Listed { location, summary, problem, history, is_proven, .. }: &Listed| {
         let mut object = summary.as_ref().map_or_else(|| json!({ "directory": location.to_string() }), described);
         object["time"] = json!(summary.as_ref().and_then(time));
         (object["whole"], object["problem"]) = (json!(problem.is_none()), json!(problem));
+        (object["history"], object["proven"]) = (json!(history), json!(is_proven));
         object
     };
-    let header = ["BACKUP", "KIND", "TIME", "ROWS", "REMOVED", "BYTES", "CLUSTER", "STATE"];
+    let mut header = vec!["BACKUP", "KIND", "TIME", "ROWS", "REMOVED", "BYTES", "CLUSTER", "HISTORY", "STATE"];
+    header.retain(|title| has_histories || *title != "HISTORY");
     output.print(
         || {
             if listed.is_empty() {
@@ -100,6 +118,17 @@ pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
         },
         || json!({ "backups": listed.iter().map(object).collect::<Vec<_>>() }),
     )
+}
+
+/// Describes the scheduled backups for `status`, as a line and as JSON. Returns `None` if no node has a schedule.
+pub fn status(health: &Health) -> Option<(String, Value)> {
+    let nodes = || health.nodes.iter().flat_map(|node| &node.own).filter(|own| own.backup_interval_ms > 0);
+    let newest = nodes().max_by_key(|own| own.backup_ms)?;
+    let times = [newest.backup_ms, nodes().map(|own| own.backup_proven_ms).max()?].map(|ms| (ms > 0).then_some(ms));
+    let [good, proven] = times.map(|ms| ms.map_or("none".to_owned(), |ms| relative_time(ms, newest.wall_ms)));
+    let line = format!("last good backup: {good}; last proven backup: {proven}");
+    let [good, proven] = times.map(|ms| Some(humantime::format_rfc3339_millis(time_of(ms?)).to_string()));
+    Some((line, json!({ "interval_ms": newest.backup_interval_ms, "last_good": good, "last_proven": proven })))
 }
 
 /// Formats the time of a backup, precisely enough for `restore --at` to choose it.

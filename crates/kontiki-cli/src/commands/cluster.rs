@@ -10,7 +10,7 @@ use kontiki_client::health::Health;
 use kontiki_client::{Client, NodeStatus, PartitionStatus, Problem, Severity};
 use serde_json::{Map, Value, json};
 
-use super::{access, doctor, findings};
+use super::{access, backup, doctor, findings};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
@@ -68,6 +68,7 @@ fn none_is_critical(problems: &[Problem]) -> Result<(), Stop> {
 pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let health = Health::survey(client, true).await?;
     let problems = health.problems();
+    let (backup_line, backups) = backup::status(&health).unzip();
     if health.nodes.iter().all(|node| node.own.is_none()) {
         // Older releases report no clock, so only this machine's can show that their certificates expire.
         health.statuses().for_each(|status| access::warn(status.node.id, &status.access));
@@ -91,8 +92,12 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let header = ["NODE", "ADDRESS", "STATE", "LEADS", "LOG", "DATA", "UPTIME", "VERSION", "LEVEL"];
     let printed = output.print(
         || output::table(Some(&header), rows),
-        || json!({ "nodes": statuses.iter().map(status_json).collect::<Value>(), "problems": doctor::to_json(&problems) }),
+        || {
+            let nodes: Value = statuses.iter().map(status_json).collect();
+            json!({ "nodes": nodes, "problems": doctor::to_json(&problems), "backups": backups })
+        },
     );
+    backup_line.iter().for_each(|line| backup::note(line));
     problems.iter().for_each(|problem| say(&doctor::line(problem)));
     // A closed pipe (`| head -1`) must not hide an unhealthy cluster.
     all_serve(&statuses).and(none_is_critical(&problems)).and(printed)

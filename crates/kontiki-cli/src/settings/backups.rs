@@ -16,6 +16,8 @@ use crate::values::amounts;
 
 /// The shortest interval between backups.
 const EVERY_MIN: Duration = Duration::from_secs(1);
+/// A smaller interval without a unit is more likely a count, or minutes or days, than seconds.
+const BARE_SECONDS_MIN: u32 = 60;
 
 /// How many backups are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,16 +34,25 @@ pub struct Backups {
     every: Option<Duration>,
     full_every: Option<Duration>,
     keep: Option<Keep>,
+    /// The intervals that are small numbers without a unit, each with its flag.
+    unitless: Vec<(&'static str, u32)>,
 }
 
 impl Backups {
     /// Merges the flags with the settings file, and reads the credentials for S3 if they are needed.
     pub fn merge(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<Self, Failure> {
         let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
+        let every = one("backup_every", &args.backup_every, &file.backup_every);
+        let full_every = one("backup_full_every", &args.backup_full_every, &file.backup_full_every);
+        let unitless = [("--backup-every", &every), ("--backup-full-every", &full_every)].map(|(flag, given)| {
+            let seconds = amounts::count::<u32>(&given.as_ref()?.line()).ok()?;
+            (seconds < BARE_SECONDS_MIN).then_some((flag, seconds))
+        });
         Ok(Self {
             to: one("backup_to", &args.backup_to, &file.backup_to).map(|given| location(&given, from.file)).transpose()?,
-            every: read(one("backup_every", &args.backup_every, &file.backup_every), interval)?,
-            full_every: read(one("backup_full_every", &args.backup_full_every, &file.backup_full_every), interval)?,
+            every: read(every, interval)?,
+            full_every: read(full_every, interval)?,
+            unitless: unitless.into_iter().flatten().collect(),
             keep: read(one("backup_keep", &args.backup_keep, &file.backup_keep), keep)?,
         })
     }
@@ -77,6 +88,10 @@ impl Backups {
             Some(Keep::Chains(chains)) => schedule.keep(chains),
             Some(Keep::For(period)) => schedule.keep_for(period),
         };
+        for (flag, number) in &self.unitless {
+            let remedy = format!("add the unit that you mean: {number}s, {number}m, {number}h or {number}d");
+            schedule = schedule.doubt(format!("{flag} {number} has no unit, so it means seconds"), remedy);
+        }
         schedule.start().map(Some)
     }
 }
@@ -120,11 +135,18 @@ mod tests {
             every: Some(Duration::from_secs(600)),
             full_every: Some(Duration::from_secs(86_400)),
             keep: Some(Keep::Chains(3)),
+            unitless: Vec::new(),
         };
         assert_eq!(merged(&ServerArgs::default(), file), Ok(expected.clone()));
         let args = ServerArgs { backup_to: Some("/mnt/b".into()), backup_keep: Some("2d".into()), ..ServerArgs::default() };
         let (to, keep) = (Some("/mnt/b".into()), Some(Keep::For(Duration::from_secs(2 * 86_400))));
         assert_eq!(merged(&args, file), Ok(Backups { to, keep, ..expected }));
+    }
+
+    #[test]
+    fn only_a_small_interval_without_a_unit_is_doubtful() {
+        let backups = merged(&ServerArgs::default(), "backup_every = 1800\nbackup_full_every = 7").expect("it starts");
+        assert_eq!(backups.unitless, [("--backup-full-every", 7)]);
     }
 
     #[test]

@@ -111,7 +111,7 @@ pub struct ServerArgs {
     /// Maximum bytes per second of snapshots sent to other nodes; a quarter of it while clients write [default: 64MiB, or four times the rate of writes if that is more]
     #[arg(long, env = "KONTIKI_SNAPSHOT_RATE", hide_env_values = true, value_name = "BYTES")]
     pub snapshot_rate: Option<String>,
-    /// Disk space reserved for the raft log: with less free, the node receives no snapshots [default: 256MiB, or a quarter of the volume if that is less]
+    /// With less free disk space, the node receives no snapshots. If set, it also caps the reserve below which writes are refused [default: 256MiB, or a quarter of the volume if that is less]
     #[arg(long, env = "KONTIKI_DISK_RESERVE", hide_env_values = true, value_name = "BYTES")]
     pub disk_reserve: Option<String>,
     /// Memory budget, at least 128MiB: the sizes of caches, memtables and buffers derive from it [default: half of the cgroup's limit, or of the machine's memory]
@@ -161,7 +161,7 @@ pub struct ServerArgs {
     #[arg(long, env = "KONTIKI_BACKUP_FULL_EVERY", hide_env_values = true, value_name = "TIME")]
     pub backup_full_every: Option<String>,
     /// Number of scheduled full backups that are kept with their incremental ones, or the period that stays restorable, such as 14d
-    /// [default: 7]
+    /// [default: 7d, and at least 7 full backups]
     #[arg(long, env = "KONTIKI_BACKUP_KEEP", hide_env_values = true, value_name = "N|TIME")]
     pub backup_keep: Option<String>,
     /// The global options for credentials.
