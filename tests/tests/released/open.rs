@@ -168,12 +168,28 @@ async fn one_of_three_directories_is_recovered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_restored() {
+    let mut manifests = String::new();
     for release in Release::all("backup.tar.gz") {
         let folder = |name: &str| release.scratch.path().join(name).display().to_string();
         let (full, incremental, data) = (folder("full"), folder("incremental"), folder("restored"));
         program::run(["backup", "verify", &incremental, "--base", &full]).await.expect_ok();
         program::run(["restore", "--from", &incremental, "--base", &full, "--data", &data]).await.expect_ok();
         holds_the_rows(Path::new(&data), &release.left["one"]).await;
+        manifests += &std::fs::read_to_string(folder("incremental/MANIFEST")).expect("readable");
+    }
+    // Only a cluster that has its own name and uses no later feature writes format 2.
+    let scratch = tempfile::tempdir().expect("a folder");
+    left::unpack(&left::folder().join("named-backup.tar.gz"), scratch.path());
+    manifests += &std::fs::read_to_string(scratch.path().join("incremental/MANIFEST")).expect("readable");
+    let data = scratch.path().join("restored");
+    kontiki_backup::Restore::new(scratch.path()).latest().into_directory(&data).run().await.expect("restored");
+    let node = Node::open(data).await.expect("it opens");
+    let values = node.client().get_many(["kept", "deleted", "added"]).await.expect("read");
+    assert_eq!(values.into_iter().map(|row| Some(row?.value)).collect::<Vec<_>>(), [Some("1".into()), None, Some("3".into())]);
+    assert_eq!(node.status().cluster_name, "orders");
+    node.stop().await;
+    for format in 1..=7 {
+        assert!(manifests.contains(&format!("\"format\": {format},")), "no backup has format {format}");
     }
 }
 
