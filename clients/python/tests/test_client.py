@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 
 import pytest
@@ -151,17 +151,47 @@ def test_transaction_passes_on_an_exception_and_writes_nothing(db):
     assert db.get("a") is None
 
 
-def test_transaction_that_always_meets_an_insert_gives_up(db):
+@pytest.mark.parametrize("swallows", [False, True])
+def test_write_outside_a_transaction_is_applied_once_and_named(db, swallows):
+    def transfer(tx):
+        tx.put("from", "90")
+        with suppress(kv.InvalidError) if swallows else nullcontext():
+            db.put("to", str(int(tx.get("to").value) + 10))
+
+    def move(tx):
+        if row := tx.get("to"):
+            tx.put("moved", row.value)
+            db.delete("to")
+
+    db.put("to", "0")
+    for body, left in [(transfer, [(b"to", b"10")]), (move, [])]:
+        with pytest.raises(kv.InvalidError, match="has read the key b'to', and then written to it outside"):
+            db.transact(body)
+        assert [row[:2] for row in db.scan()] == left
+
+
+def test_transaction_can_play_its_own_rival(db):
+    def claim(tx):
+        if is_free := not tx.get("name"):
+            db.put("name", "rival")
+            tx.put("name", "own")
+        return is_free
+
+    assert not db.transact(claim)
+
+
+def test_transaction_that_always_meets_an_insert_gives_up(db, kontiki_node, kontiki_namespace):
     def body(tx):
         tx.put("count", str(rows := len(tx.scan("k/"))))
-        db.put(f"k/{rows}", "")
+        other.put(f"k/{rows}", "")
 
     def kind(timeout):
         with pytest.raises(kv.KontikiError) as failed:
             db.with_timeout(timeout).transact(body)
         return failed.value.kind
 
-    assert "conflict" in map(kind, [0.5, 2, 8, 30])
+    with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
+        assert "conflict" in map(kind, [0.5, 2, 8, 30])
     assert db.get("count") is None
 
 

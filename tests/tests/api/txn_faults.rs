@@ -119,11 +119,12 @@ fn reading_alone_makes_no_log_entry_and_agrees_with_real_time() {
 
 #[test]
 fn endless_conflicts_end_with_the_time() {
-    run(|_, client| async move {
+    run(|cluster, client| async move {
+        let other = cluster.client().await?;
         let lost = client.transact(async |tx| {
             tx.get("z").await?;
             tx.put("b", "never");
-            client.put("z", "again").await
+            other.put("z", "again").await
         });
         refused(lost.await, ErrorKind::Conflict, "other writes changed what the transaction read, in each of * runs within *");
         assert_eq!(client.get("b").await?, None);

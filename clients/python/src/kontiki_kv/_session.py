@@ -6,6 +6,7 @@ import threading
 from ._clock import monotonic
 from ._connection import OPEN_SESSION, WRITE, Connection, backoff
 from ._errors import FutureVersionError, SessionExpiredError
+from ._outside import RUNNING
 from ._proto import kv_pb2
 
 
@@ -62,6 +63,8 @@ class Writer:
 
     async def write(self, request: kv_pb2.WriteRequest, deadline: float) -> kv_pb2.WriteResponse:
         connection, expiries = self._connection, 0
+        for outside in (running := RUNNING.get()):
+            outside.check_write(self, request)
         request.after_version = connection.highest_seen
         while True:
             session = self._session
@@ -72,6 +75,8 @@ class Writer:
             try:
                 response = await connection.call(WRITE, request, deadline)
                 connection.observe(response.version)
+                for outside in running:
+                    outside.note_write(self, request, response)
                 return response
             except SessionExpiredError:
                 session.usable_until = 0

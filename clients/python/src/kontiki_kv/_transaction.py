@@ -15,6 +15,7 @@ from ._connection import VALIDATE, backoff
 from ._errors import AmbiguousError, ConditionFailedError, ConflictError, InvalidError, UnavailableError, VersionError
 from ._lease import LeaseState
 from ._lock import LockState
+from ._outside import Outside
 from ._proto import kv_pb2
 from ._scan import rows_wanted
 from ._scope import Scope
@@ -142,14 +143,15 @@ def _is_from_signal_handler(error: Exception) -> bool:
 
 
 async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) -> T:
-    deadline, runs = scope.deadline(), 0
+    deadline, runs, outside = scope.deadline(), 0, Outside(scope.writer, scope.namespace_id)
     while True:
         tx, started = Transaction(scope, deadline), monotonic()
         try:
             try:
-                if not inspect.isawaitable(running := body(tx)):
-                    raise TypeError("the transaction's body is not async; define it with `async def`")
-                result = await running
+                with outside.run():
+                    if not inspect.isawaitable(running := body(tx)):
+                        raise TypeError("the transaction's body is not async; define it with `async def`")
+                    result = await running
             finally:
                 tx._is_over = True
         except Exception as error:
@@ -157,8 +159,11 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
             if isinstance(error, (AmbiguousError, UnavailableError)) or _is_from_signal_handler(error) or await tx._validate():
                 raise
         else:
+            outside.check_commit(bool(tx._writes))
             if await tx._commit():
                 return result
+        reads = {(key, key + b"\0"): lookup.clock for key, lookup in tx._keys.items()} | tx._ranges
+        outside.note_conflict(reads, tx._writes)
         runs += 1
         # Start another run only if it is likely to finish, because a timeout during the commit is ambiguous.
         delay, now = backoff(runs - 1), monotonic()

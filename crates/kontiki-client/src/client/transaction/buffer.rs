@@ -93,7 +93,7 @@ impl Buffer {
         self.keys_in(range).filter(|key| matches!(self.row(key, None, true), Ok(None))).count()
     }
 
-    fn keys_in(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
+    pub(super) fn keys_in(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
         let from = (Bound::Included(&range.start), Bound::Unbounded);
         let plain = self.plain.range::<Bytes, _>(from).map(|(key, _)| key).take_while(|key| range.contains(key));
         plain.chain(self.positions.range::<Bytes, _>(from).map(|(key, _)| key).take_while(|key| range.contains(key)))
