@@ -1,6 +1,7 @@
 //! Passes notes and progress to the caller's callbacks, and formats figures for messages.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -46,12 +47,19 @@ impl fmt::Debug for Reporter {
 impl Reporter {
     /// Reports something that the user should know, but that is not an error.
     pub(crate) fn note(&self, note: impl AsRef<str>) {
-        (self.on_note)(note.as_ref());
+        contain(|| (self.on_note)(note.as_ref()));
     }
 
     /// Reports the total that has been copied.
     pub(crate) fn progress(&self, copied: Copied) {
-        (self.on_progress)(copied);
+        contain(|| (self.on_progress)(copied));
+    }
+}
+
+/// Runs a callback. A broken progress display must not cost a backup or a restore.
+fn contain(callback: impl FnOnce()) {
+    if catch_unwind(AssertUnwindSafe(callback)).is_err() {
+        tracing::warn!("the callback for notes or progress has panicked; the backup or restore continues");
     }
 }
 
@@ -78,4 +86,16 @@ pub(crate) fn show_time(ms: u64) -> String {
 /// Converts a duration to ms, saturating.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panicking_callback_does_not_reach_the_operation() {
+        let reporter = Reporter { on_note: Arc::new(|_: &str| panic!("note")), on_progress: Arc::new(|_| panic!("progress")) };
+        assert!(catch_unwind(AssertUnwindSafe(|| reporter.note("done"))).is_ok());
+        assert!(catch_unwind(AssertUnwindSafe(|| reporter.progress(Copied::default()))).is_ok());
+    }
 }

@@ -1,6 +1,7 @@
 //! Continues a trace across processes, with the W3C `traceparent` header. Kontiki's crates create `tracing` spans and do not
 //! depend on OpenTelemetry, so the application supplies the conversion between a span and that header.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::OnceLock;
 
 use tracing::level_filters::LevelFilter;
@@ -12,6 +13,8 @@ pub const TRACE_TARGET: &str = "kontiki::trace";
 static PROPAGATOR: OnceLock<Box<dyn Propagator>> = OnceLock::new();
 
 /// Converts between `tracing` spans and W3C `traceparent` headers. Implement it with your version of `tracing-opentelemetry`.
+///
+/// If a method panics, the call continues without its trace context.
 pub trait Propagator: Send + Sync + 'static {
     /// Returns the `traceparent` that makes a span in another process a child of `span`, or `None` if `span` is not traced.
     fn traceparent(&self, span: &Span) -> Option<String>;
@@ -35,7 +38,8 @@ pub fn may_trace() -> bool {
 /// Returns the `traceparent` of the current span, to be sent with an outgoing call.
 #[inline]
 pub fn traceparent() -> Option<String> {
-    PROPAGATOR.get()?.traceparent(&Span::current())
+    let propagator = PROPAGATOR.get()?;
+    catch_unwind(AssertUnwindSafe(|| propagator.traceparent(&Span::current()))).ok()?
 }
 
 /// Returns the span of a request that has arrived from the network, with the caller's `traceparent` if it has sent one.
@@ -50,7 +54,7 @@ pub fn request_span(method: &'static str, traceparent: Option<&str>) -> Span {
         Some((traceparent, true)) => {
             let span = debug_span!(target: TRACE_TARGET, parent: None, "request", method, traceparent);
             if let Some(propagator) = PROPAGATOR.get().filter(|_| !span.is_disabled()) {
-                propagator.set_parent(&span, traceparent);
+                let _ = catch_unwind(AssertUnwindSafe(|| propagator.set_parent(&span, traceparent)));
             }
             span
         }
@@ -76,6 +80,22 @@ mod tests {
     use super::*;
 
     const SAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
+    struct Panicking;
+
+    impl Propagator for Panicking {
+        fn traceparent(&self, _: &Span) -> Option<String> {
+            panic!("no tracer is installed")
+        }
+
+        fn set_parent(&self, _: &Span, _: &str) {}
+    }
+
+    #[test]
+    fn a_panicking_propagator_costs_only_the_trace() {
+        assert!(set_propagator(Panicking));
+        assert_eq!(traceparent(), None);
+    }
 
     #[test]
     fn only_a_well_formed_traceparent_is_followed() {

@@ -5,9 +5,11 @@
 //! uses whichever connection is established first.
 
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kontiki_tls::Io;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -42,7 +44,10 @@ impl Connector {
     /// Makes one connection attempt.
     pub async fn connect(&self) -> io::Result<Box<dyn Io>> {
         let mut late = self.late.lock().take().filter(|late| Instant::now() < late.until);
-        let mut dialling = self.dial.dial(self.addr.clone());
+        // A panic in the application's `Dial` would end the task that makes all later connections to this address.
+        let (dial, addr) = (Arc::clone(&self.dial), self.addr.clone());
+        let caught = AssertUnwindSafe(async move { dial.dial(addr).await }.boxed()).catch_unwind();
+        let mut dialling = caught.map(|caught| caught.unwrap_or_else(|_| Err(io::Error::other("the `Dial` panicked")))).boxed();
         let earlier = async {
             let connected = (&mut late.as_mut()?.task).await;
             late = None;
@@ -81,6 +86,20 @@ mod tests {
                 Ok(Box::new(tokio::io::empty()) as Box<dyn Io>)
             })
         }
+    }
+
+    struct Panicking;
+
+    impl Dial for Panicking {
+        fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+            panic!("no route to {addr}")
+        }
+    }
+
+    #[tokio::test]
+    async fn a_panic_is_a_failed_attempt() {
+        let error = Connector::new(Arc::new(Panicking), "far:1", Duration::from_secs(60)).connect().await.err();
+        assert_eq!(error.unwrap().to_string(), "the `Dial` panicked");
     }
 
     #[tokio::test(start_paused = true)]
