@@ -31,6 +31,15 @@ fn golden_bytes() {
 }
 
 #[test]
+fn a_uuid_is_the_element_of_that_name() {
+    let id = uuid::Uuid::from_bytes(*b"0123456789abcde\0");
+    let key = Key::tuple((id, 7));
+    assert_eq!(key, Key::new(b"\x300123456789abcde\0\x15\x07"));
+    assert_eq!(Key::decode::<(uuid::Uuid, u8)>(&key).unwrap(), (id, 7));
+    assert!(Key::decode::<uuid::Uuid>(&key.as_ref()[..16]).is_err());
+}
+
+#[test]
 fn a_key_of_other_types_is_named_in_the_error() {
     let users = Key::new("users/");
     for (key, why) in [

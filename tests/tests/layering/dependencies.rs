@@ -30,7 +30,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-console", "kontiki-recipes", "kontiki-testing", "kontiki-types"]),
     ("kontiki-recipes", &["kontiki-client", "kontiki-types"]),
     ("kontiki-console", &["kontiki-client", "kontiki-types"]),
-    ("kontiki-backup", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes", "kontiki-types"]),
+    ("kontiki-backup", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes", "kontiki-tls", "kontiki-types"]),
     (
         "kontiki-cli",
         &["kontiki", "kontiki-backup", "kontiki-client", "kontiki-etcd", "kontiki-launcher", "kontiki-recipes", "kontiki-tls"],
@@ -150,9 +150,17 @@ const ROCKSDB: [(&str, &str, &str); 5] = [
     ("kontiki-storage", "default", "rocksdb"),
 ];
 
-/// The feature that lets backups use S3, as (crate, feature, what it enables): the object store's client, and the HTTP client
-/// beneath it.
-const S3: (&str, &str, [&str; 2]) = ("kontiki-backup", "s3", ["dep:object_store", "dep:reqwest"]);
+/// The feature that lets backups use S3, as (crate, feature, what it enables): the object store's client, and the crates
+/// that its requests need.
+const S3: (&str, &str, [&str; 7]) = (
+    "kontiki-backup",
+    "s3",
+    ["dep:async-trait", "dep:base64", "dep:kontiki-tls", "dep:md-5", "dep:object_store", "dep:quick-xml", "dep:reqwest"],
+);
+
+/// What the feature `uuid` enables in each crate that has it.
+const UUID: [(&str, &[&str]); 2] =
+    [("kontiki", &["kontiki-client/uuid"]), ("kontiki-client", &["dep:uuid", "foundationdb-tuple/uuid"])];
 
 /// The feature that re-exports the console.
 const CONSOLE: (&str, &str, &str) = ("kontiki", "console", "dep:kontiki-console");
@@ -305,12 +313,14 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
         let is_s3 = manifest.name == S3.0 && feature == S3.1 && *contents == S3.2;
         let is_engine =
             manifest.name == "kontiki-storage" && feature == "rocksdb" && contents.iter().all(|one| one.starts_with("dep:"));
+        let is_uuid = feature == "uuid" && UUID.iter().any(|(name, enabled)| *name == manifest.name && contents == enabled);
         if !is_s3
+            && !is_uuid
             && !is_engine
             && !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &(home, testing, content)]).any(is_this)
         {
             violations.push(format!(
-                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `console`, `recipes`, `etcd`, `rocksdb` and `s3` exist, which only add dependencies",
+                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `console`, `recipes`, `etcd`, `rocksdb`, `s3` and `uuid` exist, which only add dependencies",
                 manifest.name
             ));
         }

@@ -20,7 +20,7 @@ pub(super) const ESCAPE: u8 = 0xff;
 /// A value that can be part of a [`Key`](crate::Key). Encoded values of one type sort as the values do by `Ord`.
 ///
 /// It is implemented for integers, `bool`, strings, byte strings, references, `Option`, and tuples of up to eight values.
-/// The width of an integer does not affect its encoding, and nested tuples are flattened.
+/// The feature `uuid` adds `uuid::Uuid`. The width of an integer does not affect its encoding, and nested tuples are flattened.
 ///
 /// For your own type, encode its fields in the order in which they should sort. The encoded elements of one value must never be a
 /// prefix of those of another value, so end a list with a terminator, and start an enum with a tag.
@@ -144,6 +144,20 @@ impl DecodeKey for Bytes {
 impl<const N: usize> DecodeKey for [u8; N] {
     fn decode_key(input: &mut &[u8]) -> Result<Self, Error> {
         element::<Vec<u8>, Self>(input)
+    }
+}
+
+#[cfg(feature = "uuid")]
+impl EncodeKey for uuid::Uuid {
+    fn encode_key(&self, output: &mut Vec<u8>) {
+        self.pack_into_vec(output);
+    }
+}
+
+#[cfg(feature = "uuid")]
+impl DecodeKey for uuid::Uuid {
+    fn decode_key(input: &mut &[u8]) -> Result<Self, Error> {
+        element::<Self, Self>(input)
     }
 }
 
