@@ -14,11 +14,13 @@
 //!
 //! ```text
 //!   table  queue  registry  watched  election  lock
-//!   wait_queue    a wait queue of candidates, in append order
-//!   live          a value that a task keeps up to date
-//!   mirror        an in-memory copy of a few rows
-//!   lease_guard   a lease that is revoked on drop
-//!   calls         name validation, and retries through outages
+//!   wait_queue       a wait queue of candidates, in append order
+//!   live             a value that a task keeps up to date
+//!   mirror           an in-memory copy of a few rows
+//!   lease_guard      a lease that is revoked on drop
+//!   unknown_fields   keeps the JSON fields that a type does not know
+//!   panics           turns a panic of the application into an error
+//!   calls            name validation, and retries through outages
 //! ```
 //!
 //! **Invariant:** the recipes use no clock except `tokio::time`, no randomness of their own, and no sockets except through
@@ -30,9 +32,11 @@ mod lease_guard;
 mod live;
 mod lock;
 mod mirror;
+mod panics;
 mod queue;
 mod registry;
 mod table;
+mod unknown_fields;
 mod wait_queue;
 mod watched;
 
@@ -42,7 +46,7 @@ pub use lock::{Held, Lock};
 pub use queue::{DeadLetter, Job, JobError, Queue};
 pub use registry::{Channel, Instance, Registration, Registry};
 pub use table::{
-    Codec, CodecError, Index, Mismatch, MismatchKind, Query, Table, TableEvent, TableMirror, TableStream, TableUpdate,
-    UniqueIndex, UniqueViolation,
+    Codec, CodecError, Index, Mismatch, MismatchKind, Query, SchemaError, Table, TableEvent, TableMirror, TableStream,
+    TableUpdate, UniqueIndex, UniqueViolation,
 };
 pub use watched::Watched;

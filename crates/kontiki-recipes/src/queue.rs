@@ -106,8 +106,8 @@ impl Queue {
     /// cancels the running jobs and hands them over to the other workers.
     ///
     /// The batch that `run` returns is written exactly once, atomically with the completion of the job. Any other side
-    /// effects of `run` may be repeated, with the same `Job::number`. If `run` fails or its batch is rejected, the job is
-    /// retried after 1 s, 2 s and so on, doubling up to 1 min. Running jobs are cancelled when the worker's lease may have
+    /// effects of `run` may be repeated, with the same `Job::number`. If `run` fails or panics, or its batch is rejected, the job
+    /// is retried after 1 s, 2 s and so on, doubling up to 1 min. Running jobs are cancelled when the worker's lease may have
     /// expired.
     ///
     /// The worker survives outages of the store. It returns only with a permanent error, such as `ErrorKind::Denied`.

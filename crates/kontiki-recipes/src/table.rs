@@ -8,9 +8,12 @@
 //!   query    typed ranges, and their streams
 //!   watch    typed watch updates
 //!   codec    converts typed rows to bytes and back
+//!   upgrade  rewrites and indexes all rows for a new version
 //!   repair   compares an index with the rows, and corrects it
 //!   write    changes a row together with its index entries
+//!   entries  the changes of index entries, and uniqueness
 //!   read     reads ranges of rows, directly or through an index
+//!   schema   which versions may write, and which indexes are finished
 //!   layout   the keys of rows and index entries
 //! ```
 //!
@@ -18,12 +21,15 @@
 //! a wrong row, and never causes a false uniqueness violation.
 
 mod codec;
+mod entries;
 mod index;
 mod layout;
 mod mirror;
 mod query;
 mod read;
 mod repair;
+mod schema;
+mod upgrade;
 mod watch;
 mod write;
 
@@ -35,20 +41,23 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Client, DecodeKey, EncodeKey, Key, Transaction, WatchOptions};
-use kontiki_types::Error;
+use kontiki_types::{Error, Row};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::codec::{Codec, CodecError};
 use self::codec::{Json, Typed};
+pub use self::entries::UniqueViolation;
 pub use self::index::{Index, Mismatch, UniqueIndex};
 use self::layout::{RawTable, Span};
 pub use self::mirror::TableMirror;
 pub use self::query::{Query, TableStream};
 pub use self::repair::MismatchKind;
+pub use self::schema::SchemaError;
 pub use self::watch::{TableEvent, TableUpdate};
 use self::write::Expiry;
-pub use self::write::UniqueViolation;
+use crate::panics;
+use crate::unknown_fields::{Recode, recode};
 
 /// An ordered map from `K` to `V` in the store, with optional indexes. It is cheap to clone, and all clones share the
 /// same indexes.
@@ -65,7 +74,7 @@ pub use self::write::UniqueViolation;
 ///     mail: String,
 /// }
 ///
-/// let users = Table::<u64, User>::new(&client, "users")?;
+/// let users = Table::<u64, User>::new(&client, "users")?.version(1);
 /// let by_mail = users.unique_index("mail", |user| user.mail.clone())?;
 /// users.put(&7, &User { mail: "anna@example.com".into() }).await?;
 /// assert!(matches!(by_mail.get("anna@example.com").await?, Some((7, _))));
@@ -90,23 +99,66 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     /// Creates a handle for the named table, with values stored as JSON. The name must be 1 to 1024 bytes long and must
     /// not contain `/.`.
     ///
-    /// The store does not know a table's indexes, so they must be declared on every handle that this function returns. Create the
-    /// table and its indexes in one function that all writers call.
+    /// The store cannot compute a table's indexes, so they must be declared on every handle that this function returns. Create
+    /// the table and its indexes in one function that all writers call.
     pub fn new(client: &Client, name: &str) -> Result<Self, Error>
     where
         V: Serialize + DeserializeOwned,
     {
-        Self::with_codec(client, name, Json)
+        Self::create(client, name, Arc::new(Json), Some(recode::<V>))
     }
 
     /// Like [`Table::new`], but with another encoding of values.
     pub fn with_codec(client: &Client, name: &str, codec: impl Codec<V>) -> Result<Self, Error> {
-        let raw = RawTable::new(client, name, |rows, key| rows.decode_suffix::<K>(key).map(|key| format!("{key:?}")))?;
-        Ok(Self(Arc::new(Typed { raw, codec: Arc::new(codec), decode_key: |rows, key| rows.decode_suffix(key) })))
+        Self::create(client, name, Arc::new(codec), None)
     }
 
-    /// Declares an index on the result of `value`, which must depend only on its argument. Call [`Index::rebuild`] to index the
-    /// rows that already exist.
+    fn create(client: &Client, name: &str, codec: Arc<dyn Codec<V>>, recode: Option<Recode>) -> Result<Self, Error> {
+        let raw = RawTable::new(client, name, |rows, key| rows.decode_suffix::<K>(key).map(|key| format!("{key:?}")), recode)?;
+        Ok(Self(Arc::new(Typed { raw, codec, decode_key: |rows, key| rows.decode_suffix(key) })))
+    }
+
+    /// Sets the version of the row type and the indexes, for this handle and its clones. Start at 1, and raise it whenever either
+    /// changes. Programs with different versions can then share the table during a rolling deploy:
+    ///
+    /// - A put keeps the JSON fields of the stored row that `V` does not know, or fails if it cannot. A custom [`Codec`] must
+    ///   keep such fields itself.
+    /// - A lookup in an index that may lack rows fails with [`SchemaError::UnfinishedIndex`].
+    /// - Once a higher version has called [`Table::upgrade`], writes fail with [`SchemaError::Outdated`].
+    ///
+    /// Every write is then a transaction. Handles without a version bypass these rules, so give all writers one.
+    #[must_use]
+    pub fn version(self, version: u32) -> Self {
+        self.0.raw.set_version(version);
+        self
+    }
+
+    /// Shuts out the writers of lower versions, passes every row through `change`, and finishes the indexes. Call it after the
+    /// rollout, when no rollback is expected. Returns the number of rows that this call is known to have rewritten.
+    ///
+    /// It works page by page while writers continue. After an interruption, the next call resumes it in any process. Concurrent
+    /// calls wait for each other, and a call for a finished version returns at once. Rows keep their TTLs and unknown fields.
+    ///
+    /// `change` may run several times for a row, but only one result is stored. It also receives rows that this version has
+    /// written, and must return those unchanged.
+    ///
+    /// It stops at the first row that does not decode, that violates a unique index, or for which `change` fails or panics. The
+    /// error names that row. It also fails after a minute without progress.
+    #[doc(alias = "migrate", alias = "backfill")]
+    pub async fn upgrade(&self, change: impl Fn(&K, V) -> Result<V, CodecError> + Sync) -> Result<u64, Error> {
+        let (table, raw) = (&self.0, &self.0.raw);
+        let change = |row: &Row| {
+            let (key, old) = table.row(&row.key, &row.value)?;
+            let new = panics::catch(|| change(&key, old).map_err(|why| why.to_string())).unwrap_or_else(Err);
+            let failed = |why| raw.invalid(&row.key, &format!("cannot be upgraded: {why}; correct it, and upgrade again"));
+            let (_, value) = table.encode(Key::new(&row.key), &new.map_err(failed)?)?;
+            raw.with_unknown_fields(&row.key, &row.value, value)
+        };
+        raw.upgrade(&change).await
+    }
+
+    /// Declares an index on the result of `value`, which must depend only on its argument. To index the rows that already exist,
+    /// call [`Table::upgrade`], or [`Index::rebuild`] if the table has no version.
     ///
     /// The name must be 1 to 1024 bytes long, must not contain `/`, and must differ from the table's other index names.
     /// Fails with `ErrorKind::Invalid` if this handle or one of its clones has already been used for a write.
@@ -173,7 +225,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         row.map(|row| self.0.value(&row.key, &row.value)).transpose()
     }
 
-    /// Inserts or replaces a row, which then has no TTL. Without indexes this is a single write. With indexes it is a
+    /// Inserts or replaces a row, which then has no TTL. Without indexes or a version this is a single write. Otherwise it is a
     /// transaction that first reads the old row.
     ///
     /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see [`UniqueViolation`]), and

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use crate::live::Live;
 use crate::mirror::Rows;
+use crate::{panics, unknown_fields};
 
 /// The maximum number of compare-and-swap attempts in one update.
 const UPDATE_ROUNDS_MAX: u32 = 64;
@@ -68,11 +69,12 @@ pub struct Watched<T> {
     known: Live<Known<T>>,
     /// The version of the value that `changed` has last returned.
     last_returned: Version,
+    keeps_unknown_fields: bool,
 }
 
 impl<T> Clone for Watched<T> {
     fn clone(&self) -> Self {
-        Self { client: self.client.clone(), key: self.key.clone(), known: self.known.clone(), last_returned: self.last_returned }
+        Self { client: self.client.clone(), key: self.key.clone(), known: self.known.clone(), ..*self }
     }
 }
 
@@ -82,7 +84,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
         let key = Bytes::copy_from_slice(key.as_ref());
         let watched = key.clone();
         let known = Live::begin(client, WatchOptions::key(key.clone()), move |rows, old| know(&watched, rows, old)).await?;
-        Ok(Self { client: client.clone(), key, last_returned: known.now().version, known })
+        Ok(Self { client: client.clone(), key, last_returned: known.now().version, known, keeps_unknown_fields: false })
     }
 
     /// Like [`Watched::new`], but first writes the value `first` if the key is absent.
@@ -95,6 +97,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
             Err(error) if error.kind() != ErrorKind::ConditionFailed => Err(error),
             _ => Self::new(client, key).await,
         }
+    }
+
+    /// Makes [`Watched::update`] keep the JSON fields that `T` does not know, as a [versioned table](crate::Table::version) does.
+    #[must_use]
+    pub fn keep_unknown_fields(self) -> Self {
+        Self { keeps_unknown_fields: true, ..self }
     }
 
     /// Returns the last valid value from memory.
@@ -127,7 +135,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
     /// unchanged. Otherwise it starts over, so `change` may run several times.
     ///
     /// Returns the value that was written, which [`Watched::get`] reflects shortly afterwards. JSON fields that `T` does
-    /// not preserve are lost.
+    /// not preserve are lost, except with [`Watched::keep_unknown_fields`].
     ///
     /// Fails with `ErrorKind::Invalid` if the key is absent or does not parse, and with `Conflict` after losing to other
     /// writers 64 times.
@@ -139,7 +147,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
             let row = self.client.get(self.key.clone()).await?.ok_or_else(|| absent(&self.key))?;
             let mut value = parse(&self.key, &row.value)?;
             change(&mut value);
-            let batch = WriteBatch::new().if_version(row.key, row.version).put(self.key.clone(), print(&self.key, &value)?);
+            let mut json = print(&self.key, &value)?;
+            if self.keeps_unknown_fields {
+                json = unknown_fields::keep(&row.value, &json, unknown_fields::recode::<T>)
+                    .map_err(|why| Reject::invalid(format!("`{}` {why}", key::display(&self.key))))?;
+            }
+            let batch = WriteBatch::new().if_version(row.key, row.version).put(self.key.clone(), json);
             match self.client.write(batch).await {
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => sleep(UPDATE_PAUSE * round).await,
                 written => return written.map(|_| value),
@@ -164,7 +177,8 @@ fn know<T: DeserializeOwned>(key: &[u8], rows: &Rows, old: Option<&Known<T>>) ->
 }
 
 fn parse<T: DeserializeOwned>(key: &[u8], json: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(json).map_err(|error| {
+    let parsed = panics::catch(|| serde_json::from_slice(json)).unwrap_or_else(|panic| Err(serde::de::Error::custom(panic)));
+    parsed.map_err(|error| {
         let why = format!("`{}` is not the JSON that is expected: {error}; put a correct value", key::display(key));
         Error::with_source(ErrorKind::Invalid, why, error)
     })

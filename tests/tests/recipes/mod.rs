@@ -1,13 +1,17 @@
 //! The recipes on a simulated cluster, as an application uses them.
 
+mod callbacks;
 mod election;
 mod examples;
 mod index;
 mod index_faults;
+mod large_upgrade;
 mod lock;
 mod queue;
 mod registry;
+mod rollout;
 mod table;
+mod versions;
 mod watched;
 
 use std::time::Duration;

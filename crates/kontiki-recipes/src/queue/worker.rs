@@ -7,12 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Client, Lease, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Version, key};
 use tokio::time::sleep;
@@ -24,6 +25,7 @@ use super::stored::{Job, JobError, Keys, LANES, Stored};
 use crate::calls::retry_transient;
 use crate::lease_guard::LeaseGuard;
 use crate::mirror::{Mirror, next_update};
+use crate::panics;
 
 /// The time within which a write that claims or releases lanes usually shows up in the watch on the workers' keys.
 const CLAIMS_SHOW_AFTER: Duration = Duration::from_millis(100);
@@ -67,7 +69,9 @@ impl Worker {
                 let run =
                     Run { client: self.client.clone(), keys: self.keys.clone(), attempts: self.attempts, lane, claim, stored };
                 runs.push(async move {
-                    let result = handler(run.stored.job.clone()).await.map_err(|error| error.to_string());
+                    let handled = async { handler(run.stored.job.clone()).await.map_err(|error| error.to_string()) };
+                    let result =
+                        AssertUnwindSafe(handled).catch_unwind().await.unwrap_or_else(|panic| Err(panics::describe(panic)));
                     (run.settle(result).await, run)
                 });
             }

@@ -1,10 +1,12 @@
 //! The connection to one instance. It counts as established when the first bytes arrive from the instance. The TCP
 //! handshake is not enough, because the kernel accepts connections even for a paused process.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, Uri};
 use hyper::body::Incoming;
@@ -18,6 +20,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::instance::Instance;
+use crate::panics;
 
 /// An instance is disconnected within a second after it stops sending data. While other data arrives, the acknowledgement of a
 /// ping may take longer, because on a slow link it is queued behind that data.
@@ -97,7 +100,8 @@ pub(super) async fn keep(instance: Instance, dial: Arc<dyn Dial>, pool: Pool) {
 async fn serve(instance: &Instance, dial: &dyn Dial, pool: &Pool) -> Result<(), Failure> {
     let heard = Arc::new(Notify::new());
     let mut unheard = Some(Arc::clone(&heard));
-    let io = timeout(CONNECT_TIMEOUT, dial.dial(instance.address.clone())).await??;
+    let dialling = AssertUnwindSafe(panics::catch(|| dial.dial(instance.address.clone()))?).catch_unwind().boxed();
+    let io = timeout(CONNECT_TIMEOUT, dialling).await?.map_err(panics::describe)??;
     let io = InspectReader::new(Monitored::client(io, Arc::default(), KEEP_ALIVE), move |bytes: &[u8]| {
         if let Some(heard) = unheard.take_if(|_| !bytes.is_empty()) {
             heard.notify_one();

@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::layout::RawTable;
+use crate::panics;
 
 /// The reason why a value could not be encoded or decoded.
 pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
@@ -45,7 +46,7 @@ pub(super) struct Typed<K, V> {
 impl<K, V: 'static> Typed<K, V> {
     /// Returns the key and the value to store. Rejects a value that no reader could decode.
     pub(super) fn encode(&self, key: Key, value: &V) -> Result<(Bytes, Bytes), Error> {
-        match self.codec.encode(value).and_then(|bytes| self.codec.decode(&bytes).map(|_| bytes)) {
+        match guarded(|| self.codec.encode(value).and_then(|bytes| self.codec.decode(&bytes).map(|_| bytes))) {
             Ok(bytes) => Ok((key.into(), bytes.into())),
             Err(why) => Err(self
                 .raw
@@ -54,14 +55,18 @@ impl<K, V: 'static> Typed<K, V> {
     }
 
     pub(super) fn key(&self, key: &[u8]) -> Result<K, Error> {
-        (self.decode_key)(&self.raw.rows, key)
+        panics::catch(|| (self.decode_key)(&self.raw.rows, key)).map_err(|why| self.raw.undecodable(key, &why))?
     }
 
     pub(super) fn value(&self, key: &[u8], value: &[u8]) -> Result<V, Error> {
-        self.codec.decode(value).map_err(|why| self.raw.undecodable(key, &why))
+        guarded(|| self.codec.decode(value)).map_err(|why| self.raw.undecodable(key, &why))
     }
 
     pub(super) fn row(&self, key: &[u8], value: &[u8]) -> Result<(K, V), Error> {
         Ok((self.key(key)?, self.value(key, value)?))
     }
+}
+
+fn guarded<T>(codec_call: impl FnOnce() -> Result<T, CodecError>) -> Result<T, CodecError> {
+    panics::catch(codec_call)?
 }

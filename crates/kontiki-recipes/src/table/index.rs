@@ -75,6 +75,7 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
 
     /// Adds missing index entries and deletes stale ones, and returns how many it corrected. Call it after all writers have
     /// declared the index. It works page by page while writers continue, and can be cancelled or repeated at any time.
+    /// In a versioned table, only [`Table::upgrade`](crate::Table::upgrade) opens a new index for lookups.
     ///
     /// If some rows cannot be indexed, it completes all others and then returns the error for the first such row:
     /// `ErrorKind::ConditionFailed` for a duplicate in a unique index, `Conflict` for a row that changed during every attempt,
@@ -108,7 +109,7 @@ impl<I: EncodeKey, K: 'static, V: 'static> UniqueIndex<I, K, V> {
     where
         I: Borrow<Q>,
     {
-        let row = self.table.raw.owner_in(tx, &self.raw, &self.raw.entries.with(value).into()).await?;
+        let row = self.table.raw.look_up_in(tx, &self.raw, &self.raw.entries.with(value).into()).await?;
         row.map(|row| self.table.row(&row.key, &row.value)).transpose()
     }
 }

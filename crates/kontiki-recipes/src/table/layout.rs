@@ -4,6 +4,7 @@
 //!   NAME/.rows/KEY                 the encoded value
 //!   NAME/.index/INDEX/VALUE KEY    KEY
 //!   NAME/.index/INDEX/VALUE        KEY, in a unique index
+//!   NAME/.schema, NAME/.upgrade    the schema record of a versioned table, and the position of its upgrade
 //! ```
 
 use std::collections::BTreeSet;
@@ -17,6 +18,8 @@ use kontiki_types::{Error, Reject, Row, key, limits};
 use parking_lot::Mutex;
 
 use crate::calls::NAME_BYTES_MAX;
+use crate::panics;
+use crate::unknown_fields::Recode;
 
 /// Formats the typed key of a row, given the prefix of all rows and the stored key.
 type FormatKey = fn(&Key, &[u8]) -> Result<String, Error>;
@@ -26,9 +29,14 @@ type Extract = Box<dyn Fn(&[u8]) -> Result<Vec<Key>, String> + Send + Sync>;
 /// The untyped part of a table, which works on bytes.
 pub(super) struct RawTable {
     pub(super) client: Client,
-    name: String,
+    pub(super) name: String,
     /// The prefix of all rows.
     pub(super) rows: Key,
+    pub(super) schema_key: Bytes,
+    /// The version, or the mistake in setting it.
+    version: Mutex<Result<Option<u32>, Error>>,
+    /// Present if the values are JSON.
+    pub(super) recode: Option<Recode>,
     format_key: FormatKey,
     /// The indexes declared so far. The first write moves them to `sealed` and prevents further declarations, so that no write
     /// can miss an index.
@@ -46,16 +54,35 @@ pub(super) struct RawIndex {
 }
 
 impl RawTable {
-    pub(super) fn new(client: &Client, name: &str, format_key: FormatKey) -> Result<Arc<Self>, Error> {
+    pub(super) fn new(client: &Client, name: &str, format_key: FormatKey, recode: Option<Recode>) -> Result<Arc<Self>, Error> {
         check_name("table", name, "/.")?;
         Ok(Arc::new(Self {
             client: client.clone(),
             name: name.to_owned(),
             rows: Key::new(format!("{name}/.rows/")),
+            schema_key: format!("{name}/.schema").into(),
+            version: Mutex::new(Ok(None)),
+            recode,
             format_key,
             declared: Mutex::new(Some(Vec::new())),
             sealed: OnceLock::new(),
         }))
+    }
+
+    pub(super) fn set_version(&self, new: u32) {
+        let invalid = |why: &str| Err(Reject::invalid(format!("the table `{}` is given version {new}{why}", self.name)).into());
+        let mut version = self.version.lock();
+        *version = version.clone().and_then(|old| match old {
+            _ if new == 0 => invalid("; versions start at 1"),
+            Some(old) if old != new => {
+                invalid(&format!(" after version {old}; clones share one version, so call `Table::new` for each"))
+            }
+            _ => Ok(Some(new)),
+        });
+    }
+
+    pub(super) fn version(&self) -> Result<Option<u32>, Error> {
+        self.version.lock().clone()
     }
 
     pub(super) fn declare(&self, name: &str, is_unique: bool, extract: Extract) -> Result<Arc<RawIndex>, Error> {
@@ -107,7 +134,9 @@ impl RawTable {
     /// readers agree even if the codec drops a field.
     fn entries(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<BTreeSet<Bytes>, Error> {
         let suffix = if index.is_unique { Bytes::new() } else { self.pointer(key) };
-        let values = (index.extract)(value).map_err(|why| self.undecodable(key, &why))?;
+        let panicked =
+            |why| self.invalid(key, &format!("has no value for the index `{}`: {why}; correct the row or the code", index.name));
+        let values = panics::catch(|| (index.extract)(value)).map_err(panicked)?.map_err(|why| self.undecodable(key, &why))?;
         Ok(values.iter().map(|value| [index.entries.as_ref(), value.as_ref(), &suffix[..]].concat().into()).collect())
     }
 
@@ -128,7 +157,8 @@ impl RawTable {
 
     /// Describes a row for an error message.
     pub(super) fn describe(&self, row_key: &[u8]) -> String {
-        let typed = (self.format_key)(&self.rows, row_key).unwrap_or_else(|_| format!("`{}`", row_key.escape_ascii()));
+        let typed = panics::catch(|| (self.format_key)(&self.rows, row_key)).ok().and_then(Result::ok);
+        let typed = typed.unwrap_or_else(|| format!("`{}`", row_key.escape_ascii()));
         format!("the row {typed} of the table `{}`", self.name)
     }
 

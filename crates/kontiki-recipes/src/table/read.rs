@@ -8,15 +8,16 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use kontiki_client::{Client, ScanOptions, Transaction};
-use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version};
+use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
 
 use super::layout::{RawIndex, RawTable, Span};
 
 /// The maximum number of keys that an index lookup or an index check reads at a time.
 pub(super) const PAGE_KEYS_MAX: usize = 1024;
 
-/// The source from which reads get one consistent state of the store: a snapshot or a transaction.
+/// The state of the store that reads see. Only with `Latest` can it differ from read to read.
 pub(super) enum Source<'a> {
+    Latest(&'a Client),
     Snapshot(&'a Client, Version),
     Transaction(&'a mut Transaction),
 }
@@ -24,6 +25,7 @@ pub(super) enum Source<'a> {
 impl Source<'_> {
     async fn scan(&mut self, options: ScanOptions) -> Result<Vec<Row>, Error> {
         match self {
+            Self::Latest(client) => client.scan(options).try_collect().await,
             Self::Snapshot(client, version) => client.scan(options.level(ReadLevel::Snapshot(*version))).try_collect().await,
             Self::Transaction(tx) => tx.scan(options).await,
         }
@@ -31,6 +33,7 @@ impl Source<'_> {
 
     async fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Row>>, Error> {
         match self {
+            Self::Latest(client) => client.get_many(keys).await,
             Self::Snapshot(client, version) => client.batch_get(keys, ReadLevel::Snapshot(*version)).await,
             Self::Transaction(tx) => tx.batch_get(keys).await,
         }
@@ -135,23 +138,60 @@ impl RawTable {
         })
     }
 
-    /// Like [`RawTable::owner_in`], but for a unique index and outside a transaction. It reads the entry and then the row. If the
+    /// Fails if the table is versioned, and the index may lack rows in the state that `source` reads.
+    async fn check_finished(&self, source: &mut Source<'_>, index: &RawIndex) -> Result<(), Error> {
+        if self.version()?.is_none() {
+            return Ok(());
+        }
+        let is_finished = match source.get(vec![self.schema_key.clone()]).await?.pop().flatten() {
+            Some(schema) => self.parse_schema(&schema)?.is_finished(index),
+            None => source.scan(Span::prefix(&self.rows).options().keys_only().limit(1)).await?.is_empty(),
+        };
+        if is_finished { Ok(()) } else { Err(self.unfinished(index)) }
+    }
+
+    /// Like [`RawTable::owner_in`], but for the application, which must not see an unfinished index.
+    pub(super) fn look_up_in<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        index: &'a RawIndex,
+        entry_key: &'a Bytes,
+    ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
+        Box::pin(async move {
+            self.check_namespace(tx)?;
+            self.check_finished(&mut Source::Transaction(tx), index).await?;
+            self.owner_in(tx, index, entry_key).await
+        })
+    }
+
+    /// Like [`RawTable::look_up_in`], but outside a transaction. It reads the entry and then the row. If the
     /// row has the indexed value, it is the only such row at that moment. Otherwise the lookup is repeated in a transaction,
     /// because the value may have moved to another row between the two reads.
     pub(super) fn owner<'a>(&'a self, index: &'a RawIndex, entry_key: &'a Bytes) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
-            let Some(entry) = self.client.get(entry_key.clone()).await? else { return Ok(None) };
-            match self.client.get(self.target(&entry)).await? {
-                Some(row) if self.confirms(index, &row, entry_key) => Ok(Some(row)),
-                _ => self.client.transact(async |tx| self.owner_in(tx, index, entry_key).await).await,
+            let (entry, is_finished) = if self.version()?.is_some() {
+                let mut rows = self.client.get_many([entry_key.clone(), self.schema_key.clone()]).await?;
+                let schema = rows.pop().flatten().map(|row| self.parse_schema(&row)).transpose()?;
+                (rows.pop().flatten(), schema.is_some_and(|schema| schema.is_finished(index)))
+            } else {
+                (self.client.get(entry_key.clone()).await?, true)
+            };
+            if is_finished {
+                let Some(entry) = entry else { return Ok(None) };
+                if let Some(row) = self.client.get(self.target(&entry)).await?.filter(|row| self.confirms(index, row, entry_key))
+                {
+                    return Ok(Some(row));
+                }
             }
+            self.client.transact(async |tx| self.look_up_in(tx, index, entry_key).await).await
         })
     }
 
     /// Returns a version that includes all acknowledged writes to the rows, and to the index entries from `first_entry` on. A
     /// version taken from the index alone is not enough, because a row can change while its index entries stay the same.
     pub(super) async fn snapshot_version(&self, first_entry: Bytes) -> Result<Version, Error> {
-        let both = ScanOptions::range(first_entry, self.rows.range().1).keys_only().limit(1);
+        let end = if self.version()?.is_some() { key::successor(&self.schema_key) } else { self.rows.range().1 };
+        let both = ScanOptions::range(first_entry, end).keys_only().limit(1);
         let page = self.client.scan_pages(both).try_next().await?;
         Ok(page.ok_or_else(|| Error::new(ErrorKind::Internal, "a scan has returned no page"))?.version)
     }
@@ -162,6 +202,7 @@ impl RawTable {
         let Some(index) = index else { return self.client.scan(span.options()).boxed() };
         let start = async move {
             let version = self.snapshot_version(span.start.clone()).await?;
+            self.check_finished(&mut Source::Snapshot(&self.client, version), &index).await?;
             let state = (self.client.clone(), Lookup::new(self, index, span));
             Ok::<_, Error>(stream::try_unfold(state, move |(client, mut lookup)| async move {
                 let row = lookup.next(&mut Source::Snapshot(&client, version)).await?;
@@ -182,6 +223,7 @@ impl RawTable {
             let Some(tx) = tx else { return self.stream(index, span).try_collect().await };
             self.check_namespace(tx)?;
             let Some(index) = index else { return tx.scan(span.options()).await };
+            self.check_finished(&mut Source::Transaction(tx), &index).await?;
             let (mut lookup, mut source, mut rows) = (Lookup::new(self, index, span), Source::Transaction(tx), Vec::new());
             while let Some(row) = lookup.next(&mut source).await? {
                 rows.push(row);

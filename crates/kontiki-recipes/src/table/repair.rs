@@ -176,6 +176,13 @@ impl RawTable {
     }
 
     async fn repair_in(&self, tx: &mut Transaction, index: &RawIndex, mismatch: &RawMismatch) -> Result<bool, Error> {
+        // Another version may have an index of the same name but of the other kind, whose entries look stale to this one.
+        if let Some(version) = self.version()? {
+            let admitted = self.admit(tx, version).await?;
+            if admitted.is_changed {
+                self.put_schema(tx, &admitted.schema);
+            }
+        }
         let RawMismatch { kind, row_key, entry_key } = mismatch;
         if *kind == MismatchKind::Stale {
             let is_stale = tx.get(entry_key.clone()).await?.is_some() && self.owner_in(tx, index, entry_key).await?.is_none();

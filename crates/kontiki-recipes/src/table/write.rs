@@ -1,48 +1,41 @@
 //! Changes a row together with its index entries.
 
-use std::collections::BTreeSet;
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_client::{Transaction, WriteBatch};
-use kontiki_types::{Error, ErrorKind};
+use kontiki_types::{Error, Version};
+use tokio::time::sleep;
 
-use super::layout::{RawIndex, RawTable};
+use super::entries::Action;
+use super::layout::RawTable;
+use super::schema::Admitted;
+use crate::unknown_fields;
 
-/// The cause of an `ErrorKind::ConditionFailed` that a unique index has raised.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UniqueViolation {
-    index: String,
-}
-
-impl UniqueViolation {
-    /// Returns the violation that caused an error, if there is one.
-    pub fn of(error: &Error) -> Option<&Self> {
-        std::error::Error::source(error)?.downcast_ref()
-    }
-
-    /// Returns the name of the index.
-    pub fn index(&self) -> &str {
-        &self.index
-    }
-}
-
-impl fmt::Display for UniqueViolation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the unique index `{}` already contains the value", self.index)
-    }
-}
-
-impl std::error::Error for UniqueViolation {}
+/// How long the writers of a row pause for an upgrade that they keep from committing. It covers several round trips.
+const PAUSE_FOR_UPGRADE: Duration = Duration::from_millis(200);
 
 /// When a row expires after a put.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expiry {
     Never,
     After(Duration),
     Unchanged,
+}
+
+impl Expiry {
+    fn batch(self, key: Bytes, value: Bytes) -> WriteBatch {
+        match self {
+            Self::Never => WriteBatch::new().put(key, value),
+            Self::After(ttl) => WriteBatch::new().put_for(ttl, key, value),
+            Self::Unchanged => WriteBatch::new().put_keeping_ttl(key, value),
+        }
+    }
+
+    fn put_in(self, tx: &mut Transaction, key: Bytes, value: Bytes) {
+        if self == Self::Never { tx.put(key, value) } else { tx.also(self.batch(key, value)) }
+    }
 }
 
 impl RawTable {
@@ -54,26 +47,19 @@ impl RawTable {
     ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
-            let batch = match (self.seal().first(), expiry) {
-                (None, Expiry::Never) => {
-                    let Some(tx) = tx else { return self.client.put(key, value).await.map(drop) };
-                    tx.put(key, value);
-                    return Ok(());
-                }
-                (None, Expiry::Unchanged) => WriteBatch::new().put_keeping_ttl(key, value),
-                (None, Expiry::After(ttl)) => WriteBatch::new().put_for(ttl, key, value),
-                (Some(_), Expiry::Never) => return self.replace(tx, key, Some(value)).await.map(drop),
-                (Some(index), _) => {
-                    let why = format!(
-                        "cannot have a TTL, because its entries in the index `{}` would not expire atomically with it; use a \
-                         table without indexes, or index a deadline and delete the rows that are due",
-                        index.name
-                    );
-                    return Err(self.invalid(&key, &why));
-                }
-            };
-            let Some(tx) = tx else { return self.client.write(batch).await.map(drop) };
-            tx.also(batch);
+            if let Some(index) = self.seal().first().filter(|_| expiry != Expiry::Never) {
+                let why = format!(
+                    "cannot have a TTL, because its entries in the index `{}` would not expire atomically with it; use a table \
+                     without indexes, or index a deadline and delete the rows that are due",
+                    index.name
+                );
+                return Err(self.invalid(&key, &why));
+            }
+            if !self.writes_blindly()? {
+                return self.replace(tx, key, Some(value), expiry).await.map(drop);
+            }
+            let Some(tx) = tx else { return self.client.write(expiry.batch(key, value)).await.map(drop) };
+            expiry.put_in(tx, key, value);
             Ok(())
         })
     }
@@ -81,67 +67,87 @@ impl RawTable {
     pub(super) fn delete<'a>(&'a self, tx: Option<&'a mut Transaction>, key: Bytes) -> BoxFuture<'a, Result<bool, Error>> {
         Box::pin(async move {
             tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
-            if self.seal().is_empty() && tx.is_none() {
+            if self.writes_blindly()? && tx.is_none() {
                 return Ok(self.client.delete(key).await?.existed);
             }
-            self.replace(tx, key, None).await
+            self.replace(tx, key, None, Expiry::Never).await
         })
     }
 
+    fn writes_blindly(&self) -> Result<bool, Error> {
+        Ok(self.seal().is_empty() && self.version()?.is_none())
+    }
+
     /// Sets or deletes a row, in the given transaction or in a new one. Returns whether the row existed.
-    async fn replace(&self, tx: Option<&mut Transaction>, key: Bytes, value: Option<Bytes>) -> Result<bool, Error> {
+    async fn replace(
+        &self,
+        tx: Option<&mut Transaction>,
+        key: Bytes,
+        value: Option<Bytes>,
+        expiry: Expiry,
+    ) -> Result<bool, Error> {
         match tx {
-            Some(tx) => self.replace_in(tx, &key, value.as_ref()).await,
-            None => self.client.transact(async |tx| self.replace_in(tx, &key, value.as_ref()).await).await,
+            Some(tx) => self.replace_in(tx, &key, value, expiry).await,
+            None => self.client.transact(async |tx| self.replace_in(tx, &key, value.clone(), expiry).await).await,
         }
     }
 
-    async fn replace_in(&self, tx: &mut Transaction, key: &Bytes, value: Option<&Bytes>) -> Result<bool, Error> {
-        let (old_row, pointer) = (tx.get(key.clone()).await?, self.pointer(key));
+    async fn replace_in(
+        &self,
+        tx: &mut Transaction,
+        key: &Bytes,
+        mut value: Option<Bytes>,
+        expiry: Expiry,
+    ) -> Result<bool, Error> {
+        let admitted = self.admit_write(tx, key).await?;
+        let old = tx.get(key.clone()).await?;
+        // A transaction that swaps unique values deletes a row and puts it again, which must not lose fields either.
+        if let (Some(_), Some(new)) = (&admitted, &mut value)
+            && let Some(stored) = old.as_ref().or_else(|| tx.row_before_writes(key))
+        {
+            *new = self.with_unknown_fields(key, &stored.value, new.clone())?;
+        }
+        let mut edits = self.edits(key, old.as_ref().map(|row| &row.value), value.as_ref())?;
+        let is_own_write = old.as_ref().is_some_and(|row| row.version == Version::ZERO);
+        edits.retain(|edit| {
+            let is_indexed = is_own_write || admitted.as_ref().is_some_and(|admitted| admitted.schema.is_finished(&edit.index));
+            edit.action != Action::Keep || !is_indexed
+        });
+        let mut needed = Vec::new();
+        for edit in self.prepare(tx, edits).await? {
+            if self.is_needed(tx, &edit).await? {
+                needed.push(edit);
+            }
+        }
         // Add the writes to the transaction only after all checks have passed, because the caller may handle an error and still
-        // commit.
-        let mut writes = vec![(key.clone(), value.cloned())];
-        for index in self.seal() {
-            let new = value.map_or(Ok(BTreeSet::new()), |value| self.storable_entries(index, key, value))?;
-            // If the old row cannot be indexed, its index entries are unknown. Any that exist stay behind as stale entries.
-            let old = old_row.as_ref().and_then(|row| self.storable_entries(index, key, &row.value).ok()).unwrap_or_default();
-            if index.is_unique && old != new {
-                // Prefetch the index entries. The transaction caches them, so the loops below do not need a round trip per entry.
-                let changed = old.symmetric_difference(&new).cloned().collect();
-                tx.batch_get(changed).await?;
-            }
-            for entry_key in old.difference(&new) {
-                // Delete a unique entry only if it points to this row. A row that predates the index may have the same value as
-                // the row that the entry points to.
-                if !index.is_unique || tx.get(entry_key.clone()).await?.is_some_and(|entry| entry.value == pointer) {
-                    writes.push((entry_key.clone(), None));
-                }
-            }
-            for entry_key in new.difference(&old) {
-                if index.is_unique
-                    && let Some(owner) = self.owner_in(tx, index, entry_key).await?
-                    && owner.key != key
-                {
-                    return Err(self.duplicate(index, key, &owner.key));
-                }
-                writes.push((entry_key.clone(), Some(pointer.clone())));
-            }
+        // commit. A delete cannot make an index miss a row, and must work in a full namespace, so it leaves the schema alone.
+        if let Some(admitted) = admitted.filter(|admitted| admitted.is_changed && value.is_some()) {
+            self.put_schema(tx, &admitted.schema);
         }
-        for (key, value) in writes {
-            match value {
-                Some(value) => tx.put(key, value),
-                None => tx.delete(key),
-            }
+        needed.into_iter().for_each(|edit| self.apply(tx, edit));
+        match value {
+            Some(value) => expiry.put_in(tx, key.clone(), value),
+            None => tx.delete(key.clone()),
         }
-        Ok(old_row.is_some())
+        Ok(old.is_some())
     }
 
-    pub(super) fn duplicate(&self, index: &RawIndex, key: &[u8], owner_key: &[u8]) -> Error {
-        let (row, owner, index) = (self.describe(key), self.describe(owner_key), &index.name);
-        let why = format!(
-            "{row} has the same value in the unique index `{index}` as {owner}; choose another value, or change or delete \
-             that row first"
-        );
-        Error::with_source(ErrorKind::ConditionFailed, why, UniqueViolation { index: index.clone() })
+    /// Checks that a versioned handle may write a row, which is prefetched with the schema. Returns `None` for other handles.
+    async fn admit_write(&self, tx: &mut Transaction, key: &Bytes) -> Result<Option<Admitted>, Error> {
+        let Some(version) = self.version()? else { return Ok(None) };
+        tx.batch_get(vec![key.clone(), self.schema_key.clone()]).await?;
+        let mut admitted = self.admit(tx, version).await?;
+        if admitted.schema.contended.take_if(|hash| *hash == crc32fast::hash(key)).is_some() {
+            // The commit ends the pause for all writers, because the upgrade may have died.
+            admitted.is_changed = true;
+            sleep(PAUSE_FOR_UPGRADE).await;
+        }
+        Ok(Some(admitted))
+    }
+
+    /// Adds the fields of a stored JSON row that the table's type does not know to the row's new value.
+    pub(super) fn with_unknown_fields(&self, key: &[u8], stored: &[u8], new: Bytes) -> Result<Bytes, Error> {
+        let Some(recode) = self.recode else { return Ok(new) };
+        unknown_fields::keep(stored, &new, recode).map(Bytes::from).map_err(|why| self.invalid(key, &why))
     }
 }

@@ -1,0 +1,124 @@
+//! Works out how the index entries must change when a row changes, and enforces uniqueness.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kontiki_client::Transaction;
+use kontiki_types::{Error, ErrorKind};
+
+use super::layout::{RawIndex, RawTable};
+use super::read::{Fetcher, Source};
+
+/// The cause of an `ErrorKind::ConditionFailed` that a unique index has raised.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UniqueViolation {
+    index: String,
+}
+
+impl UniqueViolation {
+    /// Returns the violation that caused an error, if there is one.
+    pub fn of(error: &Error) -> Option<&Self> {
+        std::error::Error::source(error)?.downcast_ref()
+    }
+
+    /// Returns the name of the index.
+    pub fn index(&self) -> &str {
+        &self.index
+    }
+}
+
+impl fmt::Display for UniqueViolation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the unique index `{}` already contains the value", self.index)
+    }
+}
+
+impl std::error::Error for UniqueViolation {}
+
+/// What a change of a row means for one index entry.
+pub(super) struct Edit {
+    pub(super) index: Arc<RawIndex>,
+    pub(super) action: Action,
+    row_key: Bytes,
+    entry_key: Bytes,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    Add,
+    Remove,
+    /// The indexed value is unchanged. The entry may still be missing, because the row may be older than the index.
+    Keep,
+}
+
+impl RawTable {
+    /// Returns the edits of all indexes for a row whose value changes. `None` stands for an absent row.
+    pub(super) fn edits(&self, key: &Bytes, old: Option<&Bytes>, new: Option<&Bytes>) -> Result<Vec<Edit>, Error> {
+        let mut edits = Vec::new();
+        for index in self.seal() {
+            let new = new.map_or(Ok(BTreeSet::new()), |value| self.storable_entries(index, key, value))?;
+            // If the old row cannot be indexed, its index entries are unknown. Any that exist stay behind as stale entries.
+            let old = old.and_then(|value| self.storable_entries(index, key, value).ok()).unwrap_or_default();
+            for entry_key in old.union(&new).cloned() {
+                let action = match (old.contains(&entry_key), new.contains(&entry_key)) {
+                    (true, true) => Action::Keep,
+                    (true, false) => Action::Remove,
+                    (false, _) => Action::Add,
+                };
+                edits.push(Edit { index: Arc::clone(index), action, row_key: key.clone(), entry_key });
+            }
+        }
+        Ok(edits)
+    }
+
+    /// Drops the edits that keep an existing entry, and prefetches the entries that [`RawTable::is_needed`] reads.
+    ///
+    /// The transaction must have read the rows. A valid entry stays as long as its row is unchanged, so it is read outside of the
+    /// transaction, where it does not count towards the limit on conditions.
+    pub(super) async fn prepare(&self, tx: &mut Transaction, edits: Vec<Edit>) -> Result<Vec<Edit>, Error> {
+        let (kept, mut edits): (Vec<_>, Vec<_>) = edits.into_iter().partition(|edit| edit.action == Action::Keep);
+        let mut entries = Fetcher::new(kept.into_iter().map(|edit| (edit.entry_key.clone(), edit)).collect());
+        while let Some((edit, entry)) = entries.next(&mut Source::Latest(&self.client)).await? {
+            if entry.is_none_or(|entry| entry.value != self.pointer(&edit.row_key)) {
+                edits.push(edit);
+            }
+        }
+        let unique = edits.iter().filter(|edit| edit.index.is_unique).map(|edit| edit.entry_key.clone()).collect();
+        tx.batch_get(unique).await?;
+        Ok(edits)
+    }
+
+    /// Returns whether an edit must be applied. Fails if another row has the value in a unique index.
+    pub(super) async fn is_needed(&self, tx: &mut Transaction, edit: &Edit) -> Result<bool, Error> {
+        let Edit { index, action, row_key, entry_key } = edit;
+        if !index.is_unique {
+            return Ok(true);
+        }
+        if *action == Action::Remove {
+            // A row that predates the index may have the same value as the row that the entry points to.
+            return Ok(tx.get(entry_key.clone()).await?.is_some_and(|entry| entry.value == self.pointer(row_key)));
+        }
+        match self.owner_in(tx, index, entry_key).await? {
+            Some(owner) if owner.key != row_key => Err(self.duplicate(index, row_key, &owner.key)),
+            _ => Ok(true),
+        }
+    }
+
+    pub(super) fn apply(&self, tx: &mut Transaction, edit: Edit) {
+        match edit.action {
+            Action::Add | Action::Keep => tx.put(edit.entry_key, self.pointer(&edit.row_key)),
+            Action::Remove => tx.delete(edit.entry_key),
+        }
+    }
+
+    pub(super) fn duplicate(&self, index: &RawIndex, key: &[u8], owner_key: &[u8]) -> Error {
+        let (row, owner, index) = (self.describe(key), self.describe(owner_key), &index.name);
+        let why = format!(
+            "{row} has the same value in the unique index `{index}` as {owner}; choose another value, or change or delete \
+             that row first"
+        );
+        Error::with_source(ErrorKind::ConditionFailed, why, UniqueViolation { index: index.clone() })
+    }
+}

@@ -1,0 +1,146 @@
+//! The schema record of a versioned table, which says who may write, and which indexes are complete.
+//!
+//! **Invariant:** every put maintains each index that the record lists. A writer reads the record in its transaction, and if it
+//! lacks a listed index, it removes that index from the record in the same commit.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use futures::TryStreamExt as _;
+use kontiki_client::Transaction;
+use kontiki_types::{Error, ErrorKind, Reject, Row};
+use serde::{Deserialize, Serialize};
+
+use super::layout::{RawIndex, RawTable, Span};
+
+/// The cause of an `ErrorKind::Invalid` that a versioned table has raised.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SchemaError {
+    /// A higher version has upgraded the table, so this one may no longer write.
+    Outdated,
+    /// The index may lack rows until [`Table::upgrade`](crate::Table::upgrade) has finished.
+    UnfinishedIndex,
+}
+
+impl SchemaError {
+    /// Returns the cause of an error, if it is one of these.
+    pub fn of(error: &Error) -> Option<Self> {
+        std::error::Error::source(error)?.downcast_ref().copied()
+    }
+}
+
+impl fmt::Display for SchemaError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Outdated => "the table has a higher version",
+            Self::UnfinishedIndex => "the index is not finished",
+        })
+    }
+}
+
+impl std::error::Error for SchemaError {}
+
+/// The content of `NAME/.schema`. A field that a later release adds may restrict writers, so it must not be ignored.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Schema {
+    /// The lowest version that may write. It is 0 until the first upgrade starts.
+    pub(super) min_version: u32,
+    /// The version whose indexes are listed.
+    pub(super) version: u32,
+    pub(super) indexes: BTreeMap<String, Listed>,
+    /// The CRC-32 of the key of a row whose writers must pause, because they keep an upgrade from committing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) contended: Option<u32>,
+}
+
+/// An index that all writers maintain.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Listed {
+    pub(super) unique: bool,
+    pub(super) finished: bool,
+}
+
+impl Schema {
+    pub(super) fn listed(&self, index: &RawIndex) -> Option<Listed> {
+        self.indexes.get(&index.name).copied().filter(|listed| listed.unique == index.is_unique)
+    }
+
+    pub(super) fn is_finished(&self, index: &RawIndex) -> bool {
+        self.listed(index).is_some_and(|listed| listed.finished)
+    }
+}
+
+/// The record as it must be after a put by this handle.
+pub(super) struct Admitted {
+    pub(super) schema: Schema,
+    /// Whether it differs from the stored record.
+    pub(super) is_changed: bool,
+}
+
+impl RawTable {
+    pub(super) fn parse_schema(&self, row: &Row) -> Result<Schema, Error> {
+        serde_json::from_slice(&row.value).map_err(|why| {
+            let why = format!(
+                "the key `{}/.schema` is not a schema record that this release can read: {why}; use a newer release of Kontiki, \
+                 or delete the key and call `Table::upgrade`",
+                self.name
+            );
+            Reject::invalid(why).into()
+        })
+    }
+
+    pub(super) fn put_schema(&self, tx: &mut Transaction, schema: &Schema) {
+        tx.put(self.schema_key.clone(), serde_json::to_vec(schema).expect("JSON can hold every schema"));
+    }
+
+    /// Checks that this handle may write, and makes the transaction conditional on the record.
+    pub(super) async fn admit(&self, tx: &mut Transaction, version: u32) -> Result<Admitted, Error> {
+        let Some(row) = tx.get(self.schema_key.clone()).await? else {
+            return Ok(Admitted { schema: self.first_schema(version).await?, is_changed: true });
+        };
+        let (mut schema, table) = (self.parse_schema(&row)?, &self.name);
+        if version < schema.min_version {
+            let why = format!(
+                "the table `{table}` was upgraded to version {0}, so version {version} may no longer write; deploy a program \
+                 with version {0} or higher",
+                schema.min_version
+            );
+            return Err(Error::with_source(ErrorKind::Invalid, why, SchemaError::Outdated));
+        }
+        let maintained: BTreeMap<_, _> =
+            self.seal().iter().filter_map(|index| Some((index.name.clone(), schema.listed(index)?))).collect();
+        let lacking = schema.indexes.iter().find(|(name, _)| !maintained.contains_key(*name));
+        if let Some((name, listed)) = lacking.filter(|_| version == schema.version) {
+            let kind = if listed.unique { "unique" } else { "non-unique" };
+            let why = format!(
+                "version {version} of the table `{table}` has the {kind} index `{name}`, but this handle does not; declare that \
+                 index, or raise the version to remove it"
+            );
+            return Err(Reject::invalid(why).into());
+        }
+        let is_changed = lacking.is_some();
+        schema.indexes = maintained;
+        Ok(Admitted { schema, is_changed })
+    }
+
+    /// Returns the record for a table that has none. The indexes of an empty table are complete. The scan need not be part of the
+    /// transaction, because a concurrent first put conflicts on the record.
+    async fn first_schema(&self, version: u32) -> Result<Schema, Error> {
+        let is_empty = self.client.scan(Span::prefix(&self.rows).options().keys_only().limit(1)).try_next().await?.is_none();
+        let finished = self.seal().iter().filter(|_| is_empty);
+        let indexes = finished.map(|index| (index.name.clone(), Listed { unique: index.is_unique, finished: true })).collect();
+        Ok(Schema { min_version: 0, version, indexes, contended: None })
+    }
+
+    pub(super) fn unfinished(&self, index: &RawIndex) -> Error {
+        let why = format!(
+            "the index `{}` of the table `{}` is not finished, so a lookup could miss rows; call `Table::upgrade` once all \
+             writers declare the index",
+            index.name, self.name
+        );
+        Error::with_source(ErrorKind::Invalid, why, SchemaError::UnfinishedIndex)
+    }
+}

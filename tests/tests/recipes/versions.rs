@@ -1,0 +1,204 @@
+//! Versioned tables: unknown fields, unfinished indexes, outdated writers, and upgrades that meet bad, large or busy rows.
+
+use std::cell::Cell;
+
+use futures::future::try_join_all;
+use kontiki::testing::{Cluster, Outcome};
+use kontiki::{Client, Error, WriteBatch, limits};
+use kontiki_recipes::{SchemaError, Table, UniqueViolation, Watched};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::index::{User, schema, swap, user};
+use super::table::{Plain, keys};
+use super::{SECOND, TTL, assert_invalid, rows, until_rows};
+
+pub(super) fn on_one_node<R: Future<Output = Outcome> + 'static>(test: fn(Client) -> R) {
+    Cluster::builder().nodes(1).run(move |cluster| async move { test(cluster.client().await?).await });
+}
+
+fn numbers(client: &Client, version: u32) -> Result<Table<u64, u64>, Error> {
+    Ok(Table::new(client, "t")?.version(version))
+}
+
+fn cause<T>(result: Result<T, Error>) -> Option<SchemaError> {
+    SchemaError::of(&result.err()?)
+}
+
+#[test]
+fn every_kind_of_rewrite_keeps_unknown_fields() {
+    on_one_node(|client| async move {
+        let old = Table::<u64, User>::new(&client, "t")?.version(1);
+        let new = Table::<u64, Value>::new(&client, "t")?.version(2);
+        let banned = |age: u8| json!({"mail": "a", "age": age, "banned": true});
+        new.put(&1, &banned(1)).await?;
+        old.put(&2, &user("a", 2)).await?;
+        old.put(&1, &user("a", 3)).await?;
+        client.transact(async |tx| swap(tx, &old, 1, 2).await).await?;
+        assert_eq!(new.get(&1).await?, Some(banned(2)));
+        Watched::<User>::new(&client, old.stored_key(&1)).await?.keep_unknown_fields().update(|user| user.age = 4).await?;
+        old.put_for(TTL, &1, &user("a", 5)).await?;
+        old.put_keeping_ttl(&1, &user("a", 6)).await?;
+        assert_eq!(old.upgrade(|_, user| Ok(User { age: user.age + 1, ..user })).await?, 2);
+        assert_eq!(new.get(&1).await?, Some(banned(7)));
+        // The upgrade has kept the TTL.
+        until_rows(&client, "t/.rows/", 1).await.map(drop)
+    });
+}
+
+#[test]
+fn an_index_answers_only_while_it_is_complete() {
+    on_one_node(|client| async move {
+        client.split_at("t/.schema").await?;
+        let (first, second, third) = (numbers(&client, 1)?, numbers(&client, 2)?, numbers(&client, 3)?);
+        let (plain, unique) = (first.index("n", |n| *n)?, second.unique_index("n", |n| *n)?);
+        let causes = async || {
+            [
+                cause(unique.get(&10).await),
+                cause(unique.find(&10).fetch().await),
+                cause(client.transact(async |tx| unique.get_in(tx, &10).await).await),
+                cause(client.transact(async |tx| unique.find(&10).fetch_in(tx).await).await),
+            ]
+        };
+        assert_eq!(unique.get(&10).await?, None);
+        first.put(&1, &10).await?;
+        assert_eq!(keys(plain.find(&10)).await?, [1]);
+        assert_eq!(causes().await, [Some(SchemaError::UnfinishedIndex); 4]);
+
+        second.upgrade(|_, n| Ok(n)).await?;
+        assert_eq!((causes().await, unique.get(&10).await?), ([None; 4], Some((1, 10))));
+        assert_eq!(cause(plain.find(&10).fetch().await), Some(SchemaError::UnfinishedIndex));
+        let writes = [cause(first.put(&2, &2).await), cause(first.delete(&1).await), cause(plain.rebuild().await)];
+        assert_eq!(writes, [Some(SchemaError::Outdated); 3]);
+        assert_eq!(cause(first.upgrade(|_, n| Ok(n)).await), Some(SchemaError::Outdated));
+        assert_invalid(numbers(&client, 2)?.put(&2, &2).await, "has the unique index `n`, but this handle does not");
+
+        // A version without the index is deployed, and rolled back.
+        third.put(&2, &20).await?;
+        assert_eq!(causes().await, [Some(SchemaError::UnfinishedIndex); 4]);
+        assert_eq!(second.upgrade(|_, n| Ok(n + 1)).await?, 0, "this version has already changed the rows");
+        assert_eq!((keys(unique.range(..)).await?, unique.check().await?), (vec![1, 2], vec![]));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_transaction_that_spans_an_upgrade_is_refused() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let (old, new) = (numbers(&client, 1)?, numbers(&cluster.client().await?, 2)?);
+        let late = client.transact(async |tx| {
+            old.put_in(tx, &1, &1).await?;
+            new.upgrade(|_, n| Ok(n)).await
+        });
+        assert_eq!((cause(late.await), new.get(&1).await?), (Some(SchemaError::Outdated), None));
+        Ok(())
+    });
+}
+
+#[test]
+fn an_upgrade_stops_at_a_bad_row_and_resumes_there() {
+    on_one_node(|client| async move {
+        let table = numbers(&client, 2)?;
+        let by_n = table.unique_index("n", |n| *n)?;
+        for (id, value) in (1..).zip(["1", "2", "{", "2", "0"]) {
+            client.put(table.stored_key(&id), value).await?;
+        }
+        assert_eq!(cause(by_n.get(&1).await), Some(SchemaError::UnfinishedIndex));
+        let upgrade = || table.upgrade(|_, n| if n == 0 { Err("zero".into()) } else { Ok(n * 10) });
+        assert_invalid(upgrade().await, "the row 3 of the table `t` cannot be decoded");
+        let golden: [&[u8]; 2] = [
+            br#"{"min_version":2,"version":2,"indexes":{"n":{"unique":true,"finished":false}}}"#,
+            b"\x01t/.rows/\x15\x03\x00\x01t/.rows/\x15\x03\x00",
+        ];
+        let stored = client.get_many(["t/.schema", "t/.upgrade"]).await?;
+        assert_eq!(stored.into_iter().flatten().map(|row| row.value).collect::<Vec<_>>(), golden);
+        table.delete(&3).await?;
+        assert!(UniqueViolation::of(&upgrade().await.unwrap_err()).is_some());
+        table.put(&4, &4).await?;
+        assert_invalid(upgrade().await, "the row 5 of the table `t` cannot be upgraded: zero");
+        table.put(&5, &5).await?;
+        // A writer without the index changes a row that is already done.
+        numbers(&client, 3)?.put(&1, &11).await?;
+        assert_eq!((upgrade().await?, upgrade().await?), (1, 0));
+        assert_eq!(by_n.range(..).fetch().await?, [(1, 11), (2, 20), (4, 40), (5, 50)]);
+        assert_eq!((by_n.check().await?, rows(&client, "t/.upgrade").await?), (vec![], vec![]));
+        Ok(())
+    });
+}
+
+#[test]
+fn an_upgrade_fits_growing_rows_into_transactions() {
+    on_one_node(|client| async move {
+        let table = Table::<u64, _>::with_codec(&client, "t", Plain)?.version(1);
+        client.write((0..5).fold(WriteBatch::new(), |batch, id| batch.put(table.stored_key(&id), ""))).await?;
+        assert_eq!(table.upgrade(|_, _| Ok(vec![0; limits::VALUE_BYTES_MAX])).await?, 5);
+        Ok(())
+    });
+}
+
+#[test]
+fn an_upgrade_passes_a_row_that_is_written_without_pause() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let open = async || {
+            let table = numbers(&cluster.client().await?, 1)?;
+            table.unique_index("n", |n| *n).map(|_| table)
+        };
+        let (table, busy, done) = (open().await?, open().await?, Cell::new(false));
+        table.put(&1, &1).await?;
+        let write = async || {
+            while !done.get() {
+                busy.put(&1, &1).await?;
+            }
+            Ok::<_, Error>(())
+        };
+        let upgrade = async {
+            let began = Instant::now();
+            table.upgrade(|_, n| Ok(n + 1)).await?;
+            done.set(true);
+            Ok(began.elapsed())
+        };
+        let (_, took) = futures::try_join!(try_join_all([write(), write()]), upgrade)?;
+        assert!(took < 3 * SECOND, "{took:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_dead_upgrade_pauses_only_one_write() {
+    on_one_node(|client| async move {
+        // This is the CRC-32 of the key of row 1.
+        client.put("t/.schema", r#"{"min_version":1,"version":1,"indexes":{},"contended":1846733053}"#).await?;
+        for pauses in [true, false] {
+            let began = Instant::now();
+            numbers(&client, 1)?.put(&1, &1).await?;
+            assert_eq!(began.elapsed() >= SECOND / 5, pauses);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn mistakes_with_versions_are_named() {
+    on_one_node(|client| async move {
+        assert_invalid(numbers(&client, 0)?.put(&1, &1).await, "versions start at 1");
+        assert_invalid(numbers(&client, 1)?.version(2).put(&1, &1).await, "clones share one version");
+        assert_invalid(Table::<u64, u64>::new(&client, "t")?.upgrade(|_, n| Ok(n)).await, "has no version");
+        client.put("t/.schema", "{}").await?;
+        assert_invalid(numbers(&client, 1)?.put(&1, &1).await, "`t/.schema` is not a schema record");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_put_without_a_version_indexes_a_row_that_is_older_than_the_index() {
+    on_one_node(|client| async move {
+        let (unaware, indexed) = (Table::<u64, User>::new(&client, "users")?, schema(&client)?);
+        unaware.put(&1, &user("a", 1)).await?;
+        unaware.put(&2, &user("a", 1)).await?;
+        indexed.users.put(&1, &user("a", 1)).await?;
+        assert_eq!((keys(indexed.by_mail.find("a")).await?, keys(indexed.by_age.find(&1)).await?), (vec![1], vec![1]));
+        assert!(UniqueViolation::of(&indexed.users.put(&2, &user("a", 1)).await.unwrap_err()).is_some());
+        Ok(())
+    });
+}
