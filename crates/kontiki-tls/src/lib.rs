@@ -1,7 +1,8 @@
-//! TLS for nodes and clients, and the credentials that it needs. Only connections with etcd and its clients may use TLS 1.2. All
-//! others use TLS 1.3.
+//! TLS for nodes and clients, and the credentials that it needs. Only connections with etcd, its clients and object stores may use
+//! TLS 1.2. All others use TLS 1.3.
 //!
 //! ```text
+//!   https         the configuration of an HTTPS client that trusts a list of certificates
 //!   guard         the interface: wraps a connection, and reports what the peer has proven
 //!   tls           the production guard: handshakes and certificate renewal
 //!   verify        decides whether a certificate identifies a node or a user
@@ -23,6 +24,7 @@
 mod certificates;
 mod chain;
 mod guard;
+mod https;
 mod issue;
 mod line;
 pub mod login;
@@ -37,6 +39,7 @@ mod x509;
 
 pub use certificates::{Certificates, Pem};
 pub use guard::{Credentials, Guard, Io, NodeCredentials, Own, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
+pub use https::https_client;
 pub use issue::{Issued, NODE_HOST};
 pub use secret::{Secret, is_same_secret};
 pub use tls::Tls;

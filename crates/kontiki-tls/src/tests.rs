@@ -2,6 +2,7 @@
 
 mod chains;
 mod forge;
+mod https;
 mod openssl;
 
 use std::sync::Arc;

@@ -341,7 +341,7 @@ impl fmt::Debug for Verifier {
     }
 }
 
-type Signed = Result<HandshakeSignatureValid, rustls::Error>;
+pub(crate) type Signed = Result<HandshakeSignatureValid, rustls::Error>;
 
 fn wrong_key() -> rustls::Error {
     refusal("does not belong to the key that has signed the handshake; give a matching pair".to_owned())

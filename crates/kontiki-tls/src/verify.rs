@@ -255,7 +255,7 @@ fn first_valid<C, T>(candidates: &[C], check: impl Fn(&C) -> Result<T, String>) 
 }
 
 /// Whether a name in a certificate is valid for a host (RFC 9525).
-fn covers(name: &str, host: &str) -> bool {
+pub(crate) fn covers(name: &str, host: &str) -> bool {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return name.parse() == Ok(ip);
     }
