@@ -2,7 +2,6 @@
 #![cfg_attr(not(feature = "rocksdb"), allow(dead_code, reason = "only a new cluster gets several namespaces"))]
 
 pub(crate) mod namespaces;
-pub(crate) mod rows;
 pub(crate) mod versions;
 
 use std::collections::BTreeMap;
@@ -16,9 +15,9 @@ use kontiki_etcd::import::Target;
 use kontiki_types::{Error, NamespaceId, key};
 
 use self::namespaces::Targets;
-use self::rows::Rows;
 use self::versions::first_revision;
 use crate::error::bad_file;
+use crate::format::feed::Rows;
 use crate::format::row::SavedRow;
 use crate::report::{Copied, Reporter};
 
@@ -42,7 +41,7 @@ pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Repor
     }
     let (mut open, mut under_way, mut copied) =
         (None::<(NamespaceId, Batch)>, FuturesUnordered::<Writing>::new(), Copied::default());
-    while let Some((namespace, row)) = rows.next().await? {
+    while let Some((namespace, row)) = next_row(&mut rows, &mut under_way, &mut copied).await? {
         if let Some(import) = imports.get_mut(&namespace) {
             // Finish the writes in flight first. Nothing would poll them while this row is pushed to the import of its pinned
             // (etcd-compatible) namespace, and they could time out.
@@ -77,6 +76,22 @@ pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Repor
     }
     reporter.progress(copied);
     Ok(copied.rows)
+}
+
+/// Waits for the next row, and keeps the writes in flight going. They would time out during an outage of the backup's store.
+async fn next_row(
+    rows: &mut Rows,
+    under_way: &mut FuturesUnordered<Writing>,
+    copied: &mut Copied,
+) -> Result<Option<(NamespaceId, SavedRow)>, Error> {
+    let mut next = std::pin::pin!(rows.next());
+    loop {
+        tokio::select! {
+            biased;
+            row = &mut next => return row,
+            Some(written) = under_way.next() => *copied += written?,
+        }
+    }
 }
 
 struct Batch {

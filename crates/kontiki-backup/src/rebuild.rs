@@ -34,12 +34,12 @@ use self::place::TargetDir;
 use self::tables::Intake;
 use crate::blocking::blocking;
 use crate::error::{ErrorExt as _, internal};
+use crate::format::feed::Rows;
 use crate::format::merge::row_of;
 use crate::format::row::Pinned;
 use crate::format::spool::Spool;
 use crate::load::load;
 use crate::load::namespaces::Targets;
-use crate::load::rows::Rows;
 use crate::report::{Copied, Reporter};
 
 /// The timeout for the new node to become ready, and for each write.

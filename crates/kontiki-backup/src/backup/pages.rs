@@ -1,5 +1,8 @@
 //! Reads the rows of a backup from the cluster in pages, one namespace after another.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -8,11 +11,17 @@ use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{Namespace, Selection};
 use kontiki_types::pinned::{Call, Freshness, Op, Query, Range, Refusal, Revision};
 use kontiki_types::{Change, Error, ErrorKind, KeyRange, NamespaceId, ReadLevel, Row, Version, key};
+use tokio::time::Instant;
 
+use super::pinned::Continued;
+use crate::format::chain::Stored;
 use crate::format::manifest::Manifest;
 use crate::format::part::Entry;
 use crate::format::row::{SavedRow, lifetimes};
 use crate::report::Reporter;
+
+/// A prefetched request that has been left unattended for this long may time out although the cluster is healthy.
+const UNATTENDED: Duration = Duration::from_millis(500);
 
 /// A page to be written: its entries, and the start key of the next page (empty after the last page).
 pub(super) struct Page {
@@ -20,6 +29,8 @@ pub(super) struct Page {
     pub next: Bytes,
     /// A namespace that was deleted during the backup and must be left out.
     pub deleted: Option<NamespaceId>,
+    /// A pinned namespace and the base's revision, if the page holds only the changes since that revision.
+    pub continues: Option<(NamespaceId, Revision)>,
 }
 
 /// Returns the name that the cluster gives to a namespace when it is replaced.
@@ -30,35 +41,47 @@ pub(crate) fn replaced_name(id: NamespaceId) -> String {
 pub(super) type Pages = BoxStream<'static, Result<Page, Error>>;
 
 /// Streams the pages starting at the key `from`. A namespace that `base` lacks is read in full.
-pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Manifest>, from: Bytes, reporter: Reporter) -> Pages {
+pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stored>>, from: Bytes, reporter: Reporter) -> Pages {
     let (version, after, is_internal) = (manifest.version, manifest.after(), manifest.has_internal_keys());
-    let (from, continued) = (manifest.internal(from), base.map(Manifest::namespace_ids).unwrap_or_default());
+    let (from, continued) = (manifest.internal(from), base.map(|base| base.manifest.namespace_ids()).unwrap_or_default());
     let (lowest, is_of_all) = (*manifest.header(1).versions().start(), manifest.only().is_none());
     let (first, all, pinned) = (key::namespace_of(&from), manifest.namespaces(), manifest.pinned());
     let following = all.iter().skip(1).map(|next| key::internal(next.id, b"")).chain([Bytes::new()]);
     let left = all.iter().zip(following).filter(|(namespace, _)| namespace.id >= first);
-    let each: Vec<_> = left.map(|(namespace, following)| (client.namespace_of(namespace), following)).collect();
-    let of_one = move |(client, following): (Client, Bytes)| {
+    let in_base = base.map(|base| base.manifest.pinned()).unwrap_or_default();
+    let plan = |(namespace, following): (&Namespace, Bytes)| {
+        let start = if namespace.id == first { from.slice(key::NAMESPACE_PREFIX_BYTES..) } else { Bytes::new() };
+        // An interrupted full copy of a pinned namespace must be resumed as a full copy.
+        let after = in_base.get(&namespace.id).filter(|_| start.is_empty() || manifest.continues_pinned(namespace.id));
+        let compared = base.cloned().zip(after.copied()).map(|(base, after)| {
+            let (namespace, from, reporter) = (namespace.clone(), start.clone(), reporter.clone());
+            Continued { namespace, base, after, from, client: client.clone(), reporter }
+        });
+        (client.namespace_of(namespace), start, following, compared)
+    };
+    let each: Vec<_> = left.map(plan).collect();
+    let of_one = move |(client, start, following, compared): (Client, Bytes, Bytes, Option<Continued>)| {
         let id = client.namespace_id();
-        let start = if id == first { from.slice(key::NAMESPACE_PREFIX_BYTES..) } else { Bytes::new() };
         let stored = move |user: Bytes| if is_internal { key::internal(id, &user) } else { user };
         let entry = move |entry: Entry| Entry { key: stored(entry.key), version: entry.version.max(lowest), ..entry };
         let page = move |read: Result<Page, Error>| match read {
-            Ok(Page { changes, next, deleted }) => {
+            Ok(Page { changes, next, deleted, continues }) => {
                 let next = if next.is_empty() { following.clone() } else { stored(next) };
-                Ok(Page { changes: changes.into_iter().map(entry).collect(), next, deleted })
+                Ok(Page { changes: changes.into_iter().map(entry).collect(), next, deleted, continues })
             }
             Err(error) if error.kind() == ErrorKind::NoNamespace && is_of_all => {
-                Ok(Page { changes: Vec::new(), next: following.clone(), deleted: Some(id) })
+                Ok(Page { changes: Vec::new(), next: following.clone(), deleted: Some(id), continues: None })
             }
             Err(error) => Err(error),
         };
         let until_error = |has_failed: &mut bool, read: Result<Page, Error>| {
             std::future::ready((!std::mem::replace(has_failed, read.is_err())).then_some(read))
         };
-        let read = match pinned.get(&id) {
-            Some(revision) => of_pinned(client, start, *revision),
-            None => of_namespace(client, start, continued.contains(&id).then_some(after), version),
+        let after = continued.contains(&id).then_some(after);
+        let read = match (pinned.get(&id), compared) {
+            (Some(revision), Some(compared)) => compared.changes(of_pinned(client, start, *revision)),
+            (Some(revision), None) => of_pinned(client, start, *revision),
+            (None, _) => outlasting_pauses(start, Box::new(move |from| of_namespace(client.clone(), from, after, version))),
         };
         read.scan(false, until_error).map(page)
     };
@@ -110,10 +133,33 @@ fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
         let next = asked.next_page(&found);
         let entry = |SavedRow { key, value, ttl_ms }| Entry { key, value: Some(value), version: Version::ZERO, ttl_ms };
         let changes = found.pairs.into_iter().filter_map(SavedRow::of_pair).map(entry).collect();
-        let page = Page { changes, next: next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default(), deleted: None };
+        let page = Page {
+            changes,
+            next: next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default(),
+            deleted: None,
+            continues: None,
+        };
         Ok(Some((page, (client, next))))
     };
     stream::try_unfold((client, Some(first)), read).boxed()
+}
+
+/// Streams the pages that `open` returns from a key on, and opens them again if they fail after the consumer has paused, as it
+/// does during an outage of the backup's store.
+fn outlasting_pauses(from: Bytes, open: Box<dyn Fn(Bytes) -> Pages + Send>) -> Pages {
+    let state = (open(from.clone()), open, from, Instant::now(), false);
+    let pages = stream::try_unfold(state, |(mut pages, open, from, left_at, had_paused)| async move {
+        let mut has_paused = had_paused || left_at.elapsed() >= UNATTENDED;
+        let mut page = pages.try_next().await;
+        if page.is_err() && std::mem::take(&mut has_paused) {
+            pages = open(from);
+            page = pages.try_next().await;
+        }
+        let Some(page) = page? else { return Ok(None) };
+        let from = page.next.clone();
+        Ok(Some((page, (pages, open, from, Instant::now(), has_paused))))
+    });
+    pages.boxed()
 }
 
 /// Streams all rows at `version`, or only the changes since `after`. Keys have no namespace prefix.
@@ -137,7 +183,12 @@ fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Ve
                 // does not bring back an older value from the base backup.
                 Some(Lifetime::Leased(_)) => after.map(|_| Entry { key, value: None, version, ttl_ms: None }),
             };
-            Ok(Page { changes: changes.into_iter().filter_map(entry).collect(), next: resume.unwrap_or_default(), deleted: None })
+            Ok(Page {
+                changes: changes.into_iter().filter_map(entry).collect(),
+                next: resume.unwrap_or_default(),
+                deleted: None,
+                continues: None,
+            })
         }
     });
     // Prefetch the next page.

@@ -19,10 +19,16 @@ use super::{MANIFEST, PROGRESS, WRITER};
 use crate::error::{bad_file, internal};
 use crate::store::{Location, local};
 
+/// The end of the error about a format that this program does not know.
+pub(crate) const TOO_NEW: &str = "use a newer one";
 /// The default cluster name.
 const DEFAULT_NAME: &str = "kontiki";
-/// The newest supported backup format. Only a backup with etcd's accounts and roles, or with the quota `total_bytes`, uses it.
-const FORMAT: u32 = 7;
+/// The newest supported backup format.
+const FORMAT: u32 = 8;
+/// The format of a backup that holds only the changes of a pinned (etcd-compatible) namespace.
+const FORMAT_WITH_PINNED_CHANGES: u32 = 8;
+/// The format of a backup with etcd's accounts and roles, or with the quota `total_bytes`.
+const FORMAT_WITH_LOGINS: u32 = 7;
 /// The format of a backup that lists the revoked public keys of removed nodes.
 const FORMAT_WITH_REVOKED: u32 = 6;
 /// The format version of a backup that contains a pinned (etcd-compatible) namespace.
@@ -132,7 +138,7 @@ impl Manifest {
                 (self.format.max(FORMAT_WITH_TENANTS), Some(namespaces.iter().map(Into::into).collect()), of_one);
         }
         if self.namespaces.iter().flatten().any(|saved| saved.total_bytes.is_some()) {
-            self.format = FORMAT;
+            self.format = self.format.max(FORMAT_WITH_LOGINS);
         }
         self
     }
@@ -147,10 +153,14 @@ impl Manifest {
         self
     }
 
-    /// Returns the pinned (etcd-compatible) namespaces with their revisions. Even an incremental backup contains each of them in
-    /// full.
+    /// Returns the pinned (etcd-compatible) namespaces with their revisions.
     pub(crate) fn pinned(&self) -> Pinned {
         self.namespaces.iter().flatten().filter_map(|saved| Some((Namespace::from(saved).id, saved.revision?))).collect()
+    }
+
+    /// Returns whether the backup holds only the changes of a pinned namespace, instead of all its keys.
+    pub(crate) fn continues_pinned(&self, id: NamespaceId) -> bool {
+        self.namespaces.iter().flatten().any(|saved| saved.id == id.0 && saved.after_revision.is_some())
     }
 
     /// Returns the single namespace that was requested, or `None` if all were.
@@ -187,7 +197,7 @@ impl Manifest {
     #[must_use]
     pub(crate) fn with_logins(mut self, logins: &Logins) -> Self {
         if logins.is_used() {
-            (self.format, self.logins) = (self.format.max(FORMAT), Some(logins.into()));
+            (self.format, self.logins) = (self.format.max(FORMAT_WITH_LOGINS), Some(logins.into()));
         }
         self
     }
@@ -333,6 +343,15 @@ impl Progress {
         self.next = if next.is_empty() { Vec::new() } else { vec![next] };
     }
 
+    /// Records that the backup holds only the changes of a pinned namespace since the revision `after`.
+    pub(crate) fn continue_pinned(&mut self, id: NamespaceId, after: i64) {
+        let format = self.format.max(FORMAT_WITH_PINNED_CHANGES);
+        (self.format, self.manifest.format) = (format, format);
+        if let Some(saved) = self.manifest.namespaces.iter_mut().flatten().find(|saved| saved.id == id.0) {
+            saved.after_revision = Some(after);
+        }
+    }
+
     /// Reads the progress of a directory; `None` if there is none.
     pub(crate) fn load(dir: &Path) -> Result<Option<Self>, Error> {
         Ok(load(&Location::directory(dir.join(PROGRESS)))?.map(|(progress, _)| progress))
@@ -376,7 +395,7 @@ fn unseal<T: DeserializeOwned>(path: &Location, bytes: Vec<u8>) -> Result<(T, u3
     // Check the format first, because a newer program may have written different fields.
     let format = serde_json::from_str::<Formatted>(json).map_err(|error| damaged(&error.to_string()))?.format;
     if format > FORMAT {
-        return Err(bad_file(format!("{path} has format {format}, this program knows {FORMAT}; use a newer one")));
+        return Err(bad_file(format!("{path} has format {format}, this program knows {FORMAT}; {TOO_NEW}")));
     }
     let document = serde_json::from_str(json).map_err(|error| damaged(&error.to_string()))?;
     Ok((document, crc32fast::hash(json.as_bytes())))

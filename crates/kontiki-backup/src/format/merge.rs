@@ -18,10 +18,10 @@ use crate::error::cancelled;
 
 /// The maximum number of increments that are read at once. The square of this number exceeds the length of any chain, so one
 /// round of temporary files is enough.
-const SOURCES_MAX: usize = 64;
+pub(super) const SOURCES_MAX: usize = 64;
 
 /// An iterator over the entries of one backup, with keys in internal form (prefixed with the namespace id).
-type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Error>> + 'a>;
+pub(super) type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Error>> + 'a>;
 
 /// Iterates in key order over the rows of `namespaces`, as of the newest backup. Yields the newest entry of each key, unless that
 /// entry is a deletion. If a backup lacks a namespace, all older backups are ignored for that namespace, because the first later
@@ -39,7 +39,7 @@ pub(crate) fn rows<'a>(
 }
 
 /// Like [`rows`], but yields entries with internal keys, deletions included.
-pub(super) fn merged<'a>(
+pub(crate) fn merged<'a>(
     chain: &'a Chain,
     mut namespaces: BTreeSet<NamespaceId>,
     scratch: Option<&Path>,
@@ -59,7 +59,7 @@ pub(super) fn merged<'a>(
             }
             Err(error) => Some(Err(error)),
         })));
-        namespaces = &namespaces - &manifest.pinned().into_keys().collect();
+        namespaces = &namespaces - &manifest.pinned().into_keys().filter(|id| !manifest.continues_pinned(*id)).collect();
     }
     sources.reverse();
     let mut increments = sources.split_off(1);
@@ -107,14 +107,14 @@ impl PartialEq for Head {
 impl Eq for Head {}
 
 /// The newest entry of each key, deletions included. The iterator ends after an error.
-pub(super) struct Merged<'a> {
+pub(crate) struct Merged<'a> {
     /// The entries of each backup, oldest backup first.
     sources: Vec<Source<'a>>,
     heads: BinaryHeap<Head>,
 }
 
 impl<'a> Merged<'a> {
-    fn of(mut sources: Vec<Source<'a>>) -> Result<Self, Error> {
+    pub(super) fn of(mut sources: Vec<Source<'a>>) -> Result<Self, Error> {
         let mut heads = BinaryHeap::new();
         for (source, entries) in sources.iter_mut().enumerate() {
             heads.extend(entries.next().transpose()?.map(|entry| Head { entry, source }));

@@ -165,6 +165,11 @@ impl PartWriter {
         if self.block.len() >= BLOCK_BYTES { self.end_block() } else { Ok(()) }
     }
 
+    /// Returns whether the part has any entry.
+    pub(crate) fn has_entries(&self) -> bool {
+        self.part.rows + self.part.removed > 0
+    }
+
     /// Returns the size of the part so far.
     pub(crate) fn bytes(&self) -> u64 {
         self.part.bytes + self.block.len() as u64

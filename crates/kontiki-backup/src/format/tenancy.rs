@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SavedNamespace {
-    id: u32,
+    pub id: u32,
     name: String,
     aliases: Vec<String>,
     bytes: Option<u64>,
@@ -23,6 +23,9 @@ pub(crate) struct SavedNamespace {
     /// For a pinned (etcd-compatible) namespace, the revision at which its key-value pairs were read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
+    /// The base's revision, if the backup holds only the changes of a pinned namespace since then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after_revision: Option<i64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub total_bytes: Option<u64>,
 }
@@ -40,6 +43,7 @@ impl From<&Namespace> for SavedNamespace {
             writes,
             weight: quotas.weight,
             revision: None,
+            after_revision: None,
             total_bytes,
         }
     }

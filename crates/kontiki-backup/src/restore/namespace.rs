@@ -14,10 +14,10 @@ use kontiki_types::{Error, ErrorKind, Level, NodeId};
 use super::replaced::Replaced;
 use super::{Restore, send};
 use crate::error::{ErrorExt as _, cancelled, usage};
+use crate::format::feed::Rows;
 use crate::format::row::Pinned;
 use crate::load::load;
 use crate::load::namespaces::{Targets, create};
-use crate::load::rows::Rows;
 use crate::load::versions::raise_clocks;
 use crate::summary::Summary;
 

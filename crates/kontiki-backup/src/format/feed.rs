@@ -4,8 +4,8 @@ use futures::future::BoxFuture;
 use kontiki_types::{Error, NamespaceId};
 use tokio::sync::mpsc;
 
+use super::row::SavedRow;
 use crate::blocking::blocking;
-use crate::format::row::SavedRow;
 
 /// The size at which a group of rows is passed on.
 const GROUP_BYTES: usize = 256 * 1024;
