@@ -227,9 +227,9 @@ def inject_faults(drill: Drill) -> None:
     drill.expect_backup(f"n{node} continues")
 
     drill.node_in_full_backup()
-    failures = sum(drill.log(one).count("a scheduled backup has failed") for one in NODES)
+    retries = sum(drill.log(one).count("a request to") for one in NODES)
     drill.kill("weed")
-    until("a backup fails", lambda: sum(drill.log(one).count("a scheduled backup has failed") for one in NODES) == failures)
+    until("a request is retried", lambda: sum(drill.log(one).count("a request to") for one in NODES) == retries)
     drill.start_s3()
     drill.expect_backup("S3 is back")
 

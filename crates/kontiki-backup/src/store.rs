@@ -60,7 +60,8 @@ pub(crate) trait Store: Send + Sync {
     /// Starts writing a file, which replaces any file of that name.
     fn create(&self, path: &Path) -> Result<Box<dyn Sink>, Error>;
 
-    /// Writes a small file atomically and durably, unless it exists. Returns whether it was written.
+    /// Writes a small file atomically and durably, unless it exists. Returns whether it was written. A store without
+    /// conditional writes also returns `true` if the file already has these bytes.
     fn create_new(&self, path: &Path, bytes: &[u8]) -> Result<bool, Error>;
 
     /// Removes files of one folder durably, in any order. Files that do not exist are skipped.
@@ -149,6 +150,15 @@ impl Location {
     pub(crate) fn remove(&self) -> Result<(), Error> {
         self.store.remove(std::slice::from_ref(&self.path)).map_err(|error| failed("removing", self, &error))
     }
+}
+
+/// Returns whether an object store has refused a request, for example because the object is archived, or has another owner or
+/// encryption key. Invalid credentials say nothing about the object, so they do not count.
+pub(crate) fn is_refusal(error: &Error) -> bool {
+    let has_any = |words: &[&str]| words.iter().any(|word| error.message().contains(word));
+    let of_caller =
+        ["ExpiredToken", "InvalidToken", "TokenRefreshRequired", "InvalidAccessKeyId", "SignatureDoesNotMatch", "RequestTime"];
+    has_any(&["403 Forbidden", "400 Bad Request"]) && !has_any(&of_caller)
 }
 
 /// Returns the scheme, if the path is a URL.

@@ -30,6 +30,15 @@ const LISTED_AT_ONCE: usize = 1000;
 const REMOVED_AT_ONCE: usize = 20;
 /// The maximum number of characters of a server's error that a message quotes.
 const EXPLANATION_CHARS_MAX: usize = 600;
+/// Words in the errors that a setting can correct, each with its remedy.
+const REMEDIES: [(&str, &str); 6] = [
+    ("UnknownIssuer", "set AWS_CA_BUNDLE to a file with the server's certificate, or that of its authority"),
+    ("CaUsedAsEndEntity", "set AWS_CA_BUNDLE to a file with the server's self-signed certificate"),
+    ("redirect without LOCATION", "set AWS_REGION to the region of the bucket"),
+    ("SecondLevelDomainForbidden", "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true"),
+    ("PathStyleDomainForbidden", "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true"),
+    ("Server Side Encryption", "set AWS_SSE_CUSTOMER_KEY_BASE64 to the key that the backup was made with"),
+];
 
 /// Creates the client of a store. It may block, because it reads the system's certificates.
 pub(crate) type Connect = Box<dyn FnOnce() -> Result<Client, String> + Send>;
@@ -106,9 +115,12 @@ fn converted(error: &object_store::Error, secrets: &[String]) -> io::Error {
     let kind = match error {
         object_store::Error::NotFound { .. } if !text.contains("NoSuchBucket") => io::ErrorKind::NotFound,
         object_store::Error::AlreadyExists { .. } => io::ErrorKind::AlreadyExists,
+        object_store::Error::PermissionDenied { .. } => io::ErrorKind::PermissionDenied,
+        _ if ["501 Not Implemented", "400 Bad Request"].iter().any(|status| text.contains(status)) => io::ErrorKind::Unsupported,
         _ => io::ErrorKind::Other,
     };
-    io::Error::new(kind, explanation(&text, secrets))
+    let remedy = REMEDIES.iter().find(|(symptom, _)| text.contains(symptom)).map(|(_, remedy)| format!("; {remedy}"));
+    io::Error::new(kind, explanation(&text, secrets) + &remedy.unwrap_or_default())
 }
 
 /// Reduces the body of an error response to its code and message. The rest may repeat the request, including its session token.
@@ -136,6 +148,38 @@ impl Objects {
         LazyLock::force(&self.client).as_ref().map_err(|why| io::Error::other(why.clone()))
     }
 
+    /// Turns a refusal into `NotFound` if a listing lacks the object. To a caller who may list only one prefix of a shared bucket,
+    /// S3 can report a missing object as forbidden.
+    fn unless_missing(&self, path: &Path, error: io::Error) -> io::Error {
+        let (io::ErrorKind::PermissionDenied, Some(folder), Some(name)) = (error.kind(), path.parent(), path.file_name()) else {
+            return error;
+        };
+        let mut is_listed = false;
+        let listing = self.walk(folder, &mut |item| {
+            is_listed = *name == *item.name;
+            if is_listed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        // A failed listing explains more, because the response to a HEAD request has no body.
+        listing.err().unwrap_or_else(|| if is_listed { error } else { io::ErrorKind::NotFound.into() })
+    }
+
+    fn length(&self, path: &Path) -> io::Result<u64> {
+        self.client()?.length(key_of(path)?).map_err(|error| self.unless_missing(path, error))
+    }
+
+    fn put_new(&self, path: &Path, bytes: &[u8]) -> io::Result<bool> {
+        let put = |mode| self.client()?.put(key_of(path)?, bytes.to_vec(), mode).map(|()| true);
+        match put(PutMode::Create) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+            // The server refuses `If-None-Match`. If it has refused something else, it refuses the second request too.
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => match self.read(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => put(PutMode::Overwrite),
+                found => found.map(|found| found == bytes),
+            },
+            written => written,
+        }
+    }
+
     fn shown(&self, path: &Path) -> String {
         format!("{}{}", self.root, path.display())
     }
@@ -147,19 +191,19 @@ impl Store for Objects {
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        match self.client()?.length(key_of(path)?) {
+        match self.length(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             found => found.map(|_| true),
         }
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        Ok(self.client()?.get(key_of(path)?, None)?.wait()?.into())
+        Ok(self.client()?.get(key_of(path)?, None)?.wait().map_err(|error| self.unless_missing(path, error))?.into())
     }
 
     fn open(&self, path: &Path, range_bytes: u64) -> io::Result<Opened> {
         let (client, key) = (self.client()?.clone(), key_of(path)?);
-        let length = client.length(key.clone())?;
+        let length = self.length(path)?;
         Ok((Box::new(Download { client, key, left: 0..length, range_bytes, range: Bytes::new(), next: None }), length))
     }
 
@@ -196,14 +240,11 @@ impl Store for Objects {
         let shown = self.shown(path);
         let found = self.client().and_then(|client| Ok((client.clone(), key_of(path)?)));
         let (client, key) = found.map_err(|error| failed("writing", &shown, &error))?;
-        Ok(Box::new(Upload { client, key, shown, chunk: Vec::new(), multipart: None, sending: None }))
+        Ok(Box::new(Upload { client, key, shown, bytes: 0, chunk: Vec::new(), multipart: None, sending: None }))
     }
 
     fn create_new(&self, path: &Path, bytes: &[u8]) -> Result<bool, Error> {
-        match self.client().and_then(|client| client.put(key_of(path)?, bytes.to_vec(), PutMode::Create)) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-            written => written.map(|()| true).map_err(|error| failed("writing", self.shown(path), &error)),
-        }
+        self.put_new(path, bytes).map_err(|error| failed("writing", self.shown(path), &error))
     }
 
     fn remove(&self, paths: &[PathBuf]) -> io::Result<()> {
@@ -271,6 +312,7 @@ struct Upload {
     client: Client,
     key: Key,
     shown: String,
+    bytes: u64,
     chunk: Vec<u8>,
     /// The upload, from its first full chunk until it is complete.
     multipart: Option<Multipart>,
@@ -279,6 +321,7 @@ struct Upload {
 
 impl Upload {
     fn push(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        self.bytes += bytes.len() as u64;
         while !bytes.is_empty() {
             // Some servers require that all chunks but the last have the same size.
             let (taken, rest) = bytes.split_at(bytes.len().min(self.client.chunk_bytes - self.chunk.len()));
@@ -321,7 +364,13 @@ impl Upload {
             self.send_chunk()?;
         }
         self.sending.take().map_or(Ok(()), Call::wait)?;
-        self.client.start(async move { multipart.lock().await.complete().await.map(drop) })?.wait()?;
+        match self.client.start(async move { multipart.lock().await.complete().await.map(drop) })?.wait() {
+            // An earlier attempt has completed the upload, and its response was lost.
+            Err(error)
+                if error.to_string().contains("NoSuchUpload")
+                    && self.client.length(self.key.clone()).ok() == Some(self.bytes) => {}
+            completed => completed?,
+        }
         self.multipart = None;
         Ok(())
     }

@@ -2,36 +2,35 @@
 //!
 //! **Invariant:** no message quotes a URL or a setting that was refused, because either may contain a credential.
 
+mod connect;
+mod container;
+mod listing;
+mod retry;
+mod signed;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use kontiki_types::{Error, ErrorKind};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::client::{HttpClient, HttpConnector};
-use object_store::{BackoffConfig, ClientOptions, RetryConfig};
-use reqwest::{Certificate, NoProxy, Proxy, Url};
+pub(crate) use reqwest::Url;
 
+use self::container::Token;
 use super::Location;
-use super::objects::{Client, Objects, key_of};
+use super::objects::{Objects, key_of};
 use crate::error::usage;
 
-/// The default time limit of one request, which carries at most `CHUNK_BYTES`.
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// The time limit for opening a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of retries of a failed request.
-const RETRIES_MAX: usize = 8;
-/// The size of the chunks of an upload. S3 requires at least 5 MiB.
-const CHUNK_BYTES: usize = 8 * 1024 * 1024;
-/// The address of the instance metadata service. A proxy cannot reach it, so requests to it bypass the proxy.
-const METADATA_ADDRESS: &str = "169.254.169.254";
+/// The length of a customer-provided encryption key.
+const CUSTOMER_KEY_BYTES: usize = 32;
 
 #[derive(Clone)]
 enum Credentials {
     Keys { id: String, secret: String },
     WebIdentity { role: String, token_file: PathBuf },
+    Container { url: String },
     InstanceMetadata,
 }
 
@@ -52,12 +51,21 @@ enum Credentials {
 pub struct S3 {
     credentials: Option<Credentials>,
     session_token: Option<String>,
+    container_token: Option<Token>,
+    credentials_endpoint: Option<String>,
     region: Option<String>,
     endpoint: Option<String>,
+    is_virtual_hosted: bool,
+    encryption: Option<String>,
+    kms_key: Option<String>,
+    bucket_key: Option<bool>,
+    customer_key: Option<String>,
     authorities: Option<Vec<u8>>,
     /// The proxy's URL, and the hosts that are reached without it.
     proxy: Option<(String, String)>,
     timeout: Option<Duration>,
+    warnings: Vec<String>,
+    refusal: Option<String>,
 }
 
 impl fmt::Debug for S3 {
@@ -93,6 +101,28 @@ impl S3 {
         Self { credentials: Some(Credentials::InstanceMetadata), ..self }
     }
 
+    /// Authenticates with the credentials that a container's agent serves at `url`, as in ECS and with EKS Pod Identity. The URL
+    /// must use HTTPS, or name a loopback address or the address of one of those agents.
+    pub fn container(self, url: impl Into<String>) -> Self {
+        Self { credentials: Some(Credentials::Container { url: url.into() }), ..self }
+    }
+
+    /// Sets the token that a container's agent requires.
+    pub fn container_token(self, token: impl Into<String>) -> Self {
+        Self { container_token: Some(Token::Text(token.into())), ..self }
+    }
+
+    /// Like [`S3::container_token`], with a file that is read again whenever the credentials expire.
+    pub fn container_token_file(self, file: impl Into<PathBuf>) -> Self {
+        Self { container_token: Some(Token::File(file.into())), ..self }
+    }
+
+    /// Replaces Amazon's URL of the token service (STS) for [`S3::web_identity`], or of the metadata service for
+    /// [`S3::instance_metadata`].
+    pub fn credentials_endpoint(self, url: impl Into<String>) -> Self {
+        Self { credentials_endpoint: Some(url.into()), ..self }
+    }
+
     /// Sets the region of the bucket.
     pub fn region(self, region: impl Into<String>) -> Self {
         Self { region: Some(region.into()), ..self }
@@ -104,7 +134,33 @@ impl S3 {
         Self { endpoint: Some(url.into()), ..self }
     }
 
-    /// Trusts only these certificate authorities, in PEM, instead of the system's.
+    /// Puts the bucket's name before the endpoint's host instead of into the path. The name stays in the path if the host is an IP
+    /// address, or if no host name or certificate can cover the bucket's name.
+    pub fn virtual_hosted(self) -> Self {
+        Self { is_virtual_hosted: true, ..self }
+    }
+
+    /// Asks the server to encrypt each object, with `AES256`, `aws:kms` or `aws:kms:dsse`.
+    pub fn encryption(self, algorithm: impl Into<String>) -> Self {
+        Self { encryption: Some(algorithm.into()), ..self }
+    }
+
+    /// Asks the server to encrypt each object with this KMS key. The algorithm defaults to `aws:kms`.
+    pub fn kms_key(self, id: impl Into<String>) -> Self {
+        Self { kms_key: Some(id.into()), ..self }
+    }
+
+    /// Sets whether the encryption with `aws:kms` uses an S3 Bucket Key.
+    pub fn bucket_key(self, is_used: bool) -> Self {
+        Self { bucket_key: Some(is_used), ..self }
+    }
+
+    /// Asks the server to encrypt each object with this key of 32 bytes, in base64 (SSE-C). A restore needs the same key.
+    pub fn customer_key(self, base64: impl Into<String>) -> Self {
+        Self { customer_key: Some(base64.into()), ..self }
+    }
+
+    /// Trusts only these certificates, in PEM, instead of the system's. Each is that of an authority, or the server's own.
     pub fn authorities(self, pem: impl Into<Vec<u8>>) -> Self {
         Self { authorities: Some(pem.into()), ..self }
     }
@@ -114,10 +170,23 @@ impl S3 {
         Self { proxy: Some((url.into(), except.into())), ..self }
     }
 
-    /// Sets the time limit of one request, which carries at most 8 MiB. The default is a minute. A failed request is retried up
-    /// to eight times, within a total of three times this limit.
+    /// Sets the time limit of one request, which carries at most 8 MiB. The default is a minute. A failed request is retried for
+    /// two and a half times this limit.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
+    }
+
+    /// Logs a warning when the location is first used. The command line reads its settings before it has a log.
+    #[doc(hidden)]
+    pub fn warning(mut self, text: String) -> Self {
+        self.warnings.push(text);
+        self
+    }
+
+    /// Makes every use of the location fail with this message. A server with such a location still starts.
+    #[doc(hidden)]
+    pub fn refusing(self, why: String) -> Self {
+        Self { refusal: Some(why), ..self }
     }
 
     /// Returns the location `s3://BUCKET/PREFIX`. It contacts no server.
@@ -127,17 +196,20 @@ impl S3 {
     pub fn location(&self, url: &str) -> Result<Location, Error> {
         let (bucket, prefix) = parse(url)?;
         let credentials = self.credentials.clone().ok_or_else(|| {
-            config("no credentials for S3 are given; call `S3::keys`, `S3::web_identity` or `S3::instance_metadata`")
+            config("no credentials for S3 are given; call `S3::keys`, `S3::web_identity`, `S3::container` or `S3::instance_metadata`")
         })?;
         self.check()?;
         let (root, settings, bucket) = (format!("s3://{bucket}/"), self.clone(), bucket.to_owned());
-        let store = Objects::new(root, Box::new(move || settings.connect(bucket, credentials)));
+        let store = Objects::new(root, Box::new(move || settings.connect(&bucket, credentials)));
         Ok(Location { store: Arc::new(store), path: prefix.into() })
     }
 
     /// The texts that must not appear in errors.
     fn secrets(&self) -> Vec<String> {
-        let mut secrets: Vec<String> = self.session_token.iter().cloned().collect();
+        let mut secrets: Vec<String> = self.session_token.iter().chain(&self.customer_key).cloned().collect();
+        if let Some(Token::Text(token)) = &self.container_token {
+            secrets.push(token.clone());
+        }
         if let Some(Credentials::Keys { id, secret }) = &self.credentials {
             secrets.extend([secret.clone(), id.clone()]);
         }
@@ -146,100 +218,64 @@ impl S3 {
 
     fn check(&self) -> Result<(), Error> {
         if self.secrets().iter().any(|text| text.is_empty() || text.chars().any(|c| c.is_ascii_control() || !c.is_ascii())) {
-            return Err(config("an S3 access key or session token is empty, or has a character that is not printable ASCII"));
+            return Err(config("a key or token for S3 is empty, or has a character that is not printable ASCII"));
         }
         if self.region.as_ref().is_some_and(|region| !is_name(region)) {
             return Err(config("the S3 region is malformed; give a name such as eu-north-1"));
         }
-        if let Some(endpoint) = &self.endpoint {
-            let url = Url::parse(endpoint).ok().filter(|url| ["http", "https"].contains(&url.scheme()) && url.has_host());
-            if url.is_none() || endpoint.contains(['@', '?', '#']) || !endpoint.chars().all(|c| c.is_ascii_graphic()) {
-                return Err(config(
-                    "the S3 endpoint is malformed, or carries credentials; give a URL such as https://storage.example.com:9000",
-                ));
+        for (what, endpoint) in
+            [("the S3 endpoint", &self.endpoint), ("the endpoint for credentials", &self.credentials_endpoint)]
+        {
+            if endpoint.as_ref().is_some_and(|endpoint| http_url(endpoint).is_none() || endpoint.contains(['@', '?', '#'])) {
+                return Err(config(format!(
+                    "{what} is malformed, or carries credentials; give a URL such as https://storage.example.com:9000"
+                )));
             }
+        }
+        if let Some(Credentials::Container { url }) = &self.credentials
+            && !http_url(url).is_some_and(|url| container::is_allowed(&url))
+        {
+            return Err(config(
+                "the URL of the container's credentials is malformed or unsafe; give one with https:// or on loopback",
+            ));
         }
         if self.timeout.is_some_and(|timeout| timeout.is_zero()) {
             return Err(config("the timeout of S3 requests is 0; give a time above 0"));
         }
-        self.trusted().and(self.through()).map(drop).map_err(config)
+        self.algorithm().and(self.trusted()).and(self.through()).map(drop).map_err(config)
     }
 
-    /// Returns the authorities to trust, or `None` for those of the system.
-    fn trusted(&self) -> Result<Option<Vec<Certificate>>, String> {
-        let Some(pem) = &self.authorities else {
-            // Do not load the system's certificates if no request uses TLS, so that a machine without certificates can still
-            // reach the server.
-            let is_plain = self.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
-            return Ok((is_plain && !matches!(self.credentials, Some(Credentials::WebIdentity { .. }))).then(Vec::new));
+    /// Returns the algorithm of the server-side encryption, as `object_store` spells it. Refuses a key that would go unused.
+    fn algorithm(&self) -> Result<Option<&'static str>, String> {
+        let named = self.encryption.as_ref().map(|name| name.to_ascii_lowercase());
+        let algorithm = match (named.as_deref(), &self.kms_key, &self.customer_key) {
+            (None, None, None) => return Ok(None),
+            (_, Some(id), _) if id.is_empty() || !id.chars().all(|c| c.is_ascii_graphic()) => {
+                return Err("the KMS key for S3 is malformed; give its id, alias or ARN".to_owned());
+            }
+            (_, _, Some(key)) if !BASE64_STANDARD.decode(key).is_ok_and(|key| key.len() == CUSTOMER_KEY_BYTES) => {
+                return Err(
+                    "the customer key for S3 is not 32 bytes in base64; make one with: openssl rand -base64 32".to_owned()
+                );
+            }
+            (Some("aes256"), None, None) => "AES256",
+            (None | Some("aws:kms"), _, None) => "aws:kms",
+            (Some("aws:kms:dsse"), _, None) => "aws:kms:dsse",
+            (None | Some("sse-c"), None, Some(_)) => "sse-c",
+            _ => {
+                return Err("the server-side encryption for S3 is unknown, or does not fit its key; give AES256 without a key, \
+                            aws:kms or aws:kms:dsse with an optional KMS key, or sse-c with a customer key"
+                    .to_owned());
+            }
         };
-        let found = Certificate::from_pem_bundle(pem).ok().filter(|found| !found.is_empty());
-        found.map(Some).ok_or_else(|| "the certificate authorities for S3 hold no certificate; give them in PEM".to_owned())
-    }
-
-    fn through(&self) -> Result<Option<Proxy>, String> {
-        let Some((url, except)) = &self.proxy else { return Ok(None) };
-        let malformed = |_| "the proxy for S3 is malformed; give a URL such as http://proxy.example.com:3128".to_owned();
-        let proxy = Proxy::all(url.as_str()).map_err(malformed)?;
-        Ok(Some(proxy.no_proxy(NoProxy::from_string(&format!("{except},{METADATA_ADDRESS}")))))
-    }
-
-    /// Builds the HTTP client. The client that `object_store` builds would read its proxy from the environment.
-    fn http(&self, timeout: Duration) -> Result<reqwest::Client, String> {
-        let builder = reqwest::Client::builder().no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
-        // Disable decompression, which other users of reqwest in the program may have enabled, and which hides the length of a
-        // response.
-        let builder = builder.no_gzip().no_brotli().no_zstd().no_deflate();
-        let mut builder = builder.timeout(timeout).connect_timeout(CONNECT_TIMEOUT.min(timeout)).user_agent("kontiki");
-        if let Some(authorities) = self.trusted()? {
-            builder = builder.tls_certs_only(authorities);
-        }
-        if let Some(proxy) = self.through()? {
-            builder = builder.proxy(proxy);
-        }
-        builder.build().map_err(|error| {
-            let why = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
-            format!("TLS cannot be set up ({why}); install the system's CA certificates, or name the authorities to trust")
-        })
-    }
-
-    fn connect(&self, bucket: String, credentials: Credentials) -> Result<Client, String> {
-        let timeout = self.timeout.unwrap_or(TIMEOUT);
-        let backoff = BackoffConfig { init_backoff: Duration::from_millis(200), max_backoff: Duration::from_secs(5), base: 3.0 };
-        let mut builder = AmazonS3Builder::new()
-            .with_bucket_name(bucket)
-            .with_http_connector(Connector(self.http(timeout)?))
-            .with_retry(RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: timeout.saturating_add(timeout / 2) })
-            // Not every compatible server deletes several objects with one request.
-            .with_disable_bulk_delete(true);
-        builder = match credentials {
-            Credentials::Keys { id, secret } => builder.with_access_key_id(id).with_secret_access_key(secret),
-            Credentials::WebIdentity { role, token_file } => builder
-                .with_config(AmazonS3ConfigKey::RoleArn, role)
-                .with_config(AmazonS3ConfigKey::WebIdentityTokenFile, token_file.to_string_lossy()),
-            // The builder uses the instance metadata if it has no other credentials.
-            Credentials::InstanceMetadata => builder,
-        };
-        builder = self.session_token.iter().cloned().fold(builder, AmazonS3Builder::with_token);
-        builder = self.region.iter().cloned().fold(builder, AmazonS3Builder::with_region);
-        builder = self.endpoint.iter().cloned().fold(builder, AmazonS3Builder::with_endpoint);
-        let store = Arc::new(builder.build().map_err(|error| error.to_string())?);
-        Ok(Client { store, deadline: timeout.saturating_mul(3), chunk_bytes: CHUNK_BYTES, secrets: self.secrets().into() })
+        Ok(Some(algorithm))
     }
 }
 
-struct Connector(reqwest::Client);
-
-impl fmt::Debug for Connector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Connector")
-    }
-}
-
-impl HttpConnector for Connector {
-    fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.0.clone()))
-    }
+/// Parses a URL that HTTP requests can be sent to.
+fn http_url(text: &str) -> Option<Url> {
+    let is_plain_text = text.contains("://") && text.chars().all(|c| c.is_ascii_graphic() && !"<>`\\".contains(c));
+    Url::parse(text).ok().filter(|url| is_plain_text && ["http", "https"].contains(&url.scheme()) && url.has_host())
 }
 
 fn config(message: impl Into<String>) -> Error {
@@ -308,6 +344,12 @@ mod tests {
             good.clone().region("hidden/region"),
             good.clone().authorities("hidden"),
             good.clone().timeout(Duration::ZERO),
+            good.clone().container("http://hidden.invalid/credentials"),
+            good.clone().credentials_endpoint("hidden"),
+            good.clone().encryption("hidden"),
+            good.clone().encryption("sse-c"),
+            good.clone().encryption("AES256").kms_key("hidden"),
+            good.clone().customer_key("hidden=="),
         ] {
             let error = bad.location("s3://b/p").expect_err("malformed");
             assert!(error.kind() == ErrorKind::Config && !format!("{error:?}").contains("hidden"), "{error:?}");

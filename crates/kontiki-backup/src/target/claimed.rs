@@ -65,7 +65,9 @@ impl Claimed {
     pub(super) fn claim_contested(dir: &Location, reporter: &Reporter) -> Result<Self, Error> {
         let claimed = Self::claim(dir)?;
         if dir.join(WRITER).create_new(&claimed.token)? {
-            reporter.note(format!("the server of {dir} ignores If-None-Match, so never let two backups write to one location"));
+            reporter.note(format!(
+                "the server of {dir} does not support If-None-Match, so never let two backups write to one location"
+            ));
         }
         Ok(claimed)
     }

@@ -88,9 +88,17 @@ fn answer<T>(fate: Fate, result: Result<T>) -> Result<T> {
 
 /// The objects that all clients share.
 #[derive(Clone, Default)]
-pub(super) struct Bucket(Arc<InMemory>);
+pub(super) struct Bucket {
+    memory: Arc<InMemory>,
+    chunk_bytes: Option<usize>,
+}
 
 impl Bucket {
+    /// Returns a bucket for files of several MiB, which would need too many chunks of `CHUNK_BYTES`.
+    pub(super) fn for_large_files() -> Self {
+        Self { chunk_bytes: Some(1 << 20), ..Self::default() }
+    }
+
     /// Returns the bucket's root for a client whose requests all succeed.
     pub(super) fn sound(&self) -> Location {
         self.client(|_, _| Fate::Succeeds).0
@@ -110,8 +118,9 @@ impl Bucket {
             paused: CancellationToken::new(),
             resumed: CancellationToken::new(),
         });
-        let store = Arc::new(Faulty { memory: Arc::clone(&self.0), requests: Arc::clone(&requests) });
-        let client = Client { store, deadline: Duration::from_secs(60), chunk_bytes: CHUNK_BYTES, secrets: Vec::new().into() };
+        let store = Arc::new(Faulty { memory: Arc::clone(&self.memory), requests: Arc::clone(&requests) });
+        let chunk_bytes = self.chunk_bytes.unwrap_or(CHUNK_BYTES);
+        let client = Client { store, deadline: Duration::from_secs(60), chunk_bytes, secrets: Vec::new().into() };
         let store = Arc::new(Objects::new("s3://test/".to_owned(), Box::new(move || Ok(client))));
         (Location { store, path: "".into() }, requests)
     }
