@@ -1,23 +1,32 @@
 //! Reads the settings for S3 from the variables and files that AWS's own tools use.
 //!
-//! **Invariant:** no message quotes the value of a variable, or a line of a file.
+//! **Invariant:** no message quotes the value of a variable, or a line of a file. A setting that decides where data goes is
+//! followed, refused or named in a warning.
 
-use std::collections::BTreeMap;
-use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
-use std::path::{Path, PathBuf};
+mod profile;
 
 use kontiki::ErrorKind;
 use kontiki_backup::{Location, S3};
 
+use self::profile::Profile;
 use crate::failure::Failure;
-use crate::text::{self, bare};
+use crate::text::bare;
 use crate::values::amounts;
 
 /// Returns the value of a variable, unless it is unset or empty.
 type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// The settings of one profile, by name.
-type Profile = BTreeMap<String, String>;
+/// The names of one setting, in order of precedence. Variables are in upper case, and the settings of a profile in lower case.
+type Names<'a> = &'a [&'a str];
+
+const REGION: Names<'_> = &["AWS_REGION", "AWS_DEFAULT_REGION", "region"];
+const ENDPOINT_VARIABLES: Names<'_> = &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+const FIPS: Names<'_> = &["AWS_USE_FIPS_ENDPOINT", "use_fips_endpoint"];
+const DUAL_STACK: Names<'_> = &["AWS_USE_DUALSTACK_ENDPOINT", "s3.use_dualstack_endpoint", "use_dualstack_endpoint"];
+const ACCELERATED: Names<'_> = &["s3.use_accelerate_endpoint"];
+const KEYS: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+/// The URL of the agent that serves the credentials of an ECS task.
+const ECS_AGENT: &str = "http://169.254.170.2";
 
 /// Returns the location of an `s3://` URL, with the S3 settings from this process's environment.
 pub fn location(url: &str) -> Result<Location, Failure> {
@@ -25,157 +34,196 @@ pub fn location(url: &str) -> Result<Location, Failure> {
 }
 
 fn location_with(url: &str, variable: Variables<'_>) -> Result<Location, Failure> {
-    let profile = profile(variable)?;
-    let Some(s3) = credentials(variable, &profile)? else {
-        // If the URL is invalid, report that instead of the missing credentials.
-        return Err(match S3::new().location(url) {
-            Err(error) if error.kind() == ErrorKind::Invalid => error.into(),
-            _ => Failure::config(
-                "no credentials for S3 are set, and without them only local paths are supported; set AWS_ACCESS_KEY_ID and \
-                 AWS_SECRET_ACCESS_KEY, or name a file with AWS_SHARED_CREDENTIALS_FILE, or set AWS_EC2_METADATA_DISABLED=false to \
-                 use the role of this EC2 instance",
-            ),
+    if let Err(error) = S3::new().location(url)
+        && error.kind() == ErrorKind::Invalid
+    {
+        return Err(error.into());
+    }
+    let complete = Profile::read(variable).and_then(|profile| Ok(Settings { variable, profile }.complete(url)?.location(url)?));
+    complete.or_else(|failure| {
+        // Release 0.1.1 read only the basic settings. If those are valid, a server must still start, so only its backups fail.
+        let variable: Variables<'_> = &|name| variable(name).filter(|_| name != "AWS_DEFAULT_PROFILE");
+        let settings = Settings { variable, profile: Profile::read(variable)? };
+        let endpoint = settings.get(ENDPOINT_VARIABLES).or_else(|| settings.get(&["endpoint_url"]));
+        Ok(settings.basic(endpoint)?.refusing(failure.message).location(url)?)
+    })
+}
+
+struct Settings<'a> {
+    variable: Variables<'a>,
+    profile: Profile,
+}
+
+impl Settings<'_> {
+    fn get(&self, names: Names<'_>) -> Option<String> {
+        names.iter().find_map(|name| {
+            if name.starts_with(char::is_uppercase) { (self.variable)(name) } else { self.profile.own.get(*name).cloned() }
+        })
+    }
+
+    /// Returns the first of the names that is set.
+    fn which<'n>(&self, names: Names<'n>) -> Option<&'n str> {
+        names.iter().copied().find(|name| self.get(&[name]).is_some())
+    }
+
+    fn switch(&self, names: Names<'_>) -> Result<Option<bool>, String> {
+        let wrong = |_| format!("{} is neither true nor false; correct it", self.which(names).unwrap_or_default());
+        self.get(names).map(|value| amounts::switch(&value).map_err(wrong)).transpose()
+    }
+
+    fn is_on(&self, names: Names<'_>) -> Result<bool, String> {
+        Ok(self.switch(names)? == Some(true))
+    }
+
+    /// Returns the credentials, the region, the trusted certificates and the proxy for an endpoint.
+    fn basic(&self, endpoint: Option<String>) -> Result<S3, Failure> {
+        let mut s3 = self.get(REGION).into_iter().fold(self.credentials()?, S3::region);
+        if let Some(path) = self.get(&["AWS_CA_BUNDLE", "ca_bundle"]) {
+            s3 = s3.authorities(std::fs::read(path).map_err(|error| Failure::file("reading the file of AWS_CA_BUNDLE", &error))?);
+        }
+        let either_case = |name: &str| (self.variable)(name).or_else(|| (self.variable)(&name.to_uppercase()));
+        let is_plain = endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
+        if let Some(proxy) = either_case(if is_plain { "http_proxy" } else { "https_proxy" }) {
+            s3 = s3.proxy(proxy, either_case("no_proxy").unwrap_or_default());
+        }
+        Ok(endpoint.into_iter().fold(s3, S3::endpoint))
+    }
+
+    fn complete(&self, url: &str) -> Result<S3, Failure> {
+        let (endpoint, is_hosted) = self.address(url.split('/').nth(2).unwrap_or_default()).map_err(Failure::config)?;
+        let mut s3 = self.warnings().into_iter().fold(self.basic(endpoint)?, S3::warning);
+        s3 = self.credentials_endpoint().into_iter().fold(s3, S3::credentials_endpoint);
+        s3 = self.get(&["AWS_SERVER_SIDE_ENCRYPTION"]).into_iter().fold(s3, S3::encryption);
+        s3 = self.get(&["AWS_SSE_KMS_KEY_ID"]).into_iter().fold(s3, S3::kms_key);
+        s3 = self.get(&["AWS_SSE_CUSTOMER_KEY_BASE64"]).into_iter().fold(s3, S3::customer_key);
+        s3 = self.switch(&["AWS_SSE_BUCKET_KEY_ENABLED"]).map_err(Failure::config)?.into_iter().fold(s3, S3::bucket_key);
+        Ok(if is_hosted { s3.virtual_hosted() } else { s3 })
+    }
+
+    /// Returns the endpoint that the settings name, searching in the same order as AWS's tools.
+    fn endpoint(&self) -> Result<Option<String>, String> {
+        if self.is_on(&["AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "ignore_configured_endpoint_urls"])? {
+            return Ok(None);
+        }
+        let services = &self.profile.services;
+        let found = self.get(ENDPOINT_VARIABLES).or_else(|| services.get("s3.endpoint_url").cloned());
+        if found.is_none() && self.get(&["services"]).is_some() && (services.is_empty() || services.contains_key("endpoint_url"))
+        {
+            return Err(
+                "the section that `services` names in the AWS profile is missing or malformed; below [services NAME], write \
+                        a line `s3 =` and an indented line `endpoint_url = URL`"
+                    .to_owned(),
+            );
+        }
+        Ok(found.or_else(|| self.get(&["s3.endpoint_url", "endpoint_url"])))
+    }
+
+    /// Returns the endpoint, unless it is Amazon's usual one, and whether the bucket's name belongs before its host.
+    fn address(&self, bucket: &str) -> Result<(Option<String>, bool), String> {
+        let (mut endpoint, by_switch) = (self.endpoint()?, self.switch(&["AWS_VIRTUAL_HOSTED_STYLE_REQUEST"])?);
+        let style = self.get(&["AWS_S3_ADDRESSING_STYLE", "s3.addressing_style", "addressing_style"]);
+        let is_hosted = by_switch.or(match style.map(|style| style.to_lowercase()).as_deref() {
+            None | Some("auto") => None,
+            Some("virtual") => Some(true),
+            Some("path") => Some(false),
+            Some(_) => return Err("addressing_style (AWS_S3_ADDRESSING_STYLE) is unknown; give virtual, path or auto".to_owned()),
         });
-    };
-    let first = |names: &[&str]| names.iter().find_map(|name| variable(name));
-    let setting = |names: &[&str], in_profile: &str| first(names).or_else(|| profile.get(in_profile).cloned());
-    let mut s3 = setting(&["AWS_REGION", "AWS_DEFAULT_REGION"], "region").into_iter().fold(s3, S3::region);
-    let endpoint = setting(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"], "endpoint_url");
-    let is_plain = endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
-    s3 = endpoint.into_iter().fold(s3, S3::endpoint);
-    if let Some(path) = setting(&["AWS_CA_BUNDLE"], "ca_bundle") {
-        s3 = s3.authorities(std::fs::read(path).map_err(|error| Failure::file("reading the file of AWS_CA_BUNDLE", &error))?);
-    }
-    if let Some(proxy) = first(if is_plain { &["http_proxy", "HTTP_PROXY"] } else { &["https_proxy", "HTTPS_PROXY"] }) {
-        s3 = s3.proxy(proxy, first(&["no_proxy", "NO_PROXY"]).unwrap_or_default());
-    }
-    Ok(s3.location(url)?)
-}
-
-/// Returns settings with the first credentials that are set, searching in the same order as AWS's tools.
-fn credentials(variable: Variables<'_>, profile: &Profile) -> Result<Option<S3>, Failure> {
-    const NAMES: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
-    let keys = |[id, secret, token]: [Option<String>; 3], source: &str| match (id, secret) {
-        (Some(id), Some(secret)) => Ok(Some(token.into_iter().fold(S3::new().keys(id, secret), S3::session_token))),
-        (None, None) => Ok(None),
-        _ => Err(Failure::config(format!("only one of {} and {} is set in {source}; set both", NAMES[0], NAMES[1]))),
-    };
-    if let Some(s3) = keys(NAMES.map(variable), "the environment")? {
-        return Ok(Some(s3));
-    }
-    if let Some((role, token_file)) = variable("AWS_ROLE_ARN").zip(variable("AWS_WEB_IDENTITY_TOKEN_FILE")) {
-        return Ok(Some(S3::new().web_identity(role, token_file)));
-    }
-    if let Some(s3) = keys(NAMES.map(|name| profile.get(&name.to_lowercase()).cloned()), "the AWS profile")? {
-        return Ok(Some(s3));
-    }
-    let asks_for_metadata = variable("AWS_EC2_METADATA_DISABLED").is_some_and(|value| amounts::switch(&value) == Ok(false));
-    Ok(asks_for_metadata.then(|| S3::new().instance_metadata()))
-}
-
-/// Reads the selected profile from the configuration file, and then from the credentials file, which takes precedence.
-fn profile(variable: Variables<'_>) -> Result<Profile, Failure> {
-    let named = variable("AWS_PROFILE");
-    let (name, mut profile) = (named.as_deref().unwrap_or("default"), Profile::new());
-    for (setting, default) in [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")] {
-        let given = variable(setting).map(PathBuf::from);
-        let Some(path) = given.clone().or_else(|| Some(Path::new(&variable("HOME")?).join(".aws").join(default))) else {
-            continue;
-        };
-        let what = if given.is_some() { format!("the file of {setting}") } else { path.display().to_string() };
-        let bytes = match std::fs::read(&path) {
-            Ok(bytes) => bytes,
-            // A service may lack permission to read its home directory, or its home directory may be `/dev/null`.
-            Err(error) if given.is_none() && matches!(error.kind(), NotFound | PermissionDenied | NotADirectory) => continue,
-            Err(error) => return Err(Failure::file(format!("reading {what}"), &error)),
-        };
-        let text = text::decode(&bytes).map_err(|why| Failure::config(format!("{what} cannot be read: {why}")))?;
-        profile.extend(section(&text, name));
-    }
-    if named.is_some() && profile.is_empty() {
-        return Err(Failure::config(
-            "neither AWS's credentials file nor its config file has the profile of AWS_PROFILE; correct it",
-        ));
-    }
-    Ok(profile)
-}
-
-/// Returns the settings in the sections `[NAME]` and `[profile NAME]` of an INI file.
-fn section(text: &str, name: &str) -> Profile {
-    let (mut found, mut is_inside, mut is_nested) = (Profile::new(), false, false);
-    for whole in text.lines() {
-        let line = whole.trim();
-        if line.starts_with(['#', ';']) {
-            continue;
+        if by_switch == Some(true) {
+            // The other programs that read this variable expect an endpoint that already names the bucket.
+            endpoint = endpoint.map(|url| url.replacen(&format!("://{bucket}."), "://", 1));
         }
-        if let Some((title, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            (is_inside, is_nested) = (title.trim().strip_prefix("profile ").unwrap_or(title).trim() == name, false);
-        } else if let Some((setting, value)) = line.split_once('=') {
-            // A setting without a value begins a block of indented settings for one service.
-            if is_nested && whole.starts_with(char::is_whitespace) {
-                continue;
-            }
-            let value = bare(value.split_once(" #").map_or(value, |(value, _)| value));
-            is_nested = value.is_empty();
-            if is_inside && !is_nested {
-                found.insert(setting.trim().to_lowercase(), value.to_owned());
-            }
+        let variant = if endpoint.is_none() { self.variant()? } else { None };
+        let is_hosted = is_hosted.unwrap_or(variant.is_some());
+        Ok((endpoint.or(variant), is_hosted))
+    }
+
+    /// Returns Amazon's endpoint for FIPS, IPv6 or transfer acceleration, if one of them is requested.
+    fn variant(&self) -> Result<Option<String>, String> {
+        let region = self.get(REGION).unwrap_or_else(|| "us-east-1".to_owned());
+        let stack = if self.is_on(DUAL_STACK)? { ".dualstack" } else { "" };
+        let host = match (self.is_on(FIPS)?, self.is_on(ACCELERATED)?) {
+            (true, true) => return Err("use_accelerate_endpoint has no endpoint for FIPS; turn one of the two off".to_owned()),
+            (true, false) => format!("s3-fips{stack}.{region}"),
+            (false, true) => format!("s3-accelerate{stack}"),
+            (false, false) if stack.is_empty() => return Ok(None),
+            (false, false) => format!("s3{stack}.{region}"),
+        };
+        Ok(Some(format!("https://{host}.amazonaws.com{}", if region.starts_with("cn-") { ".cn" } else { "" })))
+    }
+
+    /// Returns the role and the token file of a web identity.
+    fn web_identity(&self) -> Option<(String, String)> {
+        self.get(&["AWS_ROLE_ARN", "role_arn"]).zip(self.get(&["AWS_WEB_IDENTITY_TOKEN_FILE", "web_identity_token_file"]))
+    }
+
+    fn credentials_endpoint(&self) -> Option<String> {
+        if self.web_identity().is_some() {
+            self.get(&["AWS_ENDPOINT_URL_STS"]).or_else(|| self.profile.services.get("sts.endpoint_url").cloned())
+        } else {
+            self.get(&["AWS_EC2_METADATA_SERVICE_ENDPOINT", "ec2_metadata_service_endpoint"])
         }
     }
-    found
+
+    /// Returns settings with the first credentials that are set, searching in the same order as AWS's tools.
+    fn credentials(&self) -> Result<S3, Failure> {
+        let keys = |[id, secret, token]: [Option<String>; 3], source: &str| match (id, secret) {
+            (Some(id), Some(secret)) => Ok(Some(token.into_iter().fold(S3::new().keys(id, secret), S3::session_token))),
+            (None, None) => Ok(None),
+            _ => Err(Failure::config(format!("only one of {} and {} is set in {source}; set both", KEYS[0], KEYS[1]))),
+        };
+        if let Some(s3) = keys(KEYS.map(self.variable), "the environment")? {
+            return Ok(s3);
+        }
+        if let Some((role, token_file)) = self.web_identity() {
+            return Ok(S3::new().web_identity(role, token_file));
+        }
+        if let Some(s3) = keys(KEYS.map(|name| self.get(&[&name.to_lowercase()])), "the AWS profile")? {
+            return Ok(s3);
+        }
+        let of_ecs = self.get(&["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"]).map(|path| format!("{ECS_AGENT}{path}"));
+        if let Some(url) = of_ecs.or_else(|| self.get(&["AWS_CONTAINER_CREDENTIALS_FULL_URI"])) {
+            let s3 =
+                self.get(&["AWS_CONTAINER_AUTHORIZATION_TOKEN"]).into_iter().fold(S3::new().container(url), S3::container_token);
+            return Ok(self.get(&["AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"]).into_iter().fold(s3, S3::container_token_file));
+        }
+        if self.switch(&["AWS_EC2_METADATA_DISABLED"]) == Ok(Some(false)) {
+            return Ok(S3::new().instance_metadata());
+        }
+        let missing = Failure::config(
+            "no credentials for S3 are set, and without them only local paths are supported; set AWS_ACCESS_KEY_ID and \
+             AWS_SECRET_ACCESS_KEY, or name a file with AWS_SHARED_CREDENTIALS_FILE, or set AWS_EC2_METADATA_DISABLED=false to \
+             use the role of this EC2 instance",
+        );
+        Err(self.warnings().into_iter().fold(missing, Failure::with_advice))
+    }
+
+    /// Describes the settings that have no effect, although they would give other tools another server or account.
+    fn warnings(&self) -> Vec<String> {
+        let unreadable = |file| format!("{file} is ignored, because this user may not read it");
+        let mut warnings: Vec<String> = self.profile.unreadable.iter().map(unreadable).collect();
+        let has_endpoint = self.endpoint() != Ok(None);
+        if has_endpoint {
+            let variants = [FIPS, DUAL_STACK, ACCELERATED].into_iter().filter(|names| self.is_on(names) == Ok(true));
+            let names = variants.filter_map(|names| self.which(names));
+            warnings.extend(names.map(|name| format!("{name} is ignored, because an endpoint is set")));
+        } else if let Some(name) =
+            self.which(&["AWS_S3_ENDPOINT", "AWS_S3_ENDPOINT_URL", "S3_ENDPOINT", "S3_ENDPOINT_URL", "endpoint"])
+        {
+            warnings.push(format!("`{name}` is ignored, so requests go to Amazon; for another server, set AWS_ENDPOINT_URL_S3"));
+        }
+        if self.get(&KEYS[..1]).is_some() {
+            return warnings;
+        }
+        if self.web_identity().is_none() {
+            let remedy = "export the credentials that it gives: eval \"$(aws configure export-credentials --format env)\"";
+            let name = self.which(&["role_arn", "credential_process", "sso_session", "sso_start_url"]);
+            warnings.extend(name.map(|name| format!("{name} in the AWS profile is not supported; {remedy}")));
+        } else if has_endpoint && self.credentials_endpoint().is_none() {
+            warnings.push("the web identity's token goes to Amazon; for another server, set AWS_ENDPOINT_URL_STS".to_owned());
+        }
+        warnings
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn with(url: &str, variables: &[(&str, &str)]) -> Result<Location, Failure> {
-        location_with(url, &|name| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned()))
-    }
-
-    #[test]
-    fn a_profile_is_read_as_the_tools_of_aws_write_it() {
-        let text = "[default]\nregion=a\n\n[profile prod] # ours\n; old = 1\nAWS_Secret_Access_Key = x/y=\r\nregion = b # near\n\
-                    s3 =\n  region = nested\nendpoint_url = \"http://host:1\"\n[other]\nregion = c\n";
-        let expected = [("aws_secret_access_key", "x/y="), ("endpoint_url", "http://host:1"), ("region", "b")];
-        assert_eq!(section(text, "prod"), Profile::from(expected.map(|(name, value)| (name.to_owned(), value.to_owned()))));
-        assert_eq!(section(text, "default")["region"], "a");
-    }
-
-    #[test]
-    fn credentials_come_from_variables_or_a_file_and_are_never_repeated() {
-        let home = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir(home.path().join(".aws")).expect("made");
-        let file = "[prod]\naws_access_key_id = hidden\naws_secret_access_key = hidden\n";
-        std::fs::write(home.path().join(".aws/credentials"), file).expect("written");
-        let (home, url) = (("HOME", home.path().to_str().expect("UTF-8")), "s3://bucket/a");
-        let (id, secret) = (("AWS_ACCESS_KEY_ID", "hidden"), ("AWS_SECRET_ACCESS_KEY", "hidden"));
-        for variables in [vec![id, secret], vec![id, secret, ("HOME", "/dev/null")], vec![home, ("AWS_PROFILE", "prod")]] {
-            assert_eq!(with(url, &variables).expect("it has credentials").to_string(), url);
-        }
-        for (url, variables, words) in [
-            (url, vec![home], "no credentials for S3"),
-            (url, vec![("AWS_EC2_METADATA_DISABLED", "true")], "no credentials for S3"),
-            (url, vec![secret], "set both"),
-            (url, vec![home, ("AWS_PROFILE", "test")], "AWS_PROFILE"),
-            (url, vec![id, secret, ("AWS_ENDPOINT_URL", "http://id:hidden@host")], "carries credentials"),
-            ("s3://id:hidden@bucket", vec![], "carries credentials"),
-        ] {
-            let failure = with(url, &variables).expect_err(words);
-            assert!(
-                failure.exit as u8 == 2 && failure.message.contains(words) && !failure.message.contains("hidden"),
-                "{failure}"
-            );
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn a_setting_is_found_after_any_other_lines(before in "[ a-c=#;\\[\\]\né]{0,60}", value in "[A-Za-z0-9/+=]{1,40}") {
-            let found = section(&format!("{before}\n[wanted]\nkey = {value}\n"), "wanted");
-            prop_assert_eq!(found, Profile::from([("key".to_owned(), value)]));
-        }
-    }
-}
+mod tests;
