@@ -13,6 +13,7 @@
 pub(crate) mod access;
 mod admin;
 pub(crate) mod batch;
+pub(crate) mod can_stop;
 pub(crate) mod changes;
 pub(crate) mod check;
 pub(crate) mod contention;

@@ -58,6 +58,7 @@ mod router;
 
 pub use client::access::AccessChanged;
 pub use client::batch::{Fence, WriteBatch};
+pub use client::can_stop::StopCheck;
 pub use client::changes::{ChangesOptions, ChangesPage};
 pub use client::check::ReplicaCheck;
 #[doc(hidden)]

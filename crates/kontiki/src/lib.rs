@@ -53,13 +53,13 @@
 //!
 //! The feature `etcd` lets a node serve etcd clients: see [`NodeBuilder::etcd`].
 //!
-//! The feature `testing`, meant for `dev-dependencies`, adds the module `testing`. It runs a whole cluster inside one test,
-//! with simulated time and fault injection.
+//! The feature `testing`, meant for `dev-dependencies`, adds the module `testing`. It has a node in memory for ordinary
+//! tests, and runs a whole cluster inside one test, with simulated time and fault injection.
 
 pub use kontiki_client::{
     AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, DecodeKey, Deletion, Delivery, Dial,
     EncodeKey, Endpoint, Fence, Io, Issued, Join, Joined, Key, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem,
-    ReplicaCheck, ScanOptions, ScanStream, Secret, Seen, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions,
+    ReplicaCheck, ScanOptions, ScanStream, Secret, Seen, StopCheck, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions,
     WriteBatch, copied,
 };
 pub use kontiki_client::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
@@ -97,6 +97,6 @@ pub use kontiki_console as console;
 #[cfg(feature = "recipes")]
 pub use kontiki_recipes as recipes;
 
-/// A simulated cluster that runs inside one test, for testing applications.
+/// A node in memory and a simulated cluster, for testing applications.
 #[cfg(feature = "testing")]
 pub use kontiki_testing as testing;
