@@ -27,6 +27,8 @@ use tokio::sync::mpsc;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Duration, Instant};
 
+use crate::base::log_filter::LogFilter;
+
 /// A worker iteration that has run this long stops polling its tasks after the current pass, so that its batched output is not
 /// delayed.
 const TURN_TIME_MAX: Duration = Duration::from_millis(2);
@@ -53,6 +55,7 @@ pub(crate) struct Worker {
     /// Unbounded, like tokio's own run queue. Callers limit the number of their tasks.
     spawned: mpsc::UnboundedSender<Task>,
     ticks: Ticks,
+    pub(crate) logs: LogFilter,
 }
 
 /// The schedule on which the timers of all groups fire together.
@@ -64,32 +67,36 @@ struct Ticks {
 
 impl Worker {
     pub(crate) fn start(tick: Duration) -> Self {
-        let ticks = Ticks { first: Instant::now(), every: tick };
+        let (ticks, logs) = (Ticks { first: Instant::now(), every: tick }, LogFilter::current());
         let (spawned, arriving) = mpsc::unbounded_channel();
         // Tokio's cooperative budget is disabled, because all of the worker's tasks would be woken once some of them had used up
         // the budget's 128 operations. A worker iteration has its own limits.
-        tokio::spawn(WORKER.scope((spawned.downgrade(), ticks), unconstrained(run(arriving))));
-        Self { spawned, ticks }
+        tokio::spawn(WORKER.scope((spawned.downgrade(), ticks), unconstrained(logs.around(run(arriving)))));
+        Self { spawned, ticks, logs }
     }
 
     /// Spawns a task on the worker. A panic terminates only that task.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        // The channel is closed only when the runtime is shutting down and dropping all tasks.
-        let _ = self.spawned.send(AssertUnwindSafe(task).catch_unwind().map(drop).boxed());
+        send(&self.spawned, task);
     }
 
     /// Runs `future` in the caller's task, and lets it [`spawn`] on this worker.
     pub(crate) async fn enter<T>(&self, future: impl Future<Output = T>) -> T {
-        WORKER.scope((self.spawned.downgrade(), self.ticks), future).await
+        WORKER.scope((self.spawned.downgrade(), self.ticks), self.logs.around(future)).await
     }
 }
 
 /// Spawns a task on the caller's worker, or on tokio if the caller has no worker.
 pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
-    match WORKER.try_with(|(spawned, ticks)| Some(Worker { spawned: spawned.upgrade()?, ticks: *ticks })) {
-        Ok(Some(worker)) => worker.spawn(task),
+    match WORKER.try_with(|(spawned, _)| spawned.upgrade()) {
+        Ok(Some(spawned)) => send(&spawned, task),
         Ok(None) | Err(_) => drop(tokio::spawn(task.boxed())),
     }
+}
+
+fn send(spawned: &mpsc::UnboundedSender<Task>, task: impl Future<Output = ()> + Send + 'static) {
+    // The channel is closed only when the runtime is shutting down and dropping all tasks.
+    let _ = spawned.send(AssertUnwindSafe(task).catch_unwind().map(drop).boxed());
 }
 
 /// Rounds `deadline` up to the next tick of the caller's worker, so that the timers of all groups fire together.

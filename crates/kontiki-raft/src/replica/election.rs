@@ -18,7 +18,7 @@ impl Group {
             let own = self.raft().with_raft_state(|state| *state.vote_ref()).await?;
             request.leadership_transfer_from = (own.leader_id.term < request.vote.leader_id.term).then_some(own);
         }
-        let reply = self.raft().vote(request).await;
+        let reply = self.logs().around(self.raft().vote(request)).await;
         self.quiescence().note_heard();
         reply
     }

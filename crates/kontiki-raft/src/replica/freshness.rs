@@ -22,6 +22,7 @@ use bytes::Bytes;
 use kontiki_types::{NodeId, ReplicaId, encoding};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant, timeout};
 
@@ -78,13 +79,15 @@ pub(crate) struct Freshness {
     from: ReplicaIdentity,
     transport: Arc<dyn Transport>,
     applied: watch::Receiver<u64>,
+    /// The node's runtime. A reader may be on another one, which must not delay the probe that all readers share.
+    runtime: Handle,
 }
 
 impl Freshness {
     /// Creates the state of a replica that has had no contact with a leader yet. `applied` watches the next index to apply.
     pub(crate) fn new(from: ReplicaIdentity, transport: Arc<dyn Transport>, applied: watch::Receiver<u64>) -> Self {
         let (fresh_at, probed, probed_unasked_at) = (Arc::default(), Arc::default(), Arc::default());
-        Self { fresh_at, probed, probed_unasked_at, from, transport, applied }
+        Self { fresh_at, probed, probed_unasked_at, from, transport, applied, runtime: Handle::current() }
     }
 
     /// Returns the current staleness, or `None` if no leader has ever replied.
@@ -142,7 +145,7 @@ impl Freshness {
             let this = self.clone();
             // Probe in a separate task, because other reads wait for the result too and must not lose it if this caller is
             // cancelled.
-            tokio::spawn(async move { *last = Some(this.ask(leader).await) });
+            self.runtime.spawn(async move { *last = Some(this.ask(leader).await) });
         }
     }
 

@@ -33,6 +33,7 @@ use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 
 use crate::adapter::raft::Raft;
+use crate::base::log_filter::LogFilter;
 use crate::base::type_config::{LeaderId, ReplicaNode, TypeConfig};
 use crate::log::disk_watch::DiskWatch;
 use crate::log::flush::{FlushBarrier, ReplicaProgress};
@@ -72,6 +73,7 @@ struct Inner {
     partition: PartitionId,
     replica: ReplicaId,
     raft: Raft,
+    logs: LogFilter,
     proposer: Proposer,
     timeline: Arc<Timeline>,
     read_index: Arc<ReadIndex>,
@@ -111,6 +113,7 @@ pub(crate) struct Parts {
     pub(crate) partition: PartitionId,
     pub(crate) replica: ReplicaId,
     pub(crate) raft: Raft,
+    pub(crate) logs: LogFilter,
     pub(crate) reader: MachineReader,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) applied: watch::Receiver<u64>,
@@ -149,10 +152,12 @@ impl Group {
             bypass: bypass.clone(),
             places: Semaphore::new(limits::READS_QUEUED_MAX),
             relayed_next: AtomicU64::new(0),
+            voted_alone: false.into(),
         });
         let leadership = Leadership::follow(&raft, replica);
         let inner = Inner {
             lease_clock: LeaseClock::new(quiescence.lease()),
+            logs: parts.logs,
             range_memory: parts.range_memory,
             opened_at: Instant::now(),
             node,
@@ -239,6 +244,11 @@ impl Group {
 
     pub(crate) fn raft(&self) -> &Raft {
         &self.inner.raft
+    }
+
+    /// Returns the filter for calls of openraft that log in the caller's task.
+    pub(crate) fn logs(&self) -> &LogFilter {
+        &self.inner.logs
     }
 
     /// The hang detector for the node's disk.
@@ -478,7 +488,7 @@ impl Group {
     /// shutdown waits only for its core, while the state machine may still be applying. This function therefore also waits
     /// for the watch of the applied index, which closes when the state machine is dropped.
     pub(crate) async fn shutdown(&self) {
-        if let Err(error) = self.inner.raft.shutdown().await {
+        if let Err(error) = self.logs().around(self.inner.raft.shutdown()).await {
             tracing::warn!(partition = %self.inner.partition, %error, "the replica did not stop cleanly");
         }
         let mut applied = self.inner.applied.clone();

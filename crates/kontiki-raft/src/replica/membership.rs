@@ -224,7 +224,7 @@ impl Group {
                 Precondition::LastMembershipLogId { last_membership_log_id: seen.membership },
                 Precondition::CommittedLeaderId { committed_leader_id: turn.leader },
             ];
-            match group.raft().change_membership_if(changes, retain, guards).await {
+            match group.logs().around(group.raft().change_membership_if(changes, retain, guards)).await {
                 Ok(_) => Ok(()),
                 Err(RaftError::APIError(error)) => Err(change_error(partition, error)),
                 Err(RaftError::Fatal(fatal)) => Err(group.stopped(&fatal)),

@@ -22,7 +22,7 @@ mod peers;
 pub(crate) mod rounds;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kontiki_types::{CallError, NodeId, PartitionId, ReplicaId, Retry, limits};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -57,6 +57,8 @@ pub(crate) struct ReadIndex {
     /// On a follower: one past the highest commit index that was taken from a leader's read index reply and passed to the Raft
     /// core.
     pub(crate) relayed_next: AtomicU64,
+    /// Whether the last leadership check needed no other voter. This is only a hint.
+    pub(crate) voted_alone: AtomicBool,
 }
 
 impl ReadIndex {
@@ -64,7 +66,7 @@ impl ReadIndex {
     pub(crate) async fn wait(self: &Arc<Self>) -> Result<(), CallError> {
         let _place = self.places.try_acquire().map_err(|_| overloaded())?;
         let all_before = loop {
-            if let Some(all_before) = self.rounds.join(self.clone())?.await.map_err(|_| self.stopped())?? {
+            if let Some(all_before) = self.check()?.await.map_err(|_| self.stopped())?? {
                 break all_before;
             }
             // This wait has no timeout, because a new leader may have many entries to apply. Readers set their own timeouts.
@@ -78,6 +80,18 @@ impl ReadIndex {
             Box::pin(self.bypass.or(applied)).await.ok_or_else(|| self.deposed(None))?.map_err(|_| self.stopped())?;
         }
         Ok(())
+    }
+
+    /// Starts a leadership check. A sole voter asks no other node, so a caller on another runtime makes that check itself. Waking
+    /// the node's threads would take many times longer than the read.
+    fn check(self: &Arc<Self>) -> Result<oneshot::Receiver<Outcome>, CallError> {
+        if self.voted_alone.load(Ordering::Relaxed) && self.rounds.run_elsewhere.load(Ordering::Relaxed) {
+            let (answer, outcome) = oneshot::channel();
+            if Check::begin(self.clone(), vec![answer]).is_none() {
+                return Ok(outcome);
+            }
+        }
+        self.rounds.join(self.clone())
     }
 
     /// Returns this leader's vote and its group's membership, or `None` until it has applied an entry of its own term.
@@ -129,6 +143,7 @@ impl Check {
         let sent_commit_next = index.acknowledged.sent_commit_next();
         let mut check = Self { index, vote, members, sent_commit_next, confirmed: Vec::new(), has_newer: false, reads };
         check.pass_if_confirmed();
+        check.index.voted_alone.store(!check.is_open(), Ordering::Relaxed);
         check.is_open().then_some(check)
     }
 

@@ -74,7 +74,7 @@ impl Group {
             let is_next = tried >= self.election_turn();
             let raft = self.raft();
             let told = async move {
-                let _ = raft.handle_transfer_leader(no_lease).await?;
+                let _ = self.logs().around(raft.handle_transfer_leader(no_lease)).await?;
                 // Read the vote from the core itself, which may still be saving it. A replica that has just voted for
                 // another candidate must not campaign against it.
                 let now = raft.with_raft_state(|state| *state.vote_ref()).await?;

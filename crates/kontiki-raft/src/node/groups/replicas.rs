@@ -237,6 +237,7 @@ impl Groups {
             partition,
             replica,
             raft,
+            logs: self.worker.logs.clone(),
             reader,
             disk: self.disk.clone(),
             applied,

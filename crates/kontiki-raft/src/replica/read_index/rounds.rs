@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -34,6 +35,8 @@ type Read = (Arc<ReadIndex>, oneshot::Sender<Outcome>);
 pub(crate) struct Rounds {
     as_leader: mpsc::Sender<Read>,
     pub(super) as_follower: FollowerRounds,
+    /// Whether the rounds run on another runtime than most readers.
+    pub(crate) run_elsewhere: Arc<AtomicBool>,
 }
 
 impl Rounds {
@@ -41,7 +44,7 @@ impl Rounds {
         let (as_leader, queue) = mpsc::channel(limits::READS_QUEUED_MAX);
         let (level, peers) = (identity.level.clone(), Arc::new(Peers { identity, transport }));
         tokio::spawn(run(peers.clone(), queue));
-        Self { as_leader, as_follower: FollowerRounds::start(peers, level) }
+        Self { as_leader, as_follower: FollowerRounds::start(peers, level), run_elsewhere: Arc::default() }
     }
 
     /// Adds a read to the next round.
