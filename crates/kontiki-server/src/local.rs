@@ -163,7 +163,8 @@ impl Local {
     ) -> Answer<T> {
         let is_inline = share.is_some();
         let call = call(self.clone(), share);
-        if is_inline {
+        // A stopped node may have no threads left, and refuses the call at once.
+        if is_inline || self.this.stopping().is_cancelled() {
             return call;
         }
         let (runtime, node) = (self.this.feeds().runtime.clone(), self.this.node());

@@ -13,6 +13,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use kontiki::{Client, ErrorKind, Node, copied};
+use kontiki_launcher::{ensure, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -24,6 +25,13 @@ fn listening() -> io::Result<usize> {
     let sockets = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let listeners = sockets.filter(|socket| socket[3] == LISTEN).map(|socket| PathBuf::from(format!("socket:[{}]", socket[9])));
     Ok(own.intersection(&listeners.collect()).count())
+}
+
+/// Counts the threads of this process that belong to the runtimes of nodes.
+fn node_threads() -> usize {
+    let names =
+        fs::read_dir("/proc/self/task").into_iter().flatten().flatten().map(|task| fs::read_to_string(task.path().join("comm")));
+    names.flatten().filter(|name| ["kontiki-node", "kontiki-owner"].contains(&name.trim())).count()
 }
 
 #[test]
@@ -45,7 +53,9 @@ async fn in_its_own_process() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(listening()?, 0);
     assert_eq!(Node::open(&dir).await.unwrap_err().kind(), ErrorKind::Storage, "the directory is locked");
     assert!(node.metrics().contains("# TYPE kontiki_txn_commits_total counter"));
+    assert!(node_threads() > 2);
     node.stop().await;
+    eventually("its threads end", || async { ensure(node_threads() == 0, node_threads()) }).await;
     assert!(node.metrics().contains("kontiki_"), "a late scrape is harmless");
 
     let first = Node::builder(&dir).listen("127.0.0.1:0").start().await?;

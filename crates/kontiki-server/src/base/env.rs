@@ -18,6 +18,7 @@
 )]
 
 pub(crate) mod process;
+pub(crate) mod threads;
 
 use std::fs::{self, File, TryLockError};
 use std::io;

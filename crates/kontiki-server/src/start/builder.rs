@@ -7,11 +7,13 @@ use futures::stream::BoxStream;
 use kontiki_raft::RaftOptions;
 use kontiki_storage::engine::RocksOptions;
 use kontiki_tls::{Certificates, Secret};
-use kontiki_types::{Bytes, Error, NodeId};
+use kontiki_types::{Bytes, Error, Level, NodeId};
 
+use crate::base::env::threads::Threads;
 use crate::base::options::NodeOptions;
 use crate::start::member_list::Naming;
-use crate::start::node::{BuilderOptions, Node};
+use crate::start::node::Node;
+use crate::start::site::BuilderOptions;
 
 impl Node {
     /// Opens a single-node store in `data_dir`, and creates the directory if it is missing. The node listens on no port, so
@@ -179,7 +181,8 @@ impl NodeBuilder {
     /// in advance.
     ///
     /// Explicit settings win: [`NodeBuilder::engine`], [`NodeBuilder::cache_size`], and fields of [`NodeOptions`] that
-    /// differ from their defaults. Default: no budget, and the fixed sizes of [`NodeOptions`].
+    /// differ from their defaults. A memtable never exceeds a 64th of the volume, though.
+    /// Default: no budget, and the fixed sizes of [`NodeOptions`].
     pub fn memory(mut self, bytes: usize) -> Self {
         self.more.memory.budget_bytes = Some(bytes);
         self
@@ -192,6 +195,32 @@ impl NodeBuilder {
         self
     }
 
+    /// Runs the node on `count` worker threads of its own, from 1 to 1024, until it is stopped or dropped. The node then outlives
+    /// the runtime that starts it. The threads log to the `tracing` subscriber of the caller of [`NodeBuilder::start`], and renew
+    /// the leases of [`Node::client`]. Do not call such a node from a runtime whose clock is paused.
+    ///
+    /// By default, a node gets as many threads as the caller's multi-threaded runtime has workers, and stops when that runtime
+    /// shuts down. On a current-thread runtime, the default is [`NodeBuilder::share_runtime`].
+    pub fn threads(mut self, count: usize) -> Self {
+        self.more.threads = Threads::Own(count);
+        self
+    }
+
+    /// Runs the node on the runtime that starts it. That saves calls a change of threads, but every task that computes or blocks
+    /// there delays the node, and with it the writes of the whole cluster.
+    pub fn share_runtime(mut self) -> Self {
+        self.more.threads = Threads::Shared;
+        self
+    }
+
+    /// Keeps the cluster level from rising above `level`, so that the service can be rolled back to its previous version of
+    /// Kontiki. Give the current level, which is `cluster_level` in [`Node::status`]. A lower one fails the start.
+    #[doc(alias = "hold_level")]
+    pub fn level_max(mut self, level: Level) -> Self {
+        self.options.level_max = level;
+        self
+    }
+
     /// How much memory and how many threads the storage engine takes.
     pub fn engine(mut self, engine: RocksOptions) -> Self {
         self.options.engine = engine;
@@ -200,7 +229,8 @@ impl NodeBuilder {
     }
 
     /// The cluster's secret, as printed by `kontiki secret`. Must be the same on all members. The node then uses TLS, and a
-    /// cluster that it creates requires authentication.
+    /// cluster that it creates requires authentication. So does a store from [`Node::open`] that gets its first port now. Any
+    /// other existing cluster stays open until it is closed explicitly.
     pub fn secret(mut self, secret: impl Into<Secret>) -> Self {
         self.options.security.secret = Some(secret.into());
         self

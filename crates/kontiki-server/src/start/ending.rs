@@ -20,10 +20,33 @@ const LEFT_WITHIN: Duration = Duration::from_secs(10);
 /// because its runtime has shut down.
 pub(crate) fn begin() -> DropGuard {
     let ended = CancellationToken::new();
+    register(ended.clone());
+    ended.drop_guard()
+}
+
+fn register(ended: CancellationToken) {
     let mut leaving = LEAVING.lock();
     leaving.retain(|other| !other.is_cancelled());
-    leaving.push(ended.clone());
-    ended.drop_guard()
+    leaving.push(ended);
+}
+
+/// A start on the node's own threads. If it fails or is cancelled, the node counts as shutting down until those threads have ended.
+pub(crate) struct UnfinishedStart(Option<CancellationToken>);
+
+impl UnfinishedStart {
+    pub(crate) fn new(threads_ended: CancellationToken) -> Self {
+        Self(Some(threads_ended))
+    }
+
+    pub(crate) fn finish(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for UnfinishedStart {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(register);
+    }
 }
 
 /// Waits for the nodes that are currently shutting down.

@@ -1,12 +1,17 @@
 //! Starts and stops a node: the order in which its parts are opened, and released again.
 
+mod assembly;
 pub(crate) mod builder;
 pub(crate) mod ending;
 #[cfg(feature = "etcd")]
 mod etcd;
+mod first_port;
+mod handoff;
 pub(crate) mod joining;
+mod loops;
 mod member_list;
 pub(crate) mod node;
 pub(crate) mod running;
+mod site;
 mod sockets;
 pub(crate) mod watchdog;

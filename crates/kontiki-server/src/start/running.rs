@@ -20,7 +20,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::base::counted_exec::CountedExec;
 use crate::base::env::{DataDir, Env};
@@ -53,11 +54,15 @@ pub(crate) struct Running {
     /// Loops and services.
     pub(crate) tasks: Vec<JoinHandle<()>>,
     /// Cancelling this token closes the connections and aborts any remaining work.
-    pub(crate) cut: CancellationToken,
-    pub(crate) ground: Ground,
+    cut: CancellationToken,
+    ground: Ground,
     /// The node's runtime. The handle is kept because the node may be dropped outside the runtime.
     runtime: Handle,
+    alive: Alive,
 }
+
+/// Dropped when the node has ended. That signals the end, and releases the node's own threads if it has any.
+type Alive = (DropGuard, Option<TaskTrackerToken>);
 
 /// The replicas, and the engine, log and directory below them. The engine and the log are each stored with the `Arc` reference
 /// count that they had before the replicas were opened. They can be closed once their counts are back at those values.
@@ -93,8 +98,12 @@ impl Ground {
         let log = env.blocking(move || opening.log()).await?;
         let log =
             log.map_err(|error| in_dir(dir.as_ref(), "the log cannot be opened", Fault::io("opening its directory", error)))?;
-        let (of, known) = (engine.clone(), map.clone());
-        env.blocking(move || learn(of, &known)).await?;
+        let (of, known, opened, cluster) = (engine.clone(), map.clone(), dir.clone(), identity.cluster);
+        env.blocking(move || {
+            known.remember(crate::directory::peers::read(opened.as_ref(), cluster));
+            learn(of, &known);
+        })
+        .await?;
         let (engine_holders, log_holders) = (Arc::strong_count(&engine), Arc::strong_count(&log));
         let exec = Arc::new(CountedExec::new(env.exec.clone()));
         let config = GroupsConfig {
@@ -242,9 +251,9 @@ impl Drop for Unstopped {
 }
 
 impl Running {
-    pub(crate) fn new(this: ThisNode, cut: CancellationToken, ground: Ground) -> Self {
+    pub(crate) fn new(this: ThisNode, cut: CancellationToken, ground: Ground, alive: Alive) -> Self {
         let tasks = vec![tokio::spawn(Unstopped { this: this.clone(), cut: cut.clone() }.stay())];
-        Self { this, tasks, cut, ground, runtime: Handle::current() }
+        Self { this, tasks, cut, ground, runtime: Handle::current(), alive }
     }
 
     /// Stops the node gracefully. Runs to completion even if the caller stops waiting.
@@ -293,7 +302,7 @@ impl Running {
 
     /// Stops all tasks, aborting them if necessary, and releases the data directory.
     async fn end(self) {
-        let Self { this, tasks, cut, ground, runtime: _ } = self;
+        let Self { this, tasks, cut, ground, runtime: _, alive } = self;
         cut.cancel();
         let deadline = Instant::now() + END_TIMEOUT;
         for mut task in tasks {
@@ -303,6 +312,7 @@ impl Running {
         }
         this.release();
         ground.close().await;
+        drop(alive);
     }
 }
 

@@ -1,20 +1,23 @@
 //! Renews the leases of a client. A single task sends one request per partition for all leases that are due. It runs on the
-//! application's runtime, so a paused process loses its leases.
+//! threads of the embedded node if that has its own, and otherwise on the application's runtime.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_types::{CallError, Reject};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
+use tokio_util::task::TaskTracker;
 
 use super::{LeaseInner, LeaseState};
+use crate::client::Client;
 use crate::router::Failure;
 
 /// The minimum interval between two rounds of renewals. Leases that become due in between share a request.
@@ -34,6 +37,24 @@ struct Inner {
     schedule: Mutex<Schedule>,
     /// Notified when a new entry is due before all others.
     sooner: Notify,
+    node: OnceLock<NodeThreads>,
+}
+
+/// The own threads of an embedded node.
+struct NodeThreads {
+    runtime: Handle,
+    /// The runtime lasts while it has users, so renewals continue through other nodes after this one has stopped.
+    users: TaskTracker,
+    /// A client whose connections belong to that runtime.
+    client: Client,
+}
+
+impl Client {
+    /// Renews this client's leases on a node's runtime, through another client of that node.
+    #[doc(hidden)]
+    pub fn renew_leases_on(&self, runtime: Handle, users: TaskTracker, client: Client) {
+        let _ = self.shared.renewer.0.node.set(NodeThreads { runtime, users, client });
+    }
 }
 
 #[derive(Default)]
@@ -65,12 +86,24 @@ impl Renewer {
         let place = (due, schedule.added);
         schedule.due.insert(place, Arc::downgrade(lease));
         if schedule.task.as_ref().is_none_or(JoinHandle::is_finished) {
-            schedule.task = Some(tokio::spawn(self.clone().run()));
+            schedule.task = Some(self.spawn());
         }
     }
 
-    /// Renews leases as they become due, and returns when none is left.
-    async fn run(self) {
+    fn spawn(&self) -> JoinHandle<()> {
+        if let Some(node) = self.0.node.get() {
+            // Register as a user before the check, so that the runtime cannot end in between.
+            let task = node.users.track_future(self.clone().run(Some(node.client.clone())));
+            if !node.client.router().peers.is_over() {
+                return node.runtime.spawn(task);
+            }
+        }
+        tokio::spawn(self.clone().run(None))
+    }
+
+    /// Renews leases as they become due, and returns when none is left. The requests go `through` another client, if one is given.
+    async fn run(self, through: Option<Client>) {
+        let through = through.as_ref();
         let (mut calls, mut earliest) = (FuturesUnordered::new(), Instant::now());
         loop {
             let next = {
@@ -87,7 +120,7 @@ impl Renewer {
                 () = self.0.sooner.notified() => {}
                 () = sleep_until(next.unwrap_or(earliest)), if next.is_some() => {
                     earliest = Instant::now() + ROUND_EVERY;
-                    calls.extend(self.take_due().into_iter().map(|leases| self.renew(leases)));
+                    calls.extend(self.take_due(through).into_iter().map(|leases| self.renew(leases, through)));
                 }
             }
         }
@@ -95,7 +128,7 @@ impl Renewer {
 
     /// Removes the leases that are due for renewal from the schedule. Groups them by partition, and by the caller on whose behalf
     /// they are renewed.
-    fn take_due(&self) -> Vec<Vec<Arc<LeaseInner>>> {
+    fn take_due(&self, through: Option<&Client>) -> Vec<Vec<Arc<LeaseInner>>> {
         let due = {
             let mut schedule = self.0.schedule.lock();
             let later = schedule.due.split_off(&(Instant::now(), u64::MAX));
@@ -109,18 +142,19 @@ impl Renewer {
                 None => by_caller.push(vec![lease]),
             }
         }
-        let by_partition =
-            |leases: Vec<Arc<LeaseInner>>| leases[0].client.clone().router().group_leases(leases, |lease| &lease.name);
+        let by_partition = |leases: Vec<Arc<LeaseInner>>| {
+            through.unwrap_or(&leases[0].client).clone().router().group_leases(leases, |lease| &lease.name)
+        };
         by_caller.into_iter().flat_map(by_partition).collect()
     }
 
-    async fn renew(&self, leases: Vec<Arc<LeaseInner>>) {
+    async fn renew(&self, leases: Vec<Arc<LeaseInner>>, through: Option<&Client>) {
         let (client, names) = (leases[0].client.clone(), leases.iter().map(|lease| lease.name.clone()).collect::<Vec<_>>());
         let shortest = leases.iter().map(|lease| lease.ttl).min().unwrap_or_default();
         // Weak references ensure that a lease dropped during the request is not renewed again.
         let leases: Vec<_> = leases.into_iter().map(|lease| Arc::downgrade(&lease)).collect();
         let call = client.call().with_attempts_of(ATTEMPT_MIN.max(shortest / 6));
-        let answer = client.router().renew_together(&names, false, call).await;
+        let answer = through.unwrap_or(&client).router().renew_together(&names, false, call).await;
         for (at, lease) in leases.iter().enumerate().filter_map(|(at, lease)| Some((at, lease.upgrade()?))) {
             match &answer {
                 Ok((sent, ttls)) if ttls.get(at) != Some(&0) => {

@@ -1,0 +1,246 @@
+//! Puts a node together from its parts. Start reading at [`assemble`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_client::{Client, ClientOptions, Endpoint};
+use kontiki_types::limits::TAIL_BYTES_MAX;
+use kontiki_types::{Error, ErrorKind, NodeId, PartitionId};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::base::env::Env;
+use crate::base::env::threads::OwnRuntime;
+use crate::base::options::NodeOptions;
+use crate::cluster::{audit, failure_detector, replica};
+use crate::directory::incarnation;
+use crate::local::Local;
+use crate::services::grpc;
+use crate::services::http::Probes;
+use crate::start::first_port::FirstPort;
+use crate::start::handoff::Handoff;
+use crate::start::loops::{AuditRows, Clients, Links, Loops};
+use crate::start::running::{Ground, Running};
+use crate::start::site::{BuilderOptions, Member, Ports, Settings};
+use crate::start::sockets::{Sockets, acceptor};
+use crate::state::admission::Admission;
+use crate::state::buffers::Buffers;
+use crate::state::feeds::Feeds;
+use crate::state::map::MapCopy;
+use crate::state::metrics::Metrics;
+use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
+use crate::state::this_node::{Parts, ThisNode};
+use crate::transport::Peers;
+use crate::transport::handshake::Acceptor;
+use crate::transport::incoming::{GRPC_SHARE, Incoming};
+
+/// How often readiness is checked for the gRPC health service.
+const HEALTH_EVERY: Duration = Duration::from_millis(250);
+/// A leader counts as confirmed if a quorum has responded to it within this many heartbeats.
+const LED_WITHIN_BEATS: u32 = 10;
+
+/// A node that has been put together. Dropping it stops the node immediately.
+pub(super) struct Assembled {
+    pub(super) this: ThisNode,
+    pub(super) clients: Clients,
+    pub(super) addr: String,
+    pub(super) http_addr: Option<String>,
+    pub(super) etcd_addr: Option<String>,
+    pub(super) probes: Probes,
+    /// Cancelled when the node has stopped and released its directory.
+    pub(super) ended: CancellationToken,
+    pub(super) running: parking_lot::Mutex<Option<Running>>,
+}
+
+/// Starts a node on the current runtime, which is `own` unless the node shares the host's.
+///
+/// The ports come first because a port in use is the most common mistake, and must not leave a partly initialized directory behind.
+pub(super) async fn assemble(
+    env: Env,
+    options: NodeOptions,
+    more: BuilderOptions,
+    own: Option<OwnRuntime>,
+) -> Result<Assembled, Error> {
+    let mut settings = Settings::check(env, options, more)?;
+    let mut ports = Ports::open(&settings).await?;
+    let member = Member::establish(&mut settings, &mut ports).await?;
+    let (ended, ended_connections) = mpsc::channel(failure_detector::ENDS_WAITING_MAX);
+    let (links, ground) = open_replicas(&settings, &member, ended).await?;
+    let (this, audit_rows) = shared_state(&settings, &ports, &member, &links, &ground);
+    let clients = clients(&settings.env, &this, own.as_ref());
+    let (node, sockets) = Assembled::new(this, clients, ports, ground, own.as_ref());
+
+    let (this, clients) = (&node.this, &node.clients);
+    let loops = Loops { this, clients, settings: &settings, member: &member, links: &links };
+    let started = async {
+        node.run(loops.of_the_node(ended_connections, audit_rows, sockets.exposed()));
+        let opens_system = wake_replicas(this, &settings.options).await?;
+        let first_port = FirstPort::detect(this, &settings, &member).await?;
+        node.run(loops.of_the_cluster(opens_system));
+        first_port.secure(&clients.services, &settings, &member).await?;
+        node.serve(&settings, &links, sockets)
+    };
+    if let Err(error) = started.await {
+        futures::future::OptionFuture::from(node.abandon()).await;
+        return Err(error);
+    }
+    tracing::info!(node = %this.node(), cluster = %this.identity().cluster, addr = %node.addr, "the node has started");
+    Ok(node)
+}
+
+/// Opens the engine, the log and the replicas, with their transport. `ended` receives the peer of each connection that closes.
+async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender<NodeId>) -> Result<(Links, Ground), Error> {
+    let Settings { env, options, shares, .. } = settings;
+    let Member { dir, identity, addr, last_members, level, lineage, had_log, .. } = member;
+    let map = Arc::new(MapCopy::new(identity.members_now(addr, options)).with(last_members));
+    let (changed, changes) = watch::channel(0);
+    let peers = Arc::new(Peers::new(map.clone(), env.dial.clone(), ended));
+    let ground = Ground::open(env, options, (identity, lineage, *had_log), level, dir.clone(), (&map, &peers), changed).await?;
+    if !had_log {
+        let (store, dir) = (identity.store, dir.clone());
+        // A failure is not fatal. The disk may be full now, and the next start tries again.
+        if let Err(error) = env.blocking(move || incarnation::note_log(dir.as_ref(), store)).await? {
+            tracing::warn!(%error, "it could not be noted that this directory has a log");
+        }
+    }
+    if let Some(shares) = shares {
+        ground.engine().cache_budget().set_bytes_max(shares.row_cache_bytes);
+        ground.groups.limit_log_cache(shares.log_cache_bytes);
+        ground.groups.limit_range_memory(shares.range_bytes);
+    }
+    ground.groups.report_rules_version(member.access.adopted.subscribe());
+    Ok((Links { map, peers, changes }, ground))
+}
+
+/// Creates the state that all loops and services share.
+fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Links, ground: &Ground) -> (ThisNode, AuditRows) {
+    let Settings { env, options, more, shares, .. } = settings;
+    let tail_bytes = shares.map_or(TAIL_BYTES_MAX, |shares| shares.tail_bytes);
+    let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
+    let parts = Parts {
+        identity: member.identity.clone(),
+        dir: Arc::downgrade(&member.dir),
+        addr: member.addr.clone(),
+        zone: options.zone.clone(),
+        version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
+        lineage: member.lineage.clone(),
+        level: member.level.clone(),
+        led_within: LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms),
+        dial: env.dial.clone(),
+        exec: ground.groups.watched_exec(),
+        map: links.map.clone(),
+        access: member.access.clone(),
+        wall_ms: env.wall_ms.clone(),
+        changes: links.changes.clone(),
+        audit,
+        admission: Arc::new(Admission::new(options.admission.clone())),
+        buffers: shares.map(|shares| Arc::new(Buffers::new(options.admission.write_bytes_max, shares.response_bytes))),
+        feeds: Feeds::new(Duration::from_millis(options.history.retention_ms), tail_bytes),
+        metrics: Metrics::new(member.access.tenants.clone()),
+        slow_calls: SlowCalls::new(more.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
+        stopping: ports.stopping.clone(),
+        cut: ports.cut.clone(),
+    };
+    (ThisNode::new(parts, ground.groups.clone(), ground.engine()), audit_rows)
+}
+
+fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
+    let embedded = |number, endpoint: &Arc<dyn Endpoint>| {
+        let options = ClientOptions { seed: Some(env.seed.wrapping_add(number)), ..ClientOptions::default() };
+        Client::embedded(this.node(), endpoint.clone(), env.dial.clone(), options)
+    };
+    let local: Arc<dyn Endpoint> = Arc::new(Local::new(this.clone()));
+    let (services, steps) = (embedded(1, &local), embedded(2, &local));
+    this.transactions().client.store(Some(Arc::new(steps.clone())));
+    let Some(own) = own else { return Clients { host: services.clone(), endpoint: local, services, steps } };
+    let endpoint: Arc<dyn Endpoint> = Arc::new(Handoff { local, runtime: own.handle.clone() });
+    this.groups().inspect(|groups| groups.expect_readers_on_other_threads());
+    let host = embedded(3, &endpoint);
+    host.renew_leases_on(own.handle.clone(), own.users.clone(), services.clone());
+    Clients { host, endpoint, services, steps }
+}
+
+/// Checks that the options fit the stored cluster, and prompts the replicas to elect leaders. Returns whether the node still has
+/// to open its first replica of the system partition.
+async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, Error> {
+    this.identity().check_members(options, &this.map_copy().current())?;
+    if !options.network && !this.map_copy().others(this.node()).is_empty() {
+        return Err(Error::new(
+            ErrorKind::Config,
+            "the node has no network, but its cluster has other members; give it one with `Node::builder` and `listen`",
+        ));
+    }
+    if let Some(system) = this.replica(PartitionId::SYSTEM) {
+        // Read the system partition to adopt its access rules, which may be newer than those in the file ACCESS. A replica
+        // that cannot be read is reported below.
+        let _ = this.held(&system).await;
+    }
+    let Some(groups) = this.groups() else { return Ok(false) };
+    for (partition, fault) in groups.broken() {
+        this.note_broken(partition, Some(fault.to_string()));
+    }
+    let was_moved_away = this.blocking(move || groups.was_removed(PartitionId::SYSTEM)).await.flatten();
+    let was_moved_away = was_moved_away.map_err(|fault| Error::new(ErrorKind::Storage, fault.to_string()))?;
+    let has_system = this.replica(PartitionId::SYSTEM).is_some() || this.is_broken(PartitionId::SYSTEM);
+    for group in this.replicas() {
+        replica::wake(this, &group);
+    }
+    Ok(!this.identity().joined && !was_moved_away && !has_system)
+}
+
+impl Assembled {
+    /// Takes over the duty to stop everything, and returns the sockets that are not served yet.
+    fn new(this: ThisNode, clients: Clients, ports: Ports, ground: Ground, own: Option<&OwnRuntime>) -> (Self, Sockets) {
+        let Ports { sockets, probes, http, cut, until_it_runs, .. } = ports;
+        let ended = CancellationToken::new();
+        let mut running = Running::new(this.clone(), cut, ground, (ended.clone().drop_guard(), own.map(|own| own.users.token())));
+        until_it_runs.into_iter().for_each(|guard| drop(guard.disarm()));
+        let (serving, http_addr) = http.unzip();
+        running.tasks.extend(serving);
+        let (addr, etcd_addr) = (sockets.addr.clone(), sockets.etcd.first().map(|(_, addr)| addr.clone()));
+        (Self { this, clients, addr, http_addr, etcd_addr, probes, ended, running: Some(running).into() }, sockets)
+    }
+
+    /// Keeps tasks until the node stops.
+    fn run(&self, tasks: impl IntoIterator<Item = JoinHandle<()>>) {
+        if let Some(running) = self.running.lock().as_mut() {
+            running.tasks.extend(tasks);
+        }
+    }
+
+    /// Begins to answer callers on all ports.
+    fn serve(&self, settings: &Settings, links: &Links, sockets: Sockets) -> Result<(), Error> {
+        let (this, client, options) = (&self.this, &self.clients.services, &settings.options);
+        let places = sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(!sockets.etcd.is_empty()));
+        #[cfg(feature = "etcd")]
+        if !sockets.etcd.is_empty() {
+            let front =
+                super::etcd::start(&settings.env, options, this, client, settings.more.etcd_snapshots, (sockets.etcd, places))?;
+            self.run([tokio::spawn(front)]);
+        }
+        if options.network {
+            let services = grpc::Services::new(this.clone(), client.clone(), this.metrics().clone(), links.peers.clone())?;
+            let acceptor = acceptor(this.access().guard.clone(), this, options);
+            let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
+            let incoming = Incoming::new(sockets.grpc, acceptor, places, this.cut().clone());
+            self.run([
+                tokio::spawn(grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)),
+                tokio::spawn(services.serve(incoming, this.stopping().clone())),
+            ]);
+        }
+        self.probes.hand_over(this.clone());
+        Ok(())
+    }
+
+    /// Like [`Running::abandon`]. Returns `None` if the node has been stopped before.
+    pub(super) fn abandon(&self) -> Option<JoinHandle<()>> {
+        self.running.lock().take().map(Running::abandon)
+    }
+}
+
+impl Drop for Assembled {
+    fn drop(&mut self) {
+        self.abandon();
+    }
+}

@@ -1,0 +1,199 @@
+//! What a node needs before it can open its data: valid settings, its ports, and a locked directory with an identity.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_client::Dial;
+use kontiki_types::access::Policy;
+use kontiki_types::{ClusterLevel, Error, Lineage, NodeId, StoreId};
+use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::base::env::threads::Threads;
+use crate::base::env::{DataDir, Env};
+use crate::base::etcd::WriteSnapshot;
+use crate::base::memory::{MemorySettings, Shares};
+use crate::base::options::{NodeOptions, TlsOnly};
+use crate::cluster::{checks, level};
+use crate::directory::identity::{self, Identity};
+use crate::directory::readmitted::Readmitted;
+use crate::directory::{self, incarnation};
+use crate::services::http::{self, Probes};
+use crate::start::joining::{self, Newcomer};
+use crate::start::member_list::{MemberList, Naming, advertised, answer_probes};
+use crate::start::sockets::Sockets;
+use crate::state::access::Access;
+use crate::transport::handshake::{Acceptor, secured};
+use crate::transport::incoming::{HTTP_SHARE, Incoming, turn_away};
+
+/// The options of a `NodeBuilder` that have no field in [`NodeOptions`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BuilderOptions {
+    pub(super) memory: MemorySettings,
+    pub(super) threads: Threads,
+    pub(super) inherits_cuts: bool,
+    pub(super) slow_call: Option<Duration>,
+    pub(super) check_period: Option<Duration>,
+    pub(super) naming: Naming,
+    pub(super) version: Option<&'static str>,
+    #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the port of etcd serves snapshots"))]
+    pub(super) etcd_snapshots: Option<WriteSnapshot>,
+}
+
+/// The validated settings of a node, and its environment.
+pub(super) struct Settings {
+    pub(super) env: Env,
+    pub(super) options: NodeOptions,
+    pub(super) more: BuilderOptions,
+    /// The division of the memory budget, if there is a budget.
+    pub(super) shares: Option<Shares>,
+    pub(super) check_period: Duration,
+    /// Whether the node has no configured id, and looks for its address among the members.
+    pub(super) finds_itself: bool,
+    pub(super) is_list_plain: bool,
+    list: Option<MemberList>,
+    tls_only: TlsOnly,
+}
+
+impl Settings {
+    pub(super) fn check(env: Env, mut options: NodeOptions, more: BuilderOptions) -> Result<Self, Error> {
+        let tls_only = options.take_tls_only()?;
+        let mut options = options.without_urls();
+        let shares = more.memory.apply(&mut options)?;
+        let list = MemberList::of(&mut options, more.naming)?;
+        let (finds_itself, is_list_plain) = (list.is_some(), list.as_ref().is_some_and(|list| list.is_plain));
+        let check_period = checks::valid_period(more.check_period.unwrap_or_else(|| env.data_dirs.check_period()))?;
+        Ok(Self { env, options, more, shares, check_period, finds_itself, is_list_plain, list, tls_only })
+    }
+}
+
+/// The bound ports. The HTTP port serves already, so that probes can follow a long start.
+pub(super) struct Ports {
+    pub(super) sockets: Sockets,
+    pub(super) probes: Probes,
+    /// The task that serves HTTP, and its address.
+    pub(super) http: Option<(JoinHandle<()>, String)>,
+    pub(super) stopping: CancellationToken,
+    pub(super) cut: CancellationToken,
+    /// If the start fails or is cancelled, these guards stop whatever is already being served.
+    pub(super) until_it_runs: [DropGuard; 2],
+}
+
+impl Ports {
+    pub(super) async fn open(Settings { env, options, tls_only, .. }: &Settings) -> Result<Self, Error> {
+        let mut sockets = Sockets::take(env, options, *tls_only).await?;
+        let (stopping, cut) = (CancellationToken::new(), CancellationToken::new());
+        let until_it_runs = [stopping.clone().drop_guard(), cut.clone().drop_guard()];
+        let probes = Probes::new(&options.security);
+        // Build the TLS acceptor even without an HTTP port, so that wrong credentials are detected before the directory is partly
+        // initialized.
+        let acceptor = http_acceptor(env, options, &sockets)?;
+        let http = sockets.http.take().map(|(listener, addr)| {
+            let incoming = Incoming::new(listener, acceptor, sockets.descriptors_max / HTTP_SHARE, cut.clone());
+            (tokio::spawn(http::serve(incoming, probes.clone(), stopping.clone())), addr)
+        });
+        Ok(Self { sockets, probes, http, stopping, cut, until_it_runs })
+    }
+}
+
+/// A locked data directory that belongs to a member of a cluster.
+pub(super) struct Member {
+    pub(super) dir: Arc<dyn DataDir>,
+    pub(super) identity: Identity,
+    /// The address at which others reach the node.
+    pub(super) addr: String,
+    pub(super) access: Arc<Access>,
+    /// Dials without TLS, for the failure detector, which only tests whether a port refuses connections.
+    pub(super) bare_dial: Arc<dyn Dial>,
+    pub(super) last_members: Vec<(NodeId, String)>,
+    pub(super) level: ClusterLevel,
+    pub(super) lineage: Lineage,
+    pub(super) had_log: bool,
+}
+
+impl Member {
+    /// Locks the directory, gives a new one its identity, and counts this start. From here on, the environment in `settings`
+    /// secures the connections that it dials.
+    pub(super) async fn establish(settings: &mut Settings, ports: &mut Ports) -> Result<Self, Error> {
+        let (mut list, finds_itself) = (settings.list.take(), settings.finds_itself);
+        let (Settings { env, options, tls_only, .. }, Ports { sockets, probes, .. }) = (settings, ports);
+        let Opened { dir, mut known, store, rules, last_members, readmitted } = open_dir(env, options, finds_itself).await?;
+        if let Some(list) = &mut list {
+            probes.note("it looks for its own address among the members");
+            list.resolve(options, (known.as_mut(), store), &env.dial, sockets.grpc.as_mut()).await?;
+        }
+        let guard = options.security.guard(env, store, vec![advertised(options, known.as_ref(), &sockets.addr)], "h2")?;
+        let access = Arc::new(Access::new(guard, rules, options.security.rules_max_age));
+        let bare_dial = env.dial.clone();
+        env.dial = secured(&bare_dial, &access, tls_only.grpc);
+        let identity = match known {
+            // During this check, requests from other nodes to this one wait.
+            Some(identity) => joining::check_cluster(env, options, identity, &last_members, finds_itself).await?,
+            None => {
+                let (is_unlisted, port) = (list.as_ref().is_some_and(|list| list.own.is_none()), sockets.grpc.as_mut());
+                let meanwhile = async move { if is_unlisted { answer_probes(port, store).await } else { turn_away(port).await } };
+                let newcomer = Newcomer { env, bare_dial: &bare_dial, dir: &dir, store, probes, list, readmitted };
+                tokio::select! {
+                    settled = newcomer.settle(options, &sockets.addr) => settled?,
+                    never = meanwhile => match never {},
+                }
+            }
+        };
+        let addr = advertised(options, Some(&identity), &sockets.addr);
+        probes.note("it opens its data, and reads its log");
+        let (counting, seed, known) = (dir.clone(), env.seed, options.level_max);
+        let counted = env.blocking(move || {
+            // Check the directory's cluster level before writing anything, so that a program version that is too old changes
+            // nothing.
+            let level = level::open(counting.as_ref(), known)?;
+            Ok::<_, Error>((level, incarnation::next(counting.as_ref(), level, seed)?, incarnation::had_log(counting.as_ref())?))
+        });
+        let (level, lineage, had_log) = counted.await??;
+        Ok(Self {
+            dir,
+            identity,
+            addr,
+            access,
+            bare_dial,
+            last_members,
+            level: ClusterLevel::new(level, known),
+            lineage,
+            had_log,
+        })
+    }
+}
+
+/// Builds the TLS acceptor of the HTTP port. The port serves before the data directory is open, so its certificate contains no
+/// store id.
+fn http_acceptor(env: &Env, options: &NodeOptions, sockets: &Sockets) -> Result<Option<Acceptor>, Error> {
+    let addrs = [advertised(options, None, &sockets.addr)].into_iter().chain(options.http_listen.clone()).collect();
+    let (guard, members) = (options.security.guard(env, StoreId::default(), addrs, "http/1.1")?, options.node_addrs());
+    let acceptor = guard.map(|guard| Acceptor::new(guard, Box::new(move || members.clone()), env.wall_ms.clone()));
+    Ok(acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.http, ..acceptor }))
+}
+
+/// A locked data directory.
+struct Opened {
+    last_members: Vec<(NodeId, String)>,
+    dir: Arc<dyn DataDir>,
+    /// The directory's identity, or `None` if it is new.
+    known: Option<Identity>,
+    store: StoreId,
+    rules: Policy,
+    readmitted: Option<Readmitted>,
+}
+
+/// Opens the data directory. If the node has no configured id (`finds_itself`), the directory's node id is checked later.
+async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Result<Opened, Error> {
+    let (dirs, options, seed) = (env.data_dirs.clone(), options.clone(), env.seed);
+    env.blocking(move || {
+        let dir = dirs.open(&options.data_dir)?;
+        let readmitted = Readmitted::resume(dir.as_ref())?;
+        let any_node = finds_itself.then(|| NodeOptions { node_id: NodeId(1), members: Vec::new(), ..options.clone() });
+        let known = Identity::open(dir.as_ref(), any_node.as_ref().unwrap_or(&options))?;
+        let store = known.as_ref().map_or_else(|| identity::new_store(dir.as_ref(), seed), |known| Ok(known.store))?;
+        let rules = directory::rules::open(dir.as_ref(), known.is_none(), &options)?;
+        Ok(Opened { last_members: directory::members::read(dir.as_ref()), dir, known, store, rules, readmitted })
+    })
+    .await?
+}
