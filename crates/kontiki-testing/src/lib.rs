@@ -21,6 +21,9 @@
 //! Applications use it as `kontiki::testing`, by enabling the `testing` feature of `kontiki` in their `dev-dependencies`.
 //! See `docs/develop/testing.md` for a guide, and start at [`Cluster::builder`].
 //!
+//! A test that injects no faults needs only [`node()`], which starts one node in memory in an ordinary `#[tokio::test]`. The rest of
+//! this page describes the simulated cluster.
+//!
 //! # Time
 //!
 //! Time is simulated and jumps from one event to the next, so ten seconds of `tokio::time::sleep` cost only the work that
@@ -60,7 +63,7 @@
 //!   interpose   entropy and clocks of libraries                   panics    panics of tasks, which tokio would hide
 //! ```
 //!
-//! **Invariant:** no decision here depends on a real clock, entropy, the order of a hash map or an address in memory.
+//! **Invariant:** no decision of a simulation depends on a real clock, entropy, the order of a hash map or an address in memory.
 //!
 //! **Invariant:** no other crate uses turmoil directly.
 
@@ -76,6 +79,7 @@ pub mod interpose;
 pub mod links;
 pub mod look;
 pub mod machines;
+mod node;
 pub mod panics;
 mod stage;
 pub mod story;
@@ -86,3 +90,5 @@ pub use cluster::{Cluster, DiskFault, Machine};
 pub use env::{SimulatedDial, SimulatedListen};
 pub use failure::{Failure, SEED_VARIABLE};
 pub use host::Hang;
+pub use kontiki_server::Node;
+pub use node::node;

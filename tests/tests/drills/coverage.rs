@@ -50,6 +50,7 @@ fn contains(file: &str, text: &str) -> bool {
 fn is_doc_test(page: &str, fence: &Fence) -> bool {
     let start = match fence.info.as_str() {
         "rust" | "rust,standalone_crate" => "fn main(",
+        "rust,test_harness" if fence.text.contains("#[tokio::test") => "async fn",
         "rust,test_harness" => "#[test]",
         _ => return false,
     };

@@ -1,9 +1,15 @@
 //! Tests the everyday API of a service that embeds Kontiki: tuple keys, read and resume tokens as text, batches in transactions,
-//! and a node without a port.
+//! a node without a port, and how a node lives in its host: its threads, its logs and its growth.
 
+mod growing;
+mod hosts;
 mod keys;
+mod logs;
 mod node;
+mod speed;
+mod test_node;
 mod text;
+mod threads;
 mod transactions;
 
 use proptest::test_runner::{Config, RngSeed};
