@@ -103,7 +103,7 @@ mod first_link {
     #[tokio::main]
     async fn main() -> Result<(), Error> {
         let node = Node::open("data/single").await?;
-        let links = Table::<String, String>::new(&node.client(), "links")?;
+        let links = Table::<String, String>::new(&node.client(), "links")?.version(1);
         println!("{:?}", links.get("home").await?);
         links.put("home", &"https://example.com".to_owned()).await?;
         node.stop().await;
@@ -123,6 +123,7 @@ mod links {
     use axum::{Router, http::StatusCode, response::Redirect, routing::get};
     use kontiki::recipes::Table;
     use kontiki::{Client, Error, ErrorKind, Node};
+    use tokio::signal::unix::{SignalKind, signal};
 
     const MEMBERS: [(u64, &str); 3] = [(1, "127.0.0.1:7701"), (2, "127.0.0.1:7702"), (3, "127.0.0.1:7703")];
 
@@ -161,11 +162,13 @@ mod links {
         let node = Node::builder(format!("data/{id}")).node_id(id).listen(address).members(MEMBERS).start().await?;
         node.ready(std::time::Duration::from_secs(60)).await?;
 
-        let links = Table::new(&node.client(), "links")?;
+        let links = Table::new(&node.client(), "links")?.version(1);
         let app = Router::new().route("/{name}", get(follow).put(create)).with_state((node.client(), links));
         let listener = tokio::net::TcpListener::bind(format!("127.0.0.1:808{id}")).await?;
+        let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let stop = async move { tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} } };
         println!("node {id} is ready");
-        axum::serve(listener, app).with_graceful_shutdown(async { tokio::signal::ctrl_c().await.unwrap_or(()) }).await?;
+        axum::serve(listener, app).with_graceful_shutdown(stop).await?;
         node.stop().await;
         Ok(())
     }
