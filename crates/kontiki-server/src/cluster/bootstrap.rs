@@ -25,7 +25,7 @@ use tokio::time::sleep;
 
 use crate::base::env::DataDir;
 use crate::cluster::system_write::{put_descriptor, put_node, write_if};
-use crate::cluster::{founding, level, replica, restored};
+use crate::cluster::{founding, level, replica};
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
 
@@ -84,7 +84,6 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
         let known = tokio::select! {
             known = founding::is_to_begin(&this, &dir, &plan.members, &voters, plan.is_list_plain) => known,
             () = this.stopping().cancelled() => return,
-            why = cluster_to_join(&this, &plan) => return restored::give_way(&this, dir.clone(), why).await,
         };
         let Some(known) = known else { return };
         nodes.iter_mut().for_each(|node| {
@@ -106,30 +105,13 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
     found_cluster(&this, &plan, &nodes).await;
 }
 
-/// Waits until another member turns out to be in a cluster that this node should join instead, and returns the reason.
-async fn cluster_to_join(this: &ThisNode, plan: &Plan) -> &'static str {
-    if !plan.is_list_plain {
-        restored::appears(this, &plan.members).await;
-        return restored::START_AGAIN;
-    }
-    let (own, others) = (restored::addr_of(&plan.members, this.node()), restored::others(&plan.members, this.node()));
-    loop {
-        let (name, cluster) = (&this.identity().cluster_name, this.identity().cluster);
-        if founding::is_in_other_cluster(this.dial(), name, cluster, &others).await {
-            return "another member is in a cluster already: start this node again, and it joins that one";
-        }
-        if restored::find(this.dial(), name, own, &others).await.is_some() {
-            return restored::START_AGAIN;
-        }
-        sleep(OPEN_RETRY_AFTER).await;
-    }
-}
-
 /// Writes the first map as soon as this node leads the system partition, unless a map exists. Returns once this node has a
 /// map.
 async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo]) {
-    if this.replica(PartitionId::SYSTEM).is_none() {
-        return;
+    let Some(mut leadership) = this.replica(PartitionId::SYSTEM).map(|system| system.leadership()) else { return };
+    if nodes.len() == 1 {
+        // A single node elects itself at once, so it need not lose a whole pause below.
+        let _ = tokio::time::timeout(RETRY_EVERY, leadership.wait_for(Option::is_some)).await;
     }
     let mut map = this.map_copy().subscribe();
     while map.borrow_and_update().partitions.is_empty() {

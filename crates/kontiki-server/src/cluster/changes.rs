@@ -16,7 +16,8 @@ use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, Pa
 
 use crate::cluster::survey::{led, newest_descriptors, stopped, stranger, who_has};
 use crate::cluster::system_write::{leading, node_is, put_node, write};
-use crate::cluster::{audit, given_up, level, readmission, replication, restored};
+use crate::cluster::{audit, given_up, level, readmission, replication};
+use crate::directory::cluster_ids::began_alone;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a liveness probe. It is shorter than a caller's timeout for one attempt.
@@ -77,7 +78,7 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
         }
         return Ok(joined(same.id, known.nodes.clone()));
     }
-    if let Some(reserved) = reserved_at(&known, &join.addr).filter(|_| restored::began_alone(identity.cluster)) {
+    if let Some(reserved) = reserved_at(&known, &join.addr).filter(|_| began_alone(identity.cluster)) {
         let new = NodeInfo { store: Some(join.store), zone: join.zone, ..reserved.clone() };
         let change = format!("add node {} at {}", new.id, key::display(new.addr.as_bytes()));
         audit::write(this, system, (user, &change), vec![node_is(reserved), level::still(&known)], vec![put_node(&new)]).await?;

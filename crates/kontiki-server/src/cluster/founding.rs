@@ -1,13 +1,6 @@
-//! Decides whether a new cluster is being created. A new directory looks the same as one whose disk was lost. If the
+//! Waits until it is known whether a new cluster is being created. A new directory looks the same as one whose disk was lost. If the
 //! cluster already exists, an empty directory under a registered id has forgotten its votes and entries, and could help
-//! elect a leader that lacks acknowledged writes. Only the other members can distinguish the two cases.
-//!
-//! ```text
-//!   no other voter knows of a cluster ──> it is being created: this node votes
-//!   some do not respond ──> after a timeout a majority starts without them, unless the member list has no ids or they have
-//!                           seen a restored cluster
-//!   one has the map ──> the cluster exists: this node votes once the map lists its store, and never if it lists another
-//! ```
+//! elect a leader that lacks acknowledged writes. Only the other members' answers distinguish the two cases (`belonging`).
 //!
 //! The check runs only for a directory that has no replica of the system partition yet.
 //!
@@ -27,15 +20,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use kontiki_client::{ClientOptions, Dial, Endpoint, NodeStatus};
-use kontiki_types::{ClusterId, Level, NodeId, NodeInfo, PartitionId, PartitionMap};
+use kontiki_client::{ClientOptions, NodeStatus};
+use kontiki_types::{ClusterId, Level, NodeId, NodeInfo, PartitionMap};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::base::env::DataDir;
 use crate::base::remote::remote;
+use crate::cluster::belonging::{self, Answer, Applicant, Decision, Holding, Stage, decide};
 use crate::cluster::restored;
 use crate::directory::cluster_ids::{is_derived, may_be_same, unique};
 use crate::directory::identity::Identity;
@@ -51,15 +44,12 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The pause before retrying to store the cluster's id.
 const STORE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The member that was asked, its status, and its map.
-type MemberReport = (NodeId, NodeStatus, PartitionMap);
+/// The member that was asked, and its response.
+type MemberReport = (NodeId, Answer, NodeStatus, PartitionMap);
 
 /// Waits until it is known whether the cluster has yet to be created, and what its id is. `voters` are the `members` that
 /// hold the system partition. If the cluster is to be created and this node is a voter, returns the voters that have
-/// responded. Returns `None` if the cluster exists and this node has received its map.
-///
-/// A list without ids (`is_list_plain`) may have grown since the cluster was created, so the members that do not respond may make
-/// up the whole existing cluster. With such a list, all members must therefore respond.
+/// responded. Returns `None` if the cluster exists and this node has received its map, or must restart to join it.
 pub(crate) async fn is_to_begin(
     this: &ThisNode,
     dir: &Arc<dyn DataDir>,
@@ -68,66 +58,60 @@ pub(crate) async fn is_to_begin(
     is_list_plain: bool,
 ) -> Option<BTreeMap<NodeId, NodeInfo>> {
     let others: Vec<_> = members.iter().filter(|(id, _)| *id != this.node()).collect();
-    let needs_all = !others.is_empty() && (is_list_plain || restored::was_seen(this, dir.clone()).await);
+    let mut own = Applicant {
+        id: this.node(),
+        cluster_name: this.identity().cluster_name.clone(),
+        members: members.to_vec(),
+        voters: voters.to_vec(),
+        is_list_plain,
+        has_seen_cluster: !others.is_empty() && restored::was_seen(this, dir.clone()).await,
+        ..Applicant::default()
+    };
     let (report_sender, mut report_receiver) = mpsc::channel(others.len().max(1));
     let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, &report_sender)).collect();
     let first_voter = voters.iter().min().copied();
-    let mut founding = Founding { this, dir, first_voter, know_of_none: BTreeMap::new(), keeps_derived_id: false };
+    let mut founding = Founding { this, dir, first_voter, answers: Vec::new(), peers: BTreeMap::new(), keeps_derived_id: false };
     let (mut map, until) = (this.map_copy().subscribe(), Instant::now() + SILENT_FOR);
-    // Only the timer sets this flag, so that a response that arrives at the same moment cannot suppress the timer's warning.
-    let mut is_late = false;
-    loop {
+    let found = loop {
         if !map.borrow_and_update().partitions.is_empty() {
             return None;
         }
-        let answered_voters = founding.know_of_none.keys().filter(|id| voters.contains(id)).count();
-        let have_all_answered = founding.know_of_none.len() == others.len();
-        let may_begin = voters.contains(&this.node())
-            && enough(answered_voters, voters.len() - 1, is_late)
-            // The number of replicas may have been raised since, so the voters of a new cluster can be a minority of an existing one.
-            && enough(founding.know_of_none.len(), others.len(), true)
-            && (have_all_answered || !needs_all);
-        if may_begin && founding.settle_id(is_late || have_all_answered).await {
-            let silent = others.iter().filter(|(id, _)| voters.contains(id) && !founding.know_of_none.contains_key(id));
-            for (node, addr) in silent {
-                tracing::warn!(%node, addr, "a member has never answered; the cluster can be created without it");
+        own.cluster = this.identity().cluster;
+        match decide(Holding::Nothing(&own), &founding.answers) {
+            Decision::Join => break "is in a cluster already",
+            Decision::JoinRestored(_) => break "has a restored cluster",
+            Decision::Create(with) if founding.settle_id(own.is_late || with.len() == others.len()).await => {
+                let is_there = |id: &NodeId| with.iter().any(|peer| peer.id == *id);
+                for (node, addr) in others.iter().filter(|(id, _)| voters.contains(id) && !is_there(id)) {
+                    tracing::warn!(%node, addr, "a member has never answered; the cluster can be created without it");
+                }
+                let voting = founding.peers.iter().filter(|(id, _)| voters.contains(id) && is_there(id));
+                return Some(voting.map(|(id, status)| (*id, status.node.clone())).collect());
             }
-            let voting = founding.know_of_none.into_iter().filter(|(id, _)| voters.contains(id));
-            return Some(voting.map(|(id, status)| (id, status.node)).collect());
+            _ => {}
         }
         tokio::select! {
             Some(answer) = report_receiver.recv() => founding.hear(answer).await,
             Some(never) = asking.next() => match never {},
             Ok(()) = map.changed() => {}
-            () = sleep_until(until), if !is_late => {
-                is_late = true;
-                let first = others.iter().find(|(id, _)| Some(*id) == first_voter && !founding.know_of_none.contains_key(id));
+            // Only the timer sets the flag, so that a response that arrives at the same moment cannot suppress the warning.
+            () = sleep_until(until), if !own.is_late => {
+                own.is_late = true;
+                let first = others.iter().find(|(id, _)| Some(*id) == first_voter && !founding.peers.contains_key(id));
                 if let Some((node, addr)) = first {
                     tracing::warn!(%node, addr, "the cluster waits for the member with the lowest id, which creates it; start that node");
-                } else if is_list_plain && needs_all {
+                } else if is_list_plain {
                     tracing::warn!("a cluster is created from members without ids only once all of them answer; start them");
-                } else if needs_all {
+                } else if own.has_seen_cluster {
                     tracing::warn!("another member had a restored cluster, so this node waits for all members; start them");
-                } else if !enough(founding.know_of_none.len(), others.len(), true) {
+                } else if founding.peers.len() < members.len() / 2 {
                     tracing::warn!("a cluster is created only by a majority of its members; start the others");
                 }
             }
         }
-    }
-}
-
-/// Returns whether one of the nodes at `addrs` is in an existing cluster that is called `name` but has different founding
-/// members. `own` is the cluster id that is derived from this node's member list.
-pub(crate) async fn is_in_other_cluster(dial: &Arc<dyn Dial>, name: &str, own: ClusterId, addrs: &[String]) -> bool {
-    let asked = addrs.iter().map(|addr| async move {
-        let member = remote(dial, addr, None, &ClientOptions::default()).ok()?;
-        let status = member.status(REQUEST_TIMEOUT).await.ok()?;
-        if status.cluster_name != name || may_be_same(status.cluster, own) {
-            return None;
-        }
-        member.map(REQUEST_TIMEOUT).await.ok()
-    });
-    join_all(asked).await.into_iter().flatten().any(|map| !map.partitions.is_empty())
+    };
+    restored::give_way(this, dir.clone(), &format!("another member {found}: start this node again, and it joins that one")).await;
+    None
 }
 
 /// What this node has learned from the other members.
@@ -136,40 +120,33 @@ struct Founding<'a> {
     dir: &'a Arc<dyn DataDir>,
     /// The member that chooses the cluster's id and writes the first log entry.
     first_voter: Option<NodeId>,
-    /// The members that know of no cluster.
-    know_of_none: BTreeMap<NodeId, NodeStatus>,
+    /// The latest answer from each address.
+    answers: Vec<Answer>,
+    /// The members that have responded with this node's list.
+    peers: BTreeMap<NodeId, NodeStatus>,
     /// Whether the first voter has started the cluster under the id derived from the options, instead of a unique one.
     keeps_derived_id: bool,
 }
 
 impl Founding<'_> {
-    fn is_first_voter(&self) -> bool {
-        self.first_voter == Some(self.this.node())
-    }
-
-    async fn hear(&mut self, (asked, status, map): MemberReport) {
-        let this = self.this;
-        if !is_derived(status.cluster) && this.is_id_provisional() {
-            self.adopt(status.cluster).await;
-        }
+    async fn hear(&mut self, (asked, answer, status, map): MemberReport) {
+        let (this, stage) = (self.this, answer.stage);
+        self.answers.retain(|earlier| earlier.addr != answer.addr);
+        self.answers.push(answer);
         if !may_be_same(status.cluster, this.identity().cluster) {
             return;
         }
-        if !map.partitions.is_empty() {
+        if !is_derived(status.cluster) && this.is_id_provisional() {
+            self.adopt(status.cluster).await;
+        }
+        if stage == Stage::HasMap {
             if status.cluster == this.identity().cluster {
                 this.map_copy().hear(&map);
             }
-            return;
-        }
-        if status.node.id != asked {
-            return;
-        }
-        let has_opened = status.partitions.iter().any(|partition| partition.id == PartitionId::SYSTEM);
-        let has_decided = has_entries(&status) || (has_opened && self.first_voter == Some(asked));
-        self.keeps_derived_id |= is_derived(status.cluster) && has_decided;
-        let has_begun = has_had_map(&status) || (self.is_first_voter() && has_entries(&status));
-        if !has_begun {
-            self.know_of_none.entry(asked).or_insert(status);
+        } else if status.node.id == asked {
+            let has_decided = stage == Stage::HasEntries || (stage == Stage::Opened && self.first_voter == Some(asked));
+            self.keeps_derived_id |= is_derived(status.cluster) && has_decided;
+            self.peers.insert(asked, status);
         }
     }
 
@@ -181,10 +158,10 @@ impl Founding<'_> {
             // If a map has been received from another member, it is about to be published, so keep waiting.
             return this.map_copy().heard().borrow().partitions.is_empty();
         }
-        if !self.is_first_voter() {
+        if self.first_voter != Some(this.node()) {
             return self.keeps_derived_id;
         }
-        let mut levels = self.know_of_none.values().map(|status| status.known_level).chain([this.level().known()]);
+        let mut levels = self.peers.values().map(|status| status.known_level).chain([this.level().known()]);
         if levels.any(|known| known < Level::HARDENING) {
             return true;
         }
@@ -212,54 +189,18 @@ impl Founding<'_> {
     }
 }
 
-/// Returns whether a new cluster may be created, given how many of the `others` have reported that they know of no cluster.
-fn enough(know_of_none: usize, others: usize, is_late: bool) -> bool {
-    let is_majority = (know_of_none + 1) * 2 > others + 1;
-    know_of_none == others || is_late && is_majority
-}
-
-/// Returns whether a member has log entries of the system partition, even if it has no map yet. Only the first voter writes the
-/// first entry. So if entries exist while the first voter's directory is new, the first voter has lost its disk, and the members
-/// that have the log continue without it.
-fn has_entries(status: &NodeStatus) -> bool {
-    status.partitions.iter().any(|partition| partition.id == PartitionId::SYSTEM && partition.last_index > 0)
-}
-
-/// Returns whether a member's state shows that it once had a map. After a restart, a member has no map for a while if its replica
-/// of the system partition has been moved away.
-fn has_had_map(status: &NodeStatus) -> bool {
-    status.cluster_level > Level::FIRST || status.partitions.iter().any(|partition| partition.id != PartitionId::SYSTEM)
-}
-
-/// Polls one member and sends its responses to `report_sender`, unless the member belongs to a cluster with different founding
-/// members.
+/// Polls one member, and sends its responses to `report_sender`.
 async fn ask(this: &ThisNode, (id, addr): &(NodeId, String), report_sender: &mpsc::Sender<MemberReport>) -> Infallible {
     // The member may start at any moment, so no request may be delayed by the circuit breaker.
     let options = ClientOptions { breaker_failures: u32::MAX, ..ClientOptions::default() };
     let member = remote(this.dial(), addr, None, &options).ok();
     loop {
         if let Some(member) = &member
-            && let Ok(status) = member.status(REQUEST_TIMEOUT).await
-            && may_be_same(status.cluster, this.identity().cluster)
-            && let Ok(map) = member.clone().in_cluster(status.cluster).map(REQUEST_TIMEOUT).await
+            && let Some((status, map)) = belonging::ask(member, REQUEST_TIMEOUT).await
         {
             // The receiver outlives this future.
-            let _ = report_sender.send((*id, status, map)).await;
+            let _ = report_sender.send((*id, Answer::new(addr, &status, &map), status, map)).await;
         }
         sleep(RETRY_AFTER).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn all_others_are_asked_and_a_majority_is_enough_only_when_the_rest_stays_silent() {
-        assert!(enough(0, 0, false), "it votes alone");
-        assert!(enough(2, 2, false) && !enough(1, 2, false) && enough(1, 2, true));
-        assert!(!enough(0, 2, true), "one of three could do nothing anyway");
-        assert!(!enough(0, 1, true), "of two both are needed");
-        assert!(!enough(1, 4, true) && enough(2, 4, true) && !enough(3, 4, false));
     }
 }

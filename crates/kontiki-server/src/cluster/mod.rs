@@ -5,6 +5,7 @@ pub(crate) mod access_change;
 pub(crate) mod address_discovery;
 pub(crate) mod announce;
 pub(crate) mod audit;
+pub(crate) mod belonging;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod checks;

@@ -17,32 +17,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
-use kontiki_client::{ClientOptions, Dial, Endpoint};
 use kontiki_storage::system;
-use kontiki_types::{CallError, ClusterId, Condition, Error, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap};
+use kontiki_types::{CallError, Condition, Error, NodeId, NodeInfo, NodeState, PartitionId};
 use tokio::time::sleep;
-use uuid::Uuid;
 
 use crate::base::env::DataDir;
 use crate::base::layout::SAW_CLUSTER_FILE;
-use crate::base::remote::remote;
 use crate::base::small_file::{self, io_error};
 use crate::cluster::audit;
+use crate::cluster::belonging::{Applicant, Decision, Holding, Stage, ask_all, decide};
 use crate::cluster::system_write::{leading, node_is, put_node};
 use crate::state::this_node::ThisNode;
 
-/// The message of a member that stops instead of creating a cluster. On its next start, it joins the restored cluster.
-pub(crate) const START_AGAIN: &str = "another member has a restored cluster: start this node again, and it joins that one";
 /// The timeout of a request to a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between attempts.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
-
-/// Whether a cluster began as one node, as every restored one does. Only such a cluster has a random UUID as its id.
-pub(crate) fn began_alone(cluster: ClusterId) -> bool {
-    Uuid::from_bytes(cluster.0).get_version() == Some(uuid::Version::Random)
-}
 
 /// The addresses of all members except `own`.
 pub(crate) fn others(members: &[(NodeId, String)], own: NodeId) -> Vec<String> {
@@ -52,11 +42,6 @@ pub(crate) fn others(members: &[(NodeId, String)], own: NodeId) -> Vec<String> {
 /// The address of one member; empty if it is not listed.
 pub(crate) fn addr_of(members: &[(NodeId, String)], member: NodeId) -> &str {
     members.iter().find(|(id, _)| *id == member).map_or("", |(_, addr)| addr.as_str())
-}
-
-/// Whether the map has a node entry at this address for which no data directory has been registered yet.
-pub(crate) fn expects(map: &PartitionMap, addr: &str) -> bool {
-    map.nodes.iter().any(|node| node.addr == addr && node.store.is_none())
 }
 
 /// Records in a new directory that another member had a cluster. Blocking.
@@ -70,29 +55,6 @@ pub(crate) fn note_seen(dir: &dyn DataDir) -> Result<(), Error> {
 pub(crate) async fn was_seen(this: &ThisNode, dir: Arc<dyn DataDir>) -> bool {
     let names = this.blocking(move || dir.entries()).await;
     !matches!(names, Ok(Ok(names)) if names.iter().all(|name| name != SAW_CLUSTER_FILE))
-}
-
-/// Finds a node in a cluster that began as one node, and returns its address and map. The cluster must be called `name`, or
-/// expect a node at the address `own`.
-pub(crate) async fn find(dial: &Arc<dyn Dial>, name: &str, own: &str, addrs: &[String]) -> Option<(String, PartitionMap)> {
-    let asked = addrs.iter().map(|addr| async move {
-        let member = remote(dial, addr, None, &ClientOptions::default()).ok()?;
-        let status = member.status(REQUEST_TIMEOUT).await.ok()?;
-        if !began_alone(status.cluster) {
-            return None;
-        }
-        let map = member.map(REQUEST_TIMEOUT).await.ok()?;
-        (status.cluster_name == name || expects(&map, own)).then(|| (addr.clone(), map))
-    });
-    join_all(asked).await.into_iter().flatten().max_by_key(|(_, map)| map.nodes.len())
-}
-
-/// Waits until another member turns out to have a restored cluster. Used by a member that is waiting to create a new cluster.
-pub(crate) async fn appears(this: &ThisNode, members: &[(NodeId, String)]) {
-    let (own, others) = (addr_of(members, this.node()), others(members, this.node()));
-    while find(this.dial(), &this.identity().cluster_name, own, &others).await.is_none() {
-        sleep(RETRY_AFTER).await;
-    }
 }
 
 /// Stops this member, which has not opened a replica yet, and resets its data directory so that it counts as new.
@@ -128,9 +90,12 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
         _ => return Ok(()),
     };
     // Check for another restored node again, because nodes that start at the same moment cannot see each other until they serve.
-    let name = &this.identity().cluster_name;
-    let found = find(this.dial(), name, addr_of(members, own), &others(members, own)).await;
-    if let Some((addr, _)) = found.filter(|(_, theirs)| is_other(theirs, seen)) {
+    let (cluster, cluster_name) = (this.identity().cluster, this.identity().cluster_name.clone());
+    let mut answers = ask_all(this.dial(), &others(members, own), REQUEST_TIMEOUT).await;
+    answers.retain(|other| other.cluster != cluster && other.stage == Stage::HasMap);
+    let if_empty = Applicant { id: own, cluster, cluster_name, members: members.to_vec(), ..Applicant::default() };
+    if let Decision::JoinRestored(other) = decide(Holding::Nothing(&if_empty), &answers) {
+        let addr = &other.addr;
         this.note_lost(format!(
             "the member at {addr} has a restored cluster of its own; restore the backup on one member only, and start the others \
              with empty data directories"
@@ -146,11 +111,6 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
     let ops = reserved.iter().chain([&moved]).map(put_node).collect();
     let change = format!("reserve node numbers for the members at {}", others(members, own).join(", "));
     audit::write(this, &system, (&this.node().to_string(), &change), conditions, ops).await
-}
-
-/// Returns whether a map belongs to a different cluster than this node's.
-fn is_other(theirs: &PartitionMap, own: &NodeInfo) -> bool {
-    theirs.node(own.id).is_some_and(|first| first.store != own.store)
 }
 
 /// Returns the node entries to reserve for `members`. The restored node's actual id is `restored`, and its id in the options is

@@ -6,23 +6,16 @@
 //!
 //! **Invariant:** nothing is deleted. A node that yields moves its data aside.
 
-mod decision;
 mod reverted;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
-use kontiki_client::{ClientOptions, Dial, Endpoint, NodeStatus};
-use kontiki_types::address::canonical;
 use kontiki_types::problem::{Problem, Severity, code};
-use kontiki_types::{Level, PartitionId, PartitionMap, Version};
+use kontiki_types::{Level, PartitionId, Version};
 use tokio::time::sleep;
 
-use self::decision::{Answer, Content, Decision, decide};
-use crate::base::remote::remote;
-use crate::cluster::restored::{began_alone, expects};
+use crate::cluster::belonging::{Answer, Content, Decision, Holding, Stage, ask_all, decide};
 use crate::directory::readmitted::Readmitted;
 use crate::state::this_node::ThisNode;
 
@@ -32,43 +25,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// The pause while some member has never been part of the cluster. Each write until then makes it harder to undo an accident.
 const ASK_SOON: Duration = Duration::from_millis(500);
-
-/// What a restored node has found at the address of another member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rival {
-    /// A cluster that was created without the restored node, or is being created, and has taken no write. It will stop.
-    Empty,
-    /// A cluster that was created without the restored node, and has accepted writes.
-    Written,
-}
-
-/// Asks the member at `addr` whether it is in a cluster that was created without the member at `own`.
-pub(crate) async fn rival_at(dial: &Arc<dyn Dial>, addr: &str, own: &str) -> Option<Rival> {
-    let member = remote(dial, addr, None, &ClientOptions::default()).ok()?;
-    let status = member.status(REQUEST_TIMEOUT).await.ok().filter(|status| !began_alone(status.cluster))?;
-    let map = member.map(REQUEST_TIMEOUT).await.ok()?;
-    if is_written(&status) {
-        return expects(&map, own).then_some(Rival::Written);
-    }
-    (map.partitions.is_empty() || expects(&map, own)).then_some(Rival::Empty)
-}
-
-/// Returns the message of a restored node that refuses to serve alongside the cluster at `addr`.
-pub(crate) fn written_at(addr: &str) -> String {
-    format!(
-        "this node was restored, but the other members have created a new cluster without it, which has taken writes at {addr}; to \
-         keep the restored data, stop the other members, empty their data directories, and start this node before them; to keep the \
-         new cluster, empty the data directory of this node"
-    )
-}
-
-/// Returns the message of a process whose data directory is in use at `addr`.
-pub(crate) fn copy_at(addr: &str) -> String {
-    format!(
-        "the node at {addr} runs on a copy of this data directory, or on its original; keep one of the two; move the other away, \
-         because it may hold writes of its own, and start that machine with an empty directory"
-    )
-}
 
 /// Runs until the node stops, or no longer takes part in its cluster.
 pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
@@ -94,66 +50,27 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
 async fn look(this: &ThisNode, configured: &[String]) {
     let (map, pinged) = (this.map_copy().current(), this.round_trips().answered());
     let members = || map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
-    let proven: BTreeSet<_> = members().filter(|node| pinged.get(&node.id) == Some(&true)).map(|node| &node.addr).collect();
+    let proven: Vec<_> = members().filter(|node| pinged.get(&node.id) == Some(&true)).map(|node| node.addr.clone()).collect();
     let doubtful: BTreeSet<_> =
-        members().map(|node| &node.addr).chain(configured).filter(|addr| !proven.contains(addr)).collect();
-    let own = if doubtful.is_empty() { None } else { answer(&this.info().addr, this.now(), &map) };
-    let Some(own) = own else { return this.note_problems("rivals", None) };
-    let mut others = ask(this, doubtful).await;
+        members().map(|node| &node.addr).chain(configured).filter(|addr| !proven.contains(addr)).cloned().collect();
+    let own = (!doubtful.is_empty()).then(|| Answer::new(&this.info().addr, &this.now(), &map));
+    let Some(own) = own.filter(|own| own.stage >= Stage::HadMap) else { return this.note_problems("rivals", None) };
+    let mut others = ask_all(this.dial(), &Vec::from_iter(doubtful), REQUEST_TIMEOUT).await;
     if others.iter().any(|other| other.cluster != own.cluster) {
-        others.extend(ask(this, proven.clone()).await);
+        others.extend(ask_all(this.dial(), &proven, REQUEST_TIMEOUT).await);
     }
-    match decide(&own, &others) {
+    match decide(Holding::Data(&own), &others) {
         Decision::Serve { rivals, strangers } => this.note_problems("rivals", problems(&own, &rivals, &strangers)),
-        Decision::StopAsCopy(original) => this.note_lost(copy_at(&original.addr)),
-        Decision::StopAsRestored(rival) => this.note_lost(written_at(&rival.addr)),
         Decision::Yield(rival) => {
             // The other members decide only while all respond, so stay until they have asked too.
             sleep(3 * ASK_SOON).await;
-            if ask(this, proven).await.iter().all(|peer| peer.cluster != own.cluster || peer.content != Content::Written) {
+            let peers = ask_all(this.dial(), &proven, REQUEST_TIMEOUT).await;
+            if peers.iter().all(|peer| peer.cluster != own.cluster || peer.content != Content::Written) {
                 yield_to(this, rival).await;
             }
         }
+        stop => stop.why_stop().into_iter().for_each(|why| this.note_lost(why)),
     }
-}
-
-async fn ask(this: &ThisNode, addrs: BTreeSet<&String>) -> Vec<Answer> {
-    let mut asked = Vec::new();
-    for addr in addrs {
-        asked.push(async move {
-            let node = remote(this.dial(), addr, None, &ClientOptions::default()).ok()?;
-            let status = node.status(REQUEST_TIMEOUT).await.ok()?;
-            // A copy that its cluster has refused serves nothing, and must not stop the original.
-            if status.fault.is_some() && status.node.store == Some(this.identity().store) {
-                return None;
-            }
-            answer(addr, status, &node.map(REQUEST_TIMEOUT).await.ok()?)
-        });
-    }
-    join_all(asked).await.into_iter().flatten().collect()
-}
-
-/// Returns `None` for a node that is still waiting to create a cluster.
-fn answer(addr: &str, status: NodeStatus, map: &PartitionMap) -> Option<Answer> {
-    let data = || status.partitions.iter().filter(|replica| replica.id != PartitionId::SYSTEM);
-    if map.partitions.is_empty() && data().next().is_none() && status.cluster_level == Level::FIRST {
-        return None;
-    }
-    let placed = map.partitions.iter().filter(|one| one.replica_on(status.node.id).is_some()).count();
-    let is_settled = !map.partitions.is_empty()
-        && status.partitions.len() >= placed
-        && data().all(|replica| replica.fault.is_none() && replica.applied_index == replica.last_index);
-    let content = match (is_written(&status), is_settled) {
-        (true, _) => Content::Written,
-        (false, true) => Content::Empty,
-        (false, false) => Content::Unknown,
-    };
-    let members =
-        map.nodes.iter().filter(|node| node.state.is_member()).map(|node| (canonical(&node.addr), node.store.is_some()));
-    let written = data().map(|replica| replica.clock).max().unwrap_or_default();
-    let NodeStatus { node, cluster, cluster_name, uptime_ms, .. } = status;
-    let (addr, nonce, members) = (canonical(addr), node.incarnation.nonce, members.collect());
-    Some(Answer { addr, cluster, cluster_name, store: node.store, nonce, uptime_ms, written, content, members })
 }
 
 fn problems(own: &Answer, rivals: &[&Answer], strangers: &[&Answer]) -> Vec<Problem> {
@@ -197,9 +114,4 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
         )),
         Err(error) => this.note_lost(format!("{why}; {error}")),
     }
-}
-
-/// Whether a node has applied a write of a client. Reads leave the clock of a new partition at zero.
-fn is_written(status: &NodeStatus) -> bool {
-    status.partitions.iter().any(|partition| partition.id != PartitionId::SYSTEM && partition.clock > Version::ZERO)
 }

@@ -41,6 +41,11 @@ pub(crate) fn is_derived(id: ClusterId) -> bool {
     Uuid::from_bytes(id.0).get_version_num() == DERIVED_VERSION
 }
 
+/// Whether a cluster began as one node, as every restored one does. Only such a cluster has a random UUID as its id.
+pub(crate) fn began_alone(cluster: ClusterId) -> bool {
+    Uuid::from_bytes(cluster.0).get_version() == Some(uuid::Version::Random)
+}
+
 /// Whether two clusters were created with the same name and members.
 pub(crate) fn have_same_list(one: ClusterId, other: ClusterId) -> bool {
     one.0[..SHARED_BYTES] == other.0[..SHARED_BYTES]

@@ -3,9 +3,7 @@
 //!
 //! ```text
 //!   --join            send a join request to the listed nodes, until one responds
-//!   --members         ask the other members first: is there a cluster in which this id belongs to another store?
-//!                       yes: this disk was wiped ── join as a new node; the old id is removed
-//!                       no:  join a restored cluster if one of them has it, otherwise create the cluster with them
+//!   --members         ask the other members, and join their cluster or create one with them (`belonging`)
 //!                     if this node is not listed (`member_list`), send them a join request
 //!   neither           create a single-node cluster
 //!   after readmission send a join request to the members that it knew, whatever the options say
@@ -18,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::future::{join_all, ready};
 use futures::stream::FuturesUnordered;
 use kontiki_client::{ClientOptions, ClusterChange, Dial, Endpoint, Join, Joined, Remote};
 use kontiki_types::{CallError, ClusterId, Denial, Error, ErrorKind, Level, NodeId, NodeState, Reject, StoreId, address};
@@ -27,9 +24,9 @@ use tokio::time::{Instant, sleep};
 use crate::base::env::{DataDir, Env};
 use crate::base::options::{DEFAULT_CLUSTER_NAME, NodeOptions};
 use crate::base::remote::remote;
-use crate::cluster::rivals::{self, Rival};
-use crate::cluster::{founding, readmission, restored};
-use crate::directory::cluster_ids::{cluster_id, is_derived, may_be_same};
+use crate::cluster::belonging::{self, Answer, Applicant, Decision, Holding, Unopened, ask_all, decide};
+use crate::cluster::{readmission, restored};
+use crate::directory::cluster_ids::{began_alone, cluster_id, is_derived};
 use crate::directory::identity::Identity;
 use crate::directory::readmitted::Readmitted;
 use crate::services::http::Probes;
@@ -166,22 +163,70 @@ impl Newcomer<'_> {
         let patience = if awaits_readmission { Patience::UntilReadmitted } else { Patience::Limited };
         let join = Join { cluster_name: options.new_cluster_name().to_owned(), ..join };
         probes.note("it asks the other members whether there is a cluster already");
-        if knows_another_disk(env, options, &others).await {
-            tracing::warn!(
-                node = %options.node_id,
-                "the data directory is empty, but the cluster knows this node with another disk: it joins as a new node, and the old one is removed"
-            );
-            // If the list has no ids, only the address identifies the member that this node replaces.
-            let join = Join { former: former.filter(|_| !is_plain), ..join };
-            return Ok(Some((ask(env, &others, join, patience, probes).await?, former)));
+        let own = Applicant {
+            id: options.node_id,
+            cluster: cluster_id(&join.cluster_name, &options.members),
+            cluster_name: join.cluster_name.clone(),
+            members: options.members.clone(),
+            is_list_plain: is_plain,
+            ..Applicant::default()
+        };
+        let asked_at = Instant::now();
+        let mut answers = ask_patiently(env, &own, &others).await;
+        // A restored member may have started while this node waited for a silent one.
+        if asked_at.elapsed() > ATTEMPT_TIMEOUT && decide(Holding::Nothing(&own), &answers) == Decision::Wait {
+            answers = ask_all(&env.dial, &others, MOMENT).await;
         }
-        let own_cluster = cluster_id(&join.cluster_name, &options.members);
-        if is_plain && founding::is_in_other_cluster(&env.dial, &join.cluster_name, own_cluster, &others).await {
+        let decision = decide(Holding::Nothing(&own), &answers);
+        if matches!(decision, Decision::Join | Decision::JoinRestored(_)) {
             let dir = dir.clone();
             env.blocking(move || restored::note_seen(dir.as_ref())).await??;
-            return Ok(Some((ask(env, &others, join, patience, probes).await?, None)));
         }
-        join_restored(env, options, dir, &others, join, (patience, probes)).await
+        Ok(match decision {
+            Decision::Replace => {
+                tracing::warn!(
+                    node = %options.node_id,
+                    "the data directory is empty, but the cluster knows this node with another disk: it joins as a new node, and the old one is removed"
+                );
+                // If the list has no ids, only the address identifies the member that this node replaces.
+                let join = Join { former: former.filter(|_| !is_plain), ..join };
+                Some((ask(env, &others, join, patience, probes).await?, former))
+            }
+            Decision::Join => Some((ask(env, &others, join, patience, probes).await?, None)),
+            Decision::JoinRestored(found) => {
+                let at = self.until_expected(&own, &join.addr, found.clone()).await?;
+                // The address identifies the member that this node replaces. The id in this node's options may belong to a
+                // different node in the restored cluster.
+                let joined = ask(env, &at, join, patience, probes).await?;
+                let former = former.filter(|former| *former != joined.node);
+                Some((joined, former))
+            }
+            _ => None,
+        })
+    }
+
+    /// Waits until the restored cluster lists this node's address. Returns where to send the join request.
+    async fn until_expected(&self, own: &Applicant, advertised: &str, mut found: Answer) -> Result<Vec<String>, Error> {
+        let addrs = [advertised, restored::addr_of(&own.members, own.id)].map(address::canonical);
+        let (mut others, until) = (restored::others(&own.members, own.id), Instant::now() + JOIN_TIMEOUT);
+        while !addrs.iter().any(|addr| found.members.contains_key(addr) || found.former.contains(addr)) {
+            let at = &found.addr;
+            self.probes.note(format!("it waits for the cluster at {at} to expect this node"));
+            if Instant::now() > until {
+                let message = format!(
+                    "the member at {at} is in a cluster already, which expects no node at {advertised}, so no new cluster is \
+                     created; if it was restored, start it with the same members, or start this node with `join`; otherwise empty \
+                     its data directory"
+                );
+                return Err(Error::new(ErrorKind::Config, message));
+            }
+            sleep(RETRY_AFTER).await;
+            let answers = ask_all(&self.env.dial, &others, ATTEMPT_TIMEOUT).await;
+            let now = answers.into_iter().filter(|other| other.cluster == found.cluster).max_by_key(|other| other.members.len());
+            found = now.unwrap_or(found);
+        }
+        others.retain(|addr| address::same(addr, &found.addr));
+        Ok(others)
     }
 }
 
@@ -202,98 +247,46 @@ pub(super) async fn check_cluster(
     // An empty member that has yet to join a restored cluster may be waiting to create a new one. That member gives up once this
     // node serves, so ignore the cluster id that it reports. The same applies to an empty node whose list has no ids and differs
     // from the cluster's original list.
-    let ignores_empty = if options.members.is_empty() {
-        finds_itself && !is_derived(identity.cluster)
-    } else {
-        restored::began_alone(identity.cluster)
+    let expects_applicants =
+        if options.members.is_empty() { finds_itself && !is_derived(identity.cluster) } else { began_alone(identity.cluster) };
+    let own = Unopened {
+        addr: address::canonical(restored::addr_of(&options.members, options.node_id)),
+        cluster: identity.cluster,
+        store: identity.store,
+        is_restored: identity.is_restored(),
+        known: last_members.iter().chain(&identity.members).map(|(_, addr)| address::canonical(addr)).collect(),
+        expects_applicants,
     };
-    let asked = others.map(|(_, addr)| addr).chain(&options.join).map(|addr| async move {
-        let member = remote(&env.dial, addr, None, &ClientOptions::default()).ok()?;
-        let status = member.status(MOMENT).await.ok().filter(|status| !(ignores_empty && status.partitions.is_empty()))?;
-        Some((addr, status))
-    });
-    let mut foreign = None;
-    let is_known = |addr: &str| last_members.iter().chain(&identity.members).any(|(_, known)| address::same(known, addr));
-    let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    let is_alone = answers.iter().all(|(_, status)| status.cluster != identity.cluster);
-    for (addr, status) in answers {
-        if status.node.store == Some(identity.store) && status.fault.is_none() {
-            return Err(Error::new(ErrorKind::Storage, rivals::copy_at(addr)));
-        }
-        let other = status.cluster;
-        if may_be_same(other, identity.cluster) {
-            continue;
-        }
-        let own = restored::addr_of(&options.members, options.node_id);
-        match if identity.is_restored() && is_alone { rivals::rival_at(&env.dial, addr, own).await } else { None } {
-            Some(Rival::Empty) => {}
-            Some(Rival::Written) => return Err(Error::new(ErrorKind::Storage, rivals::written_at(addr))),
-            None if is_known(addr) => {}
-            None => foreign = foreign.or(Some((addr, other))),
-        }
-    }
-    let Some((addr, other)) = foreign else { return Ok(identity) };
-    let (path, own, node) = (options.data_dir.display(), identity.cluster, identity.node);
-    let message = format!(
-        "data directory {path} belongs to {node} of the cluster {own}, and {addr}, which the options name, is of the cluster {other}; give an empty directory \
-         to join that one, or correct the address"
-    );
-    Err(Error::new(ErrorKind::Storage, message))
+    let addrs: Vec<_> = others.map(|(_, addr)| addr).chain(&options.join).cloned().collect();
+    let answers = ask_all(&env.dial, &addrs, MOMENT).await;
+    let (path, cluster, node) = (options.data_dir.display(), identity.cluster, identity.node);
+    let refusal = match decide(Holding::Unopened(&own), &answers) {
+        Decision::StopAsMisdirected(Answer { addr, cluster: other, .. }) => Some(format!(
+            "data directory {path} belongs to {node} of the cluster {cluster}, and {addr}, which the options name, is of the cluster \
+             {other}; give an empty directory to join that one, or correct the address"
+        )),
+        decision => decision.why_stop(),
+    };
+    refusal.map_or(Ok(identity), |why| Err(Error::new(ErrorKind::Storage, why)))
 }
 
-/// Joins the restored cluster that one of the `others` is in, if there is one.
-async fn join_restored(
-    env: &Env,
-    options: &NodeOptions,
-    dir: &Arc<dyn DataDir>,
-    others: &[String],
-    join: Join,
-    (patience, probes): (Patience, &Probes),
-) -> Result<Option<(Joined, Option<NodeId>)>, Error> {
-    let own = restored::addr_of(&options.members, options.node_id);
-    let Some((mut at, mut map)) = restored::find(&env.dial, &join.cluster_name, own, others).await else { return Ok(None) };
-    let dir = dir.clone();
-    env.blocking(move || restored::note_seen(dir.as_ref())).await??;
-    let is_own = |addr: &String| *addr == join.addr || options.members.contains(&(options.node_id, addr.clone()));
-    let until = Instant::now() + JOIN_TIMEOUT;
-    while !map.nodes.iter().any(|node| is_own(&node.addr)) {
-        probes.note(format!("it waits for the cluster at {at} to expect this node"));
-        if Instant::now() > until {
-            let message = format!(
-                "the member at {at} is in a cluster already, which expects no node at {}, so no new cluster is created; if it was \
-                 restored, start it with the same members, or start this node with `join`; otherwise empty its data directory",
-                join.addr
-            );
-            return Err(Error::new(ErrorKind::Config, message));
-        }
-        sleep(RETRY_AFTER).await;
-        (at, map) = restored::find(&env.dial, &join.cluster_name, own, others).await.unwrap_or((at, map));
-    }
-    // The address identifies the member that this node replaces. The id in this node's options may belong to a different node in
-    // the restored cluster.
-    let joined = ask(env, &[at], join, patience, probes).await?;
-    let former = Some(options.node_id).filter(|former| *former != joined.node);
-    Ok(Some((joined, former)))
-}
-
-/// Returns whether another member of this cluster has a map in which this node's id is unavailable: the id is already registered
-/// with a data directory, is no longer active, or is not listed.
-async fn knows_another_disk(env: &Env, options: &NodeOptions, others: &[String]) -> bool {
-    let cluster = cluster_id(options.new_cluster_name(), &options.members);
+/// Collects the members' answers. It waits for the slow ones, unless an answer shows that this node has lost its disk.
+async fn ask_patiently(env: &Env, own: &Applicant, others: &[String]) -> Vec<Answer> {
     let patient =
-        ClientOptions { connect_timeout: MEMBERS_TIMEOUT, keep_alive_timeout: MEMBERS_TIMEOUT, ..ClientOptions::default() };
-    let asked: FuturesUnordered<_> = others
-        .iter()
-        .map(async |addr| {
-            let Ok(member) = remote(&env.dial, addr, None, &patient) else { return false };
-            let Ok(status) = member.status(MEMBERS_TIMEOUT).await else { return false };
-            let Ok(map) = member.map(MEMBERS_TIMEOUT).await else { return false };
-            let entry = map.node(options.node_id);
-            let taken = entry.is_none_or(|entry| entry.store.is_some() || entry.state != NodeState::Active);
-            may_be_same(status.cluster, cluster) && !map.partitions.is_empty() && taken
-        })
-        .collect();
-    asked.any(ready).await
+        &ClientOptions { connect_timeout: MEMBERS_TIMEOUT, keep_alive_timeout: MEMBERS_TIMEOUT, ..ClientOptions::default() };
+    let (mut asked, mut answers) = (FuturesUnordered::new(), Vec::new());
+    for addr in others {
+        asked.push(async move {
+            let (status, map) = belonging::ask(&remote(&env.dial, addr, None, patient).ok()?, MEMBERS_TIMEOUT).await?;
+            Some(Answer::new(addr, &status, &map))
+        });
+    }
+    while decide(Holding::Nothing(own), &answers) != Decision::Replace
+        && let Some(answer) = asked.next().await
+    {
+        answers.extend(answer);
+    }
+    answers
 }
 
 /// Requests to join until some node responds. If `join` has no cluster name, the name of the first node that responds is

@@ -1,0 +1,138 @@
+//! Asks a node who it is, and reduces its status and its map to what the decision needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_client::{ClientOptions, Dial, Endpoint as _, NodeStatus, Remote};
+use kontiki_types::address::canonical;
+use kontiki_types::{ClusterId, Level, NodeId, NodeState, PartitionId, PartitionMap, StoreId, Version};
+
+use crate::base::remote::remote;
+use crate::directory::cluster_ids::{began_alone, have_same_list};
+
+/// How far a node has come towards being part of a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    #[default]
+    Waiting,
+    /// It has opened an empty replica of the system partition.
+    Opened,
+    HasEntries,
+    /// It has been a member, and has not received the map again since its restart.
+    HadMap,
+    HasMap,
+}
+
+/// Whether a node holds writes of clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Content {
+    Empty,
+    /// A replica is not open, or has log entries that it has not applied.
+    #[default]
+    Unknown,
+    Written,
+}
+
+/// What one node says about itself. All addresses are canonical.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Answer {
+    pub addr: String,
+    pub id: NodeId,
+    pub cluster: ClusterId,
+    pub cluster_name: String,
+    pub stage: Stage,
+    pub store: Option<StoreId>,
+    /// Identifies the process among those that have run on the store.
+    pub nonce: u64,
+    pub uptime_ms: u64,
+    pub has_fault: bool,
+    /// The version of the newest write of a client. Reads leave the clock of a new partition at zero.
+    pub written: Version,
+    pub content: Content,
+    /// The address of each member, and whether a data directory was ever registered for it. Empty if the node has no map.
+    pub members: BTreeMap<String, bool>,
+    /// The addresses of the nodes that have left.
+    pub former: BTreeSet<String>,
+    /// The ids under which a new directory can still be registered.
+    pub vacant: BTreeSet<NodeId>,
+}
+
+impl Answer {
+    pub(crate) fn new(addr: &str, status: &NodeStatus, map: &PartitionMap) -> Self {
+        let data = || status.partitions.iter().filter(|replica| replica.id != PartitionId::SYSTEM);
+        let stage = match status.partitions.first() {
+            _ if !map.partitions.is_empty() => Stage::HasMap,
+            _ if status.cluster_level > Level::FIRST || data().next().is_some() => Stage::HadMap,
+            Some(system) if system.last_index > 0 => Stage::HasEntries,
+            Some(_) => Stage::Opened,
+            None => Stage::Waiting,
+        };
+        let placed = map.partitions.iter().filter(|one| one.replica_on(status.node.id).is_some()).count();
+        let is_settled = stage == Stage::HasMap
+            && status.partitions.len() >= placed
+            && data().all(|replica| replica.fault.is_none() && replica.applied_index == replica.last_index);
+        let written = data().map(|replica| replica.clock).max().unwrap_or_default();
+        let members = || map.nodes.iter().filter(|node| node.state.is_member());
+        Self {
+            addr: canonical(addr),
+            id: status.node.id,
+            cluster: status.cluster,
+            cluster_name: status.cluster_name.clone(),
+            stage,
+            store: status.node.store,
+            nonce: status.node.incarnation.nonce,
+            uptime_ms: status.uptime_ms,
+            has_fault: status.fault.is_some(),
+            written,
+            content: match (written > Version::ZERO, is_settled) {
+                (true, _) => Content::Written,
+                (false, true) => Content::Empty,
+                (false, false) => Content::Unknown,
+            },
+            members: members().map(|node| (canonical(&node.addr), node.store.is_some())).collect(),
+            former: map.nodes.iter().filter(|node| !node.state.is_member()).map(|node| canonical(&node.addr)).collect(),
+            vacant: members()
+                .filter(|node| node.store.is_none() && node.state == NodeState::Active)
+                .map(|node| node.id)
+                .collect(),
+        }
+    }
+
+    /// Whether the cluster has a member at `addr` that has never been part of it.
+    pub(super) fn lacks(&self, addr: &str) -> bool {
+        self.members.get(addr) == Some(&false)
+    }
+
+    /// Whether the node runs on this store. A copy that its cluster has refused serves nothing, and must not stop the original.
+    pub(super) fn serves_from(&self, store: Option<StoreId>) -> bool {
+        self.store == store && !self.has_fault
+    }
+
+    /// Whether the cluster counts a node of another cluster among its members. A restore may have changed the name.
+    pub(super) fn claims(&self, other: &Self) -> bool {
+        have_same_list(self.cluster, other.cluster)
+            || (self.cluster_name == other.cluster_name && self.members.contains_key(&other.addr))
+            || ((began_alone(self.cluster) || began_alone(other.cluster)) && self.lacks(&other.addr))
+    }
+}
+
+/// Returns a node's status and its map, which are of the same cluster. `None` means that the node is silent.
+pub(crate) async fn ask(node: &Remote, timeout: Duration) -> Option<(NodeStatus, PartitionMap)> {
+    let status = node.status(timeout).await.ok()?;
+    let map = node.clone().in_cluster(status.cluster).map(timeout).await.ok()?;
+    Some((status, map))
+}
+
+/// Returns the answers of those nodes that respond.
+pub(crate) async fn ask_all(dial: &Arc<dyn Dial>, addrs: &[String], timeout: Duration) -> Vec<Answer> {
+    let mut asked = Vec::new();
+    for addr in addrs {
+        asked.push(async move {
+            let (status, map) = ask(&remote(dial, addr, None, &ClientOptions::default()).ok()?, timeout).await?;
+            Some(Answer::new(addr, &status, &map))
+        });
+    }
+    join_all(asked).await.into_iter().flatten().collect()
+}
