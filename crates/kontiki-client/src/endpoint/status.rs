@@ -41,8 +41,8 @@ pub struct NodeStatus {
     pub known_level: Level,
     /// The current cluster level, as known to this node.
     pub cluster_level: Level,
-    /// The earlier starts (incarnations) of a node on this data directory, oldest first. The node reports them until the cluster
-    /// has registered the current start. Empty if the node's binary does not report them.
+    /// The earlier starts (incarnations) of a node on this data directory, oldest first, from the last one that the cluster
+    /// had registered. Empty if the node's binary does not report them.
     pub earlier_starts: Vec<Incarnation>,
     /// The cluster's replication factor, or 0 if the node does not know it.
     pub replicas: u32,

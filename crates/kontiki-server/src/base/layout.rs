@@ -15,6 +15,8 @@ pub(crate) const STARTS_FILE: &str = "STARTS";
 pub(crate) const ACCESS_FILE: &str = "ACCESS";
 /// The last known addresses of the other members.
 pub(crate) const MEMBERS_FILE: &str = "MEMBERS";
+/// The last known data directory and incarnation of each other member.
+pub(crate) const PEERS_FILE: &str = "PEERS";
 /// An empty file that marks a directory built by `restore` or `recover`.
 pub(crate) const RESTORED_FILE: &str = "RESTORED";
 /// Marks a founding member that has seen another member running a restored cluster. With this file, the node does not create a
@@ -24,6 +26,8 @@ pub(crate) const SAW_CLUSTER_FILE: &str = "SAW_CLUSTER";
 pub(crate) const LINEAGE_FILE: &str = "LINEAGE";
 /// Records that the directory has had a log.
 pub(crate) const OPENED_FILE: &str = "OPENED";
+/// Records whether a single-node store has ever had a port.
+pub(crate) const PORTS_FILE: &str = "PORTS";
 /// Exists from the moment that a former member learns of its readmission until it has a new identity.
 pub(crate) const READMITTED_FILE: &str = "READMITTED";
 /// The name prefix of the subdirectory to which a readmitted node has moved its former data.

@@ -18,6 +18,7 @@ use kontiki_types::PartitionMap;
 use tokio::time::sleep;
 
 use crate::base::options::NodeOptions;
+use crate::cluster::map_sync::hear_unless_forked;
 use crate::state::this_node::ThisNode;
 
 /// The bounds of the backoff between rounds. It starts short, because other nodes are starting too, and grows because some
@@ -60,7 +61,7 @@ async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
     let Ok(node) = this.member_at(addr) else { return };
     if known.partitions.is_empty() {
         if let Ok(map) = node.map(REQUEST_TIMEOUT).await {
-            this.map_copy().hear(&map);
+            hear_unless_forked(this, &map).await;
         }
         return;
     }

@@ -17,7 +17,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use kontiki_client::{Client, ClientOptions, Dial, Endpoint};
+use kontiki_raft::Members as _;
+use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionId, PartitionMap};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -60,7 +63,7 @@ pub(crate) async fn run(this: ThisNode) {
 
 /// Notifies the node's own clients of splits and merges, which saves each client a rejected request. Runs until the node
 /// stops.
-pub(crate) async fn inform(this: ThisNode, clients: [Client; 2]) {
+pub(crate) async fn inform(this: ThisNode, clients: [Client; 3]) {
     let mut map = this.map_copy().subscribe();
     while let Some(Ok(())) = this.stopping().run_until_cancelled(map.changed()).await {
         let known = map.borrow_and_update().clone();
@@ -105,8 +108,7 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
     addrs.extend(this.map_copy().others(this.node()).into_iter().filter(|addr| !addrs.contains(addr)).collect::<Vec<_>>());
     for addr in in_turn(addrs, turn) {
         match map_at(&addr, this.dial(), this.identity().cluster).await {
-            Ok(told) if !told.partitions.is_empty() => {
-                this.map_copy().hear(&told);
+            Ok(told) if !told.partitions.is_empty() && hear_unless_forked(this, &told).await => {
                 if !suspected {
                     return;
                 }
@@ -122,6 +124,39 @@ fn in_turn(mut addrs: Vec<String>, turn: usize) -> Vec<String> {
     let first = turn.checked_rem(addrs.len()).unwrap_or_default();
     addrs.rotate_left(first);
     addrs
+}
+
+/// Merges another member's map, unless it has registered a process that runs on an older copy of its directory. Only a majority
+/// that was reverted together does that. Its map would make this node follow it, and drop the writes that it lacks.
+pub(crate) async fn hear_unless_forked(this: &ThisNode, told: &PartitionMap) -> bool {
+    let (copy, mut asked) = (this.map_copy(), Vec::new());
+    for node in told.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node()) {
+        let known = copy.member(node.id).unwrap_or_default().incarnation;
+        if known.starts > 0 && known.nonce != node.incarnation.nonce {
+            asked.push(async move {
+                let status = this.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?;
+                let nonce = node.incarnation.nonce;
+                (status.node.incarnation.nonce == nonce && status.is_older_copy_of(known)).then_some((node.id, nonce))
+            });
+        }
+    }
+    let found: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+    // With a map, `rivals` reports these processes.
+    let reported = found.iter().filter(|_| copy.current().partitions.is_empty());
+    this.note_problems("forked map", reported.map(|(node, _)| older_copy(*node)));
+    let is_forked = copy.lists_older_copy(told, found);
+    if !is_forked {
+        copy.hear(told);
+    }
+    !is_forked
+}
+
+/// Returns the problem of a member that runs on an older copy without knowing it.
+pub(crate) fn older_copy(node: NodeId) -> Problem {
+    let summary = format!("{node} runs on an older copy of its data directory, and may serve data without acknowledged writes");
+    let remedy = "stop all nodes that are listed for this, and start them with their current volumes; if those are lost, recover \
+                  from the other nodes";
+    Problem::new(code::TWO_CLUSTERS, Severity::Critical, summary, remedy).on(node)
 }
 
 /// Fetches the map from the node at `addr`, provided that the node belongs to this cluster. All clusters use the same ids

@@ -161,7 +161,7 @@ fn not_as_known(this: &ThisNode, known: &NodeInfo) -> Option<String> {
     if this.is_older_copy_of(known.incarnation) {
         return Some(format!(
             "the cluster has seen start {} of {node}, this is start {}: the data directory is an older copy of itself, or was started twice; \
-             stop this process, and start with an empty directory, to join as a new node",
+             stop this process; start with the current directory, or if that is lost, start with an empty directory, to join as a new node",
             known.incarnation.starts,
             this.incarnation().starts
         ));

@@ -5,5 +5,6 @@ pub(crate) mod identity;
 pub(crate) mod incarnation;
 pub(crate) mod members;
 pub mod offline;
+pub(crate) mod peers;
 pub(crate) mod readmitted;
 pub(crate) mod rules;

@@ -2,13 +2,15 @@
 //! just the addresses of the founding members. Like every copy of the map it is only a hint, and nodes correct callers that route
 //! by a stale map.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
 
 use kontiki_raft::{Member, Members, Suspicion};
-use kontiki_types::{NodeId, NodeInfo, PartitionMap};
+use kontiki_types::{Incarnation, NodeId, PartitionMap};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+use crate::directory::peers::Remembered;
 
 /// The node's copy of the map, shared by everything that must find a partition or a node.
 pub(crate) struct MapCopy {
@@ -23,6 +25,10 @@ pub(crate) struct MapCopy {
     found: Mutex<BTreeMap<NodeId, (String, String)>>,
     /// The maps received from other members, merged into one.
     heard: watch::Sender<Arc<PartitionMap>>,
+    /// The members as this node knew them before its start.
+    remembered: OnceLock<Remembered>,
+    /// The processes that were found to run on older copies, with their nonces.
+    older_copies: Mutex<BTreeSet<(NodeId, u64)>>,
 }
 
 /// Merges in whatever is newer in `other`. Descriptors are compared by epoch, and nodes by incarnation and by how far their
@@ -54,6 +60,8 @@ impl MapCopy {
             current: watch::Sender::new(Arc::default()),
             found: Mutex::default(),
             heard: watch::Sender::new(Arc::default()),
+            remembered: OnceLock::new(),
+            older_copies: Mutex::default(),
         }
     }
 
@@ -61,6 +69,23 @@ impl MapCopy {
     pub(crate) fn with(mut self, more: &[(NodeId, String)]) -> Self {
         self.members.extend(more.iter().filter(|member| !self.members.contains(member)).cloned().collect::<Vec<_>>());
         self
+    }
+
+    /// Sets what this node knew before its start. Call it before any replica is opened.
+    pub(crate) fn remember(&self, peers: Remembered) {
+        self.remembered.get_or_init(|| peers);
+    }
+
+    /// Returns a member's incarnation as this node knew it before its start.
+    pub(crate) fn remembered(&self, node: NodeId) -> Option<Incarnation> {
+        Some(self.remembered.get()?.get(&node)?.1)
+    }
+
+    /// Notes the processes that were `found` to run on older copies, and returns whether a map lists any that were ever found.
+    pub(crate) fn lists_older_copy(&self, told: &PartitionMap, found: Vec<(NodeId, u64)>) -> bool {
+        let mut all = self.older_copies.lock();
+        all.extend(found);
+        told.nodes.iter().any(|node| node.state.is_member() && all.contains(&(node.id, node.incarnation.nonce)))
     }
 
     /// Returns the map. It is empty until the cluster has been created and this node has received its map.
@@ -146,8 +171,14 @@ impl MapCopy {
 impl Members for MapCopy {
     fn member(&self, node: NodeId) -> Option<Member> {
         let current = self.current.borrow();
-        let NodeInfo { store, incarnation, state, .. } = current.node(node)?;
-        Some(Member { store: *store, incarnation: *incarnation, state: *state })
+        let listed =
+            current.node(node).map(|info| Member { store: info.store, incarnation: info.incarnation, state: info.state });
+        match self.remembered.get().and_then(|peers| peers.get(&node)) {
+            Some((store, start)) if listed.as_ref().is_none_or(|listed| listed.incarnation.starts <= start.starts) => {
+                Some(Member { store: Some(*store), incarnation: *start, ..listed.unwrap_or_default() })
+            }
+            _ => listed,
+        }
     }
 
     fn suspect(&self, suspicion: Suspicion) {
@@ -170,6 +201,8 @@ impl Members for MapCopy {
 #[cfg(test)]
 mod tests {
     use kontiki_types::StoreId;
+
+    use kontiki_types::NodeInfo;
 
     use super::*;
 

@@ -319,12 +319,9 @@ impl ThisNode {
         self.inner.parts.lineage.is_older_copy_of(known)
     }
 
-    /// Returns the earlier starts that led to this incarnation, if the cluster has not registered the incarnation yet and the
-    /// cluster level allows reporting them.
+    /// Returns the earlier starts that led to this incarnation, if the cluster level allows reporting them.
     fn earlier_starts(&self) -> Vec<Incarnation> {
-        let map = self.map_copy().current();
-        let is_registered = map.node(self.node()).is_some_and(|known| known.incarnation.nonce == self.incarnation().nonce);
-        if is_registered || !self.level().allows(Level::STATED) {
+        if !self.level().allows(Level::STATED) {
             return Vec::new();
         }
         let newest = self.incarnation().nonce;

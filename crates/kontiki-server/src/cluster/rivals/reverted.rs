@@ -1,37 +1,84 @@
 //! Reports members that run on an older copy of their data directory without knowing it. Such a node excludes itself once the
 //! system partition tells it. It is never told if a majority was reverted together, or if its start was not registered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::Endpoint as _;
+use kontiki_client::{Endpoint as _, NodeStatus};
+use kontiki_raft::Members as _;
 use kontiki_types::problem::{Problem, Severity, code};
-use kontiki_types::{NodeId, NodeInfo};
+use kontiki_types::{Level, NodeId, NodeInfo};
+use tokio::time::Instant;
 
 use super::REQUEST_TIMEOUT;
+use crate::cluster::map_sync::older_copy;
+use crate::directory::peers::{self, Remembered};
 use crate::state::this_node::ThisNode;
 
-/// The processes that this node has found to run on older copies, by their nonces. They are remembered because a copy's start
-/// count overtakes the original's in time.
+/// How often the file PEERS is rewritten while the members only count on.
+const KEEP_EVERY: Duration = Duration::from_secs(30);
+
+/// What this node knows about the other members' starts.
 #[derive(Default)]
-pub(super) struct Reverted(BTreeMap<NodeId, u64>);
+pub(super) struct Reverted {
+    /// The processes that run on older copies, by their nonces. They are remembered because a copy's start count overtakes the
+    /// original's in time.
+    older: BTreeMap<NodeId, u64>,
+    /// The members that were compared with what this node knew before its start.
+    compared: BTreeSet<NodeId>,
+    /// What this process last wrote to the file PEERS, and when.
+    kept: Option<(Remembered, Instant)>,
+}
 
 impl Reverted {
     pub(super) async fn look(&mut self, this: &ThisNode) {
-        // This node refuses the messages of older copies, so it cannot become ready under their leadership.
-        if !this.is_ready() || !self.0.is_empty() {
-            let map = this.map_copy().current();
-            let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
-            let asked: Vec<_> = others.map(|node| self.nonce_if_older(this, node)).collect();
-            self.0 = join_all(asked).await.into_iter().flatten().collect();
+        let map = this.map_copy().current();
+        let others: Vec<_> = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node()).collect();
+        self.older.retain(|id, _| others.iter().any(|node| node.id == *id));
+        let mut asked = Vec::new();
+        for node in others.iter().copied() {
+            let is_unseen = !self.compared.contains(&node.id) && this.map_copy().remembered(node.id).is_some();
+            // This node refuses the messages of older copies, so it cannot become ready under their leadership.
+            if is_unseen || self.older.contains_key(&node.id) || !this.is_ready() {
+                asked.push(async move { Some((node, this.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?)) });
+            }
         }
-        let older = self.0.keys().map(|node| {
-            let summary =
-                format!("{node} runs on an older copy of its data directory, and may serve data without acknowledged writes");
-            let remedy = "stop all nodes that are listed for this, and start them with their current volumes; if those are lost, \
-                          recover from the other nodes";
-            Problem::new(code::TWO_CLUSTERS, Severity::Critical, summary, remedy).on(*node)
-        });
+        for (node, status) in join_all(asked).await.into_iter().flatten() {
+            self.compare(this, node, &status);
+        }
+        self.report(this);
+        if self.older.is_empty() && !others.is_empty() && this.level().allows(Level::MEMBERSHIP) && !this.is_excluded() {
+            self.keep(this, &others).await;
+        }
+    }
+
+    fn compare(&mut self, this: &ThisNode, known: &NodeInfo, status: &NodeStatus) {
+        let (id, nonce) = (known.id, status.node.incarnation.nonce);
+        let mut starts = this.map_copy().remembered(id).into_iter().chain([known.incarnation]);
+        let is_older = self.older.remove(&id) == Some(nonce)
+            || (status.node.store == known.store && starts.any(|start| status.is_older_copy_of(start)));
+        self.older.extend((is_older && status.fault.is_none()).then_some((id, nonce)));
+        self.compared.insert(id);
+    }
+
+    async fn keep(&mut self, this: &ThisNode, others: &[&NodeInfo]) {
+        let known = |id| this.map_copy().member(id).and_then(|member| Some((id, (member.store?, member.incarnation))));
+        let now: Remembered = others.iter().filter_map(|node| known(node.id)).collect();
+        let nonces = |peers: &Remembered| peers.values().map(|(_, start)| start.nonce).collect::<Vec<_>>();
+        let is_due = self
+            .kept
+            .as_ref()
+            .is_none_or(|(kept, at)| nonces(kept) != nonces(&now) || (*kept != now && at.elapsed() >= KEEP_EVERY));
+        let (Some(dir), cluster) = (this.dir().filter(|_| is_due), this.identity().cluster) else { return };
+        // After a failure, the next round tries again.
+        if let Ok(Ok(kept)) = this.blocking(move || peers::keep(dir.as_ref(), cluster, &now).map(|()| now)).await {
+            self.kept = Some((kept, Instant::now()));
+        }
+    }
+
+    fn report(&self, this: &ThisNode) {
+        let older = self.older.keys().copied().map(older_copy);
         let led = this.replicas().into_iter().filter(|group| group.is_leader());
         let forgetful: BTreeMap<_, _> = led
             .flat_map(|group| {
@@ -45,15 +92,5 @@ impl Reverted {
             Problem::new(code::NODE_DISTRUSTED, Severity::Warning, summary, remedy).on(node)
         });
         this.note_problems("reverted", older.chain(forgetful));
-    }
-
-    async fn nonce_if_older(&self, this: &ThisNode, known: &NodeInfo) -> Option<(NodeId, u64)> {
-        let before = self.0.get(&known.id).copied();
-        let Ok(status) = this.member_at(&known.addr).ok()?.status(REQUEST_TIMEOUT).await else {
-            return before.map(|nonce| (known.id, nonce));
-        };
-        let nonce = status.node.incarnation.nonce;
-        let is_older = before == Some(nonce) || (status.node.store == known.store && status.is_older_copy_of(known.incarnation));
-        (is_older && status.fault.is_none()).then_some((known.id, nonce))
     }
 }
