@@ -8,7 +8,7 @@ mod reopen;
 mod replicas;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use kontiki_storage::disk::Disk;
@@ -149,6 +149,8 @@ pub struct Groups {
     closed: Mutex<Option<Fault>>,
     /// Set if the engine's files are damaged and this node is therefore giving up its replicas.
     damage: Mutex<Option<Fault>>,
+    /// Whether a reset has shown that the engine implements `Engine::damage`, which tells a stale fault from a new one.
+    engine_tracks_damage: AtomicBool,
 }
 
 impl Groups {
@@ -213,6 +215,7 @@ impl Groups {
             reopening: tokio::sync::Mutex::default(),
             closed: Mutex::default(),
             damage: Mutex::default(),
+            engine_tracks_damage: AtomicBool::new(false),
             config,
         });
         // Make all recovered state durable, including anything that the previous process had not flushed.
@@ -275,6 +278,11 @@ impl Groups {
     /// serves a read under older rules. Only the first call has an effect.
     pub fn report_rules_version(&self, version: tokio::sync::watch::Receiver<u64>) {
         self.rules_version.get_or_init(|| version);
+    }
+
+    /// Lets the readers of a sole voter check its leadership in their own tasks, because they run on another runtime.
+    pub fn expect_readers_on_other_threads(&self) {
+        self.rounds.run_elsewhere.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     pub(crate) fn rules_version(&self) -> u64 {

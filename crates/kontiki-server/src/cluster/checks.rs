@@ -3,6 +3,7 @@
 
 pub(crate) mod last_copy;
 pub(crate) mod page;
+mod pair;
 pub(crate) mod span;
 mod verdict;
 
@@ -42,7 +43,12 @@ pub(crate) fn valid_period(period: Duration) -> Result<Duration, Error> {
 
 /// Runs until the node stops. Each partition is checked once per `period`. With `Duration::MAX`, it is checked only on request.
 pub(crate) async fn run(this: ThisNode, period: Duration) {
-    let loops = futures::future::join3(check_in_background(&this, period), remove_stopped(&this), give_up_damaged(&this));
+    let loops = futures::future::join4(
+        check_in_background(&this, period),
+        remove_stopped(&this),
+        give_up_damaged(&this),
+        pair::run(&this),
+    );
     this.stopping().run_until_cancelled(Box::pin(loops)).await;
 }
 

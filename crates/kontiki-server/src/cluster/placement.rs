@@ -146,6 +146,7 @@ impl Driver {
             tracing::info!(%error, "a lost partition is not replaced yet");
         }
         self.nodes = Some([view.alive.clone(), view.dead.clone(), view.slow.clone()]);
+        self.last_copy.leave_out_failed(&mut view);
         let Some(step) = plan(&view) else { return POLL_EVERY };
         let asks_twice = match step {
             Step::ChangeReplicas { partition, .. }

@@ -78,7 +78,7 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
-    /// Returns the first such fault that any read or write has met since the engine was opened or reset. Does not block.
+    /// Returns the first such fault that any read or write has met since the engine was created or reset. Does not block.
     fn damage(&self) -> Option<Fault> {
         None
     }

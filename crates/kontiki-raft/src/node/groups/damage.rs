@@ -8,8 +8,10 @@
 //!
 //! **Invariant:** the engine is reset only after the cluster has removed every replica that it holds.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use kontiki_storage::machine::Machine;
-use kontiki_types::{Fault, Level, PartitionId, ReplicaId};
+use kontiki_types::{Fault, Level, PartitionId, ReplicaId, Role};
 
 use super::Groups;
 use crate::log::exec::try_blocking;
@@ -24,12 +26,14 @@ impl Groups {
         let is_replaceable = |group: &Group| {
             let descriptor = group.descriptor();
             let others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.id != group.replica());
-            descriptor.node_of(group.replica()).is_none() || others.count() >= OTHER_VOTERS_MIN
+            let own = descriptor.replicas.iter().find(|replica| replica.id == group.replica());
+            own.is_none_or(|own| own.role == Role::Leaving && descriptor.replicas.iter().any(|other| other.role == Role::Voter))
+                || others.count() >= OTHER_VOTERS_MIN
         };
         // Lock first, so that a fault from before a reset cannot start another rebuild after it.
         let mut damage = self.damage.lock();
         if self.engine().is_damage(fault)
-            && self.engine().damage().is_some()
+            && (self.engine().damage().is_some() || !self.engine_tracks_damage.load(Relaxed))
             && self.level().allows(Level::REPLICA_CHECKS)
             && self.broken.lock().is_empty()
             && self.all().iter().all(is_replaceable)
@@ -53,6 +57,7 @@ impl Groups {
         let groups = self.all();
         let Some(damage) = self.damage().filter(|_| groups.iter().all(is_removed)) else { return Ok(()) };
         let removed: Vec<(PartitionId, ReplicaId)> = groups.iter().map(|group| (group.partition(), group.replica())).collect();
+        self.engine_tracks_damage.fetch_or(self.engine().damage().is_some(), Relaxed);
         self.end(groups).await?;
         let (engine, changing, replicas) = (self.engine().clone(), self.replicas.clone().lock_owned().await, removed.clone());
         let reset = move || {

@@ -112,7 +112,7 @@ impl RocksEngine {
     /// Opens the engine in a dedicated directory, and creates the database if the directory is empty or missing. Returns a
     /// fault if the directory is in use by another process, unreadable or corrupt.
     pub fn open(path: &Path, options: RocksOptions) -> Result<Arc<Self>, Fault> {
-        let (horizons, damage) = (Arc::default(), Damage::default());
+        let (horizons, damage) = (Arc::default(), Damage::new(Mutex::new(reset::remembered(path))));
         let store = Arc::new(RwLock::new(Ok(Store::open(path, &options, &horizons, &damage)?)));
         let cache_budget = Arc::default();
         let handle = |cached| Self {
@@ -274,7 +274,8 @@ impl Store {
     /// Converts an error. All errors of an open database pass through here, so no caller can overlook damage.
     fn fault(&self, action: &str, error: rocksdb::Error) -> Fault {
         let fault = fault(format!("{action} in {}", self.path.display()), &self.path, error);
-        if matches!(fault, Fault::Corrupt { .. }) {
+        if matches!(fault, Fault::Corrupt { .. }) && self.damage.lock().is_none() {
+            reset::remember(&self.path, &fault);
             self.damage.lock().get_or_insert_with(|| fault.clone());
         }
         fault

@@ -27,6 +27,24 @@ const MARKER: &str = "RESET";
 const MARKER_UNFINISHED: &str = "RESET.new";
 /// The copy of the table file whose damage caused the last reset.
 const DAMAGED_TABLE: &str = "damaged-table";
+/// The file that holds the name of a damaged table, so that a restart does not forget the damage.
+const DAMAGE: &str = "DAMAGE";
+
+/// Records damage for the next start. A failing or full disk may prevent that, and the damage must then be found again.
+pub(super) fn remember(path: &Path, damage: &Fault) {
+    if let Some(table) = named_table(&damage.to_string()) {
+        let _ = fs::write(path.join(DAMAGE), table);
+    }
+}
+
+/// Returns the damage that an earlier process has found, unless the table was replaced or deleted since.
+pub(super) fn remembered(path: &Path) -> Option<Fault> {
+    let table = named_table(&fs::read_to_string(path.join(DAMAGE)).ok()?)?;
+    let modified = |name: &str| fs::metadata(path.join(name)).and_then(|file| file.modified()).ok();
+    let why =
+        format!("{table} has failed a checksum; if you have removed the cause, delete the file {DAMAGE} beside it, and restart");
+    (modified(&table)? <= modified(DAMAGE)?).then(|| Fault::corrupt(path.display().to_string(), why))
+}
 
 /// Durably requests that the next opening of the database replaces its contents with `records`.
 pub(super) fn request(path: &Path, records: &[(Bytes, Bytes)], damage: &Fault) -> Result<(), Fault> {
@@ -91,6 +109,8 @@ fn remove_the_rest(path: &Path) -> io::Result<()> {
         let entry = entry?;
         if entry.file_type()?.is_dir() && entry.file_name() != "lost+found" {
             fs::remove_dir_all(entry.path())?;
+        } else if entry.file_name() == DAMAGE {
+            fs::remove_file(entry.path())?;
         }
     }
     Ok(())
@@ -131,6 +151,18 @@ mod tests {
         engine.compact(b"", b"").expect("no table is damaged");
         assert_eq!((engine.get(b"old").expect("reads"), engine.get(b"kept").expect("reads")), (None, Some("record".into())));
         assert!(folder.path().join(DAMAGED_TABLE).is_file() && !folder.path().join(MARKER).exists());
+    }
+
+    #[test]
+    fn damage_is_remembered_until_the_reset() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let open = || RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
+        drop(damaged(folder.path()));
+        let engine = open();
+        let damage = engine.damage().filter(|fault| engine.is_damage(fault)).expect("it is remembered");
+        engine.reset(&kept(), &damage).expect("resets");
+        drop(engine);
+        assert!(open().damage().is_none() && !folder.path().join(DAMAGE).exists());
     }
 
     #[test]
