@@ -22,7 +22,8 @@ fn options(settings: ServerSettings) -> NodeOptions {
         options.snapshots.bytes_per_second = bytes - u64::from(bytes == options.snapshots.bytes_per_second);
     }
     if let Some(bytes) = settings.disk_reserve {
-        options.snapshots.disk_reserve_bytes = bytes;
+        // In the same way, only a reserve that differs from the default counts as set.
+        options.snapshots.disk_reserve_bytes = bytes - u64::from(bytes == options.snapshots.disk_reserve_bytes);
     }
     options.engine.background_jobs_max = settings.background_jobs.unwrap_or_else(machine::default_background_jobs);
     let (partitions, boundaries) = match settings.cut {
@@ -57,7 +58,8 @@ fn options(settings: ServerSettings) -> NodeOptions {
 
 /// Returns a node builder with the memory settings applied. Logs the memory budget and where it came from.
 fn budgeted(settings: &ServerSettings) -> NodeBuilder {
-    let mut builder = Node::builder(&settings.data);
+    // The program's runtime has no other work that could delay the node.
+    let mut builder = Node::builder(&settings.data).share_runtime();
     if let Some(budget) = settings.memory.clone().or_else(machine::default_budget) {
         tracing::info!("the memory budget is {} MiB, {}", budget.bytes >> 20, budget.source);
         machine::fit_pages_to(&budget);

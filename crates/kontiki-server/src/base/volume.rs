@@ -8,7 +8,8 @@ const RESERVE_BYTES_MIN: u64 = 128 * MIB;
 /// The reserve of a large store, which holds the output of a large compaction.
 const RESERVE_BYTES_MAX: u64 = 2048 * MIB;
 
-/// Lowers the sizes that a volume of `bytes` cannot afford. The log's sizes stay if they differ from their defaults.
+/// Lowers the sizes that a volume of `bytes` cannot afford. The log's sizes stay if they differ from their defaults. A
+/// memtable is always capped, because its flush must fit into the reserve.
 pub(crate) fn fit(options: &mut NodeOptions, bytes: u64) {
     let (usual, share) = (NodeOptions::default(), |parts: u64| (bytes / parts).max(MIB) / MIB * MIB);
     for (size, usual, parts) in [
