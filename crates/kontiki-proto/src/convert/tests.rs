@@ -1,7 +1,7 @@
 //! Tests that values survive a round trip through protobuf, and that invalid messages are rejected with a reason. Messages
 //! are encoded to bytes, as in production.
 
-use kontiki_types::limits::SCAN_ROWS_MAX;
+use kontiki_types::limits::{KEY_BYTES_MAX, SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX, VALUE_BYTES_MAX, WRITE_OPS_MAX};
 use kontiki_types::partition::initial_partitions;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{
@@ -87,6 +87,11 @@ fn a_row() -> impl Strategy<Value = Row> {
     (internal(), bytes(0), version()).prop_map(|(key, value, version)| Row { key, value, version })
 }
 
+/// Sizes on both sides of a limit.
+fn around(limit: usize) -> impl Strategy<Value = usize> {
+    prop_oneof![Just(1), limit - 1..=limit + 1]
+}
+
 const FROM: Answerer = Answerer { node: NodeId(3), partition: PartitionId(9) };
 
 proptest! {
@@ -151,7 +156,22 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_refused_or_within_the_limits(noise: Vec<u8>) {
+    fn a_write_is_accepted_exactly_within_the_limits(route in route(), key in around(KEY_BYTES_MAX), value in around(VALUE_BYTES_MAX), count in around(WRITE_OPS_MAX)) {
+        let mut ops = vec![Op::Delete { key: internal_key(b"k") }; count];
+        ops[0] = Op::Put { key: internal_key(&vec![1; key]), value: vec![1; value].into() };
+        let wire = write_request(route, &Write { epoch: route.epoch, request: None, conditions: vec![], ops }).expect("default namespace");
+        prop_assert_eq!(write_of(wire).is_ok(), key <= KEY_BYTES_MAX && value <= VALUE_BYTES_MAX && count <= WRITE_OPS_MAX);
+    }
+
+    #[test]
+    fn a_scan_is_accepted_exactly_within_the_limits(route in route(), range in range(), rows in around(SCAN_ROWS_MAX as usize), bytes in around(SCAN_PAGE_BYTES_MAX as usize)) {
+        let scan = Scan { range, reverse: false, keys_only: false, rows_max: rows as u32, bytes_max: bytes as u32 };
+        let wire = over_the_wire(&scan_request(route, &ReadLevel::Linearizable, &scan).expect("default namespace"));
+        prop_assert_eq!(read_of_scan(wire).is_ok(), scan.rows_max <= SCAN_ROWS_MAX && scan.bytes_max <= SCAN_PAGE_BYTES_MAX);
+    }
+
+    #[test]
+    fn no_bytes_cause_a_panic(noise: Vec<u8>) {
         if let Ok(wire) = v1::WriteRequest::decode(noise.as_slice()) {
             let _ = write_of(wire);
         }
