@@ -1,10 +1,13 @@
-//! Simulates an operator who starts machines without their volume, with a copy of another's, or with yesterday's.
+//! Simulates an operator who starts machines without their volume, with a copy of another's, or with yesterday's, and who
+//! lets disks rot and fill while changing the replicas (`neglect`).
 //!
 //! 1. **No problem listed means that nothing is wrong.** Some seconds after all machines can talk, each node lists a problem, or
 //!    serves every acknowledged write.
 //! 2. **Following the remedies ends in a healthy cluster.**
 //!
 //! One voter of the system partition always keeps its volume. No node can detect that all volumes were lost or reverted together.
+
+mod neglect;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +21,8 @@ use kontiki_tests::progress::level_risen;
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The value of every key.
+const VALUE: &str = "acknowledged";
 /// Longer than new members wait for a silent one.
 const LATE: u32 = 24;
 /// The seconds within which a mistake must be listed.
@@ -45,20 +50,30 @@ struct Operator {
 }
 
 impl Operator {
-    /// Runs a cluster for two days, which end with a power cut each.
-    async fn after_two_days(cluster: Cluster, replicas: u32) -> Outcome<Self> {
+    async fn new(cluster: Cluster, replicas: u32) -> Outcome<Self> {
         let client = cluster.client().await?.with_timeout(60 * SECOND);
         level_risen(&client, 60 * SECOND).await?;
         client.set_replicas(replicas).await?;
         let meant = cluster.status(1)?.ok_or("it runs")?.cluster;
-        let mut this = Self { cluster, meant, yesterdays: BTreeMap::new(), unmounted: BTreeMap::new(), written: Vec::new() };
+        Ok(Self { cluster, meant, yesterdays: BTreeMap::new(), unmounted: BTreeMap::new(), written: Vec::new() })
+    }
+
+    /// Waits until no problem is listed, and writes.
+    async fn work_for_a_day(&mut self) -> Outcome {
+        while !self.is_healthy().await {
+            sleep(SECOND).await;
+        }
+        self.write().await?;
+        assert!(!self.written.is_empty());
+        // The nodes register and remember each other's starts meanwhile.
+        self.supervise(3).await
+    }
+
+    /// Runs a cluster for two days, which end with a power cut each.
+    async fn after_two_days(cluster: Cluster, replicas: u32) -> Outcome<Self> {
+        let mut this = Self::new(cluster, replicas).await?;
         for is_first in [true, false] {
-            this.supervise(3).await?;
-            while !this.is_healthy().await {
-                sleep(SECOND).await;
-            }
-            this.write().await?;
-            assert!(!this.written.is_empty());
+            this.work_for_a_day().await?;
             this.cluster.blackout().await;
             if is_first {
                 this.yesterdays = this.volumes()?;
@@ -112,7 +127,7 @@ impl Operator {
         let writes = self.cluster.nodes().into_iter().map(|node| {
             let key = format!("{node} at {:?}", self.cluster.now());
             self.cluster.on(node, |node| async move {
-                node.client().with_timeout(2 * SECOND).put(key.clone(), "").await.map(|_| (key, node.status().cluster))
+                node.client().with_timeout(2 * SECOND).put(key.clone(), VALUE).await.map(|_| (key, node.status().cluster))
             })
         });
         let acknowledged: Vec<_> = join_all(writes).await.into_iter().flatten().flatten().collect();
@@ -165,6 +180,7 @@ impl Operator {
             for node in self.cluster.nodes() {
                 self.follow_remedy(node, &listed).await?;
             }
+            self.end_neglect(&listed).await?;
             self.supervise(4).await?;
             if self.is_healthy().await {
                 return self.check_that_nothing_is_hidden().await;
@@ -182,7 +198,7 @@ impl Operator {
         if is_member && remedy.is_none() {
             return Ok(());
         }
-        // The remedies for a node that is down, in another cluster or on a copy all begin with its own volume.
+        // The remedies for a node that is down, in another cluster or on a copy all begin with its current volume.
         if let Some(volume) = self.unmounted.remove(&node) {
             self.cluster.crash(node).await?;
             host.replace_disks(Some(&volume));
@@ -216,7 +232,9 @@ impl Operator {
 fn err_and_repair(seed: u64) {
     let mut dice = Dice::of(seed, "mistakes");
     let (nodes, replicas) = *dice.pick(&[(3, 3), (3, 3), (5, 3), (5, 5)]);
-    Cluster::builder().seed(seed).nodes(nodes).within(600 * SECOND).run(move |cluster| async move {
+    // With three partitions, one has most of its replicas on nodes that start without a map.
+    let cuts = if nodes > u64::from(replicas) { vec!["n2", "n4"] } else { vec![] };
+    Cluster::builder().seed(seed).nodes(nodes).boundaries(cuts).within(600 * SECOND).run(move |cluster| async move {
         let client = cluster.client().await?;
         let mut operator = Operator::after_two_days(cluster, replicas).await?;
         let kept = dice.pick(&client.map().partitions[0].replicas).node;
@@ -251,8 +269,8 @@ fn err_and_repair(seed: u64) {
 
 #[test]
 fn mistakes_with_volumes_are_listed_and_their_remedies_work() {
-    // In 1040 an older copy acknowledges entries before it is found out, and in 1077 a majority is reverted.
-    (0..6).chain([1040, 1077]).for_each(err_and_repair);
+    // In 1040 an older copy acknowledges entries before it is found out, and in 1077 and 1097 a majority is reverted.
+    (0..3).chain([1040, 1077, 1097]).for_each(err_and_repair);
 }
 
 #[test]
@@ -261,7 +279,8 @@ fn mistakes_with_volumes_are_listed_and_their_remedies_work() {
 fn new_seeds_hide_no_mistake() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = (number("FIRST_SEED").unwrap_or(0)..).take(number("SEEDS").unwrap_or(500) as usize);
-    let failed: Vec<_> = seeds.filter(|seed| std::panic::catch_unwind(|| err_and_repair(*seed)).is_err()).collect();
+    let run = |seed: u64| if seed.is_multiple_of(3) { neglect::neglect_and_repair(seed) } else { err_and_repair(seed) };
+    let failed: Vec<_> = seeds.filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err()).collect();
     assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
 }
 
@@ -296,6 +315,19 @@ fn a_cluster_that_was_created_by_accident_yields_unless_it_was_written() {
             operator.repair().await
         });
     }
+}
+
+#[test]
+fn a_reverted_majority_whose_start_counts_have_overtaken_is_not_followed() {
+    Cluster::builder().seed(6).nodes(4).options(|options| options.balance = false).run(|cluster| async move {
+        let mut operator = Operator::after_two_days(cluster, 3).await?;
+        operator.mount(&[Volume::Yesterdays, Volume::Yesterdays, Volume::Own, Volume::Own])?;
+        operator.start([1, 2], 40).await?;
+        // The fourth node starts without a map.
+        operator.start([3, 4], NOTICED_WITHIN).await?;
+        assert!(operator.lists(1, "two-clusters").await, "{:?}", operator.problems(NodeId(1)).await);
+        operator.repair().await
+    });
 }
 
 #[test]

@@ -54,6 +54,8 @@ struct State {
     /// Whether reads come from an observer outside the simulation. Injected failures do not affect such reads.
     observed: bool,
     capacity_bytes: Option<u64>,
+    /// The free and the total bytes that the disk reports.
+    volume: Option<(u64, u64)>,
 }
 
 #[derive(Clone)]
@@ -111,6 +113,7 @@ impl SimulatedDisk {
             read_failures: 0,
             observed: false,
             capacity_bytes: None,
+            volume: None,
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -224,6 +227,11 @@ impl SimulatedDisk {
             other.next_file = state.next_file;
         }
         disk
+    }
+
+    /// Sets the free and the total bytes that the disk reports, as if other programs shared it. By default it reports no size.
+    pub fn report_volume(&self, free_bytes: u64, total_bytes: u64) {
+        self.state.lock().volume = Some((free_bytes, total_bytes));
     }
 
     /// Limits the disk to `capacity_bytes`, counted in whole sectors, or removes the limit with `None`. Holes in files take
@@ -425,6 +433,14 @@ fn sector_of(bytes: &[u8], sector: usize) -> Sector {
 }
 
 impl Disk for SimulatedDisk {
+    fn free_bytes(&self) -> io::Result<Option<u64>> {
+        Ok(self.state.lock().volume.map(|(free, _)| free))
+    }
+
+    fn total_bytes(&self) -> io::Result<Option<u64>> {
+        Ok(self.state.lock().volume.map(|(_, total)| total))
+    }
+
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
         let number = match state.lookup(name) {

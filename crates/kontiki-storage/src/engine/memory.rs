@@ -29,6 +29,31 @@ type Map = BTreeMap<Bytes, Bytes>;
 /// bounds the list of unflushed batches.
 const UNFLUSHED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// Stands for the value of a record that fails its checksum. It is recognised by its address, so no real value can equal it.
+static ROTTEN: [u8; 1] = [0];
+/// The place that faults of such records name.
+const PLACE: &str = "the engine in memory";
+
+/// The first fault that a read of a rotten record has returned.
+#[derive(Clone, Debug, Default)]
+struct Damage(Arc<Mutex<Option<Fault>>>);
+
+impl Damage {
+    fn check(&self, value: Option<&Bytes>) -> Result<(), Fault> {
+        match value {
+            Some(value) if value.len() == 1 && value.as_ptr() == ROTTEN.as_ptr() => {
+                Err(self.0.lock().get_or_insert_with(|| Fault::corrupt(PLACE, "a block fails its checksum")).clone())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn get(&self, map: &Map, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+        let value = map.get(key);
+        self.check(value).map(|()| value.cloned())
+    }
+}
+
 /// An in-memory `Engine` that can simulate power failures and I/O errors.
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
@@ -45,6 +70,7 @@ struct Shared {
     /// The state that survives a crash. Always locked before `live`.
     disk: Mutex<Disk>,
     horizons: Arc<Horizons>,
+    damage: Damage,
 }
 
 #[derive(Debug, Default)]
@@ -110,7 +136,19 @@ impl MemoryEngine {
         let durable = self.shared.disk.lock().durable.clone();
         let live = RwLock::new(Arc::new(durable.clone()));
         let disk = Mutex::new(Disk { durable, ..Disk::default() });
-        Arc::new(Self { shared: Arc::new(Shared { live, disk, ..Shared::default() }), ..Self::default() })
+        let damage = Damage(Arc::new(Mutex::new(self.damage())));
+        Arc::new(Self { shared: Arc::new(Shared { live, disk, damage, ..Shared::default() }), ..Self::default() })
+    }
+
+    /// Flushes, and then makes every read of the records that end with `tail` fail as a checksum would. Returns their number.
+    pub fn rot(&self, tail: &[u8]) -> usize {
+        let mut disk = self.shared.disk.lock();
+        while disk.settle_one() {}
+        let mut rotten: Vec<_> = disk.durable.values_mut().filter(|value| value.ends_with(tail)).collect();
+        rotten.iter_mut().for_each(|value| **value = Bytes::from_static(&ROTTEN));
+        let count = rotten.len();
+        *self.shared.live.write() = Arc::new(disk.durable.clone());
+        count
     }
 
     /// Makes the next write or flush fail with an I/O error of this kind, without changing anything.
@@ -159,23 +197,42 @@ impl Engine for MemoryEngine {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        Ok(self.shared.live.read().get(key).cloned())
+        self.shared.damage.get(&self.shared.live.read(), key)
+    }
+
+    fn is_damage(&self, fault: &Fault) -> bool {
+        matches!(fault, Fault::Corrupt { place, .. } if place == PLACE)
+    }
+
+    fn damage(&self) -> Option<Fault> {
+        self.shared.damage.0.lock().clone()
+    }
+
+    fn reset(&self, records: &[(Bytes, Bytes)], _damage: &Fault) -> Result<(), Fault> {
+        self.shared.horizons.clear();
+        let mut disk = self.shared.disk.lock();
+        *disk = Disk { durable: records.iter().cloned().collect(), ..Disk::default() };
+        *self.shared.live.write() = Arc::new(disk.durable.clone());
+        *self.shared.damage.0.lock() = None;
+        Ok(())
     }
 
     fn newest(&self, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fault> {
         let map = self.shared.live.read();
         let found = map.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)).next();
         let of_the_key = |key: &Bytes| schema::data_prefix(key) == schema::data_prefix(from);
-        Ok(found.filter(|(key, _)| of_the_key(key)).map(|(key, value)| (key.clone(), value.clone())))
+        let found = found.filter(|(key, _)| of_the_key(key));
+        self.shared.damage.check(found.map(|(_, value)| value))?;
+        Ok(found.map(|(key, value)| (key.clone(), value.clone())))
     }
 
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
-        Ok(Box::new(MemoryCursor::new(Arc::clone(&self.shared.live.read()), from, to)))
+        Ok(Box::new(MemoryCursor::new(Arc::clone(&self.shared.live.read()), &self.shared.damage, from, to)))
     }
 
     fn view(&self) -> Arc<dyn View> {
         let (map, pin) = self.shared.horizons.pin(|| Arc::clone(&self.shared.live.read()));
-        Arc::new(MemoryView { map, _horizons: pin })
+        Arc::new(MemoryView { map, damage: self.shared.damage.clone(), _horizons: pin })
     }
 
     fn stage(&self) -> Result<Box<dyn Stage>, Fault> {
@@ -238,6 +295,7 @@ impl Engine for MemoryEngine {
 /// A snapshot of the map.
 struct MemoryView {
     map: Arc<Map>,
+    damage: Damage,
     /// Holds back the GC horizons. This snapshot does not need the protection, because compactions cannot change its copy of the
     /// map. But RocksDB's snapshots do, and both engines must drop the same records.
     _horizons: Pin,
@@ -245,11 +303,11 @@ struct MemoryView {
 
 impl View for MemoryView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        Ok(self.map.get(key).cloned())
+        self.damage.get(&self.map, key)
     }
 
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
-        Ok(Box::new(MemoryCursor::new(Arc::clone(&self.map), from, to)))
+        Ok(Box::new(MemoryCursor::new(Arc::clone(&self.map), &self.damage, from, to)))
     }
 }
 
@@ -292,17 +350,22 @@ impl Stage for MemoryStage {
 }
 
 /// A cursor over a snapshot of the map.
-struct MemoryCursor {
+struct MemoryCursor<'a> {
     map: Arc<Map>,
+    damage: &'a Damage,
     from: Vec<u8>,
     /// The exclusive upper bound, or empty if there is none.
     to: Vec<u8>,
     at: Option<(Bytes, Bytes)>,
 }
 
-impl MemoryCursor {
-    fn new(map: Arc<Map>, from: &[u8], to: &[u8]) -> Self {
-        Self { map, from: from.to_vec(), to: to.to_vec(), at: None }
+impl<'a> MemoryCursor<'a> {
+    fn new(map: Arc<Map>, damage: &'a Damage, from: &[u8], to: &[u8]) -> Self {
+        Self { map, damage, from: from.to_vec(), to: to.to_vec(), at: None }
+    }
+
+    fn check(&self) -> Result<(), Fault> {
+        self.damage.check(self.at.as_ref().map(|(_, value)| value))
     }
 
     fn forward(&mut self, from: Bound<&[u8]>) {
@@ -318,32 +381,32 @@ impl MemoryCursor {
     }
 }
 
-impl Cursor for MemoryCursor {
+impl Cursor for MemoryCursor<'_> {
     fn seek(&mut self, key: &[u8]) -> Result<(), Fault> {
         let from = self.from.clone();
         self.forward(Bound::Included(key.max(&from)));
-        Ok(())
+        self.check()
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), Fault> {
         let to = self.to.clone();
         let bound = if to.is_empty() || key < to.as_slice() { Bound::Included(key) } else { Bound::Excluded(to.as_slice()) };
         self.backward(bound);
-        Ok(())
+        self.check()
     }
 
     fn next(&mut self) -> Result<(), Fault> {
         if let Some((key, _)) = self.at.take() {
             self.forward(Bound::Excluded(&key));
         }
-        Ok(())
+        self.check()
     }
 
     fn prev(&mut self) -> Result<(), Fault> {
         if let Some((key, _)) = self.at.take() {
             self.backward(Bound::Excluded(&key));
         }
-        Ok(())
+        self.check()
     }
 
     fn valid(&self) -> bool {
