@@ -1,5 +1,5 @@
 //! Plans the placement of replicas and leaders, and splits and merges, with pure functions. The placement driver
-//! (`cluster/placement.rs` in the server) collects the cluster's state into a `View`, and executes the planned steps.
+//! (`cluster/placement/driver.rs` in the server) collects the cluster's state into a `View`, and executes the planned steps.
 //!
 //! ```text
 //!   View (map, leaders; nodes that are alive, dead, slow, caught up)  ──  plan  ──>  one Step, or nothing to do

@@ -8,7 +8,7 @@
 //!   watch/       serves watches from the replicas
 //!   leases/      expires leases and keys with a TTL
 //!   txn/         coordinates transactions, and resolves those of dead coordinators
-//!   cluster/     loops: bootstrap, reconcile, map_sync, placement, membership, level, ...
+//!   cluster/     the loops by which the node cooperates with the others
 //!   transport/   connections, and Raft messages to peers
 //!   state/       the node's shared state: the map, the access rules, its status, metrics
 //!   directory/   owner and incarnation of the data directory

@@ -51,8 +51,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::report::Timed;
+use crate::cluster::access::access_change;
+use crate::cluster::members::changes;
 use crate::cluster::namespaces::{pinning, usage};
-use crate::cluster::{access_change, changes};
 use crate::state::origin::Origin;
 use crate::state::paused::InlineShare;
 use crate::state::tenants::Demand;

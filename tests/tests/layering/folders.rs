@@ -149,12 +149,24 @@ const FOLDERS: &[(&str, &[&str])] = &[
     ),
 ];
 
+/// The folders of the server's `cluster`, which is large enough to have layers of its own.
+const CLUSTER: &[&str] = &["placement", "identity", "replicas", "namespaces", "reshape", "peers", "access", "members", "system"];
+
 /// An identifier, `::`, or one other character, with its line.
 type Token = (usize, String);
 
 /// Checks that every module of a crate is listed in `FOLDERS`, and uses no module of a higher layer.
 pub fn check_folders(sources: &[Source]) -> Vec<String> {
-    FOLDERS.iter().flat_map(|(name, row)| check_crate(&format!("crates/{name}/src/"), row, sources)).collect()
+    let of_crates = FOLDERS.iter().flat_map(|(name, row)| check_crate(&format!("crates/{name}/src/"), row, sources));
+    of_crates.chain(sources.iter().filter_map(check_in_cluster)).collect()
+}
+
+fn check_in_cluster(source: &Source) -> Option<String> {
+    let file = source.path.strip_prefix("crates/kontiki-server/src/cluster/").filter(|file| *file != "mod.rs")?;
+    let own = CLUSTER.iter().position(|folder| *folder == module(file)[0]);
+    let is_used = |folder: &&str| source.text.contains(&format!("crate::cluster::{folder}"));
+    let looks_down = own.is_some_and(|own| !CLUSTER[..own].iter().any(is_used));
+    (!looks_down).then(|| format!("{} must be in one of {CLUSTER:?}, and use only the folders that follow", source.path))
 }
 
 fn check_crate(root: &str, row: &[&str], sources: &[Source]) -> Vec<String> {

@@ -16,13 +16,13 @@ pub(crate) mod full;
 pub(crate) mod pinning;
 mod purge;
 mod sizes;
-pub(crate) mod succession;
 pub(crate) mod total;
 mod upkeep;
 pub(crate) mod usage;
 
 use kontiki_placement::load::Periods;
 
+use crate::cluster::access::succession;
 use crate::state::this_node::ThisNode;
 
 /// Runs until the node stops. `cuts` says whether this node may split partitions automatically.

@@ -27,7 +27,7 @@ use tokio::sync::MutexGuard;
 use tokio::time::sleep;
 
 pub(crate) use self::by_hand::{change_settings, reshape};
-use crate::cluster::{access_change, system_write};
+use crate::cluster::system::system_write;
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
@@ -212,7 +212,7 @@ impl<'a> Reshaper<'a> {
     /// Resolves an interrupted merge, at whatever step it stopped. Returns the merged partition if the left one has absorbed the
     /// right one after all. Otherwise it unseals the right partition, which then accepts writes again.
     async fn give_up(&self, right: &Descriptor, seal: Seal) -> Result<Option<Descriptor>, CallError> {
-        let newest = async || self.this.held(&access_change::newest(self.this).await?).await.map_err(CallError::from);
+        let newest = async || self.this.held(&system_write::newest(self.this).await?).await.map_err(CallError::from);
         if let Some(left) = newest().await?.map.get(seal.into.partition) {
             let Reply::Descriptor(left) = self.step(left, ReshapeStep::Fence(seal.into.epoch)).await? else {
                 return Err(mixed_up());

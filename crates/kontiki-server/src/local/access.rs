@@ -14,7 +14,9 @@ use kontiki_types::{CallError, Level, NodeId, PartitionId, Reject, Version};
 use tokio::time::timeout;
 
 use super::Local;
-use crate::cluster::{access_change, changes};
+use crate::cluster::access::access_change;
+use crate::cluster::members::changes;
+use crate::cluster::system::system_write;
 
 /// An idle stream of audit rows checks at this interval that its node is still the leader.
 const STILL_LEADS_EVERY: Duration = Duration::from_secs(2);
@@ -55,7 +57,7 @@ impl Local {
 
     pub(super) async fn users_now(&self, with_users: bool) -> Result<Users, CallError> {
         let Self { this, origin, .. } = self;
-        access_change::newest(this).await?;
+        system_write::newest(this).await?;
         self.authorize("Access/Users", Need::Known)?;
         let (policy, sees_all, own) = (this.access().policy(), this.may(origin, Need::Admin), this.caller_name(origin));
         let rules = policy.rules();
@@ -70,7 +72,7 @@ impl Local {
     }
 
     pub(super) async fn revoked_now(&self) -> Result<BTreeMap<Fingerprint, NodeId>, CallError> {
-        access_change::newest(&self.this).await?;
+        system_write::newest(&self.this).await?;
         self.authorize("Access/RevokedKeys", Need::Admin)?;
         Ok(self.this.access().policy().rules().head.revoked.clone())
     }
@@ -82,7 +84,7 @@ impl Local {
             let changing = access_change::change_logins(this, origin, change, *after);
             return self.bounded("change_access", within, changing, CallError::ambiguous).await.map(NodeResponse::ChangeLogins);
         }
-        self.bounded("users", within, access_change::newest(this), CallError::unavailable).await?;
+        self.bounded("users", within, system_write::newest(this), CallError::unavailable).await?;
         self.authorize("Access/Logins", Need::Known)?;
         let shown = this.access().policy().logins().shown(this.may(origin, Need::Admin));
         Ok(NodeResponse::Logins(Box::new(shown)))
@@ -97,7 +99,7 @@ impl Local {
     }
 
     pub(super) async fn audit_rows(&self, after: u64, follow: bool) -> Result<Answers<AuditRow>, CallError> {
-        access_change::newest(&self.this).await?;
+        system_write::newest(&self.this).await?;
         self.authorize("Access/Audit", Need::Admin)?;
         let pages = stream::try_unfold((self.clone(), after), move |(local, after)| async move {
             let page = local.this.stopping().run_until_cancelled(local.audit_page(after, follow)).await;
@@ -113,7 +115,7 @@ impl Local {
         let mut changes = self.this.changes();
         loop {
             changes.mark_unchanged();
-            let reader = access_change::newest(&self.this).await?.reader().clone();
+            let reader = system_write::newest(&self.this).await?.reader().clone();
             self.authorize("Access/Audit", Need::Admin)?;
             let rows = self.this.read_blocking(move || read_audit(&reader, after)).await??;
             if !follow || !rows.is_empty() {

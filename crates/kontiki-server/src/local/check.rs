@@ -7,8 +7,8 @@ use kontiki_types::access::Need;
 use kontiki_types::check::{CheckCall, CheckReply};
 
 use super::Local;
-use crate::cluster::checks::page;
-use crate::cluster::checks::span::{self, Pace};
+use crate::cluster::replicas::checks::page;
+use crate::cluster::replicas::checks::span::{self, Pace};
 
 impl Local {
     pub(super) async fn check_now(&self, call: CheckCall, timeout: Duration) -> Result<CheckReply, CallError> {

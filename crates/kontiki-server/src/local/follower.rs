@@ -10,7 +10,7 @@ use kontiki_types::{CallError, Level, PartitionId, Retry};
 
 use super::Local;
 use super::route::serves;
-use crate::cluster::namespaces::succession;
+use crate::cluster::access::succession;
 
 impl Local {
     /// Returns an endpoint for the same node and caller that serves linearizable reads as a follower.

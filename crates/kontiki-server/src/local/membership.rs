@@ -6,7 +6,8 @@ use kontiki_types::access::Need;
 use kontiki_types::replication::Replication;
 
 use super::Local;
-use crate::cluster::{access_change, readmission, replication};
+use crate::cluster::members::{readmission, replication};
+use crate::cluster::system::system_write;
 use crate::state::system_partition::Held;
 
 impl Local {
@@ -31,7 +32,7 @@ impl Local {
 
     /// Returns the current content of the system partition, if the access rules allow the call.
     async fn newest_held(&self, method: &'static str, need: Need<'static>) -> Result<Held, CallError> {
-        let system = access_change::newest(&self.this).await?;
+        let system = system_write::newest(&self.this).await?;
         self.authorize(method, need)?;
         Ok(self.this.held(&system).await?)
     }

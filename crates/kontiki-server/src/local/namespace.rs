@@ -10,8 +10,8 @@ use kontiki_types::txn::Txn;
 use kontiki_types::{CallError, NamespaceId, Op, Read, key};
 
 use super::Local;
-use crate::cluster::access_change;
 use crate::cluster::namespaces::{full, usage};
+use crate::cluster::system::system_write;
 use crate::state::tenants::{Demand, Ticket};
 
 /// Returns the namespace of a read's keys, or `None` if it has no key.
@@ -58,7 +58,7 @@ impl Local {
 
     pub(super) async fn namespaces_now(&self, selection: Selection) -> Result<NamespaceList, CallError> {
         let Self { this, origin, .. } = self;
-        access_change::newest(this).await?;
+        system_write::newest(this).await?;
         self.authorize("Namespaces/List", Need::Known)?;
         let only = if let Selection::Named(name) = &selection { Some(this.namespace_called(origin, name)?) } else { None };
         let is_shown = |id: NamespaceId| only.map_or_else(|| this.sees(origin, id), |only| only == id);

@@ -14,8 +14,8 @@ use kontiki_types::txn::ReadRange;
 use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, Reject, Version, key};
 
 use super::Local;
-use crate::cluster::disk_space;
 use crate::cluster::namespaces::{full, pinning, total, usage};
+use crate::cluster::replicas::disk_space;
 use crate::state::tenants::Demand;
 
 /// How long a status query waits after a compaction for the size of a full namespace to be measured again. The wait is short,

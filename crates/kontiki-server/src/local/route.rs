@@ -11,7 +11,7 @@ use kontiki_types::{CallError, Descriptor, Reject, Retry};
 use tokio::time::timeout;
 
 use super::Local;
-use crate::cluster::namespaces::succession;
+use crate::cluster::access::succession;
 
 /// How long a call waits for a split to create the new partition, for a replica to reach the caller's epoch, or for a merge to
 /// finish.

@@ -12,8 +12,8 @@ use kontiki_types::{
 };
 
 use super::Local;
-use crate::cluster::disk_space;
 use crate::cluster::namespaces::full;
+use crate::cluster::replicas::disk_space;
 use crate::txn::coordinator;
 
 /// How long a `Prepare` waits for locks. That is long enough for many commits, but short enough that waiting transaction steps do

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::base::layout::PORTS_FILE;
 use crate::base::options::LISTEN_ANYWHERE;
 use crate::base::small_file::{self, io_error};
-use crate::cluster::access_change;
+use crate::cluster::system::system_write;
 use crate::start::site::{Member, Settings};
 use crate::state::this_node::ThisNode;
 
@@ -91,7 +91,7 @@ async fn has_address(this: &ThisNode) -> bool {
     if let Some(system) = this.replica(PartitionId::SYSTEM) {
         // After a crash, the newest map may be only in the log.
         let replayed = async {
-            while access_change::newest(this).await.is_err() {
+            while system_write::newest(this).await.is_err() {
                 sleep(POLL_EVERY).await;
             }
         };

@@ -8,10 +8,14 @@ use tokio::spawn;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::cluster::{
-    address_discovery, announce, audit, bootstrap, checks, disk_recovery, disk_space, failure_detector, level, map_sync, measure,
-    membership, namespaces, ping, placement, readiness, readmission, reconcile, restored, rivals, rules, unfit,
-};
+use crate::cluster::access::rules;
+use crate::cluster::identity::{bootstrap, restored, rivals};
+use crate::cluster::members::{level, readmission};
+use crate::cluster::namespaces;
+use crate::cluster::peers::{address_discovery, announce, failure_detector, map_sync, ping};
+use crate::cluster::placement::{driver, measure, readiness};
+use crate::cluster::replicas::{checks, disk_recovery, disk_space, membership, reconcile, unfit};
+use crate::cluster::system::audit;
 use crate::leases::expiry_loop;
 use crate::local::Local;
 use crate::start::site::{Member, Settings};
@@ -108,7 +112,7 @@ impl Loops<'_> {
             spawn(resolver::run(this.clone())),
             spawn(expiry_loop::run(this.clone())),
             spawn(address_discovery::run(this.clone(), address_discovery::configured_addrs(options))),
-            spawn(placement::run(this.clone(), own, clients.services.clone(), options.balance, options.dead_after)),
+            spawn(driver::run(this.clone(), own, clients.services.clone(), options.balance, options.dead_after)),
         ]
     }
 }

@@ -23,7 +23,7 @@ use tracing::Instrument as _;
 use crate::base::env::Env;
 use crate::base::env::threads::{self, OwnRuntime, Threads};
 use crate::base::options::NodeOptions;
-use crate::cluster::access_change;
+use crate::cluster::access::access_change;
 use crate::start::assembly::{Assembled, assemble};
 use crate::start::ending;
 use crate::start::site::BuilderOptions;

@@ -323,7 +323,7 @@ mod tests {
 
     use super::*;
     use crate::Node;
-    use crate::cluster::level;
+    use crate::cluster::members::level;
 
     /// Tests what a start opens before any task runs.
     #[tokio::test(flavor = "multi_thread")]

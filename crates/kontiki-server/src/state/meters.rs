@@ -1,4 +1,4 @@
-//! Counts the load of the partitions that this node leads, and keeps their size and load figures. `cluster/measure.rs` creates
+//! Counts the load of the partitions that this node leads, and keeps their size and load figures. `cluster/placement/measure.rs` creates
 //! and reads the meters.
 //!
 //! **Invariant:** counting a request takes no lock and allocates nothing, except for roughly a hundred samples per second

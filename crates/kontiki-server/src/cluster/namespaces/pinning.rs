@@ -17,8 +17,9 @@ use kontiki_types::namespace::NamespaceChange;
 use kontiki_types::pinned::{Body, Change, PinnedStep};
 use kontiki_types::{CallError, Descriptor, KeyRange, Level, Reject};
 
-use crate::cluster::access_change::{change_namespace, former_pinned_names, newest, release_reservation};
+use crate::cluster::access::access_change::{change_namespace, former_pinned_names, release_reservation};
 use crate::cluster::reshape::Reshaper;
+use crate::cluster::system::system_write::newest;
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 

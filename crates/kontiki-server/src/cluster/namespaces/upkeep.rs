@@ -15,9 +15,9 @@ use kontiki_types::{CallError, Level, NamespaceId, PartitionId, key};
 use tokio::time::{Instant, sleep};
 
 use super::usage;
-use crate::cluster::access_change::change_namespace;
+use crate::cluster::access::access_change::change_namespace;
 use crate::cluster::reshape::Reshaper;
-use crate::cluster::system_write::{self, leading};
+use crate::cluster::system::system_write::{self, leading};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 

@@ -11,7 +11,7 @@ use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, Parti
 use tokio::time::{Instant, sleep};
 
 use super::{Reshaper, map_update, reports};
-use crate::cluster::{access_change, audit};
+use crate::cluster::system::{audit, system_write};
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
@@ -31,7 +31,7 @@ pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Byt
     let (node, admitted) = (this.clone(), this.reshaping().admit()?);
     let reshaping = tokio::spawn(this.stopping().clone().run_until_cancelled_owned(async move {
         let _admitted = admitted;
-        let system = access_change::newest(&node).await?;
+        let system = system_write::newest(&node).await?;
         let reshaper = Reshaper::new(&node, &system)?;
         match bound {
             Bound::Add => reshaper.split_at(&user, at).await,
@@ -44,7 +44,7 @@ pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Byt
 
 /// Changes the split and merge settings, and returns the complete new settings.
 pub(crate) async fn change_settings(this: &ThisNode, user: &str, change: SettingsChange) -> Result<PartitionSettings, CallError> {
-    let system = access_change::newest(this).await?;
+    let system = system_write::newest(this).await?;
     let Held { partitioning: held, merges_unknown, .. } = this.held(&system).await?;
     let now = held.settings.unwrap_or_default();
     let settings = change.applied_to(now)?;

@@ -9,7 +9,7 @@ use kontiki_raft::Group;
 use kontiki_storage::system;
 use kontiki_types::{CallError, Condition, Descriptor, Op, PartitionId, PartitionMap};
 
-use crate::cluster::system_write::{descriptor_is, put_descriptor, write_if};
+use crate::cluster::system::system_write::{descriptor_is, put_descriptor, write_if};
 use crate::state::this_node::ThisNode;
 
 /// Descriptors that enter the map in one write, and those that leave it.

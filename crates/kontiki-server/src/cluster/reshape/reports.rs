@@ -12,7 +12,7 @@ use kontiki_types::partitioning::{BoundaryReason, Figures, Hot, PartitionSetting
 use kontiki_types::{Bytes, Descriptor, KeyRange, NodeId, PartitionId, PartitionMap};
 use tokio::time::timeout;
 
-use crate::cluster::system_write::leading;
+use crate::cluster::system::system_write::leading;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a request for one node's reports.

@@ -18,7 +18,7 @@ use kontiki_types::PartitionMap;
 use tokio::time::sleep;
 
 use crate::base::options::NodeOptions;
-use crate::cluster::map_sync::hear_unless_forked;
+use crate::cluster::peers::map_sync::hear_unless_forked;
 use crate::state::this_node::ThisNode;
 
 /// The bounds of the backoff between rounds. It starts short, because other nodes are starting too, and grows because some

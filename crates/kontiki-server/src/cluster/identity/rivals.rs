@@ -15,7 +15,7 @@ use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{Level, PartitionId, Version};
 use tokio::time::sleep;
 
-use crate::cluster::belonging::{Answer, Content, Decision, Holding, Stage, ask_all, decide};
+use crate::cluster::identity::belonging::{Answer, Content, Decision, Holding, Stage, ask_all, decide};
 use crate::directory::readmitted::Readmitted;
 use crate::state::this_node::ThisNode;
 

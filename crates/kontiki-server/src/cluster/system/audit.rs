@@ -11,7 +11,7 @@ use kontiki_types::{Bytes, CallError, Condition, Level, Op, PartitionId};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::system_write;
+use crate::cluster::system::system_write;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
 

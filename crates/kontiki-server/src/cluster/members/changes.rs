@@ -14,9 +14,10 @@ use kontiki_storage::system::access::{head_is, put_head};
 use kontiki_types::limits::{NODES_EVER_MAX, NODES_MAX};
 use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, address, key};
 
-use crate::cluster::survey::{led, newest_descriptors, stopped, stranger, who_has};
-use crate::cluster::system_write::{leading, node_is, put_node, write};
-use crate::cluster::{audit, given_up, level, readmission, replication};
+use crate::cluster::members::{given_up, level, readmission, replication};
+use crate::cluster::system::audit;
+use crate::cluster::system::survey::{led, newest_descriptors, stopped, stranger, who_has};
+use crate::cluster::system::system_write::{leading, node_is, put_node, write};
 use crate::directory::cluster_ids::began_alone;
 use crate::state::this_node::ThisNode;
 

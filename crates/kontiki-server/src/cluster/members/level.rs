@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use crate::base::env::{DataDir, Env};
 use crate::base::layout::{IDENTITY_FILE, storage};
 use crate::base::small_file;
-use crate::cluster::system_write;
+use crate::cluster::system::system_write;
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 

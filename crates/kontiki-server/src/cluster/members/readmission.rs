@@ -24,8 +24,8 @@ use tokio::time::sleep;
 
 use crate::base::env::DataDir;
 use crate::base::remote::remote;
-use crate::cluster::system_write::node_is;
-use crate::cluster::{access_change, audit};
+use crate::cluster::system::system_write::node_is;
+use crate::cluster::system::{audit, system_write};
 use crate::directory::readmitted::Readmitted;
 use crate::state::origin::Origin;
 use crate::state::system_partition::Held;
@@ -39,7 +39,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Records the readmission of the former member at `addr`. This node must lead the system partition.
 pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Result<(), CallError> {
     this.level().check(Level::MEMBERSHIP)?;
-    let system = access_change::newest(this).await?;
+    let system = system_write::newest(this).await?;
     this.authorize(origin, "Cluster/Readmit", Need::Admin)?;
     let held = this.held(&system).await?;
     check_not_displaced(this, &held.map, addr).await?;

@@ -10,7 +10,7 @@ use kontiki_types::{Descriptor, NodeId, NodeInfo, NodeState, PartitionId, Partit
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::cluster::replica;
+use crate::cluster::replicas::replica;
 use crate::state::map::merge;
 use crate::state::this_node::ThisNode;
 

@@ -7,7 +7,7 @@ use kontiki_types::{Descriptor, Fault, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::given_up;
+use crate::cluster::members::given_up;
 use crate::state::this_node::ThisNode;
 
 /// The interval at which a new group without a leader starts another election.

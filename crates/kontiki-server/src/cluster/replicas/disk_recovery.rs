@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::cluster::replica::wake;
+use crate::cluster::replicas::replica::wake;
 use crate::state::this_node::ThisNode;
 
 /// The polling interval. [`kontiki_raft::Groups::reopen_stopped`] decides how often the disk is actually tried.

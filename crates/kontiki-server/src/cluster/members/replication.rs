@@ -12,7 +12,7 @@ use kontiki_types::limits::PARTITIONS_MAX;
 use kontiki_types::replication::{Replication, check_factor};
 use kontiki_types::{Bytes, CallError, Level, NamespaceId, NodeState, Op, PartitionMap, Reject, encoding};
 
-use crate::cluster::{access_change, audit};
+use crate::cluster::system::{audit, system_write};
 use crate::state::origin::Origin;
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
@@ -34,7 +34,7 @@ pub(crate) async fn set(
     this.level().check(Level::MEMBERSHIP)?;
     // The lock and the condition on the rules keep the namespace from being removed or replaced meanwhile.
     let _one_at_a_time = this.access().changing.lock().await;
-    let system = access_change::newest(this).await?;
+    let system = system_write::newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Cluster/SetReplicas", Need::Admin)?;
     let held = this.held(&system).await?;

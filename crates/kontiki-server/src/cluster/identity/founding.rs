@@ -28,8 +28,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::base::env::DataDir;
 use crate::base::remote::remote;
-use crate::cluster::belonging::{self, Answer, Applicant, Decision, Holding, Stage, decide};
-use crate::cluster::restored;
+use crate::cluster::identity::belonging::{self, Answer, Applicant, Decision, Holding, Stage, decide};
+use crate::cluster::identity::restored;
 use crate::directory::cluster_ids::{is_derived, may_be_same, unique};
 use crate::directory::identity::Identity;
 use crate::state::this_node::ThisNode;

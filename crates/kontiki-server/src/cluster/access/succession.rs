@@ -101,7 +101,7 @@ pub(crate) async fn raise(group: &Group, to: Version) {
 }
 
 /// Periodically raises the clocks of idle partitions to `named_at`, because their followers serve stale reads. Never returns.
-pub(super) async fn run(this: &ThisNode, every: Duration) {
+pub(crate) async fn run(this: &ThisNode, every: Duration) {
     loop {
         sleep(every).await;
         for group in this.replicas() {

@@ -24,9 +24,9 @@ use tokio::time::sleep;
 use crate::base::env::DataDir;
 use crate::base::layout::SAW_CLUSTER_FILE;
 use crate::base::small_file::{self, io_error};
-use crate::cluster::audit;
-use crate::cluster::belonging::{Applicant, Decision, Holding, Stage, ask_all, decide};
-use crate::cluster::system_write::{leading, node_is, put_node};
+use crate::cluster::identity::belonging::{Applicant, Decision, Holding, Stage, ask_all, decide};
+use crate::cluster::system::audit;
+use crate::cluster::system::system_write::{leading, node_is, put_node};
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a request to a member.

@@ -24,8 +24,10 @@ use kontiki_types::{
 use tokio::time::sleep;
 
 use crate::base::env::DataDir;
-use crate::cluster::system_write::{put_descriptor, put_node, write_if};
-use crate::cluster::{founding, level, replica};
+use crate::cluster::identity::founding;
+use crate::cluster::members::level;
+use crate::cluster::replicas::replica;
+use crate::cluster::system::system_write::{put_descriptor, put_node, write_if};
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
 

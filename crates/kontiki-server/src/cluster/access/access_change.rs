@@ -5,7 +5,6 @@ mod logins;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_raft::Group;
@@ -18,33 +17,23 @@ use kontiki_types::access::{AccessChange, Facts as _, Fingerprint, Grant, Mode, 
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
-    Bytes, CallError, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Read,
-    ReadLevel, Reject, encoding,
+    Bytes, CallError, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, Op, PartitionMap, Reject, encoding,
 };
 use serde::Serialize;
 
 pub(crate) use self::logins::change_logins;
 use self::logins::note_pinned;
-use crate::cluster::namespaces::succession;
-use crate::cluster::survey::Statuses;
-use crate::cluster::system_write::{leading, write, write_if};
-use crate::cluster::{audit, changes, replication};
+use crate::cluster::access::succession;
+use crate::cluster::members::{changes, replication};
+use crate::cluster::system::audit;
+use crate::cluster::system::survey::Statuses;
+use crate::cluster::system::system_write::{newest, write, write_if};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
 /// The number of recent changes that are remembered to detect retries. It is more than the number of changes expected between a
 /// caller's first attempt and its retry.
 const RECENT_MAX: usize = 256;
-/// How long the leader waits for a quorum to confirm its leadership.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Returns the system partition's group, after confirming that this node leads it and has the latest rules.
-pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
-    let system = leading(this, PartitionId::SYSTEM)?;
-    system.read(&ReadLevel::Linearizable, &Read::Clock, CONFIRM_TIMEOUT).await?;
-    this.held(&system).await?;
-    Ok(system)
-}
 
 /// Applies a change, unless an identical one was applied after rules version `after`. Returns the version of the rules that
 /// contains the change.

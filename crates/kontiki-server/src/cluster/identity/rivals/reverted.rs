@@ -12,7 +12,7 @@ use kontiki_types::{Level, NodeId, NodeInfo};
 use tokio::time::Instant;
 
 use super::REQUEST_TIMEOUT;
-use crate::cluster::map_sync::older_copy;
+use crate::cluster::peers::map_sync::older_copy;
 use crate::directory::peers::{self, Remembered};
 use crate::state::this_node::ThisNode;
 

@@ -17,8 +17,8 @@ use kontiki_types::replication::Replication;
 use kontiki_types::{Descriptor, Level, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::replication::with_factors;
-use crate::cluster::survey::of_the_right_nodes;
+use crate::cluster::members::replication::with_factors;
+use crate::cluster::system::survey::of_the_right_nodes;
 use crate::state::this_node::ThisNode;
 
 /// The bounds of the pause between two checks. The pause grows with the time since the node started.

@@ -12,8 +12,8 @@ use kontiki_placement::{Refusal, View};
 use kontiki_raft::Group;
 use kontiki_types::{CallError, Descriptor, NamespaceId, NodeId, PartitionId, Replica, ReplicaId, Role};
 
-use crate::cluster::audit;
-use crate::cluster::system_write::{descriptor_is, put_descriptor};
+use crate::cluster::system::audit;
+use crate::cluster::system::system_write::{descriptor_is, put_descriptor};
 use crate::state::this_node::ThisNode;
 
 /// If a partition has one replica, and only keys of permanently deleted namespaces, returns the node of that replica.

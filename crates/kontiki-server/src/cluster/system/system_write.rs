@@ -1,11 +1,24 @@
 //! Conditional writes to the system partition, made by its leader. A decision is written only if the state that it was
 //! based on still holds.
 
+use std::time::Duration;
+
 use kontiki_raft::Group;
 use kontiki_storage::system;
-use kontiki_types::{Bytes, CallError, Condition, Descriptor, NodeInfo, Op, PartitionId, Reject, Retry, Write};
+use kontiki_types::{Bytes, CallError, Condition, Descriptor, NodeInfo, Op, PartitionId, Read, ReadLevel, Reject, Retry, Write};
 
 use crate::state::this_node::ThisNode;
+
+/// How long the leader waits for a quorum to confirm its leadership.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the system partition's group, after confirming that this node leads it and has the latest rules.
+pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
+    let system = leading(this, PartitionId::SYSTEM)?;
+    system.read(&ReadLevel::Linearizable, &Read::Clock, CONFIRM_TIMEOUT).await?;
+    this.held(&system).await?;
+    Ok(system)
+}
 
 /// Returns this node's replica of a partition if it is the leader.
 pub(crate) fn leading(this: &ThisNode, partition: PartitionId) -> Result<Group, CallError> {

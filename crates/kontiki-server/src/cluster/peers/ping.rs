@@ -13,7 +13,7 @@ use futures::future::join_all;
 use kontiki_types::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::cluster::rules;
+use crate::cluster::access::rules;
 use crate::state::fitness::Condition;
 use crate::state::round_trips::REQUEST_TIMEOUT;
 use crate::state::this_node::ThisNode;

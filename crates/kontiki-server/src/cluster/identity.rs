@@ -1,0 +1,7 @@
+//! Finds out which cluster a node belongs to, and creates one if there is none.
+
+pub(crate) mod belonging;
+pub(crate) mod bootstrap;
+pub(crate) mod founding;
+pub(crate) mod restored;
+pub(crate) mod rivals;

@@ -1,0 +1,7 @@
+//! Changes who the members are, how many replicas they keep, and the cluster level.
+
+pub(crate) mod changes;
+pub(crate) mod given_up;
+pub(crate) mod level;
+pub(crate) mod readmission;
+pub(crate) mod replication;

@@ -1,0 +1,380 @@
+//! The placement driver. The leader of the system partition polls all nodes for their status, keeps the map and the node
+//! entries up to date, and executes one step of the plan at a time. `kontiki-placement` decides on the steps.
+//!
+//! ```text
+//!   statuses and reports of all nodes ── register nodes ── copy newer descriptors into the map ── raise the level
+//!        ── abort unfinished merges ── View ── plan ── step
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_client::{Client, ClusterChange, Endpoint, PartitionStatus};
+use kontiki_placement::namespaces::kept_bounds;
+use kontiki_placement::{Classifier, Step, View, plan};
+use kontiki_raft::Group;
+use kontiki_types::command::Route;
+use kontiki_types::partitioning::ReplicaReport;
+use kontiki_types::{Bytes, CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::access::access_change;
+use crate::cluster::members::level::Raising;
+use crate::cluster::members::{changes, given_up, replication};
+use crate::cluster::placement::failed_merges::FailedMerges;
+use crate::cluster::placement::slowness::Slowness;
+use crate::cluster::replicas::checks::last_copy::LastCopy;
+use crate::cluster::reshape::{Reshaper, map_update, reports};
+use crate::cluster::system::survey::{Statuses, led, newest_descriptors, of_the_right_nodes, stopped, who_has};
+use crate::cluster::system::system_write;
+use crate::cluster::system::system_write::{node_is, put_node, write_if};
+use crate::state::system_partition::Held;
+use crate::state::this_node::ThisNode;
+
+/// The interval between rounds. A step is executed only if the nodes' health is the same as in the previous round, so that
+/// a node that has just come back can settle first.
+const POLL_EVERY: Duration = Duration::from_millis(1000);
+/// The interval between rounds while there is work to do, or while some node's entry in the map is out of date. Until a node's
+/// store id is registered, a replacement disk could be mistaken for the original.
+const POLL_SOON: Duration = Duration::from_millis(150);
+/// How many log entries a replica may lag and still be chosen as the target of a leadership transfer. Under load, some entries
+/// are always in flight. At the transfer itself, the leader refuses a target whose log is incomplete.
+const LAG_ENTRIES_MAX: u64 = 256;
+/// How many committed entries a replica may have left to apply and still be chosen as the target of a leadership transfer. A
+/// follower acknowledges entries once they are in its log, so they pile up behind a slow engine. As the leader, it would serve
+/// nothing until it had applied them all.
+const UNAPPLIED_ENTRIES_MAX: u64 = 16;
+/// The timeout of one status request or one step of the placement plan.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The placement driver's state while this node leads the system partition.
+struct Driver {
+    this: ThisNode,
+    /// This node as an in-process endpoint.
+    own: Arc<dyn Endpoint>,
+    client: Client,
+    /// How long a node may be unresponsive before it is considered dead.
+    dead_after: Duration,
+    /// When each node last responded. For a node that has not responded since this node became leader, the time at which it
+    /// became leader.
+    heard: BTreeMap<NodeId, Instant>,
+    slowness: Slowness,
+    classifier: Classifier,
+    level: Raising,
+    /// The nodes' health in the previous round.
+    nodes: Option<Nodes>,
+    /// The step that the previous round planned, if that step must be planned twice in a row before it runs.
+    wanted: Option<Step>,
+    failed_merges: FailedMerges,
+    last_copy: LastCopy,
+}
+
+/// The nodes that are alive, dead, and slow.
+type Nodes = [BTreeSet<NodeId>; 3];
+
+/// Runs until the node stops, but acts only while this node leads the system partition. Planned steps are executed only if
+/// `moves` is true.
+pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, moves: bool, dead_after: Duration) {
+    let client = client.with_timeout(CALL_TIMEOUT);
+    let mut driver = Driver {
+        this,
+        own,
+        client,
+        dead_after,
+        heard: BTreeMap::new(),
+        slowness: Slowness::default(),
+        classifier: Classifier::default(),
+        level: Raising::default(),
+        nodes: None,
+        wanted: None,
+        failed_merges: FailedMerges::default(),
+        last_copy: LastCopy::default(),
+    };
+    let mut pause = POLL_SOON;
+    loop {
+        tokio::select! {
+            () = sleep(pause) => {}
+            () = driver.this.stopping().cancelled() => return,
+        }
+        let system = driver.this.replica(PartitionId::SYSTEM).filter(Group::is_leader);
+        pause = match system {
+            Some(system) => {
+                let this = driver.this.clone();
+                tokio::select! {
+                    pause = driver.look(&system, moves) => pause,
+                    () = this.stopping().cancelled() => return,
+                }
+            }
+            None => {
+                driver.this.note_view(None);
+                (driver.classifier, driver.last_copy) = Default::default();
+                (driver.heard, driver.nodes, driver.wanted) = (BTreeMap::new(), None, None);
+                POLL_SOON
+            }
+        };
+    }
+}
+
+impl Driver {
+    /// Runs one round, which executes at most one step. Returns the pause before the next round.
+    async fn look(&mut self, system: &Group, moves: bool) -> Duration {
+        let (nodes_before, wanted_before) = (self.nodes.take(), self.wanted.take());
+        if self.this.map_copy().current().partitions.is_empty() {
+            return POLL_SOON;
+        }
+        let Ok(poller) = self.this.poller(CALL_TIMEOUT) else { return POLL_EVERY };
+        let Ok(statuses) = poller.status().await else { return POLL_EVERY };
+        let Ok(Held { map, partitioning, .. }) = self.this.held(system).await else { return POLL_EVERY };
+        let statuses = of_the_right_nodes(&map, statuses);
+        let all_known = record(&self.this, system, &map, &statuses).await;
+        access_change::register_keys(&self.this, system, &statuses).await;
+        let answering = statuses.iter().filter(|(_, status)| status.is_ok() && map.level >= Level::SPLITS);
+        let answering: Vec<_> = answering.map(|(info, _)| info.id).collect();
+        let reports = reports::gather(&self.this, answering.into_iter(), Some(partitioning.settings.unwrap_or_default())).await;
+        let map_is_true = self.copy_descriptors(system, &statuses, &reports).await;
+        if all_known {
+            self.level.look(&self.this, system, &statuses).await;
+        }
+        let Ok(held) = self.this.held(system).await else { return POLL_EVERY };
+        let mut view = self.view(&held, &statuses);
+        self.add_bounds(&mut view, &held, &reports);
+        self.this.note_view(Some(view.clone()));
+        self.lift_seals(system, &view, &reports).await;
+        if !moves || !all_known || !map_is_true {
+            return POLL_SOON;
+        }
+        if let Err(error) = given_up::begin_again(&self.this, system, &view).await {
+            tracing::info!(%error, "a lost partition is not replaced yet");
+        }
+        self.nodes = Some([view.alive.clone(), view.dead.clone(), view.slow.clone()]);
+        self.last_copy.leave_out_failed(&mut view);
+        let Some(step) = plan(&view) else { return POLL_EVERY };
+        let asks_twice = match step {
+            Step::ChangeReplicas { partition, .. }
+                if self.this.reshaping().is_merge_wanted(partition) && view.dead.is_empty() =>
+            {
+                return POLL_EVERY;
+            }
+            Step::ChangeReplicas { .. } => false,
+            // Other steps must be planned in two consecutive rounds, because a leadership transfer or a split costs an election,
+            // and removing a node is permanent.
+            _ => true,
+        };
+        if asks_twice && !wanted_before.is_some_and(|before| before.is_same_decision(&step)) {
+            self.wanted = Some(step);
+            return POLL_EVERY;
+        }
+        // Confirm the replication factor before removing a replica, because a deposed or lagging leader may not know that the
+        // factor has been raised.
+        if matches!(&step, Step::ChangeReplicas { add, .. } if add.is_empty()) {
+            let is_confirmed = system_write::newest(&self.this).await.is_ok();
+            if !is_confirmed || !self.this.held(system).await.is_ok_and(|now| now.replication == held.replication) {
+                return POLL_SOON;
+            }
+        }
+        if self.nodes == nodes_before && self.last_copy.allows(&self.this, &view, &step) {
+            self.carry_out(system, &view, step).await;
+        }
+        POLL_SOON
+    }
+
+    /// Copies the partitions' current descriptors into the map. Returns whether the map is now up to date.
+    async fn copy_descriptors(&self, system: &Group, statuses: &Statuses, reports: &[ReplicaReport]) -> bool {
+        let of_leaders = newest_descriptors(statuses.iter().filter_map(|(_, status)| status.as_ref().ok()));
+        let all: Vec<_> = of_leaders.values().chain(reports.iter().map(|report| &report.descriptor)).collect();
+        let copied = map_update::copy(&self.this, system, &all).await;
+        copied.inspect_err(|error| tracing::info!(%error, "the map could not be brought up to date yet")).unwrap_or(false)
+    }
+
+    /// Adds the inputs for split and merge decisions to the placement driver's view of the cluster.
+    fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
+        view.settings = held.partitioning.settings.unwrap_or_default();
+        // Older program versions did not record every split key that a user requested, so the old merge rules still apply to
+        // split keys of unknown origin.
+        let is_adaptive = view.map.level >= Level::FEW_PARTITIONS;
+        let has_old_rules = |at: &Bytes| !(is_adaptive && (held.merges_unknown || held.reasons.contains_key(at)));
+        view.cuts = kept_bounds(self.this.access().policy().namespaces(), &held.partitioning.cuts);
+        view.cuts.retain(|at| held.partitioning.cuts.contains(at) || has_old_rules(at));
+        view.cuts.extend(self.failed_merges.given_up().cloned());
+        view.unsettled = reports::unsettled(&view.map, reports);
+        view.may_reshape = view.map.level >= Level::SPLITS;
+        for (node, capacity) in reports.iter().filter_map(|report| Some((report.node, report.capacity?))) {
+            self.classifier.note_capacity(node, capacity);
+        }
+        let figures = reports.iter().filter(|report| is_of_leader(view, report));
+        let figures = figures.filter_map(|report| Some((report.descriptor.id, report.figures.clone()?))).collect();
+        view.classes = self.classifier.judge(view, &figures);
+        for descriptor in &view.map.partitions {
+            if let Some(class) = view.classes.get_mut(&descriptor.id) {
+                class.may_be_requested = is_adaptive && has_old_rules(&descriptor.range.start);
+                class.is_merge_postponed = self.failed_merges.is_postponed(&descriptor.range.start);
+            }
+        }
+    }
+
+    /// Aborts merges that another node's placement driver, or a failed step, has left unfinished.
+    async fn lift_seals(&self, system: &Group, view: &View, reports: &[ReplicaReport]) {
+        for report in reports.iter().filter(|report| is_of_leader(view, report)) {
+            let Some(seal) = report.seal else { continue };
+            let lifted = async { Reshaper::new(&self.this, system)?.lift(&report.descriptor, seal).await };
+            if let Err(error) = lifted.await {
+                tracing::info!(partition = %report.descriptor.id, %error, "an unfinished merge is not cleaned up yet");
+            }
+        }
+    }
+
+    fn view(&mut self, held: &Held, statuses: &Statuses) -> View {
+        let map = PartitionMap::clone(&held.map);
+        let mut view = replication::with_factors(View { map, ..View::default() }, &held.replication);
+        let ready =
+            statuses.iter().filter_map(|(info, status)| Some((info.id, status.as_ref().ok().filter(|s| s.fault.is_none())?)));
+        view.alive = ready.clone().map(|(node, _)| node).collect();
+        let led = led(ready.clone().map(|(_, status)| status));
+        view.leaders = led.iter().map(|(partition, (leader, _))| (*partition, *leader)).collect();
+        for (node, status) in ready {
+            for partition in status.partitions.iter().filter(|partition| partition.fault.is_none()) {
+                let is_close =
+                    |(_, leader): &(NodeId, &PartitionStatus)| partition.last_index + LAG_ENTRIES_MAX >= leader.last_index;
+                let keeps_up = partition.applied_index + UNAPPLIED_ENTRIES_MAX >= partition.committed_index;
+                if keeps_up && led.get(&partition.id).is_some_and(is_close) {
+                    view.caught_up.entry(partition.id).or_default().insert(node);
+                }
+            }
+        }
+        view.stopped = stopped(&view.map, statuses.iter().filter_map(|(_, status)| status.as_ref().ok()));
+        view.dead = self.dead(&view);
+        let heard = || statuses.iter().filter_map(|(info, status)| Some((info.id, status.as_ref().ok()?)));
+        let fsyncs = heard().map(|(node, status)| (node, status.fsync_us)).collect();
+        let round_trips = heard().map(|(node, status)| (node, status.round_trips_us.clone())).collect();
+        view.slow = self.slowness.judge(&fsyncs, &round_trips);
+        view.slow.extend(self.this.fitness().unfit(self.this.node()));
+        view
+    }
+
+    /// Returns the members that have been unresponsive for too long. For a member that was already unresponsive when this
+    /// node became leader, the time counts from then.
+    fn dead(&mut self, view: &View) -> BTreeSet<NodeId> {
+        let now = Instant::now();
+        self.heard.retain(|node, _| view.map.node(*node).is_some_and(|info| info.state.is_member()));
+        let mut dead = BTreeSet::new();
+        for info in view.map.nodes.iter().filter(|info| info.state.is_member()) {
+            let heard = self.heard.entry(info.id).or_insert(now);
+            if view.alive.contains(&info.id) {
+                *heard = now;
+            } else if now.duration_since(*heard) > self.dead_after {
+                dead.insert(info.id);
+            }
+        }
+        dead
+    }
+
+    async fn carry_out(&mut self, system: &Group, view: &View, step: Step) {
+        let map = &view.map;
+        let planned = |Route { partition, epoch }| {
+            let known = map.get(partition).filter(|known| known.epoch == epoch);
+            known.ok_or_else(|| CallError::unavailable(format!("the map has {partition} at an epoch other than {epoch}")))
+        };
+        let done = match step.clone() {
+            Step::TransferLeader { partition, from, to } if from == self.this.node() => {
+                self.own.transfer_leader(partition, to, CALL_TIMEOUT).await.map_err(Error::from)
+            }
+            Step::TransferLeader { partition, from: _, to } => self.client.transfer_leader(partition, to).await,
+            Step::ChangeReplicas { partition, conf, add, remove } => {
+                let leads_here = self.this.replica(partition).is_some_and(|group| group.is_leader());
+                if leads_here {
+                    let change = ClusterChange::Replicas { partition, conf, add, remove };
+                    self.own.change_cluster(change, CALL_TIMEOUT).await.map(drop).map_err(Error::from)
+                } else {
+                    self.client.change_replicas(partition, conf, add, remove).await
+                }
+            }
+            Step::Split { partition, epoch, at, child_is_left, first, reason } => {
+                let split = async {
+                    let parent = planned(Route { partition, epoch })?;
+                    Reshaper::new(&self.this, system)?
+                        .split(parent, (at, child_is_left, first), reason.explain(view, partition))
+                        .await
+                };
+                split.await.map(drop).map_err(Error::from)
+            }
+            Step::Merge { left, right } => {
+                let merge = async { Reshaper::new(&self.this, system)?.merge(planned(left)?, planned(right)?, true).await };
+                let merged = merge.await;
+                if let (Err(error), Some(right)) = (&merged, map.get(right.partition)) {
+                    let is_refused = matches!(error, CallError::Reject(Reject::Invalid { .. }));
+                    self.failed_merges.note(right.range.start.clone(), is_refused);
+                }
+                merged.map(drop).map_err(Error::from)
+            }
+            Step::MarkGone { node } => changes::mark_gone(&self.this, system, node).await.map_err(Error::from),
+        };
+        match done {
+            Ok(()) => tracing::info!(?step, "a step of placement was carried out"),
+            Err(error) => tracing::info!(?step, %error, "a step of placement failed; the next round decides again"),
+        }
+    }
+}
+
+/// Returns whether a report comes from the partition's leader and has the same range epoch (split and merge counter) as the map.
+fn is_of_leader(view: &View, ReplicaReport { node, descriptor, .. }: &ReplicaReport) -> bool {
+    let known = view.map.lookup(&descriptor.range.start);
+    view.leaders.get(&descriptor.id) == Some(node)
+        && known.is_some_and(|known| (known.id, known.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds))
+}
+
+/// Records in the map the store id, address, zone and incarnation that each node reports. Returns whether the map was already up
+/// to date for all nodes that responded. `statuses` must come only from the members that `map` lists, because a registered store
+/// id never changes, and an incarnation is replaced only by a later start of the same directory. A node cannot change its own
+/// membership state.
+async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &Statuses) -> bool {
+    let mut all_known = true;
+    let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok());
+    for status in answers() {
+        let Some(seen) = map.node(status.node.id).filter(|seen| seen.state.is_member()) else { continue };
+        let now = NodeInfo { state: seen.state, ..status.node.clone() };
+        if status.cluster != this.identity().cluster || *seen == now {
+            continue;
+        }
+        // A node cannot take over another member's address. It gets an error when it announces that address (`announce`).
+        let is_there = |other: &NodeInfo| !answers().any(|status| status.node.id == other.id && status.node.addr != now.addr);
+        let taken = who_has(map, &now.addr, now.id).is_some_and(is_there);
+        let now = if taken { NodeInfo { addr: seen.addr.clone(), ..now } } else { now };
+        if *seen == now {
+            continue;
+        }
+        // Every node increments its incarnation counter twice a minute. An entry that differs only in this counter must not delay
+        // placement.
+        all_known &= is_counted_on(seen, &now);
+        // If the entry has changed meanwhile, the next round sees the change.
+        if let Err(error) = write_if(system, vec![node_is(seen)], vec![put_node(&now)]).await {
+            tracing::info!(node = %seen.id, %error, "could not be registered yet");
+        }
+    }
+    all_known
+}
+
+/// Returns whether a node's entry is unchanged except for the counter in its incarnation.
+fn is_counted_on(seen: &NodeInfo, now: &NodeInfo) -> bool {
+    seen.incarnation.nonce == now.incarnation.nonce && NodeInfo { incarnation: now.incarnation, ..seen.clone() } == *now
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_types::Incarnation;
+
+    use super::*;
+
+    fn node(id: u64, addr: &str) -> NodeInfo {
+        NodeInfo { id: NodeId(id), addr: addr.to_owned(), ..NodeInfo::default() }
+    }
+
+    #[test]
+    fn a_start_that_is_counted_on_holds_nothing_up() {
+        let seen = NodeInfo { incarnation: Incarnation { starts: 2, nonce: 7 }, ..node(3, "a:3") };
+        let now = |starts, nonce| NodeInfo { incarnation: Incarnation { starts, nonce }, ..seen.clone() };
+        assert!(is_counted_on(&seen, &now(3, 7)));
+        assert!(!is_counted_on(&seen, &now(3, 8)), "another start: its disk may be another one");
+        assert!(!is_counted_on(&seen, &NodeInfo { addr: "a:4".to_owned(), ..now(3, 7) }));
+    }
+}
