@@ -50,9 +50,10 @@ fix: setup ## Format, and apply what the linters can repair
 	$(CARGO) clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
 	scripts/python fix
 
-generate: setup ## Generate the gRPC code from proto/, and record new public items as released
+generate: setup ## Generate the gRPC code and the reference pages, and record new public items as released
 	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --test generated
 	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --test layering the_released_api
+	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --bin kontiki --test cli page_is_current
 	scripts/python proto
 
 doc: setup ## Build the API documentation

@@ -14,6 +14,8 @@ pub mod low;
 pub mod namespace;
 mod node;
 pub mod partition;
+#[cfg(test)]
+mod reference;
 pub mod replicas;
 mod shared;
 pub mod typed;

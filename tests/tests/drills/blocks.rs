@@ -92,7 +92,9 @@ blocks! {
         KEYS = "Read and write keys", 1;
         FILES = "Copy keys to and from files", 1;
         INSPECT = "Inspect and change a cluster", 1;
-        SETTINGS = "Settings of a server", 1;
+    }
+    "docs/reference/settings.md" {
+        SETTINGS = "Flags, variables and the file", 1;
     }
     "docs/start/tutorial.md" {
         LINKS_START = "4. Serve it from three processes", 1;

@@ -1,0 +1,119 @@
+//! Generates the manual's lists of commands and of server settings from the clap definition, and fails if they are stale.
+
+#[path = "../../tests/cli/page.rs"]
+mod page;
+
+use clap::{Arg, ArgAction, Command, CommandFactory as _};
+
+use super::LowArgs;
+use crate::encoding::Encoding;
+use crate::settings::{ServerArgs, ServerSettings};
+
+/// The options in the help of `server` that a settings file cannot hold.
+const NOT_SETTINGS: [&str; 8] = ["config", "encoding", "endpoints", "explain", "namespace", "output", "timeout", "token_file"];
+/// The columns of a table of arguments.
+const HEAD: [&str; 3] = ["argument", "meaning", "default"];
+
+fn program() -> Command {
+    let mut program = LowArgs::command();
+    program.build();
+    program
+}
+
+/// Returns the arguments that the help shows, without `--help` and `--version`.
+fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
+    command.get_arguments().filter(|arg| !arg.is_hide_set() && !matches!(arg.get_action(), ArgAction::Help | ArgAction::Version))
+}
+
+/// Returns the settings of a server in alphabetical order.
+fn settings(program: &Command) -> Vec<&Arg> {
+    let server = program.find_subcommand("server").expect("it is a command");
+    let mut settings: Vec<&Arg> = arguments(server).filter(|arg| !NOT_SETTINGS.contains(&arg.get_id().as_str())).collect();
+    settings.sort_by_key(|&arg| arg.get_long());
+    settings
+}
+
+/// Returns the syntax, the meaning and the default of an argument. A default that clap does not apply ends the help text.
+fn row(arg: &Arg) -> [String; 3] {
+    let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+    let (mut meaning, mut default) = match help.strip_suffix(']').and_then(|text| text.split_once(" [default: ")) {
+        Some((meaning, default)) => (meaning.to_owned(), default.to_owned()),
+        None => (help.clone(), String::new()),
+    };
+    if arg.get_action().takes_values() {
+        if let Some(value) = arg.get_default_values().first() {
+            default = value.to_string_lossy().into_owned();
+        }
+        let values = arg.get_possible_values();
+        let names: Vec<&str> = values.iter().filter(|value| !value.is_hide_set()).map(|value| value.get_name()).collect();
+        if !names.is_empty() {
+            meaning.push_str(&format!(". Values: {}", names.join(", ")));
+        }
+    }
+    let short = arg.get_short().map(|short| format!("`-{short}`, ")).unwrap_or_default();
+    [format!("{short}`{arg}`"), meaning, default]
+}
+
+fn row_with_variable(arg: &Arg) -> [String; 3] {
+    let [syntax, meaning, default] = row(arg);
+    let variable = arg.get_env().map(|name| format!(", `{}`", name.to_string_lossy())).unwrap_or_default();
+    [format!("{syntax}{variable}"), meaning, default]
+}
+
+/// Appends a section for each command below `parent`, whose full name is `path`.
+fn describe_subcommands(parent: &Command, path: &str, text: &mut String) {
+    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let name = format!("{path} {}", command.get_name());
+        let level = "#".repeat(name.split(' ').count());
+        let about = page::escaped(&command.get_about().expect("every command has a help text").to_string());
+        let usage = command.clone().render_usage().to_string();
+        let forms: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
+        text.push_str(&format!("\n{level} {name}\n\n{about}\n\n```text\n{}\n```\n", forms.join("\n")));
+        if name == "kontiki server" {
+            text.push_str("\n[Server settings](settings.md) lists the options.\n");
+        } else {
+            let mut own: Vec<&Arg> = arguments(command).filter(|arg| !arg.is_global_set()).collect();
+            own.sort_by_key(|arg| !arg.is_positional());
+            let rows: Vec<[String; 3]> = own.into_iter().map(row_with_variable).collect();
+            text.push_str(&page::table(HEAD, &rows));
+        }
+        if let Some(notes) = command.get_after_help() {
+            text.push_str(&format!("\n{}\n", page::escaped(&notes.to_string())));
+        }
+        describe_subcommands(command, &name, text);
+    }
+}
+
+#[test]
+fn the_commands_page_is_current() {
+    let program = program();
+    let rows: Vec<[String; 3]> = arguments(&program).map(row_with_variable).collect();
+    let mut text = page::table(HEAD, &rows);
+    describe_subcommands(&program, "kontiki", &mut text);
+    page::check("commands.md", &text);
+}
+
+#[test]
+fn the_settings_page_is_current() {
+    let program = program();
+    let rows: Vec<[String; 3]> = settings(&program).into_iter().map(row).collect();
+    page::check("settings.md", &page::table(["setting", "meaning", "default"], &rows));
+}
+
+/// The settings page lists only the flags, and gives this rule for the other spellings.
+#[test]
+fn every_setting_has_a_variable_and_both_spellings_in_the_file() {
+    let (program, folder) = (program(), tempfile::tempdir().expect("a folder"));
+    let path = folder.path().join("node.toml");
+    for arg in settings(&program) {
+        let flag = arg.get_long().expect("a setting has a flag");
+        let name = flag.replace('-', "_");
+        let variable = arg.get_env().map(|variable| variable.to_string_lossy().into_owned());
+        assert_eq!(variable, Some(format!("KONTIKI_{}", name.to_uppercase())));
+        for spelling in [flag, name.as_str()] {
+            std::fs::write(&path, format!("{spelling} = \"\"")).expect("written");
+            let args = ServerArgs { config: Some(path.clone().into()), data: Some("d".into()), ..ServerArgs::default() };
+            assert_eq!(ServerSettings::load(args, Encoding::Text).err(), None, "{spelling}");
+        }
+    }
+}
