@@ -7,8 +7,8 @@ use std::time::Duration;
 use kontiki::{Error, Node};
 use kontiki_backup::{Location, Schedule, Scheduler};
 
-use super::file::{SettingValue, SettingsFile};
-use super::flags::ServerArgs;
+use super::file::SettingValue;
+use super::flags::{ServerArgs, SettingsFile};
 use super::given::{Given, Source, Sources};
 use super::{TypedLocation, read};
 use crate::failure::Failure;

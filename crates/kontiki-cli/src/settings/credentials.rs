@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use kontiki::{Certificates, Error, Pem, Secret, UserToken};
 
-use super::file::{SettingValue, SettingsFile, is_confidential};
-use super::flags::{CredentialArgs, ServerArgs};
+use super::file::{SettingValue, is_confidential};
+use super::flags::{CredentialArgs, ServerArgs, SettingsFile};
 use super::given::Sources;
 use super::path_setting;
 use crate::failure::Failure;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::file::{SettingValue, SettingsFile};
-use super::flags::ServerArgs;
+use super::file::SettingValue;
+use super::flags::{ServerArgs, SettingsFile};
 use super::given::Sources;
 use super::read;
 use crate::failure::Failure;

@@ -2,8 +2,8 @@
 
 use kontiki::EtcdOptions;
 
-use super::file::{SettingValue, SettingsFile};
-use super::flags::ServerArgs;
+use super::file::SettingValue;
+use super::flags::{ServerArgs, SettingsFile};
 use super::given::Sources;
 use super::{is_https, read};
 use crate::failure::Failure;

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use super::credentials::variable;
-use super::file::SettingsFile;
+use super::flags::SettingsFile;
 use super::given::Sources;
 use super::{is_https, read};
 use crate::failure::Failure;
