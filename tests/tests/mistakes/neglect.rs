@@ -52,6 +52,10 @@ impl Operator {
                 host.root.report_volume(VOLUME_BYTES, VOLUME_BYTES);
             }
         }
+        if listed.iter().any(|one| one.remedy.contains("`kontiki replicas set 3`")) {
+            // A change that is refused during the repair is repeated in the next round.
+            let _ = self.cluster.client().await?.set_replicas(3).await;
+        }
         if listed.iter().any(|one| one.remedy.contains("`kontiki check")) {
             // A check that fails during the repair is repeated in the next round.
             let _ = self.check().await;
@@ -118,7 +122,9 @@ pub(super) fn neglect_and_repair(seed: u64) {
 
 #[test]
 fn rot_and_full_disks_are_listed_and_their_remedies_work() {
-    (0..4).for_each(neglect_and_repair);
+    // In 30021 the damaged node is left with the only replica of another partition. In 30174 the planner offers two
+    // damaged nodes each other's partitions.
+    (0..2).chain([30021, 30174]).for_each(neglect_and_repair);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use kontiki_client::backoff;
 use kontiki_placement::change;
 use kontiki_raft::Group;
 use kontiki_types::check::{CheckState, ROUND_PPM};
-use kontiki_types::{CallError, Error, ErrorKind, Level, PartitionId, Role};
+use kontiki_types::{CallError, Descriptor, Error, ErrorKind, Level, NodeId, PartitionId, ReplicaId, Role};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::span::{PAGE_PAUSE, Pace};
@@ -101,13 +101,15 @@ async fn remove_stopped(this: &ThisNode) {
         let mut has_tried = false;
         for group in this.replicas().into_iter().filter(Group::is_leader) {
             let descriptor = group.descriptor();
-            let stopped = group.reader().check_state().to_remove(&descriptor);
-            if stopped.is_empty() || descriptor.is_changing() {
+            let state = group.reader().check_state();
+            let stopped: Vec<_> = descriptor.replicas.iter().map(|one| one.id).filter(|id| state.stops(*id)).collect();
+            // A damaged node accepts no replica before it has given up its own, which may in turn wait for such a change.
+            let is_blocked = || descriptor.replicas.iter().any(|one| one.role == Role::Joining && is_damaged(this, one.node));
+            if stopped.is_empty() || (descriptor.is_changing() && !is_blocked()) {
                 continue;
             }
             has_tried = true;
-            let removal = async { group.set_descriptor(change(&descriptor, &[], &stopped, &Default::default())?).await };
-            match removal.await {
+            match remove(&group, &descriptor, &stopped).await {
                 Ok(()) => tracing::warn!(partition = %descriptor.id, ?stopped, "replicas that failed a check are being removed"),
                 Err(error) => {
                     tracing::info!(partition = %descriptor.id, %error, "replicas that failed a check are not removed yet")
@@ -118,6 +120,21 @@ async fn remove_stopped(this: &ThisNode) {
         retries = if has_tried { retries + 1 } else { 0 };
         sleep(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
     }
+}
+
+fn is_damaged(this: &ThisNode, peer: NodeId) -> bool {
+    this.fitness().of_peer(peer).is_some_and(|peer| peer.is_damaged)
+}
+
+/// Starts the removal of replicas, after cancelling any change that is under way.
+async fn remove(group: &Group, descriptor: &Descriptor, replicas: &[ReplicaId]) -> Result<(), CallError> {
+    let (mut descriptor, votes) = (descriptor.clone(), group.membership().voters.iter().flatten().copied().collect());
+    if descriptor.is_changing() {
+        let joining: Vec<_> = descriptor.replicas.iter().filter(|one| one.role == Role::Joining).map(|one| one.id).collect();
+        descriptor = change(&descriptor, &[], &joining, &votes)?;
+        group.set_descriptor(descriptor.clone()).await?;
+    }
+    group.set_descriptor(change(&descriptor, &[], replicas, &votes)?).await
 }
 
 /// While this node's data files are damaged, asks the leader of each of its replicas for a check, which then finds the damage.

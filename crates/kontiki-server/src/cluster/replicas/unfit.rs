@@ -39,7 +39,7 @@ fn note_damage(this: &ThisNode) {
         groups.note_fault(&fault);
         let (severity, remedy) = match groups.damage() {
             Some(_) => (Severity::Warning, "check its disk, and keep all nodes running while its replicas are replaced"),
-            None => (Severity::Critical, "it is repaired once each of its partitions has two other replicas; if the damaged copy is the only one, restore a backup; if the file is sound again, delete data/DAMAGE and restart"),
+            None => (Severity::Critical, "it is repaired once each of its partitions has two other replicas (`kontiki replicas set 3`); if the damaged copy is the only one, restore a backup; if the file is sound again, delete data/DAMAGE and restart"),
         };
         Problem::new(code::DATA_DAMAGED, severity, format!("a data file of {node} is damaged; its log names it"), remedy).on(node)
     });

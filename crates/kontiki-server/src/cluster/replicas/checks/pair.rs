@@ -6,13 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki_placement::change;
 use kontiki_raft::Group;
 use kontiki_storage::machine::Machine;
-use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, ReplicaId, Role};
+use kontiki_types::{Bytes, CallError, Descriptor, Fault, ReplicaId, Role};
 use tokio::time::{Instant, sleep};
 
-use super::LOOK_EVERY;
+use super::{LOOK_EVERY, is_damaged, remove};
 use crate::state::this_node::ThisNode;
 
 /// How long the usual repair, which keeps two copies throughout, has to add a third replica.
@@ -41,10 +40,6 @@ pub(super) async fn run(this: &ThisNode) {
     }
 }
 
-fn is_damaged(this: &ThisNode, peer: NodeId) -> bool {
-    this.fitness().of_peer(peer).is_some_and(|peer| peer.is_damaged)
-}
-
 /// Whether two nodes are damaged that can recover. One that holds the only replica of a partition cannot.
 fn has_two_to_repair(this: &ThisNode) -> bool {
     let map = this.map_copy().current();
@@ -71,14 +66,8 @@ async fn remove_partner(this: &ThisNode, group: &Group) -> Result<(), CallError>
         };
         from = Some(this.read_blocking(read).await??.to).filter(|to| !to.is_empty());
     }
-    let mut descriptor = Descriptor::clone(&group.descriptor());
+    let descriptor = group.descriptor();
     let Some(partner) = damaged_partner(this, &descriptor) else { return Ok(()) };
-    let votes = group.membership().voters.iter().flatten().copied().collect();
-    if descriptor.is_changing() {
-        let joining: Vec<_> = descriptor.replicas.iter().filter(|one| one.role == Role::Joining).map(|one| one.id).collect();
-        descriptor = change(&descriptor, &[], &joining, &votes)?;
-        group.set_descriptor(descriptor.clone()).await?;
-    }
     tracing::warn!(%partition, "only this node's replica is sound, so the one on the damaged node is removed and then replaced");
-    group.set_descriptor(change(&descriptor, &[], &[partner], &votes)?).await
+    remove(group, &descriptor, &[partner]).await
 }
