@@ -65,8 +65,24 @@ impl Operator {
         }
         self.write().await?;
         assert!(!self.written.is_empty());
-        // The nodes register and remember each other's starts meanwhile.
+        while !self.are_starts_known().await? {
+            sleep(SECOND / 4).await;
+        }
+        self.cluster.tell("each node knows the starts of the others");
+        // The nodes store what they know every two seconds.
         self.supervise(3).await
+    }
+
+    /// Whether each node's map has the current start of every node. Until then, an older copy looks like the original.
+    async fn are_starts_known(&self) -> Outcome<bool> {
+        let mut are_known = true;
+        for node in self.cluster.nodes() {
+            let map = self.cluster.on(node, |node| node.endpoint().map(SECOND)).await??;
+            for listed in &map.nodes {
+                are_known &= listed.incarnation.nonce == self.cluster.host(listed.id)?.who().incarnation.nonce;
+            }
+        }
+        Ok(are_known)
     }
 
     /// Runs a cluster for two days, which end with a power cut each.
@@ -269,8 +285,9 @@ fn err_and_repair(seed: u64) {
 
 #[test]
 fn mistakes_with_volumes_are_listed_and_their_remedies_work() {
-    // In 1040 an older copy acknowledges entries before it is found out, and in 1077 and 1097 a majority is reverted.
-    (0..3).chain([1040, 1077, 1097]).for_each(err_and_repair);
+    // In 1040 an older copy acknowledges entries before it is found out, and in 1077 and 1097 a majority is reverted. In
+    // 30356 empty members pass the existing cluster's id on to the first voter.
+    (0..2).chain([1040, 1077, 1097, 30356]).for_each(err_and_repair);
 }
 
 #[test]

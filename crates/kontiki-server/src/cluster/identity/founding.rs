@@ -77,6 +77,10 @@ pub(crate) async fn is_to_begin(
             return None;
         }
         own.cluster = this.identity().cluster;
+        // An id that the first voter did not choose was passed on from an earlier cluster. A new one under that id could not be
+        // told apart from it.
+        let is_inherited = !is_derived(own.cluster) && own.cluster != unique(own.cluster, this.identity().store);
+        own.has_seen_cluster |= is_inherited && first_voter == Some(own.id);
         match decide(Holding::Nothing(&own), &founding.answers) {
             Decision::Join => break "is in a cluster already",
             Decision::JoinRestored(_) => break "has a restored cluster",
@@ -103,7 +107,7 @@ pub(crate) async fn is_to_begin(
                 } else if is_list_plain {
                     tracing::warn!("a cluster is created from members without ids only once all of them answer; start them");
                 } else if own.has_seen_cluster {
-                    tracing::warn!("another member had a restored cluster, so this node waits for all members; start them");
+                    tracing::warn!("another member had a cluster, so this node waits for all members; start them");
                 } else if founding.peers.len() < members.len() / 2 {
                     tracing::warn!("a cluster is created only by a majority of its members; start the others");
                 }
