@@ -132,6 +132,7 @@ async fn fill_and_drain(mib: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
 async fn a_store_that_has_filled_200_mb_is_backed_up_and_emptied() {
     fill_and_drain(200).await;
 }
