@@ -320,3 +320,125 @@ tests:
               summary: The newest scheduled backup is more than two intervals old, or there is none.
               runbook: docs/operate/monitoring.md#kontikibackupoverdue
       - { eval_time: 61m, alertname: KontikiBackupOverdue, exp_alerts: [] }
+
+  - name: a backup that is dated in the future hides no failure, and a small skew is none
+    interval: 1m
+    input_series:
+      - series: kontiki_last_backup_timestamp_seconds{job="kontiki", instance="a"}
+        values: 86400x19 1200
+      - series: kontiki_backup_interval_seconds{job="kontiki", instance="a"}
+        values: 600x20
+      - series: kontiki_last_backup_timestamp_seconds{job="kontiki-skewed", instance="a"}
+        values: 30+60x20
+      - series: kontiki_backup_interval_seconds{job="kontiki-skewed", instance="a"}
+        values: 600x20
+    alert_rule_test:
+      - { eval_time: 14m, alertname: KontikiBackupOverdue, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: KontikiBackupOverdue
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kontiki }
+            exp_annotations:
+              summary: The newest scheduled backup is more than two intervals old, or there is none.
+              runbook: docs/operate/monitoring.md#kontikibackupoverdue
+      - { eval_time: 20m, alertname: KontikiBackupOverdue, exp_alerts: [] }
+
+  - name: a cluster whose nodes are all down, gone or unready is noticed beside one that serves
+    interval: 1m
+    input_series:
+      - series: kontiki_ready{job="kontiki", instance="a"}
+        values: 1x12
+      - series: up{job="kontiki", instance="a"}
+        values: 1x12
+      - series: up{job="kontiki", instance="b"}
+        values: 0x12
+      - series: kontiki_ready{job="kontiki", instance="c"}
+        values: 0x12
+      - series: up{job="kontiki-down", instance="a"}
+        values: 0x11 1
+      - series: kontiki_ready{job="kontiki-down", instance="a"}
+        values: _x12 1
+      - series: kontiki_ready{job="kontiki-gone", instance="a"}
+        values: 1 stale _x10 1
+      - series: kontiki_ready{job="kontiki-unready", instance="a"}
+        values: 0x11 1
+    alert_rule_test:
+      - { eval_time: 1m, alertname: KontikiClusterDown, exp_alerts: [] }
+      - eval_time: 11m
+        alertname: KontikiClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: kontiki-down }
+            exp_annotations:
+              summary: Prometheus finds no ready node in kontiki-down.
+              runbook: docs/operate/monitoring.md#kontikiclusterdown
+          - exp_labels: { severity: critical, job: kontiki-gone }
+            exp_annotations:
+              summary: Prometheus finds no ready node in kontiki-gone.
+              runbook: docs/operate/monitoring.md#kontikiclusterdown
+          - exp_labels: { severity: critical, job: kontiki-unready }
+            exp_annotations:
+              summary: Prometheus finds no ready node in kontiki-unready.
+              runbook: docs/operate/monitoring.md#kontikiclusterdown
+      - { eval_time: 12m, alertname: KontikiClusterDown, exp_alerts: [] }
+
+  - name: the only cluster raises one alert, whether or not it is remembered
+    interval: 1m
+    input_series:
+      - series: kontiki_ready{job="kontiki", instance="a"}
+        values: _x4 1 stale
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: KontikiClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: Prometheus finds no ready node in any job.
+              runbook: docs/operate/monitoring.md#kontikiclusterdown
+      - { eval_time: 4m, alertname: KontikiClusterDown, exp_alerts: [] }
+      - eval_time: 8m
+        alertname: KontikiClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: kontiki }
+            exp_annotations:
+              summary: Prometheus finds no ready node in kontiki.
+              runbook: docs/operate/monitoring.md#kontikiclusterdown
+
+  - name: pods that know only their hosts, or only their common zone, cannot see every risk
+    interval: 1m
+    input_series:
+      - series: kontiki_node_info{job="kontiki", instance="a", zone="host/a"}
+        values: 1x61 stale
+      - series: kontiki_node_info{job="kontiki", instance="b", zone="k8s/b"}
+        values: 1x62
+      - series: kontiki_node_info{job="kontiki-single", instance="a", zone="host/a"}
+        values: 1x62
+      - series: kontiki_node_info{job="kontiki-flat", instance="a", zone="k8s/a"}
+        values: 1x62
+      - series: kontiki_node_info{job="kontiki-flat", instance="b", zone="k8s/a"}
+        values: 1x62
+      - series: kontiki_node_info{job="kontiki-flat", instance="c", zone="k8s/a"}
+        values: 1x62
+      - series: kontiki_node_info{job="kontiki-flat", instance="d", zone="k8s/a"}
+        values: 1x61 stale
+      - series: kontiki_node_info{job="kontiki-spread", instance="a", zone="k8s/a"}
+        values: 1x62
+      - series: kontiki_node_info{job="kontiki-spread", instance="b", zone="k8s/b"}
+        values: 1x62
+      - series: kontiki_node_info{job="kontiki-spread", instance="c", zone="k8s/c"}
+        values: 1x62
+      - series: kontiki_node_info{job="kontiki-spread", instance="d", zone="k8s/a"}
+        values: 1x62
+    alert_rule_test:
+      - { eval_time: 59m, alertname: KontikiZonesUnknown, exp_alerts: [] }
+      - eval_time: 61m
+        alertname: KontikiZonesUnknown
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kontiki }
+            exp_annotations:
+              summary: The nodes cannot tell whether one zone or host holds a majority of the replicas.
+              runbook: docs/operate/monitoring.md#kontikizonesunknown
+          - exp_labels: { severity: warning, job: kontiki-flat }
+            exp_annotations:
+              summary: The nodes cannot tell whether one zone or host holds a majority of the replicas.
+              runbook: docs/operate/monitoring.md#kontikizonesunknown
+      - { eval_time: 62m, alertname: KontikiZonesUnknown, exp_alerts: [] }

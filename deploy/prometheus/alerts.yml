@@ -4,6 +4,21 @@
 groups:
   - name: kontiki
     rules:
+      # Service discovery drops the targets of pods that have no address, so a job is remembered for a day. After that, only the
+      # absence of all jobs is noticed.
+      - alert: KontikiClusterDown
+        expr: |
+          (
+            (group by (job) (last_over_time(kontiki_ready[24h])) or max by (job) (up{job=~".*kontiki.*"}) == 0)
+              unless max by (job) (kontiki_ready) == 1
+          ) or on () absent(kontiki_ready)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus finds no ready node in {{ or $labels.job "any job" }}.
+          runbook: docs/operate/monitoring.md#kontikiclusterdown
+
       - alert: KontikiPartitionsWithoutLeader
         expr: kontiki_partitions_without_leader > 0
         for: 1m
@@ -110,6 +125,19 @@ groups:
         annotations:
           summary: "One zone or host holds a majority of the replicas in {{ $value }} of the partitions."
           runbook: docs/operate/monitoring.md#kontikizonerisk
+
+      # The Helm chart gives these prefixes to the zones that it chooses. Up to three pods have a host each.
+      - alert: KontikiZonesUnknown
+        expr: |
+          count by (job) (kontiki_node_info) > 1 and count by (job) (kontiki_node_info{zone=~"host/.*"})
+            or count by (job) (kontiki_node_info{zone=~"k8s/.*"}) > 3
+              and count by (job) (group by (job, zone) (kontiki_node_info)) == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: The nodes cannot tell whether one zone or host holds a majority of the replicas.
+          runbook: docs/operate/monitoring.md#kontikizonesunknown
 
       # A finding is never transient, so this alert has no delay.
       - alert: KontikiReplicaCheckFailed
