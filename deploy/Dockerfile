@@ -19,19 +19,20 @@ FROM debian:bookworm-slim
 LABEL org.opencontainers.image.title="Kontiki" \
       org.opencontainers.image.description="A partitioned, Raft-replicated key-value store" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
+# The chart's zoneLookup needs curl.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates libstdc++6 \
+    && apt-get install --yes --no-install-recommends ca-certificates curl libstdc++6 \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 kontiki \
     && useradd --uid 10001 --gid 10001 --home-dir /var/lib/kontiki --no-create-home --shell /usr/sbin/nologin kontiki \
-    && install --directory --owner 10001 --group 10001 --mode 0750 /var/lib/kontiki
+    && install --directory --owner 10001 --group 10001 --mode 0750 /var/lib/kontiki /data
 COPY LICENSE-APACHE LICENSE-MIT /usr/share/doc/kontiki/
+COPY --chmod=755 deploy/entrypoint /usr/local/bin/kontiki-entrypoint
 COPY --from=build /usr/local/bin/kontiki /usr/local/bin/kontiki
 
 # Kubernetes can verify `runAsNonRoot` only for a numeric user.
 USER 10001:10001
 VOLUME /var/lib/kontiki
 EXPOSE 7601 7611
-ENTRYPOINT ["kontiki"]
-# A single node. The data directory is below the mount point, where a file system may keep entries of its own.
-CMD ["server", "--data=/var/lib/kontiki/node", "--listen=0.0.0.0:7601", "--advertise=127.0.0.1:7601", "--http=0.0.0.0:7611"]
+ENTRYPOINT ["kontiki-entrypoint"]
+CMD []
