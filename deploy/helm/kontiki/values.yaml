@@ -8,6 +8,19 @@ replicaCount: 3
 # but at most 3. Tools that use `helm template` cannot look that up later, so set it before you scale a cluster with fewer.
 founders: 0
 
+# Creates the cluster from a backup, if the volumes are empty. These are the options of `kontiki restore`.
+restore:
+  # s3://BUCKET/PREFIX with credentials in envFrom or extraEnv, or a path in extraVolumeMounts.
+  from: ""
+  # If `from` holds several backups: latest, a time, or the name of one.
+  at: ""
+  history: ""
+  # Such as --replicas=5. If the servers have --level-max, give it here too.
+  extraArgs: []
+
+# The pods mount their volumes but run no node, so that you can run `kontiki recover`. Delete the pods after each change.
+maintenance: false
+
 image:
   # No image is published. Build deploy/Dockerfile, and push it to your registry.
   repository: kontiki
@@ -48,9 +61,16 @@ memoryBudget: ""
 spread:
   hosts: DoNotSchedule
   zones: ScheduleAnyway
+  # With hosts: DoNotSchedule, pods share a host only while this many hosts are usable. Set 1 to try the chart on one machine.
+  # With 0, it is 3, or the number of hosts in use if an installed release has never had three. `helm template` always gives 3.
+  minHosts: 0
 # The field of the pod that gives the node its --zone. The replicas of a partition are placed in different zones where possible.
-# If your pods carry the label of their zone, use metadata.labels['topology.kubernetes.io/zone']. Empty for no zone.
-zoneField: spec.nodeName
+# auto:          the zone of the pod's host if the pod knows it, as it does from Kubernetes 1.35, and otherwise the host
+# spec.nodeName: the host, which is right if all hosts are in one zone
+# Empty for no zone.
+zoneField: auto
+# Lets pods ask the Kubernetes API for their zone, which older versions need. This creates a ClusterRole that may get nodes.
+zoneLookup: false
 nodeSelector: {}
 tolerations: []
 affinity: {}
@@ -106,7 +126,7 @@ extraVolumes: []
 extraVolumeMounts: []
 podAnnotations: {}
 podLabels: {}
-# An existing service account. Kontiki does not call the Kubernetes API.
+# An existing service account. Only zoneLookup calls the Kubernetes API.
 serviceAccountName: ""
 
 # These three are part of the nodes' addresses, so do not change them after the install.

@@ -58,16 +58,73 @@ uninstall.
 {{- end }}
 
 {{/*
-The flag by which a node finds its cluster. A sole founder that loses its volume has nobody to ask, and would create a second
-cluster. So once such a cluster has grown, its pods only join.
+The addresses by which a node finds its cluster. A sole founder that loses its volume has nobody to ask, and would create a second
+cluster. So its list grows with the pods. Listed nodes join a cluster if one of them has it, and otherwise create one together.
 */}}
-{{- define "kontiki.peersFlag" -}}
+{{- define "kontiki.members" -}}
 {{- $founders := include "kontiki.founders" . | int }}
-{{- $joins := and (eq $founders 1) (gt (int .Values.replicaCount) 1) }}
-{{- $peers := list }}
-{{- range $ordinal := until ($joins | ternary 3 $founders) }}
-{{- $address := printf "%s-%d.%s:7601" (include "kontiki.fullname" $) $ordinal (include "kontiki.domain" $) }}
-{{- $peers = append $peers $address }}
+{{- $members := list }}
+{{- range $ordinal := until (eq $founders 1 | ternary (min 3 (int .Values.replicaCount)) $founders | int) }}
+{{- $members = append $members (printf "%s-%d.%s:7601" (include "kontiki.fullname" $) $ordinal (include "kontiki.domain" $)) }}
 {{- end }}
-{{- printf "--%s=%s" ($joins | ternary "join" "members") (join "," $peers) }}
+{{- join "," $members }}
+{{- end }}
+
+{{- define "kontiki.serviceAccount" -}}
+{{ .Values.serviceAccountName | default (empty .Values.zoneLookup | ternary "" (include "kontiki.fullname" .)) }}
+{{- end }}
+
+{{/* The installed release, as JSON: the spec of its pods, and the host and zone of each scheduled one. `helm template` sees none. */}}
+{{- define "kontiki.installed" -}}
+{{- $name := include "kontiki.fullname" . }}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $hosts := list }}
+{{- $zones := list }}
+{{- range $ordinal := until (dig "spec" "replicas" 0 $set | int) }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $ordinal) }}
+{{- $hosts = append $hosts (dig "spec" "nodeName" "" $pod) }}
+{{- $zones = append $zones (dig "metadata" "labels" "topology.kubernetes.io/zone" "" $pod) }}
+{{- end }}
+{{- dict "spec" (dig "spec" "template" "spec" dict $set) "hosts" (compact $hosts) "zones" (compact $zones) | toJson }}
+{{- end }}
+
+{{/* An upgrade must not demand hosts that may not exist, so pods that already share fewer than three may go on doing so. */}}
+{{- define "kontiki.minHosts" -}}
+{{- $installed := include "kontiki.installed" . | fromJson }}
+{{- $isStrict := empty $installed.spec }}
+{{- range $installed.spec.topologySpreadConstraints }}
+{{- $isStrict = or $isStrict (ge (int .minDomains) 3) }}
+{{- end }}
+{{- $hosts := uniq $installed.hosts | len | min 3 | max 1 }}
+{{- int .Values.spread.minHosts | default ($isStrict | ternary 3 $hosts) }}
+{{- end }}
+
+{{/* A node has only one failure domain. If pods share hosts within a single zone, the host is the one that matters. */}}
+{{- define "kontiki.zoneField" -}}
+{{- $field := .Values.zoneField | default "" }}
+{{- if and .Values.zoneLookup (ne $field "auto") }}
+{{- fail (printf "zoneLookup has no effect, because zoneField is %q; add --set zoneField=auto" $field) }}
+{{- end }}
+{{- $installed := include "kontiki.installed" . | fromJson }}
+{{- $pods := len $installed.hosts }}
+{{- $isOneZone := and (eq (len $installed.zones) $pods) (eq (uniq $installed.zones | len) 1) }}
+{{- and (eq $field "auto") $isOneZone (lt (uniq $installed.hosts | len) $pods) | ternary "spec.nodeName" $field }}
+{{- end }}
+
+{{/* Not empty if the pods restore a backup. After `--reuse-values`, the values of an older chart have no `restore`. */}}
+{{- define "kontiki.restores" -}}
+{{- if and (.Values.restore).from (not .Values.maintenance) }}
+{{- $spec := (include "kontiki.installed" . | fromJson).spec }}
+{{- $serves := false }}
+{{- range $spec.containers }}
+{{- $serves = or $serves (has "server" (.args | default list)) }}
+{{- end }}
+{{- range $spec.initContainers }}
+{{- $serves = and $serves (ne .name "restore") }}
+{{- end }}
+{{- if $serves }}
+{{- fail "restore.from would have no effect, because this release has already created a cluster; uninstall it and delete its volume claims, or move its data aside in maintenance mode (see docs/operate/deploy.md)" }}
+{{- end }}
+{{- true }}
+{{- end }}
 {{- end }}

@@ -12,6 +12,9 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
+    # Without this, a deleted pod returns with its old template until the update reaches it, which needs ready pods.
+    rollingUpdate:
+      partition: 0
   minReadySeconds: {{ int .Values.minReadySeconds }}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
@@ -31,10 +34,13 @@ spec:
       # The variables of a service named kontiki would have the prefix of the program's settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      {{- range $key, $value := pick .Values "affinity" "imagePullSecrets" "priorityClassName" "serviceAccountName" "terminationGracePeriodSeconds" "tolerations" }}
+      {{- range $key, $value := pick .Values "affinity" "imagePullSecrets" "priorityClassName" "terminationGracePeriodSeconds" "tolerations" }}
       {{- if $value }}
       {{- dict $key $value | toYaml | nindent 6 }}
       {{- end }}
+      {{- end }}
+      {{- with include "kontiki.serviceAccount" . }}
+      serviceAccountName: {{ quote . }}
       {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector:
@@ -49,25 +55,65 @@ spec:
         - topologyKey: {{ $key }}
           maxSkew: 1
           whenUnsatisfiable: {{ $policy }}
+          {{- if and (eq $key "kubernetes.io/hostname") (eq $policy "DoNotSchedule") }}
+          # With fewer usable hosts, as during a drain, a pod waits instead of settling beside another one.
+          minDomains: {{ include "kontiki.minHosts" $ }}
+          {{- end }}
           # Hosts that these pods cannot use, such as those of the control plane, do not count as empty.
           nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels:
               {{- include "kontiki.selectorLabels" $ | nindent 14 }}
         {{- end }}
+      {{- $restores := include "kontiki.restores" . }}
+      {{- if or $restores .Values.zoneLookup }}
+      initContainers:
+        {{- if .Values.zoneLookup }}
+        - name: zone
+          {{- include "kontiki.container" . | nindent 10 }}
+          {{- include "kontiki.script" (.Files.Get "files/zone.sh") | nindent 10 }}
+          env:
+            {{- include "kontiki.fields" (dict "POD_HOST" "spec.nodeName") | nindent 12 }}
+          volumeMounts:
+            - name: tmp
+              mountPath: /tmp
+            - name: kubernetes-api
+              mountPath: /etc/kontiki/api
+              readOnly: true
+        {{- end }}
+        {{- if $restores }}
+        - name: restore
+          {{- include "kontiki.container" . | nindent 10 }}
+          {{- include "kontiki.script" (.Files.Get "files/restore.sh") | nindent 10 }}
+          args:
+            {{- range $option, $value := pick .Values.restore "from" "at" "history" }}
+            {{- if $value }}
+            - {{ printf "--%s=%s" $option $value | quote }}
+            {{- end }}
+            {{- end }}
+            {{- range .Values.restore.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - name: OTHER_FOUNDERS
+              value: {{ include "kontiki.members" . | splitList "," | rest | join " " | quote }}
+            {{- include "kontiki.env" . | nindent 12 }}
+          {{- include "kontiki.mounts" . | nindent 10 }}
+        {{- end }}
+      {{- end }}
       containers:
         - name: kontiki
-          {{- $tag := .Values.image.tag | default .Chart.AppVersion }}
-          image: {{ printf "%s:%s" .Values.image.repository (kindIs "string" $tag | ternary $tag (toJson $tag)) | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [kontiki]
+          {{- include "kontiki.container" . | nindent 10 }}
+          {{- if .Values.maintenance }}
+          # The first process of a container ignores the signals that it does not handle.
+          command: [sh, -c, "trap 'exit 0' TERM; while sleep 1; do :; done"]
+          {{- else }}
+          {{- include "kontiki.script" (.Files.Get "files/start.sh") | nindent 10 }}
           args:
             - server
             - --data=/var/lib/kontiki/node
-            - --listen=0.0.0.0:7601
             - --advertise=$(POD_NAME).{{ include "kontiki.domain" . }}:7601
-            - {{ include "kontiki.peersFlag" . }}
-            - --http=0.0.0.0:7611
+            - --members={{ include "kontiki.members" . }}
             {{- if .Values.httpOpen }}
             - --http-open
             {{- end }}
@@ -77,45 +123,25 @@ spec:
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
-          # The credentials are variables, so that commands run by `kubectl exec` have them too.
+          {{- end }}
           env:
-            - name: POD_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            {{- with .Values.zoneField }}
-            - name: KONTIKI_ZONE
-              valueFrom:
-                fieldRef:
-                  fieldPath: {{ quote . }}
+            {{- $zoneField := include "kontiki.zoneField" . }}
+            {{- if eq $zoneField "auto" }}
+            {{- include "kontiki.fields" (dict "POD_HOST" "spec.nodeName" "POD_ZONE" "metadata.labels['topology.kubernetes.io/zone']") | nindent 12 }}
+            {{- else if $zoneField }}
+            {{- include "kontiki.fields" (dict "KONTIKI_ZONE" $zoneField) | nindent 12 }}
             {{- end }}
-            {{- if eq .Values.tls.mode "secret" }}
-            - name: KONTIKI_SECRET_FILE
-              value: /etc/kontiki/tls/secret
-            {{- else if eq .Values.tls.mode "certificates" }}
-            - name: KONTIKI_TLS_CERT
-              value: /etc/kontiki/tls/tls.crt
-            - name: KONTIKI_TLS_KEY
-              value: /etc/kontiki/tls/tls.key
-            - name: KONTIKI_TLS_CA
-              value: /etc/kontiki/tls/ca.crt
-            - name: KONTIKI_NODE_NAMES
-              value: {{ join "," .Values.tls.nodeNames | default (printf "*.%s" (include "kontiki.domain" .)) | quote }}
-            {{- end }}
-            {{- with .Values.extraEnv }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-          {{- range $key, $value := pick .Values "envFrom" "resources" "securityContext" }}
-          {{- if $value }}
-          {{- dict $key $value | toYaml | nindent 10 }}
-          {{- end }}
-          {{- end }}
+            {{- include "kontiki.env" . | nindent 12 }}
           ports:
             - name: grpc
               containerPort: 7601
             - name: http
               containerPort: 7611
-          {{- range $probe, $path := dict "livenessProbe" "/livez" "readinessProbe" "/readyz" }}
+          {{- $probes := dict "livenessProbe" "/livez" "readinessProbe" "/readyz" }}
+          {{- if .Values.maintenance }}
+          {{- $probes = omit $probes "livenessProbe" }}
+          {{- end }}
+          {{- range $probe, $path := $probes }}
           {{ $probe }}:
             httpGet:
               path: {{ $path }}
@@ -124,23 +150,19 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           {{- end }}
-          volumeMounts:
-            - name: data
-              mountPath: /var/lib/kontiki
-            - name: tmp
-              mountPath: /tmp
-            {{- if ne .Values.tls.mode "none" }}
-            # Not with subPath, which would keep renewed certificates from the node.
-            - name: tls
-              mountPath: /etc/kontiki/tls
-              readOnly: true
-            {{- end }}
-            {{- with .Values.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+          {{- include "kontiki.mounts" . | nindent 10 }}
       volumes:
         - name: tmp
           emptyDir: {}
+        {{- if .Values.zoneLookup }}
+        - name: kubernetes-api
+          projected:
+            sources:
+              - serviceAccountToken:
+                  path: token
+              - configMap:
+                  name: kube-root-ca.crt
+        {{- end }}
         {{- if ne .Values.tls.mode "none" }}
         - name: tls
           secret:
