@@ -31,6 +31,8 @@ VALUE_SETS: dict[str, Json] = {
     "kontiki": {},
     "y": {"replicaCount": 1, "tls": {"mode": "none"}, "podDisruptionBudget": {"enabled": False}, "resources": None},
     "a.long-name-" + "x" * 41: {"replicaCount": 5, "tls": {"mode": "certificates"}, "httpOpen": False, "zoneField": ""},
+    "restoring": {"restore": {"from": "s3://b/p", "at": "1 hour ago", "history": "12345678", "extraArgs": ["--replicas=5"]}},
+    "resting": {"maintenance": True, "zoneLookup": True, "serviceAccountName": "default", "spread": {"minHosts": 1}},
     "everything": {
         "founders": 2,
         "image": {"repository": "registry.example/kontiki", "tag": 20240101},
@@ -118,7 +120,7 @@ def isolated(check: Callable[[], None], tools: list[str], *unshare: str) -> None
 
     The kernel ends all processes of the PID namespace with the script, and removes its mounts and network devices.
     """
-    if os.getpid() == 1 and sys.argv[1:] == ["--isolated"]:
+    if os.getpid() == 1 and sys.argv[-1:] == ["--isolated"]:
         try:
             run("ip", "link", "set", "lo", "up")
             check()
@@ -131,7 +133,7 @@ def isolated(check: Callable[[], None], tools: list[str], *unshare: str) -> None
     # The user's own settings may name a real cluster or a proxy.
     kept = {name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH", "KONTIKI_BIN") if name in os.environ}
     namespaces = ["unshare", *unshare, "--net", "--mount-proc", "--pid", "--kill-child"]
-    script = [sys.executable, os.path.abspath(sys.argv[0]), "--isolated"]
+    script = [sys.executable, os.path.abspath(sys.argv[0]), *sys.argv[1:], "--isolated"]
     if subprocess.run([*namespaces, *script], cwd=folder, env={**kept, "HOME": folder}).returncode:
         sys.exit(f"The logs are in {folder}")
     shutil.rmtree(folder)
@@ -217,7 +219,7 @@ def check_upgrades() -> None:
 
     def expect_join(when: str) -> None:
         args = install("one", {})["spec"]["template"]["spec"]["containers"][0]["args"]
-        if not any(arg.startswith("--join=") for arg in args):
+        if not any(arg.startswith("--members=") and arg.count(",") == 2 for arg in args):
             raise DrillError(f"{when}, the pods of a cluster with one founder could create another cluster: {args}")
         print(f"a cluster keeps its one founder {when}", flush=True)
 

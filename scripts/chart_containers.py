@@ -1,8 +1,8 @@
 """Runs containers as plain processes, for scripts/chart_drill.py.
 
 Each has a network namespace with a new address on a private bridge, an unprivileged user, and a root directory that it cannot
-write to. That directory holds the program, its libraries, a hosts file and the container's volumes. Nothing is unmounted, so
-use this only within `chart.isolated`.
+write to. That directory holds the program, a shell, their libraries, a hosts file and the container's volumes.
+Nothing is unmounted, so use this only within `chart.isolated`.
 """
 
 import http.client
@@ -21,9 +21,12 @@ from alerts_drill import PROGRAM, DrillError
 from chart import failure, run
 
 SUBNET = "10.244.0"
+SUBNET_V6 = "fd00:244:"
 TICK_SECONDS = 0.1
 # The kubelet waits longer.
 BACK_OFF_SECONDS = 1
+# A variable with this value gets the address of its container.
+OWN_ADDRESS = "status.podIPs"
 
 
 @dataclass(frozen=True)
@@ -51,6 +54,9 @@ class Spec:
     grace_seconds: float
     readiness: Probe
     liveness: Probe | None = None
+    # The command and the variables of each init container.
+    init: tuple[tuple[list[str], dict[str, str]], ...] = ()
+    is_ipv6: bool = False
 
 
 def volume_folder(name: str, user: int, group: int, mode: int) -> Path:
@@ -71,13 +77,15 @@ class Host:
         # Without a hardware address of its own, a bridge takes that of a port, and changes it when the port goes.
         run("ip", "link", "add", "name", "pods", "address", "02:00:00:00:00:01", "type", "bridge")
         run("ip", "address", "add", f"{SUBNET}.1/24", "dev", "pods")
+        run("ip", "address", "add", f"{SUBNET_V6}:1/64", "dev", "pods", "nodad")
         run("ip", "link", "set", "dev", "pods", "up")
 
         self.image = Path("image").resolve()
-        libraries = {os.path.normpath(path) for path in re.findall(r"(/\S+) \(0x", run("ldd", PROGRAM))}
+        tools = {f"/usr/local/bin/{tool}": str(shutil.which(tool)) for tool in ("sh", "sleep", "mv")}
+        libraries = {os.path.normpath(path) for path in re.findall(r"(/\S+) \(0x", run("ldd", PROGRAM, *tools.values()))}
         self.env = {"PATH": "/usr/local/bin", "LD_LIBRARY_PATH": ":".join({os.path.dirname(path) for path in libraries})}
         files = {path: path for path in [*libraries, "/dev/null", "/dev/urandom"]}
-        for target, source in {**files, "/usr/local/bin/kontiki": str(PROGRAM)}.items():
+        for target, source in {**files, **tools, "/usr/local/bin/kontiki": str(PROGRAM)}.items():
             inside = self.image / target.lstrip("/")
             inside.parent.mkdir(parents=True, exist_ok=True)
             inside.touch()
@@ -101,8 +109,9 @@ class Sandbox:
     def __init__(self, host: Host, name: str, spec: Spec) -> None:
         number = next(host.numbers)
         self.host, self.name, self.spec = host, name, spec
-        self.address, self.link = f"{SUBNET}.{number}", f"veth{number}"
-        self.env = {**host.env, **spec.env}
+        self.address, self.link = f"{SUBNET_V6}:{number}" if spec.is_ipv6 else f"{SUBNET}.{number}", f"veth{number}"
+        self.endpoint = f"[{self.address}]:7601" if spec.is_ipv6 else f"{self.address}:7601"
+        self.env = self.environment(spec.env)
 
         root = Path("sandboxes", str(number)).resolve()
         root.mkdir(parents=True)
@@ -117,7 +126,8 @@ class Sandbox:
         run("unshare", f"--net={network}", "true")
         run("ip", "link", "add", "name", self.link, "type", "veth", "peer", "name", "eth0", "netns", network)
         run("ip", "link", "set", "dev", self.link, "master", "pods", "up")
-        setup = f"link set dev lo up\naddress add {self.address}/24 dev eth0\nlink set dev eth0 up\n"
+        address = f"{self.address}/64 nodad" if spec.is_ipv6 else f"{self.address}/24"
+        setup = f"link set dev lo up\naddress add {address} dev eth0\nlink set dev eth0 up\n"
         run("nsenter", f"--net={network}", "ip", "-batch", "-", given=setup)
 
         # Neither tool forks, so signals reach the program. They are not in the container's PATH.
@@ -126,6 +136,9 @@ class Sandbox:
         self.enter = [nsenter, f"--net={network}", chroot, *user, str(root)]
         host.names[name] = self.address
         host.write_names()
+
+    def environment(self, env: dict[str, str]) -> dict[str, str]:
+        return {**self.host.env, **{name: self.address if value == OWN_ADDRESS else value for name, value in env.items()}}
 
     def execute(self, *command: str) -> str:
         """Runs a command as `kubectl exec` does."""
@@ -188,16 +201,26 @@ class Container(Sandbox):
         # Why the liveness probe has failed, if it ever has. The kubelet would restart the container, but the drill fails.
         self.unlive = ""
         self.deleted = threading.Event()
+        self.log = Path(f"{name.split('.')[0]}.log")
+        self.init = list(spec.init)
         self.process = self.spawn()
         self.supervisor = threading.Thread(target=self.supervise, daemon=True)
         self.supervisor.start()
 
     def spawn(self) -> subprocess.Popen[bytes]:
-        with Path(f"{self.name.split('.')[0]}.log").open("ab") as log:
-            command = [*self.enter, *self.spec.command]
-            return subprocess.Popen(command, env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        command, env = self.init[0] if self.init else (self.spec.command, self.spec.env)
+        with self.log.open("ab") as log:
+            return subprocess.Popen(
+                [*self.enter, *command], env=self.environment(env), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
 
     def supervise(self) -> None:
+        while self.init:
+            if self.deleted.wait(BACK_OFF_SECONDS):
+                return
+            if (code := self.process.poll()) is not None:
+                self.init = self.init if code else self.init[1:]
+                self.process = self.spawn()
         while True:
             readiness = Prober(self, self.spec.readiness, self.unready)
             liveness = Prober(self, self.spec.liveness, "") if self.spec.liveness else None

@@ -5,6 +5,8 @@ Commands, variables, users, volumes and probes come from the manifests. This scr
 follows the procedures of docs/operate/deploy.md. A client writes all the time: no write may fail, and after each stage every
 acknowledged write must be there.
 
+Run it with `scripts/python chart-drill [release] [founder] [disasters] [compose]`, which provides the Python client's packages.
+
 KONTIKI_BIN names the program (default: the one of the dev profile). `helm`, `kubectl`, `docker-compose` and `openssl` must be in
 PATH. Needs Linux and root, and touches nothing outside its own namespaces and folder.
 """
@@ -13,6 +15,7 @@ import itertools
 import json
 import os
 import re
+import shlex
 import shutil
 import sys
 import threading
@@ -25,11 +28,12 @@ from pathlib import Path
 
 from alerts_drill import PROGRAM, ROOT, DrillError, until
 from chart import NAMESPACE, Json, compose_services, failure, isolated, render, run, stateful_set
-from chart_containers import Container, Host, Probe, Sandbox, Spec, volume_folder
+from chart_containers import OWN_ADDRESS, Container, Host, Probe, Sandbox, Spec, volume_folder
 
 # The keys of the writer begin with a digit, so they reach all partitions.
 VALUES: Json = {"memoryBudget": "256Mi", "extraArgs": ["--boundaries=2,4,6,8"]}
 WRITES_AFTER_STAGE = 20
+WRITE_PAUSE_SECONDS = 0.1
 
 
 class Cluster:
@@ -65,11 +69,11 @@ class Cluster:
         self.writer.start()
 
     def write(self, client: Sandbox) -> None:
-        for number in itertools.count():
-            if self.done.is_set():
+        for number in itertools.count(len(self.acknowledged)):
+            if self.done.wait(WRITE_PAUSE_SECONDS):
                 return
             # A service sends each connection to any pod that is ready.
-            ready = [f"{one.address}:7601" for one in self.containers.copy().values() if not one.unready]
+            ready = [one.endpoint for one in self.containers.copy().values() if not one.unready]
             first = number % max(len(ready), 1)
             endpoints = f"--endpoints={','.join(ready[first:] + ready[:first])}"
             key, value, since = f"{number % 10}/{number}", f"value {number}", time.monotonic()
@@ -141,10 +145,15 @@ class Cluster:
         if code := container.delete():
             raise DrillError(f"{container.name} has exited with {code} on SIGTERM")
 
-    def finish(self) -> None:
+    def stop_writer(self) -> None:
         self.done.set()
         if self.writer:
             self.writer.join()
+        self.writer = None
+        self.done.clear()
+
+    def finish(self) -> None:
+        self.stop_writer()
         self.verify()
         self.wait("all replicas are equal", lambda: failure(lambda: self.kontiki("check")))
         for ordinal in list(self.containers):
@@ -154,6 +163,14 @@ class Cluster:
 def expand(text: str, env: dict[str, str]) -> str:
     """Expands $(NAME) as Kubernetes does."""
     return re.sub(r"\$\$|\$\((\w+)\)", lambda found: env.get(found[1], found[0]) if found[1] else "$", text)
+
+
+def invocation(container: Json, fields: dict[str, str]) -> tuple[list[str], dict[str, str]]:
+    """Returns the command and the variables of a container."""
+    env: dict[str, str] = {}
+    for one in container["env"]:
+        env[one["name"]] = expand(one["value"], env) if "value" in one else fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
+    return [expand(word, env) for word in container["command"] + container.get("args", [])], env
 
 
 def pod_probe(container: Json, kind: str) -> Probe:
@@ -177,6 +194,9 @@ class Release(Cluster):
         self.name, self.secret = name, secret
         self.values = VALUES
         self.spec: Json = {}
+        self.is_ipv6 = False
+        # The zone labels of the pods, by their ordinals.
+        self.zones: dict[int, str] = {}
 
     def upgrade(self, values: Json) -> None:
         """Changes values, creates and deletes pods, and then restarts those with an old template, as the controller does."""
@@ -207,21 +227,26 @@ class Release(Cluster):
     def create(self, ordinal: int) -> None:
         name, pod = f"{self.name}-{ordinal}", self.spec["template"]["spec"]
         (container,) = pod["containers"]
-        fields = {"metadata.name": name, "spec.nodeName": f"host-{ordinal}"}
-        env: dict[str, str] = {}
-        for one in container["env"]:
-            env[one["name"]] = expand(one["value"], env) if "value" in one else fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
+        fields = {
+            "metadata.name": name,
+            "metadata.labels['topology.kubernetes.io/zone']": self.zones.get(ordinal, ""),
+            "spec.nodeName": f"host-{ordinal}",
+            "status.podIPs": OWN_ADDRESS,
+        }
+        command, env = invocation(container, fields)
         security = pod["securityContext"]
         volumes = self.volumes(name, security["fsGroup"])
         spec = Spec(
-            command=[expand(word, env) for word in container["command"] + container["args"]],
+            command=command,
             env=env,
             user=security["runAsUser"],
             groups=[security["runAsGroup"], security["fsGroup"]],
             mounts={mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]},
             grace_seconds=pod["terminationGracePeriodSeconds"],
             readiness=pod_probe(container, "readinessProbe"),
-            liveness=pod_probe(container, "livenessProbe"),
+            liveness=pod_probe(container, "livenessProbe") if "livenessProbe" in container else None,
+            init=tuple(invocation(one, fields) for one in pod.get("initContainers", [])),
+            is_ipv6=self.is_ipv6,
         )
         self.containers[ordinal] = Container(self.host, f"{name}.{self.spec['serviceName']}.{NAMESPACE}.svc.cluster.local", spec)
 
@@ -234,7 +259,8 @@ class Release(Cluster):
             (volumes[name] / "lost+found").mkdir(mode=0o700, exist_ok=True)
         for volume in self.spec["template"]["spec"]["volumes"]:
             name, secret = volume["name"], volume.get("secret")
-            volumes[name] = volume_folder(f"{name}-{pod}", 0, group, 0o2755 if secret else 0o2777)
+            folder = volume.get("persistentVolumeClaim", {}).get("claimName", f"{name}-{pod}")
+            volumes[name] = volume_folder(folder, 0, group, 0o2755 if secret else 0o2777)
             for item in secret["items"] if secret else []:
                 file = volumes[name] / item["path"]
                 # The writer may be reading the file.
@@ -243,12 +269,23 @@ class Release(Cluster):
                     file.chmod(secret["defaultMode"])
         return volumes
 
+    def destroy(self, *ordinals: int) -> None:
+        """Kills pods, and deletes their volumes."""
+        for ordinal in ordinals:
+            container = self.containers.pop(ordinal)
+            container.delete(crash=True)
+            shutil.rmtree(container.spec.mounts["/var/lib/kontiki"])
+
+    def recreate(self, values: Json) -> None:
+        """Changes values, and deletes all pods."""
+        for ordinal in list(self.containers):
+            self.stop(ordinal)
+        self.upgrade(values)
+
     def lose_volume(self, ordinal: int) -> None:
         address = self.address(ordinal)
         old = self.members()[address]["node"]
-        container = self.containers.pop(ordinal)
-        container.delete(crash=True)
-        shutil.rmtree(container.spec.mounts["/var/lib/kontiki"])
+        self.destroy(ordinal)
         self.create(ordinal)
         self.wait_ready(ordinal)
         self.wait("it has joined as a new node", lambda: self.members().get(address, {}).get("node", old) <= old)
@@ -258,16 +295,87 @@ class Release(Cluster):
         self.replicas = count
 
 
+def check_zones(release: Release, wanted: list[str]) -> None:
+    zones = {node["node"]: node["zone"] for node in release.members().values()}
+    if sorted(zones.values()) != wanted:
+        raise DrillError(f"the nodes have the zones {zones}")
+
+    def crowded() -> list[Json]:
+        partitions = json.loads(release.kontiki("partitions", "--output=json"))["partitions"]
+        return [partition for partition in partitions if len({zones[one["node"]] for one in partition["replicas"]}) < 3]
+
+    release.wait("each partition is in three zones", crowded)
+
+
+def check_python(release: Release) -> None:
+    """Runs the manual's example, with the name of the service leading to one pod."""
+    (example,) = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/operate/deploy.md").read_text())
+    token = release.kontiki("user", "add", "shop")
+    release.kontiki("user", "grant", "shop", "read,write")
+    Path("hosts").write_text(f"{release.containers[1].address} kontiki.default.svc.cluster.local\n")
+    run("mount", "--bind", "hosts", "/etc/hosts")
+    run(sys.executable, "-B", "-c", example, env={"KONTIKI_TOKEN": token, "PYTHONPATH": str(ROOT / "clients/python/src")})
+    release.acknowledged["greeting"] = "hello"
+    release.verify()
+    print("== the manual's Python example has written", flush=True)
+
+
+def check_disasters(host: Host, secret: str) -> None:
+    release = Release(host, "unlucky", {"secret": secret})
+    release.is_ipv6 = True
+    with release.stage("start with only IPv6"):
+        volume = {"name": "backups", "persistentVolumeClaim": {"claimName": "backups"}}
+        release.upgrade({"extraVolumes": [volume], "extraVolumeMounts": [{"name": "backups", "mountPath": "/backups"}]})
+    check_zones(release, ["host/host-0", "host/host-1", "host/host-2"])
+    log = release.containers[0].log
+
+    with release.stage("restore after three lost volumes"):
+        release.stop_writer()
+        release.kontiki("backup", "--to=/backups/nightly")
+        release.destroy(0, 1, 2)
+        release.upgrade({"restore": {"from": "/backups/misspelt"}})
+        release.wait("a wrong location is reported", lambda: "/backups/misspelt" not in log.read_text())
+        if not all(one.unready for one in release.containers.values()):
+            raise DrillError("an empty cluster serves although the restore has failed")
+        release.containers.pop(0).delete()
+        release.recreate({"restore": {"from": "/backups", "at": "latest"}})
+
+    with release.stage("first volume lost during an outage, with the restore still set"):
+        release.stop_writer()
+        release.destroy(0)
+        release.stop(1)
+        release.stop(2)
+        seen = len(log.read_text())
+        release.create(0)
+        release.wait("the first pod waits", lambda: log.read_text()[seen:].count("The restore waits") < 3)
+        release.upgrade({})
+
+    with release.stage("recovery after two lost volumes"):
+        release.stop_writer()
+        # A check waits until the survivor has all writes.
+        release.wait("all replicas are equal", lambda: failure(lambda: release.kontiki("check")))
+        release.destroy(0, 1)
+        release.recreate({"maintenance": True})
+        section = (ROOT / "docs/operate/deploy.md").read_text().split("## Recover from")[1].split("\n## ")[0]
+        for ordinal, command in re.findall(r"(?m)^kubectl exec kontiki-(\d) -- (.*)", section):
+            release.containers[int(ordinal)].execute(*shlex.split(command))
+        release.recreate({"maintenance": False})
+    release.finish()
+
+
 def check_release(host: Host, secret: str) -> None:
     release = Release(host, "kontiki", {"secret": secret})
+    release.zones = dict(enumerate("abcab"))
     with release.stage("start"):
         release.upgrade({})
+    check_python(release)
     with release.stage("rolling restart"):
         release.upgrade({"podAnnotations": {"restarted": "once"}})
     with release.stage("lost volume of the first founder"):
         release.lose_volume(0)
     with release.stage("3 to 5 nodes"):
         release.upgrade({"replicaCount": 5})
+    check_zones(release, ["k8s/a", "k8s/a", "k8s/b", "k8s/b", "k8s/c"])
     with release.stage("3 to 5 replicas"):
         release.set_replicas(5)
     with release.stage("5 to 3 replicas"):
@@ -297,7 +405,7 @@ def certificates(name: str) -> dict[str, str]:
     return {key: Path(key).read_text() for key in ("tls.crt", "tls.key", "ca.crt")}
 
 
-def check_sole_founder(host: Host) -> None:
+def check_sole_founder(host: Host, _secret: str) -> None:
     release = Release(host, "small", certificates(f"*.small-peers.{NAMESPACE}.svc.cluster.local"))
     with release.stage("start of one node with certificates"):
         release.replicas = 1
@@ -307,6 +415,11 @@ def check_sole_founder(host: Host) -> None:
         release.upgrade({"replicaCount": 3})
     with release.stage("lost volume of the sole founder"):
         release.lose_volume(0)
+    with release.stage("reinstall from the same values on empty volumes"):
+        release.stop_writer()
+        release.destroy(0, 1, 2)
+        release.acknowledged.clear()
+        release.upgrade({})
     release.finish()
 
 
@@ -315,12 +428,12 @@ def seconds(duration: str) -> int:
 
 
 def service_spec(service: Json) -> Spec:
-    image = dict(re.findall(r"(?m)^(ENTRYPOINT|USER) (.*)", (ROOT / "deploy/Dockerfile").read_text()))
+    image = dict(re.findall(r"(?m)^(USER) (.*)", (ROOT / "deploy/Dockerfile").read_text()))
     user, group = map(int, image["USER"].split(":"))
     health = service["healthcheck"]
     interval = seconds(health["interval"])
     return Spec(
-        command=json.loads(image["ENTRYPOINT"]) + service["command"],
+        command=["sh", "-c", (ROOT / "deploy/entrypoint").read_text(), "entrypoint", *service["command"]],
         env=service["environment"],
         user=user,
         groups=[group],
@@ -345,14 +458,23 @@ def check_compose(host: Host, secret: str) -> None:
     cluster.finish()
 
 
+CHECKS: dict[str, Callable[[Host, str], None]] = {
+    "release": check_release,
+    "founder": check_sole_founder,
+    "disasters": check_disasters,
+    "compose": check_compose,
+}
+
+
 def drill() -> None:
     host, secret = Host(), run(PROGRAM, "secret").strip()
-    check_release(host, secret)
-    check_sole_founder(host)
-    check_compose(host, secret)
+    for name in sys.argv[1:-1] or CHECKS:
+        CHECKS[name](host, secret)
 
 
 def main() -> None:
+    if set(sys.argv[1:]) - {*CHECKS, "--isolated"}:
+        sys.exit(f"give any of: {', '.join(CHECKS)}")
     if os.geteuid():
         sys.exit("this needs root, to give each container its own network and user")
     if not PROGRAM.is_file():

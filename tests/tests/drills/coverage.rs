@@ -20,6 +20,7 @@ const EXEMPT: &[(&str, &str, &str)] = &[
     ("docs/operate/deploy.md", "docker build", "needs a container engine"),
     ("docs/operate/deploy.md", "docker compose", "needs a container engine; see `make drill NAME=pods`"),
     ("docs/operate/deploy.md", "kubectl", "needs Kubernetes; see `make drill NAME=chart` and `make drill NAME=pods`"),
+    ("docs/operate/deploy.md", "kontiki_kv", "needs the chart's pods; `make drill NAME=pods` runs it"),
     ("docs/reference/performance.md", "make bench", "needs an optimised build and an idle machine"),
     ("docs/start/install.md", "profile.dev.package.librocksdb-sys", "takes effect only when RocksDB is compiled"),
     ("docs/start/install.md", "micromamba create", "needs conda-forge"),
