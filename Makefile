@@ -75,9 +75,9 @@ drill: ## Run all that `make test` leaves out, for hours, and say what was skipp
 
 upgrade: build ## Upgrade a cluster from released programs under load, and roll it back (RELEASES=COMMIT for another)
 	for commit in $(RELEASES); do \
-	    released=$$(KEEP_BUILD=1 scripts/released "$$commit"); \
+	    released=$$(KEEP_BUILD=1 scripts/build-release "$$commit"); \
 	    sync; \
-	    KONTIKI_RELEASED=$$released $(OPTIMISED) test --locked --workspace --test integration -- --ignored --nocapture released::upgrade released::closing; \
+	    KONTIKI_RELEASED=$$released $(OPTIMISED) test --locked --workspace --test integration -- --ignored --nocapture compat::upgrade compat::closing; \
 	done
 	rm -rf $(TARGET)/released/build
 

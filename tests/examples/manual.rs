@@ -1,7 +1,7 @@
 //! The Rust examples of the manual that cannot run as doc tests, because they use fixed directories and addresses. They share
-//! one program, so that the store is linked once. `tests/tests/drills/programs.rs` runs it in a private network.
+//! one program, so that the store is linked once. `tests/integration/manual/programs.rs` runs it in a private network.
 //!
-//! Each module begins with a copy of a code block, and `tests/tests/drills/coverage.rs` fails if the two differ.
+//! Each module begins with a copy of a code block, and `tests/integration/manual/coverage.rs` fails if the two differ.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "applications with real files and sockets")]
 
 use std::os::unix::process::CommandExt as _;

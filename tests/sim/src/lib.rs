@@ -37,7 +37,7 @@
 //! # To plant a bug
 //!
 //! Change production code, build, and run `sim sweep --seeds 200`. It stops at the first seed that fails, and prints the
-//! command that replays it. Keep the bug as a patch in `tests/planted`, where `scripts/planted` tests it.
+//! command that replays it. Keep the bug as a patch in `tests/sim/planted`, where `tests/sim/planted/run` tests it.
 //!
 //! **Invariant:** nothing here depends on a real clock, real entropy, the iteration order of a hash map, or a memory
 //! address.

@@ -1,4 +1,4 @@
-//! Tests that `server --otlp` is harmless while the collector fails. `scripts/trace_drill.py` checks what a collector receives.
+//! Tests that `server --otlp` is harmless while the collector fails. `tests/external/trace_drill.py` checks what a collector receives.
 
 use std::io::ErrorKind;
 use std::process::Stdio;

@@ -232,7 +232,7 @@ mod tests {
 
         // The gate authorizes only the multiplexed stream as a whole, so no call inside it may require a higher permission than
         // the stream does. A transaction step is the exception and is authorized again where it is served, which
-        // `tests/tests/security/transactions.rs` checks.
+        // `tests/integration/security/transactions.rs` checks.
         let call = files.iter().flat_map(|file| &file.message_type).find(|message| message.name() == "StreamCall").unwrap();
         for kind in call.field.iter().filter(|field| field.oneof_index.is_some() && field.name() != "step") {
             let name = kind.type_name().replace(".kontiki.v1.", "Kv/").replace("Request", "").replace("Kv/Pinned", "Pinned/Call");

@@ -1,0 +1,174 @@
+//! Creates a folder of compatibility test data in tests/compat/data, using the program that `KONTIKI_RELEASED` names. `KONTIKI_KEEP`
+//! gives the folder's name, which is the program's commit.
+//!
+//! ```text
+//!   one.tar.gz     the directory of a single node with four partitions: half of it is flushed, the rest is only in its log
+//!   three.tar.gz   the directories of three members, killed at once
+//!   backup.tar.gz  a full backup of the single node, and an incremental one on top of it
+//!   left.json      a description of their contents
+//! ```
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use kontiki::access::Right;
+use kontiki::{Client, Level, Node, NodeOptions};
+use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
+use kontiki_tests::{program, progress};
+
+use super::left::{self, CUTS, Left};
+use super::{pinned, released};
+
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
+}
+
+async fn restart(cluster: &mut Cluster) {
+    for id in 1..=cluster.nodes().len() as u64 {
+        cluster.node(id).stop().await;
+        cluster.node(id).start();
+        cluster.node(id).ready().await.unwrap_or_else(|why| panic!("{why}"));
+    }
+}
+
+/// Revokes a node's TLS key directly in the data directory of a single node, as a restore does. Revoking it by removing a node
+/// would need certificates and a second node.
+async fn revoke(server: &mut Server, level_max: Level) {
+    server.stop().await;
+    let (data_dir, listen) = (server.data().to_owned(), server.addr().to_owned());
+    let node = Node::start(NodeOptions { data_dir, listen, level_max, ..NodeOptions::default() }).await.expect("it opens");
+    node.ready(DEADLINE).await.expect("ready");
+    node.revoke_node_keys(&left::revoked()).await.expect("revoked");
+    node.stop().await;
+    server.start();
+    server.ready().await.unwrap_or_else(|why| panic!("{why}"));
+}
+
+async fn backup(cluster: &Cluster, to: &Path, base: Option<&Path>) {
+    let mut args = vec!["--endpoints".to_owned(), cluster.addrs().join(","), "backup".to_owned()];
+    args.extend(["--to".to_owned(), to.display().to_string()]);
+    args.extend(base.into_iter().flat_map(|base| ["--base".to_owned(), base.display().to_string()]));
+    program::end(program::command_of(&released(), args)).await.expect_ok();
+}
+
+/// Fills a cluster that runs the released program, restarts it halfway, and kills it at the end. If the folder `backups` is
+/// given, two backups are written there.
+async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
+    for id in 1..=cluster.nodes().len() as u64 {
+        cluster.node(id).run_by(&released());
+    }
+    cluster.start_all();
+    cluster.all_ready().await;
+    let client = cluster.client().await.with_timeout(DEADLINE);
+    left::begin(&client).await;
+    let level = progress::level_risen(&client, DEADLINE).await.expect("the level rises");
+    let (has_ends, has_namespaces) = (level >= Level::LEASES, level >= Level::NAMESPACES);
+    if has_namespaces {
+        left::namespaces(&client).await;
+    }
+    let has_successor = level >= Level::CATCH_UP;
+    if has_successor {
+        left::successor(&client).await;
+    }
+    let has_pinned = level >= Level::PINNED;
+    if has_pinned {
+        pinned::begin(&client).await;
+    }
+    if has_ends {
+        left::ends(&client, left::HALVES[0]).await;
+    }
+    let mut counted = Vec::new();
+    if level >= Level::COUNTERS {
+        counted.push(left::counters(&client, left::HALVES[0]).await);
+    }
+    let has_revoked = level >= Level::HARDENING && backups.is_some();
+    if has_revoked {
+        revoke(cluster.node(1), level).await;
+    }
+    let adopted = if level >= Level::HARDENING { Some(left::adopted(&client).await) } else { None };
+    let is_checked = level >= Level::REPLICA_CHECKS;
+    if is_checked {
+        left::check(&client, cluster.nodes().len()).await;
+    }
+    restart(&mut cluster).await;
+    if let Some(folder) = backups {
+        backup(&cluster, &folder.join("full"), None).await;
+    }
+    if has_ends {
+        left::ends(&client, left::HALVES[1]).await;
+    }
+    if level >= Level::COUNTERS {
+        counted.push(left::counters(&client, left::HALVES[1]).await);
+    }
+    if has_pinned {
+        pinned::end(&client).await;
+    }
+    let has_logins = level >= Level::LOGINS;
+    if has_logins {
+        pinned::logins(&client).await;
+    }
+    let mut left = Left {
+        has_logins,
+        has_ends,
+        has_namespaces,
+        has_pinned,
+        has_revoked,
+        has_successor,
+        counted,
+        is_checked,
+        ..left::end(&client, cluster.addrs(), now_ms()).await
+    };
+    left.requests.extend(adopted);
+    if let Some(folder) = backups {
+        backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
+    }
+    finish(&client, level, &mut left).await;
+    cluster.kill_all().await;
+    (cluster, left)
+}
+
+/// Makes the last changes, which no backup holds.
+async fn finish(client: &Client, level: Level, left: &mut Left) {
+    if client.refresh_map().await.expect("a map").level >= Level::ACCESS {
+        client.add_user("kept", Some(DEADLINE)).await.expect("added");
+        client.grant("kept", [Right::Read.on_prefix("a/")]).await.expect("granted");
+    }
+    if level >= Level::FEW_PARTITIONS {
+        left::reasons(client).await;
+        left.has_reasons = true;
+    }
+    if client.map().level >= Level::SPLITS {
+        left::reshape(client).await;
+        left.is_reshaped = true;
+    }
+    if left.is_checked {
+        left::check(client, left.addrs.len()).await;
+    }
+    if level >= Level::MEMBERSHIP {
+        left.readmitted = Some(left::membership(client).await);
+    }
+    if client.map().level >= Level::TRANSACTIONS {
+        // Leave a transaction lock, a commit decision and the outcome of an else branch in the store. None of them changes a row.
+        kontiki_tests::abandoned::prepare(client, "a/last", "c/last", "never").await.expect("prepared");
+        let failing = kontiki::WriteBatch::new().if_absent("b/last");
+        client.write_or_else(failing, kontiki::WriteBatch::new().delete("a/absent")).await.expect("written");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes test data with an older program: docs/internals/formats/README.md"]
+async fn keep() {
+    let to = left::folder().join(std::env::var_os("KONTIKI_KEEP").expect("KONTIKI_KEEP names the folder: the program's commit"));
+    std::fs::create_dir_all(&to).expect("made");
+    let backups = tempfile::tempdir().expect("a folder");
+    let cuts = || Cuts::At(CUTS.map(str::to_owned).to_vec());
+    let lone = Cluster::of(|folder| vec![Server::alone_with(folder, &cuts())]);
+    let (one, in_one) = fill(lone, Some(backups.path())).await;
+    left::pack(&to.join("one.tar.gz"), one.folder(), &["node-1"]);
+    left::pack(&to.join("backup.tar.gz"), backups.path(), &["full", "incremental"]);
+    let (three, in_three) = fill(Cluster::prepare(3, cuts()), None).await;
+    left::pack(&to.join("three.tar.gz"), three.folder(), &["node-1", "node-2", "node-3"]);
+    let left = BTreeMap::from([("one", in_one), ("three", in_three)]);
+    std::fs::write(to.join("left.json"), serde_json::to_vec(&left).expect("plain data")).expect("written");
+}

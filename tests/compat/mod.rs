@@ -1,0 +1,37 @@
+//! Tests compatibility with released versions: their data opens completely, and their clusters can be upgraded node by
+//! node.
+//!
+//! ```text
+//!   open      every folder of tests/compat/data: its data directories, logs and backup, with the current program        in `make test`
+//!   programs  a program written against the API of each release                                                      in `make test`
+//!   upgrade   three nodes of the released program, under load, to the current one, and back                          `make upgrade`
+//!   closing   enabling TLS and authentication under load, and back; also starting from the released program          both
+//!   merge_down  32 partitions of a program before level 13 are upgraded, and merged under load; takes 12 minutes      by hand
+//!   keep      writes a new folder of tests/compat/data                                                                  by hand
+//! ```
+//!
+//! `make upgrade`, `merge_down` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/internals/formats/README.md`
+//! describes how to add a folder.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test: it packs and unpacks files, and reads the environment"
+)]
+
+mod closing;
+mod keep;
+mod left;
+mod merge_down;
+mod open;
+mod pinned;
+mod programs;
+mod upgrade;
+
+use std::path::PathBuf;
+
+/// Returns the path of the released `kontiki` program under test.
+fn released() -> PathBuf {
+    let named =
+        std::env::var_os("KONTIKI_RELEASED").expect("KONTIKI_RELEASED names the released program: `make upgrade` builds it");
+    std::path::absolute(PathBuf::from(named)).expect("a path")
+}
