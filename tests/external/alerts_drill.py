@@ -10,29 +10,30 @@ KONTIKI_BIN names the program (default: the one of the dev profile). `prometheus
 
 import json
 import math
-import os
 import random
 import re
 import resource
 import shutil
 import signal
-import socket
 import subprocess
 import sys
-import tempfile
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
-PROGRAM = Path(os.environ.get("KONTIKI_BIN") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/kontiki").resolve()
-PATIENCE_SECONDS = 90
-NODES = (1, 2, 3)
+from harness import (
+    NODES,
+    PATIENCE_SECONDS,
+    PROGRAM,
+    ROOT,
+    DrillError,
+    Processes,
+    drill_folder,
+    until,
+)
+
 ZONES = {1: "a", 2: "b", 3: "c"}
 RANGE = "10s"
 
@@ -41,58 +42,18 @@ NODE_MISSING = {"KontikiNodeDown", "KontikiPeerUnreachable", "KontikiPartitionsU
 IGNORED = {"KontikiDiskSlow", "KontikiDiskSpaceLow"}
 
 
-class DrillError(Exception):
-    """A check has failed."""
-
-
-def until(what: str, problem: Callable[[], object]) -> None:
-    """Waits until `problem` returns a false value, and prints how long that took."""
-    since = time.monotonic()
-    while found := problem():
-        if time.monotonic() - since > PATIENCE_SECONDS:
-            raise DrillError(f"not within {PATIENCE_SECONDS} s: {what}: {found}")
-        time.sleep(0.5)
-    print(f"{time.monotonic() - since:5.1f} s  {what}", flush=True)
-
-
-class Drill(ExitStack):
-    """The processes of a drill. They are killed when it ends."""
+class Drill(Processes):
+    """Three nodes of a closed cluster, and Prometheus."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__()
-        self.folder = folder
+        super().__init__(folder)
         self.grpc = {node: self.reserve_address() for node in NODES}
         self.http = {node: self.reserve_address() for node in NODES}
         self.prometheus = self.reserve_address()
         self.servers: dict[int, subprocess.Popen[bytes]] = {}
-        # The user's own settings may name a real cluster or a proxy.
-        self.environment = {name: value for name, value in os.environ.items() if not re.match("(?i)kontiki_|.*_proxy$", name)}
         self.opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         self.environment["KONTIKI_ENDPOINTS"] = ",".join(self.grpc.values())
         self.environment["KONTIKI_SECRET"] = self.run("secret").stdout.strip()
-
-    def reserve_address(self) -> str:
-        """Holds a port on which Linux still lets a server listen."""
-        holder = self.enter_context(socket.socket())
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{holder.getsockname()[1]}"
-
-    def spawn(self, name: str, *command: str) -> subprocess.Popen[bytes]:
-        with (self.folder / f"{name}.log").open("ab") as log:
-            # The child keeps ignoring SIGXFSZ as Python does, so that `break_disk` causes errors instead of killing it.
-            child = subprocess.Popen(
-                command, cwd=self.folder, env=self.environment, stdout=log, stderr=log, restore_signals=False
-            )
-        self.callback(child.wait)
-        self.callback(child.kill)
-        return child
-
-    def run(self, *args: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        done = subprocess.run([PROGRAM, *args], cwd=self.folder, env=self.environment, capture_output=True, text=True)
-        if check and done.returncode:
-            raise DrillError(f"`kontiki {' '.join(args)}` exited with {done.returncode}: {done.stderr}")
-        return done
 
     def start(self, node: int, *options: str, zone: str | None = None) -> None:
         members = ",".join(f"{member}={address}" for member, address in self.grpc.items())
@@ -292,27 +253,19 @@ def check_settings(drill: Drill) -> None:
 def main() -> None:
     if not shutil.which("prometheus"):
         sys.exit("prometheus is not in PATH; on Debian, run 'apt install prometheus' as root")
-    if not PROGRAM.is_file():
-        sys.exit(f"there is no {PROGRAM}; run 'make build', or set KONTIKI_BIN")
-    folder = Path(tempfile.mkdtemp(prefix="kontiki-alerts-"))
-    try:
-        with Drill(folder) as drill:
-            for node in NODES:
-                drill.start(node)
-            until("the cluster serves", lambda: drill.run("status", check=False).returncode)
-            drill.start_prometheus()
-            check_dashboard(drill)
-            drill.expect("the cluster is healthy", set())
-            # Each restart adds a table file. With more of them, a compaction would find the flipped bit before the check does.
-            check_flipped_bit(drill)
-            check_lost_nodes(drill)
-            check_broken_disk(drill)
-            check_overload(drill)
-            check_settings(drill)
-    except DrillError as error:
-        sys.exit(f"FAILED: {error}\nThe logs are in {folder}")
-    shutil.rmtree(folder)
-    print("passed")
+    with drill_folder("alerts") as folder, Drill(folder) as drill:
+        for node in NODES:
+            drill.start(node)
+        until("the cluster serves", lambda: drill.run("status", check=False).returncode)
+        drill.start_prometheus()
+        check_dashboard(drill)
+        drill.expect("the cluster is healthy", set())
+        # Each restart adds a table file. With more of them, a compaction would find the flipped bit before the check does.
+        check_flipped_bit(drill)
+        check_lost_nodes(drill)
+        check_broken_disk(drill)
+        check_overload(drill)
+        check_settings(drill)
 
 
 if __name__ == "__main__":

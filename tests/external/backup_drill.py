@@ -16,20 +16,25 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 import urllib.request
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
-PROGRAM = Path(os.environ.get("KONTIKI_BIN") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/kontiki").resolve()
-ISOLATED = "--isolated"
-PATIENCE_SECONDS = 90
-NODES = (1, 2, 3)
+from harness import (
+    ISOLATED,
+    NODES,
+    PATIENCE_SECONDS,
+    PROGRAM,
+    DrillError,
+    Processes,
+    address,
+    drill_folder,
+    until,
+)
+
 BUCKET = "drill"
 LOCATION = f"s3://{BUCKET}/nightly"
 KEEP = 3
@@ -39,40 +44,18 @@ ROWS, ROW_BYTES = 1200, 10_000
 LOG = "debug,openraft=error,h2=info,tower=info,kontiki_backup=trace,object_store=trace,reqwest=trace,hyper_util=trace"
 
 
-class DrillError(Exception):
-    """A check has failed."""
-
-
-def until(what: str, problem: Callable[[], object], every: float = 0.5) -> None:
-    """Waits until `problem` returns a false value, and prints how long that took."""
-    since = time.monotonic()
-    while found := problem():
-        if time.monotonic() - since > PATIENCE_SECONDS:
-            raise DrillError(f"not within {PATIENCE_SECONDS} s: {what}: {found}")
-        time.sleep(every)
-    print(f"{time.monotonic() - since:5.1f} s  {what}", flush=True)
-
-
-def address(node: int) -> str:
-    return f"127.0.0.1:{7600 + node}"
-
-
-class Drill(ExitStack):
-    """The processes of a drill. They are killed when it ends."""
+class Drill(Processes):
+    """Three nodes and SeaweedFS."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__()
-        self.folder = folder
+        super().__init__(folder)
         self.key_id, self.secret_key = secrets.token_hex(10), secrets.token_hex(20)
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
         # SeaweedFS names sockets in /tmp after its ports, so they must differ from those of any other instance.
         first_port = random.randrange(20_000, 22_000, 4)
         self.ports = dict(zip(("master", "volume", "filer", "s3"), range(first_port, first_port + 4), strict=True))
         for service, port in self.ports.items():
             self.callback(Path(f"/tmp/seaweedfs-{service}-grpc-{port + 10_000}.sock").unlink, missing_ok=True)
         self.endpoint = f"http://127.0.0.1:{self.ports['s3']}"
-        # The user's own settings may name a real cluster, a real bucket or a proxy.
-        self.plain = {"PATH": os.environ["PATH"], "HOME": str(folder)}
         self.environment = self.plain | {
             "KONTIKI_ENDPOINTS": ",".join(map(address, NODES)),
             "AWS_ACCESS_KEY_ID": self.key_id,
@@ -80,24 +63,12 @@ class Drill(ExitStack):
             "AWS_ENDPOINT_URL": self.endpoint,
         }
 
-    def spawn(self, name: str, environment: dict[str, str], *command: str) -> None:
-        with (self.folder / f"{name}.log").open("ab") as log:
-            child = self.processes[name] = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=log, stderr=log)
-        self.callback(child.wait)
-        self.callback(child.kill)
-
     def kill(self, name: str) -> None:
         self.processes[name].kill()
         self.processes.pop(name).wait()
 
     def run(self, *args: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        command = [str(PROGRAM), "--output", "json", *args]
-        done = subprocess.run(command, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=300)
-        with (self.folder / "commands.log").open("a") as log:
-            log.write(done.stderr)
-        if check and done.returncode:
-            raise DrillError(f"`kontiki {' '.join(args)}` exited with {done.returncode}: {done.stderr}")
-        return done
+        return super().run("--output", "json", *args, check=check)
 
     def start_s3(self) -> None:
         credentials = [{"accessKey": self.key_id, "secretKey": self.secret_key}]
@@ -110,7 +81,7 @@ class Drill(ExitStack):
             "-s3 -s3.port.iceberg=0 -s3.iam=false -s3.localSocket=s3.sock -s3.config=identities.json"
         )
         ports = [f"-{service}.port={port}" for service, port in self.ports.items()]
-        self.spawn("weed", self.plain, "weed", *options.split(), *ports)
+        self.spawn("weed", "weed", *options.split(), *ports, env=self.plain)
         until("SeaweedFS serves the bucket", self.create_bucket)
 
     def create_bucket(self) -> str:
@@ -126,7 +97,7 @@ class Drill(ExitStack):
         members = ",".join(f"{member}={address(member)}" for member in NODES)
         args = f"server --data n{node} --node-id {node} --listen {address(node)} --members {members} --log {LOG}"
         args += f" --http 127.0.0.1:{7610 + node} --memory 256MiB --boundaries churn/5,row/0600"
-        self.spawn(f"n{node}", self.environment, str(PROGRAM), *args.split(), *schedule)
+        self.spawn(f"n{node}", str(PROGRAM), *args.split(), *schedule)
 
     def log(self, node: int) -> str:
         return (self.folder / f"n{node}.log").read_text(errors="replace")
@@ -261,7 +232,7 @@ def check_backups(drill: Drill, acknowledged: dict[str, int]) -> None:
         restored = json.loads(drill.run("restore", "--from", LOCATION, "--at", backup["time"], "--data", "restored").stdout)
         if restored["backup"] != backup["directory"]:
             raise DrillError(f"--at {backup['time']} has chosen {restored['backup']} instead of {backup['directory']}")
-        drill.spawn("restored", drill.plain, str(PROGRAM), "server", "--data", "restored", "--listen", address(9))
+        drill.spawn("restored", str(PROGRAM), "server", "--data", "restored", "--listen", address(9), env=drill.plain)
         found, expected = drill.rows("--endpoints", address(9)), drill.rows("--level", f"snapshot:{version}")
         drill.kill("restored")
         if differing := sorted(key for key in found.keys() | expected.keys() if found.get(key) != expected.get(key)):
@@ -288,38 +259,30 @@ def check_credentials(drill: Drill) -> None:
 def main() -> None:
     if missing := [tool for tool in ("weed", "curl", "unshare", "ip") if not shutil.which(tool)]:
         sys.exit(f"not in PATH: {', '.join(missing)}; `weed` is the program of SeaweedFS")
-    if not PROGRAM.is_file():
-        sys.exit(f"there is no {PROGRAM}; run 'make build', or set KONTIKI_BIN")
     if sys.argv[1:] != [ISOLATED]:
         os.execvp("unshare", ["unshare", "--map-root-user", "--net", sys.executable, __file__, ISOLATED])
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     links = json.loads(subprocess.run(["ip", "-json", "link", "show", "up"], check=True, capture_output=True).stdout)
     if any(link.get("ifname", "lo") != "lo" for link in links):
         sys.exit(f"this network has more than loopback; run the drill without {ISOLATED}")
-    folder = Path(tempfile.mkdtemp(prefix="kontiki-backups-"))
-    try:
-        with Drill(folder) as drill:
-            drill.start_s3()
-            for node in NODES:
-                drill.start(node)
-            until("the cluster serves", lambda: drill.run("status", check=False).returncode)
-            rows = [{"key": f"row/{number:04}", "value": secrets.token_hex(ROW_BYTES // 2)} for number in range(ROWS)]
-            (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-            drill.run("import", "rows.jsonl")
-            writer = Writer(drill)
-            writer.start()
-            try:
-                inject_faults(drill)
-            finally:
-                writer.stop()
-            if len(writer.acknowledged) < 50:
-                raise DrillError(f"only {len(writer.acknowledged)} writes were acknowledged")
-            check_backups(drill, writer.acknowledged)
-            check_credentials(drill)
-    except DrillError as error:
-        sys.exit(f"FAILED: {error}\nThe logs are in {folder}")
-    shutil.rmtree(folder)
-    print("passed")
+    with drill_folder("backups") as folder, Drill(folder) as drill:
+        drill.start_s3()
+        for node in NODES:
+            drill.start(node)
+        until("the cluster serves", lambda: drill.run("status", check=False).returncode)
+        rows = [{"key": f"row/{number:04}", "value": secrets.token_hex(ROW_BYTES // 2)} for number in range(ROWS)]
+        (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+        drill.run("import", "rows.jsonl")
+        writer = Writer(drill)
+        writer.start()
+        try:
+            inject_faults(drill)
+        finally:
+            writer.stop()
+        if len(writer.acknowledged) < 50:
+            raise DrillError(f"only {len(writer.acknowledged)} writes were acknowledged")
+        check_backups(drill, writer.acknowledged)
+        check_credentials(drill)
 
 
 if __name__ == "__main__":

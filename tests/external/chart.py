@@ -17,7 +17,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from alerts_drill import PATIENCE_SECONDS, ROOT, DrillError, until
+from harness import (
+    ISOLATED,
+    PATIENCE_SECONDS,
+    ROOT,
+    DrillError,
+    until,
+)
 
 Json = dict[str, Any]
 
@@ -120,7 +126,7 @@ def isolated(check: Callable[[], None], tools: list[str], *unshare: str) -> None
 
     The kernel ends all processes of the PID namespace with the script, and removes its mounts and network devices.
     """
-    if os.getpid() == 1 and sys.argv[-1:] == ["--isolated"]:
+    if os.getpid() == 1 and sys.argv[-1:] == [ISOLATED]:
         try:
             run("ip", "link", "set", "lo", "up")
             check()
@@ -133,7 +139,7 @@ def isolated(check: Callable[[], None], tools: list[str], *unshare: str) -> None
     # The user's own settings may name a real cluster or a proxy.
     kept = {name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH", "KONTIKI_BIN") if name in os.environ}
     namespaces = ["unshare", *unshare, "--net", "--mount-proc", "--pid", "--kill-child"]
-    script = [sys.executable, os.path.abspath(sys.argv[0]), *sys.argv[1:], "--isolated"]
+    script = [sys.executable, os.path.abspath(sys.argv[0]), *sys.argv[1:], ISOLATED]
     if subprocess.run([*namespaces, *script], cwd=folder, env={**kept, "HOME": folder}).returncode:
         sys.exit(f"The logs are in {folder}")
     shutil.rmtree(folder)

@@ -17,8 +17,11 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from alerts_drill import PROGRAM, DrillError
 from chart import failure, run
+from harness import (
+    PROGRAM,
+    DrillError,
+)
 
 SUBNET = "10.244.0"
 SUBNET_V6 = "fd00:244:"

@@ -26,9 +26,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from alerts_drill import PROGRAM, ROOT, DrillError, until
 from chart import NAMESPACE, Json, compose_services, failure, isolated, render, run, stateful_set
 from chart_containers import OWN_ADDRESS, Container, Host, Probe, Sandbox, Spec, volume_folder
+from harness import (
+    ISOLATED,
+    PROGRAM,
+    ROOT,
+    DrillError,
+    require_program,
+    until,
+)
 
 # The keys of the writer begin with a digit, so they reach all partitions.
 VALUES: Json = {"memoryBudget": "256Mi", "extraArgs": ["--boundaries=2,4,6,8"]}
@@ -473,12 +480,11 @@ def drill() -> None:
 
 
 def main() -> None:
-    if set(sys.argv[1:]) - {*CHECKS, "--isolated"}:
+    if set(sys.argv[1:]) - {*CHECKS, ISOLATED}:
         sys.exit(f"give any of: {', '.join(CHECKS)}")
     if os.geteuid():
         sys.exit("this needs root, to give each container its own network and user")
-    if not PROGRAM.is_file():
-        sys.exit(f"there is no {PROGRAM}; run 'make build', or set KONTIKI_BIN")
+    require_program()
     os.environ["KONTIKI_BIN"] = str(PROGRAM)
     isolated(drill, ["helm", "kubectl", "docker-compose", "openssl", "nsenter", "chroot", "mount", "ldd"])
 

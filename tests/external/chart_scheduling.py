@@ -10,8 +10,12 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from alerts_drill import ROOT, DrillError, until
 from chart import CHART, Json, expect_refusal, helm, install, isolated, run, start_api_server
+from harness import (
+    ROOT,
+    DrillError,
+    until,
+)
 
 # The commit of version 0.1.1.
 RELEASED = "7746bceb"

@@ -14,12 +14,16 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 import urllib.request
 from pathlib import Path
 from typing import Any
 
-from alerts_drill import NODES, PROGRAM, RANGE, Drill, DrillError, until
+from alerts_drill import RANGE, Drill
+from harness import (
+    NODES,
+    drill_folder,
+    until,
+)
 
 # Kontiki has no such series, because its storage engine has no commits that wait for the disk.
 WITHOUT_MEANING = "etcd_disk_backend_commit_duration_seconds"
@@ -125,25 +129,17 @@ def main() -> None:
             sys.exit(f"{tool} is not in PATH; on Debian, run 'apt install {tool}' as root")
     if not os.environ.get("ETCD_MIXIN"):
         sys.exit("set ETCD_MIXIN to the folder contrib/mixin in the source of etcd 3.5")
-    if not PROGRAM.is_file():
-        sys.exit(f"there is no {PROGRAM}; run 'make build', or set KONTIKI_BIN")
     mixin = load_mixin(os.environ["ETCD_MIXIN"])
-    folder = Path(tempfile.mkdtemp(prefix="kontiki-etcd-alerts-"))
-    try:
-        with EtcdDrill(folder) as drill:
-            for node in NODES:
-                drill.start_member(node)
-            drill.agreed_leader()
-            (folder / "alerts.yml").write_text(shortened(json.dumps(mixin["rules"])))
-            drill.scrape({"job_name": "etcd", "static_configs": [{"targets": list(drill.etcd.values())}]})
-            check_dashboard(drill, mixin["dashboards"])
-            drill.expect("the cluster is healthy", set(), POSSIBLE)
-            check_lost_leader(drill)
-            check_elections(drill)
-    except DrillError as error:
-        sys.exit(f"FAILED: {error}\nThe logs are in {folder}")
-    shutil.rmtree(folder)
-    print("passed")
+    with drill_folder("etcd-alerts") as folder, EtcdDrill(folder) as drill:
+        for node in NODES:
+            drill.start_member(node)
+        drill.agreed_leader()
+        (folder / "alerts.yml").write_text(shortened(json.dumps(mixin["rules"])))
+        drill.scrape({"job_name": "etcd", "static_configs": [{"targets": list(drill.etcd.values())}]})
+        check_dashboard(drill, mixin["dashboards"])
+        drill.expect("the cluster is healthy", set(), POSSIBLE)
+        check_lost_leader(drill)
+        check_elections(drill)
 
 
 if __name__ == "__main__":

@@ -35,7 +35,17 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from backup_drill import ISOLATED, NODES, PROGRAM, ROOT, DrillError, address, until
+from harness import (
+    ISOLATED,
+    NODES,
+    PROGRAM,
+    ROOT,
+    DrillError,
+    address,
+    require,
+    require_program,
+    until,
+)
 
 SOURCES = ROOT / "tests/external/etcd_move"
 CLIENTS = {"node": ["node", f"{SOURCES}/client.js"], "rust": ["etcd-move-client"]}
@@ -54,11 +64,6 @@ processes: dict[str, subprocess.Popen[str]] = {}
 # The values that each client's key may have, which are several after a failed round, and each client's lease.
 possible = {name: {"none"} for name in CLIENTS}
 leases: dict[str, str] = {}
-
-
-def require(condition: object, problem: str) -> None:
-    if not condition:
-        raise DrillError(problem)
 
 
 def url(node: int, scheme: str = "https") -> str:
@@ -376,8 +381,7 @@ def main() -> None:
         return
     if missing := [tool for tool in TOOLS if not shutil.which(tool)]:
         sys.exit(f"not in PATH: {', '.join(missing)}; see the top of {__file__}")
-    if not PROGRAM.is_file():
-        sys.exit(f"there is no {PROGRAM}; run 'make build', or set KONTIKI_BIN")
+    require_program()
     if os.geteuid():
         sys.exit("run this drill as root")
     folder = tempfile.mkdtemp(prefix="kontiki-etcd-move-")

@@ -8,18 +8,10 @@ Run it with `scripts/python trace-drill`, which installs its packages. KONTIKI_B
 """
 
 import json
-import os
-import re
 import secrets
-import shutil
-import socket
 import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -28,32 +20,22 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.proto.common.v1.common_pb2 import KeyValue
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
+from harness import (
+    NODES,
+    PATIENCE_SECONDS,
+    PROGRAM,
+    Processes,
+    drill_folder,
+    require,
+    until,
+)
 from kontiki_kv._proto import kv_pb2
 
-PROGRAM = Path(os.environ.get("KONTIKI_BIN", "target/debug/kontiki")).resolve()
-PATIENCE_SECONDS = 60
-NODES = (1, 2, 3)
 # The keys lie on either side of the boundary. They and the value contain a word that no span may contain.
 BOUNDARY = "m"
 PRIVATE = b"confidential"
 KEYS = (b"a/" + PRIVATE, b"z/" + PRIVATE)
 VALUE = PRIVATE + b" value"
-
-
-class DrillError(Exception):
-    """A check has failed."""
-
-
-def check(holds: object, problem: str) -> None:
-    if not holds:
-        raise DrillError(problem)
-
-
-def until(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while not holds():
-        check(time.monotonic() < deadline, f"not within {PATIENCE_SECONDS} s: {what}")
-        time.sleep(0.2)
 
 
 def texts(attributes: Iterable[KeyValue]) -> dict[str, str]:
@@ -83,25 +65,15 @@ class Received:
         return (self.span.end_time_unix_nano - self.span.start_time_unix_nano) / 1e6
 
 
-class Drill(ExitStack):
-    """A collector and three nodes. They are stopped when the drill ends."""
+class Drill(Processes):
+    """A collector and three nodes."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__()
-        self.folder = folder
+        super().__init__(folder)
         self.addresses = {node: self.reserve_address() for node in NODES}
         self.servers: list[subprocess.Popen[bytes]] = []
         self.received: list[Received] = []
-        # The user's own settings may name a real cluster, or hold the credentials of a real collector.
-        self.environment = {name: value for name, value in os.environ.items() if not re.match("KONTIKI_|OTEL_", name)}
         self.environment["KONTIKI_ENDPOINTS"] = ",".join(self.addresses.values())
-
-    def reserve_address(self) -> str:
-        """Holds a port on which Linux still lets a server listen."""
-        holder = self.enter_context(socket.socket())
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{holder.getsockname()[1]}"
 
     def export(self, request: ExportTraceServiceRequest, _: grpc.ServicerContext) -> ExportTraceServiceResponse:
         for sent in request.resource_spans:
@@ -122,31 +94,27 @@ class Drill(ExitStack):
         for node, address in self.addresses.items():
             args = f"server --data n{node} --node-id {node} --listen {address} --members {members} --boundaries {BOUNDARY}"
             args += f" --otlp http://127.0.0.1:{port} --trace-ratio 0"
-            with (self.folder / f"n{node}.log").open("wb") as log:
-                server = subprocess.Popen([PROGRAM, *args.split()], cwd=self.folder, env=self.environment, stderr=log)
-            self.callback(server.wait)
-            self.callback(server.kill)
-            self.servers.append(server)
-        until("the cluster serves", lambda: self.run("status").returncode == 0)
+            self.servers.append(self.spawn(f"n{node}", str(PROGRAM), *args.split()))
+        until("the cluster serves", lambda: self.run("status", check=False).returncode)
 
     def stop_nodes(self) -> None:
         """Stops the nodes, which export their last spans before they exit."""
         for server in self.servers:
             server.terminate()
         for server in self.servers:
-            check(server.wait(PATIENCE_SECONDS) == 0, f"a node has exited with {server.returncode}")
+            require(server.wait(PATIENCE_SECONDS) == 0, f"a node has exited with {server.returncode}")
 
-    def run(self, *args: str) -> subprocess.CompletedProcess[str]:
-        check(all(server.poll() is None for server in self.servers), "a node has exited")
-        return subprocess.run([PROGRAM, *args], env=self.environment, capture_output=True, text=True)
+    def run(self, *args: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+        require(all(server.poll() is None for server in self.servers), "a node has exited")
+        return super().run(*args, check=check)
 
     def place_leaders(self) -> bool:
         """Returns whether n1 leads the first partition and n2 the second. If not, asks for that."""
-        listed = self.run("partitions", "--output", "json")
+        listed = self.run("partitions", "--output", "json", check=False)
         partitions = [one for one in json.loads(listed.stdout)["partitions"] if not one["system"]] if listed.stdout else []
         wrong = [(one["partition"], node) for one, node in zip(partitions, NODES, strict=False) if one["leader"] != node]
         for partition, node in wrong:
-            self.run("transfer-leader", str(partition), str(node))
+            self.run("transfer-leader", str(partition), str(node), check=False)
         return len(partitions) == len(KEYS) and not wrong
 
 
@@ -170,7 +138,7 @@ def stream(channel: grpc.Channel, writer: Caller, reader: Caller) -> None:
     ]
     responses = call(iter([kv_pb2.StreamRequest(calls=calls)]), timeout=PATIENCE_SECONDS)
     answers = {answer.id: answer.WhichOneof("response") for response in responses for answer in response.answers}
-    check(answers == {1: "write", 2: "get"}, f"the answers on the stream are {answers}")
+    require(answers == {1: "write", 2: "get"}, f"the answers on the stream are {answers}")
 
 
 def descendants(spans: list[Received], parent: bytes, depth: int = 0) -> Iterator[tuple[int, Received]]:
@@ -189,47 +157,41 @@ def check_tree(drill: Drill, what: str, caller: Caller) -> None:
         details = " ".join(f"{key}={value}" for key, value in texts(one.span.attributes).items() if key != "traceparent")
         node = names.get(one.resource.get("service.instance.id", ""), "?")
         print(f"  {node} {one.took_ms():8.2f} ms  {'  ' * depth}{one.span.name} {details}".rstrip())
-    check(len(tree) == len(spans), f"{what}: {len(spans) - len(tree)} spans are not below the caller's span")
+    require(len(tree) == len(spans), f"{what}: {len(spans) - len(tree)} spans are not below the caller's span")
     roots = [one.span.name for depth, one in tree if depth == 0]
-    check(roots == ["request"], f"{what}: the caller's span has the children {roots}")
+    require(roots == ["request"], f"{what}: the caller's span has the children {roots}")
     instances = {one.resource.get("service.instance.id") for one in spans}
-    check(instances == set(names), f"{what}: the spans come from {instances}")
+    require(instances == set(names), f"{what}: the spans come from {instances}")
     missing = {"request", "call", "attempt", "serve", "coordinate"} - {one.span.name for one in spans}
-    check(not missing, f"{what}: the spans {missing} are missing")
+    require(not missing, f"{what}: the spans {missing} are missing")
     for call in (one for one in spans if one.span.name == "call"):
         attempts_ms = sum(one.took_ms() for one in spans if one.span.parent_span_id == call.span.span_id)
-        check(call.took_ms() >= attempts_ms / 2, f"{what}: the span of a call ends long before its attempts")
+        require(call.took_ms() >= attempts_ms / 2, f"{what}: the span of a call ends long before its attempts")
 
 
 def check_all_spans(drill: Drill, sampled: list[Caller]) -> None:
     for one in drill.received:
-        check(one.span.trace_id in [caller.trace_id for caller in sampled], f"a call that is not sampled has a span: {one}")
-        check(PRIVATE not in one.span.SerializeToString(), f"a span contains a key or a value: {one}")
-        check(not one.span.events, f"a span has events: {one}")
-        check(one.resource.get("service.name") == "kontiki" and one.resource.get("service.version"), f"wrong resource: {one}")
+        require(one.span.trace_id in [caller.trace_id for caller in sampled], f"a call that is not sampled has a span: {one}")
+        require(PRIVATE not in one.span.SerializeToString(), f"a span contains a key or a value: {one}")
+        require(not one.span.events, f"a span has events: {one}")
+        require(one.resource.get("service.name") == "kontiki" and one.resource.get("service.version"), f"wrong resource: {one}")
     print(f"all {len(drill.received)} spans belong to sampled calls, and none contains a key or a value")
 
 
 def main() -> None:
-    folder = Path(tempfile.mkdtemp(prefix="kontiki-traces-"))
     alone, streamed = Caller(), Caller()
-    try:
-        with Drill(folder) as drill:
-            drill.start()
-            until("n1 and n2 each lead one partition", drill.place_leaders)
-            with grpc.insecure_channel(drill.addresses[3], options=[("grpc.enable_http_proxy", 0)]) as channel:
-                # This write also teaches n3 who the leaders are.
-                write(channel, Caller(sampled=False))
-                write(channel, alone)
-                stream(channel, streamed, Caller(sampled=False))
-            drill.stop_nodes()
-            check_tree(drill, "a forwarded transaction", alone)
-            check_tree(drill, "the same on the shared stream", streamed)
-            check_all_spans(drill, [alone, streamed])
-    except (DrillError, grpc.RpcError, subprocess.TimeoutExpired) as error:
-        sys.exit(f"FAILED: {error}\nThe logs are in {folder}")
-    shutil.rmtree(folder)
-    print("passed")
+    with drill_folder("traces", grpc.RpcError) as folder, Drill(folder) as drill:
+        drill.start()
+        until("n1 and n2 each lead one partition", lambda: not drill.place_leaders())
+        with grpc.insecure_channel(drill.addresses[3], options=[("grpc.enable_http_proxy", 0)]) as channel:
+            # This write also teaches n3 who the leaders are.
+            write(channel, Caller(sampled=False))
+            write(channel, alone)
+            stream(channel, streamed, Caller(sampled=False))
+        drill.stop_nodes()
+        check_tree(drill, "a forwarded transaction", alone)
+        check_tree(drill, "the same on the shared stream", streamed)
+        check_all_spans(drill, [alone, streamed])
 
 
 if __name__ == "__main__":
