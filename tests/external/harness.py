@@ -52,7 +52,7 @@ def drill_folder(name: str, *failures: type[Exception]) -> Iterator[Path]:
     """Yields an empty folder, and prints the drill's result. After a failure, the folder stays and the script exits."""
     require_program()
     folder = Path(tempfile.mkdtemp(prefix=f"kontiki-{name}-"))
-    expected = (DrillError, subprocess.TimeoutExpired, *failures)
+    expected: tuple[type[Exception], ...] = (DrillError, subprocess.TimeoutExpired, *failures)
     try:
         yield folder
     except expected as error:
