@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from ._clock import monotonic
 from ._connection import ATTEMPT_TIMEOUT, RENEW
-from ._errors import AmbiguousError, HistoryChangedError, InvalidError, KontikiError
+from ._errors import AmbiguousError, HistoryChangedError, InvalidError, KontikiError, NoNamespaceError
 from ._proto import kv_pb2, lease_pb2
 from ._runtime import POLL_INTERVAL, Job, Work
 from ._scope import Scope
@@ -83,6 +83,8 @@ class _Renewal:
         except HistoryChangedError:
             self.stopped.set()
         except KontikiError as error:
+            if isinstance(error, NoNamespaceError):
+                self.valid_until = 0.0  # Its successor can have another holder at once, but a deletion may also be undone.
             # Nothing expires during an outage, and a missing right may be restored in time.
             if not self.stopped.is_set:
                 _log.warning("lease %016x was not renewed: %s", self._ref.id, error)
@@ -152,7 +154,7 @@ class LeaseState:
         while not self.in_doubt:
             if monotonic() >= deadline:
                 return False
-            await self._renewal.stopped.wait(min(deadline, self._renewal.valid_until) - monotonic())
+            await self._renewal.stopped.wait(min(min(deadline, self._renewal.valid_until) - monotonic(), POLL_INTERVAL))
         return True
 
     async def _revoke(self) -> None:

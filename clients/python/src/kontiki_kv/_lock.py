@@ -7,7 +7,16 @@ watches only its predecessor.
 from contextlib import closing
 
 from ._clock import monotonic
-from ._errors import InvalidError, KontikiError, LeaseEndedError, LockBusyError, UnavailableError, VersionError
+from ._errors import (
+    HistoryChangedError,
+    InvalidError,
+    KontikiError,
+    LeaseEndedError,
+    LockBusyError,
+    NoNamespaceError,
+    UnavailableError,
+    VersionError,
+)
 from ._lease import Lease, LeaseState
 from ._proto import kv_pb2, watch_pb2
 from ._scan import Scan
@@ -93,6 +102,9 @@ class LockState(LeaseState):
                 until = min(deadline, self._renewal.valid_until, monotonic() + 1)
                 try:
                     update = await watch._next(until)
+                except (NoNamespaceError, HistoryChangedError):
+                    self._renewal.valid_until = 0.0  # The successor of either can have another holder at once.
+                    break
                 except KontikiError:
                     # Even without a watch, the lease reports a possible expiry in time.
                     await super()._wait_lost(until)
