@@ -13,6 +13,8 @@ import pytest
 
 import kontiki_kv as kv
 from kontiki_kv import Batch, Client, _connection, _scan, _transaction
+from kontiki_kv._clock import monotonic
+from kontiki_kv._runtime import finish
 from kontiki_kv.testing import _reserve_address, start_node
 from waiting import HOUR, until
 
@@ -368,3 +370,26 @@ def test_bad_input_is_named(db, kontiki_node):
     ]:
         with pytest.raises((kv.InvalidError, TypeError), match=message):
             call()
+
+
+def test_lease_is_in_doubt_once_a_renewal_finds_its_namespace_deleted(kontiki_client, kontiki_node, kontiki_namespace):
+    with kontiki_client.lease("job", ttl=3600) as lease:
+        kontiki_node.run("namespace", "delete", kontiki_namespace)
+        finish(lease._renewal._renew(monotonic()))
+        assert lease.in_doubt and lease.wait_lost(0) and not lease.has_ended
+        kontiki_node.run("namespace", "undelete", kontiki_namespace)
+        finish(lease._renewal._renew(monotonic()))
+        assert not lease.in_doubt
+
+
+def test_call_whose_channel_is_closed_for_a_fork_is_retried(kontiki_client, monkeypatch):
+    async def acquire_then_close(*args):
+        monkeypatch.undo()
+        channel = await channels.acquire(*args)
+        await channels._disconnect()
+        return channel
+
+    channels = kontiki_client._core._scope.connection.process.channels
+    kontiki_client.add("n")
+    monkeypatch.setattr(channels, "acquire", acquire_then_close)
+    assert kontiki_client.add("n") == 2

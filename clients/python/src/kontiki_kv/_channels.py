@@ -152,12 +152,12 @@ class Channels:
             if not await forks[0].wait(timeout):
                 raise UnavailableError("the process is forking")
 
-    def suspect(self, channel: Channel) -> None:
+    def suspect(self, channel: Channel, *, is_trial: bool = False) -> None:
         """Makes later calls use a new connection. The caller has not yet released the channel."""
         endpoint, now = self._endpoints[channel.node], monotonic()
         with self._mutex:
             if endpoint.channel is channel and now - channel.opened_at >= (
-                _AGE_MIN if channel.has_answered else _CONNECTING_AGE_MIN
+                _AGE_MIN if channel.has_answered or is_trial else _CONNECTING_AGE_MIN
             ):
                 endpoint.channel, endpoint.failed_at[channel.first_ip] = None, now
 

@@ -23,6 +23,8 @@ from ._runtime import CallCancelledError, Metadata, Runtime, Signal
 from ._values import Tls
 
 ATTEMPT_TIMEOUT = 2.0
+# A balancer may choose a failed node again, so the first few connections that replace one get only a short trial.
+TRIALS, TRIAL_TIMEOUT = 2, 0.3
 ATTEMPT_ERRORS = (grpc.RpcError, grpc.aio.UsageError, CallCancelledError, errors.UnavailableError, ValueError)
 # A node that has been silent for this long when its caller gives up may be frozen.
 _SUSPECT_AFTER = 0.05
@@ -94,6 +96,11 @@ class Retries:
         if self._wrong_node and self._absent >= self._nodes:
             raise self.final(self._wrong_node)
         return max(failure.retry_after, backoff(self.count))
+
+    @property
+    def is_free_to_abandon(self) -> bool:
+        """Whether an unanswered attempt would add no doubt about the call's outcome."""
+        return not self._is_write or self._may_have_applied
 
     def time_needed(self, call_timeout: float, allowance: float = 0) -> float:
         """The least time that must be left for another attempt. With less, a definite failure could become ambiguous."""
@@ -180,10 +187,10 @@ class Connection:
         node, retries, call_timeout = self.node, None, deadline - monotonic()
         allowance = len(payload) >> 18  # Large writes take longer to replicate.
         timeout = (attempt_timeout or ATTEMPT_TIMEOUT) + allowance
-        process = self.process
+        process, trials, is_trial = self.process, 0, False
         while (started := monotonic()) < deadline:
-            until = min(started + timeout, deadline)
-            outcome = await process.runtime.in_worker(partial(self._attempt, process, node, method, payload, until))
+            until = min(started + (TRIAL_TIMEOUT if is_trial else timeout), deadline)
+            outcome = await process.runtime.in_worker(partial(self._attempt, process, node, method, payload, until, is_trial))
             if not isinstance(outcome, errors.Failure):
                 if retries:
                     self.node = node
@@ -194,11 +201,15 @@ class Connection:
             timeout = max(timeout, growth * (waited := monotonic() - started))
             retries = retries or Retries(len(self.addresses), method is WRITE)
             delay, node, left = retries.note(outcome, waited), self._move_on(node), max(0, deadline - monotonic())
+            # A trial must neither make the outcome of a write unknown, nor take the time of a full attempt.
+            is_harmless = retries.is_free_to_abandon and not allowance and left > timeout + 2 * TRIAL_TIMEOUT
+            is_trial = is_harmless and outcome.blames_node and len(self.addresses) == 1 and trials < TRIALS
+            trials += is_trial
             await self.runtime.sleep(delay if delay + retries.time_needed(call_timeout, allowance) < left else left + 0.002)
         raise (retries or Retries(0)).timed_out()
 
     async def _attempt(
-        self, process: Process, node: int, method: Method[R], payload: bytes, deadline: float
+        self, process: Process, node: int, method: Method[R], payload: bytes, deadline: float, is_trial: bool
     ) -> R | errors.Failure:
         channel, is_suspect, started = None, False, monotonic()
         try:
@@ -210,6 +221,8 @@ class Connection:
         except ATTEMPT_ERRORS as error:
             failure = self.classify(error, node)
             is_suspect = failure.blames_node
+            if channel and not failure.is_unsent and not failure.may_have_applied:
+                channel.has_answered = True  # A node that is cut off answers only with errors.
             return failure
         except asyncio.CancelledError:
             # Callers whose own timeout is shorter than an attempt would otherwise never leave a frozen node.
@@ -220,7 +233,7 @@ class Connection:
                 self._move_on(node)
             if channel:
                 if is_suspect:
-                    process.channels.suspect(channel)
+                    process.channels.suspect(channel, is_trial=is_trial)
                 await process.channels.release(channel)
 
     async def _send(self, runtime: Runtime, stub: Any, method: Method[R], payload: bytes, timeout: float) -> R:
@@ -249,6 +262,8 @@ class Connection:
             return errors.Failure(
                 errors.UnavailableError(f"the call to {self.addresses[node]} was cancelled"), may_have_applied=True
             )
+        if type(error) is ValueError and not self.is_closed:  # A fork has closed the channel before the call began.
+            return errors.Failure(errors.UnavailableError(f"{self.addresses[node]}: {error}"), may_have_applied=True)
         return errors.Failure(errors.InvalidError(str(error)))  # The client is closed, or belongs to another process or loop.
 
     def _move_on(self, node: int) -> int:

@@ -73,9 +73,9 @@ class _Reader:
         finally:
             self._process.on_close.discard(wanted)
 
-    async def cancel(self, *, blames_node: bool = False) -> None:
+    async def cancel(self, *, blames_node: bool = False, is_trial: bool = False) -> None:
         if blames_node and (channel := self._channel):
-            self._process.channels.suspect(channel)
+            self._process.channels.suspect(channel, is_trial=is_trial)
         self._is_cancelled = True
         if call := self._call:
             call.cancel()
@@ -100,8 +100,8 @@ class Stream:
         self.head.wanted.set()
         return self.head.content if await self.head.filled.wait(timeout) else None
 
-    async def fail(self, failure: Failure) -> None:
-        await self._runtime.in_worker(partial(self._reader.cancel, blames_node=failure.blames_node))
+    async def fail(self, failure: Failure, *, is_trial: bool) -> None:
+        await self._runtime.in_worker(partial(self._reader.cancel, blames_node=failure.blames_node, is_trial=is_trial))
 
     def close(self) -> None:
         if not self.is_inherited():

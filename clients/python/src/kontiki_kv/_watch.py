@@ -4,7 +4,7 @@ Invariant: the request always resumes after the last update that was received in
 """
 
 from ._clock import monotonic
-from ._connection import Retries
+from ._connection import TRIAL_TIMEOUT, TRIALS, Retries
 from ._errors import Failure, UnavailableError, from_status
 from ._proto import watch_pb2
 from ._scope import Scope
@@ -30,6 +30,7 @@ class Watch:
         self._parts: list[watch_pb2.WatchResponse] = []
         self._retries = Retries(len(scope.connection.addresses))
         self._retry_at, self._stalled, self._stall_timeout = 0.0, 0.0, _STALL_TIMEOUT
+        self._trials_left, self._is_trial = 0, False
         self._complete_at: float | None = None
         self._has_started = self._is_closed = False
         self._unread: Update | None = None
@@ -100,18 +101,21 @@ class Watch:
                 stream = self._stream = Stream(connection, node, self._create)
             if failure := await self._read(stream, connection.addresses[node], min(deadline - now, _UPDATE_INTERVAL)):
                 self._stream, self._node = None, (node + 1) % len(connection.addresses)
-                await stream.fail(failure)
+                await stream.fail(failure, is_trial=self._is_trial)
+                self._is_trial = failure.blames_node and self._trials_left > 0
+                self._trials_left -= self._is_trial
                 self._retry_at = monotonic() + self._retries.note(failure)
         if self._is_closed:
             self._drop_stream()  # Another thread may have closed the watch while this one opened the stream.
 
     async def _read(self, stream: Stream, address: str, timeout: float) -> Failure | None:
-        if self._stalled >= self._stall_timeout:
-            self._stall_timeout = min(2 * self._stall_timeout, _STALL_TIMEOUT_MAX)  # Catching up may be slow on every node.
+        if self._stalled >= (patience := TRIAL_TIMEOUT if self._is_trial else self._stall_timeout):
+            if not self._is_trial:
+                self._stall_timeout = min(2 * patience, _STALL_TIMEOUT_MAX)  # Catching up may be slow on every node.
             return Failure(UnavailableError(f"the watch made no progress at {address}"))
         started = monotonic()
         try:
-            response = await stream.peek(min(timeout, self._stall_timeout - self._stalled))
+            response = await stream.peek(min(timeout, patience - self._stalled))
         finally:
             self._stalled += monotonic() - started
         if response is None or self._is_closed:
@@ -131,6 +135,7 @@ class Watch:
             # A node that is cut off still sends updates, whose age says for how long it has made no progress.
             self._stalled = 0.0 if response.events else age
             self._stall_timeout, self._retries = _STALL_TIMEOUT, Retries(len(self._connection.addresses))
+            self._trials_left, self._is_trial = TRIALS if len(self._connection.addresses) == 1 else 0, False
 
     def _accept(self, stream: Stream, response: watch_pb2.WatchResponse) -> None:
         """Consumes a response. If this is interrupted, the stream returns the same response again."""
