@@ -19,7 +19,7 @@ SEED ?= 1
 ARGS ?=
 # Only the command line sets this, because some systems export a variable of the same name.
 NAME :=
-RELEASES ?= d5c9ecd 04e21b9
+RELEASES ?= d5c9ecd 49fecbd
 
 help: ## Print this list
 	@grep -hE '^[a-z]+:.*## ' Makefile | sed -E 's/:.*## /\t/' | while IFS=$$'\t' read -r name text; do printf '  make %-9s %s\n' "$$name" "$$text"; done
@@ -53,7 +53,7 @@ fix: setup ## Format, and apply what the linters can repair
 generate: setup ## Generate the gRPC code and the reference pages, and record new public items as released
 	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --test generated
 	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --test layering the_released_api
-	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --bin kontiki --test cli page_is_current
+	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --bin kontiki --test cli --test integration page_is_current
 	scripts/python proto
 
 doc: setup ## Build the API documentation
@@ -82,7 +82,7 @@ upgrade: build ## Upgrade a cluster from released programs under load, and roll 
 	rm -rf $(TARGET)/released/build
 
 sim: build ## Simulate a cluster: SEED=7 for one run, or ARGS="sweep --seeds 200" (ARGS=--help)
-	$(TARGET)/debug/sim $(if $(filter run sweep meta --help,$(firstword $(ARGS))),,run --seed $(SEED)) $(ARGS)
+	$(TARGET)/debug/sim $(if $(filter run sweep meta large --help,$(firstword $(ARGS))),,run --seed $(SEED)) $(ARGS)
 
 chaos: build ## Inject real faults into real processes for a minute (ARGS="--time 10m --nemesis kill"; ARGS=--help)
 	@scripts/setup test

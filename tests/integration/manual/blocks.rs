@@ -36,9 +36,11 @@ blocks! {
         ETCD_START = "Programs written for etcd", 1;
         ETCD_IMPORT = "Move from etcd", 1;
         ETCD_PASSWORDS = "Passwords and roles", 1;
-        ETCD_CERTIFICATE = "TLS and users", 1;
         ETCD_FIVE_VOTERS = "Members and votes", 1;
         ETCD_SNAPSHOT = "Snapshots", 1;
+    }
+    "docs/etcd/security.md" {
+        ETCD_CERTIFICATE = "The cluster's own users", 1;
     }
     "docs/operate/backup.md" {
         BACK_UP = "Back up", 1;
@@ -80,6 +82,7 @@ blocks! {
     "docs/operate/repair.md" {
         RECOVER = "A majority is lost", 1;
         DEAD_NODE = "Replace a dead node", 1;
+        FULL_DISK = "A disk is full", 1;
         LOST_DISK = "A disk is lost", 1;
     }
     "docs/operate/security.md" {
@@ -87,6 +90,9 @@ blocks! {
         CERTIFICATES = "Use certificate files", 1;
         VERIFY_CHAIN = "Which chains are accepted", 1;
         METRICS = "Other tools", 1;
+    }
+    "docs/operate/upgrade.md" {
+        UPGRADE = "Update node by node", 1;
     }
     "docs/reference/command-line.md" {
         KEYS = "Read and write keys", 1;

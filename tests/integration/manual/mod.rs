@@ -5,10 +5,12 @@
 //!   document ── blocks ── shell      finds a page's code blocks; names those that drills use; pastes them
 //!   client                           keys, leases, watches, partitions and namespaces, on one node
 //!   operations, backup               clusters that grow, shrink and lose disks
+//!   repair                           the commands within the sentences of the page for outages
 //!   etcd, security, settings         etcdctl; certificates; settings files and options of a server
 //!   programs                         the Rust examples that need real files and ports, and the tutorial
 //!   grpc                             the requests of the grpcurl examples
 //!   coverage                         every block is run by a test, or is exempt for a stated reason
+//!   statements                       the pages' links, limits and lists agree with the code
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that reads documents and starts a shell")]
 
@@ -21,6 +23,7 @@ mod etcd;
 mod grpc;
 mod operations;
 mod programs;
+mod repair;
 mod security;
 mod settings;
 mod shell;

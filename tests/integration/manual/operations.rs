@@ -19,7 +19,7 @@ done
 
 /// Returns a shell in which the documented commands have grown a cluster to three nodes. The cluster holds a key that must
 /// survive.
-async fn grown() -> Option<Shell> {
+pub(super) async fn grown() -> Option<Shell> {
     let mut shell = Shell::open().await?;
     shell.paste(blocks::ENDPOINTS).await;
     shell.paste(blocks::GROW).await;
@@ -102,6 +102,19 @@ async fn a_node_is_restarted_and_then_given_up() {
     shell.paste(blocks::DEAD_NODE).await;
     shell.until("kontiki node list", &[&["n2", "gone"], &["n4", "active"]]).await;
     shell.nothing_is_lost().await;
+}
+
+/// Runs one program in both roles, on a disk with room. `compat` upgrades real releases, and `transient_faults` fills real disks.
+#[tokio::test]
+async fn a_node_is_restarted_for_an_upgrade_and_for_a_full_disk() {
+    let Some(mut shell) = grown().await else { return };
+    shell.line("kontiki put junk/1 unwanted").await;
+    for (block, option) in [(blocks::UPGRADE, "--level-max"), (blocks::FULL_DISK, "--retention")] {
+        shell.paste(block).await;
+        shell.until("pgrep -af 'kontiki server --data ./n2 '", &[&[option]]).await;
+        shell.nothing_is_lost().await;
+    }
+    assert_eq!(shell.try_line("kontiki get junk/1").await.0, 1, "it was deleted");
 }
 
 #[tokio::test]
