@@ -75,7 +75,7 @@ fn resolved(from: &str, target: &str) -> PathBuf {
 }
 
 /// Returns why a link is dead, if it is.
-fn dead(from: &str, text: &str, link: &str) -> Option<String> {
+pub(super) fn dead(from: &str, text: &str, link: &str) -> Option<String> {
     let (target, anchor) = link.split_once('#').map_or((link, None), |(target, anchor)| (target, Some(anchor)));
     if target.is_empty() {
         return anchor.filter(|anchor| !anchors(text).contains(*anchor)).map(|anchor| format!("{from}: no heading #{anchor}"));
@@ -99,6 +99,23 @@ fn links_lead_somewhere() {
     }
     assert!(looked_at > 30, "only {looked_at} links: the search looks for the wrong thing");
     assert!(found.is_empty(), "dead links:\n{}", found.join("\n"));
+}
+
+#[test]
+fn the_common_tasks_are_two_links_from_the_readme() {
+    let (readme, index) = (read("README.md"), read("docs/README.md"));
+    assert!(links(&readme).contains(&"docs/README.md"));
+    for task in [
+        "develop/embedding.md#start-one-node-or-three",
+        "develop/testing.md",
+        "operate/upgrade.md",
+        "operate/backup.md#restore-a-point-in-time",
+        "operate/repair.md#a-disk-is-full",
+        "etcd/migrate.md#import-from-a-protected-etcd",
+        "reference/settings.md#all-settings",
+    ] {
+        assert!(links(&index).contains(&task), "docs/README.md has no link to {task}");
+    }
 }
 
 #[test]

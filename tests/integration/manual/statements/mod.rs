@@ -4,16 +4,19 @@
 //!   docs/*/limits.md ────────── limits       states the limits of the code
 //!   docs/develop/grpc.md ────── grpc         lists all calls
 //!   every .md file ──────────── links        the links, headings and paths that it names exist
+//!   docs/operate/repair.md ──── problems     lists every problem code
+//!   programs and alerts ─────── messages     the pages that they name exist, also for earlier releases
 //!   every text file ─────────── references   cites no document outside the repository
 //! ```
 //!
-//! The examples in README.md and some pages are doc tests of `kontiki-tests`, and `drills` runs the commands of other
+//! The examples in README.md and some pages are doc tests of `kontiki-tests`, and `manual` runs the commands of other
 //! pages.
 #![allow(clippy::disallowed_methods, reason = "a test that reads the workspace's files")]
 
 mod grpc;
 mod limits;
 mod links;
+mod messages;
 mod problems;
 mod references;
 
