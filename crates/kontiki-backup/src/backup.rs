@@ -12,6 +12,7 @@
 pub(crate) mod contents;
 mod job;
 pub(crate) mod lineage;
+mod page;
 pub(crate) mod pages;
 mod pinned;
 pub(crate) mod snapshot;

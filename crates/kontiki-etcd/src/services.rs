@@ -3,6 +3,7 @@
 mod auth;
 mod call;
 mod cluster;
+mod counts;
 mod identity;
 mod kv;
 mod lease;
@@ -20,9 +21,10 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use prost::Message;
 use tonic::Status;
 
-pub(crate) use self::call::{Call, Current, Opened, stated_timeout};
+pub(crate) use self::call::{Call, Current, Opened};
+pub(crate) use self::counts::Handling;
 pub(crate) use self::maintenance::check_health;
-pub(crate) use self::metrics::{Handling, metrics_text};
+pub(crate) use self::metrics::metrics_text;
 
 /// Encoded messages, in either direction.
 pub(crate) type Messages = BoxStream<'static, Result<Bytes, Status>>;
@@ -61,7 +63,7 @@ macro_rules! unary {
             name: $name,
             paths: &$paths,
             handler: Handler::Unary(|call, bytes| {
-                async move { Ok(encoded(&$answer(&call, call.decode($name, bytes)?).await?)) }.boxed()
+                async move { Ok(encoded(&$answer(&call, call.decode(bytes)?).await?)) }.boxed()
             }),
         }
     };
@@ -74,7 +76,7 @@ macro_rules! stream {
             paths: &$paths,
             handler: Handler::Stream(|call, requests| {
                 let decoding = call.clone();
-                let requests = requests.and_then(move |bytes| std::future::ready(decoding.decode($name, bytes))).boxed();
+                let requests = requests.and_then(move |bytes| std::future::ready(decoding.decode(bytes))).boxed();
                 call.until_cut_off($answer(call.clone(), requests))
             }),
         }

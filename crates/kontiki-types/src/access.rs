@@ -12,6 +12,7 @@ mod change;
 mod grant;
 #[doc(hidden)]
 pub(crate) mod logins;
+mod need;
 mod policy;
 mod protected;
 mod report;
@@ -20,7 +21,8 @@ mod rules;
 pub use caller::{ANONYMOUS, Caller, Fingerprint, OnBehalf, Proof, ROOT, check_user_name};
 pub use change::AccessChange;
 pub use grant::{Grant, Right};
-pub use policy::{Facts, Need, Policy, Subject};
+pub use need::Need;
+pub use policy::{Facts, Policy, Subject};
 pub use report::{AccessStatus, AuditRow, EXPIRY_WARNING_MS, Keyless, Refusal, Refusals, Users, relative_time};
 pub use rules::{Mode, Rules, RulesHead, User, UserKey};
 

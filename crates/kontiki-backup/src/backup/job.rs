@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use super::contents;
 use super::lineage::{self, Lineage};
-use super::pages::{Page, Pages, pages};
+use super::page::{Page, Pages};
+use super::pages::pages;
 use crate::blocking::blocking;
 use crate::error::{ErrorExt as _, bad_file, cancelled, usage};
 use crate::format::PARTS;

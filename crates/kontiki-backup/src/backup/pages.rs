@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_client::{ChangesOptions, Client, ScanOptions};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{Namespace, Selection};
@@ -13,6 +12,7 @@ use kontiki_types::pinned::{Call, Freshness, Op, Query, Range, Refusal, Revision
 use kontiki_types::{Change, Error, ErrorKind, KeyRange, NamespaceId, ReadLevel, Row, Version, key};
 use tokio::time::Instant;
 
+use super::page::{Page, Pages};
 use super::pinned::Continued;
 use crate::format::chain::Stored;
 use crate::format::manifest::Manifest;
@@ -23,22 +23,10 @@ use crate::report::Reporter;
 /// A prefetched request that has been left unattended for this long may time out although the cluster is healthy.
 const UNATTENDED: Duration = Duration::from_millis(500);
 
-/// A page to be written: its entries, and the start key of the next page (empty after the last page).
-pub(super) struct Page {
-    pub changes: Vec<Entry>,
-    pub next: Bytes,
-    /// A namespace that was deleted during the backup and must be left out.
-    pub deleted: Option<NamespaceId>,
-    /// A pinned namespace and the base's revision, if the page holds only the changes since that revision.
-    pub continues: Option<(NamespaceId, Revision)>,
-}
-
 /// Returns the name that the cluster gives to a namespace when it is replaced.
 pub(crate) fn replaced_name(id: NamespaceId) -> String {
     format!("replaced-{id}")
 }
-
-pub(super) type Pages = BoxStream<'static, Result<Page, Error>>;
 
 /// Streams the pages starting at the key `from`. A namespace that `base` lacks is read in full.
 pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stored>>, from: Bytes, reporter: Reporter) -> Pages {

@@ -21,7 +21,7 @@ use kontiki_types::namespace::Namespace;
 use kontiki_types::pinned::Revision;
 use kontiki_types::{Error, Level, NamespaceId, Version};
 
-use super::pages::{Page, Pages};
+use super::page::{Page, Pages};
 use crate::error::{ErrorExt as _, bad_file};
 use crate::format::chain::Stored;
 use crate::format::feed::Rows;

@@ -9,7 +9,8 @@ use kontiki_client::Client;
 use kontiki_types::Error;
 
 use super::contents;
-use super::pages::{Pages, pages};
+use super::page::Pages;
+use super::pages::pages;
 use crate::blocking::blocking;
 use crate::error::internal;
 use crate::format::snapshot::SnapshotWriter;

@@ -6,9 +6,19 @@ use std::time::Duration;
 use kontiki_types::access::OnBehalf;
 use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry};
 use tokio::time::Instant;
+use tracing::Span;
 
-use super::observe::CallSpan;
 use crate::endpoint::Endpoint;
+
+/// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses a span's last exit as its end
+/// time.
+pub(super) struct CallSpan(pub(super) Span);
+
+impl Drop for CallSpan {
+    fn drop(&mut self) {
+        drop(self.0.enter());
+    }
+}
 
 /// The maximum timeout of a call. gRPC's timeout header and `Instant` arithmetic both have a limited range.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);

@@ -5,20 +5,12 @@ use kontiki_observe::{TRACE_TARGET, may_trace};
 use kontiki_types::report::{CallReport, Stage, StageTime};
 use kontiki_types::{CallError, Error, NodeId, PartitionId};
 use tokio::time::Instant;
+use tracing::field::Empty;
 use tracing::{Instrument as _, Span, debug_span};
 
+use super::call::CallSpan;
 use super::{Call, Router, Target};
 use crate::endpoint::Answer;
-
-/// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses a span's last exit as its end
-/// time.
-pub(super) struct CallSpan(Span);
-
-impl Drop for CallSpan {
-    fn drop(&mut self) {
-        drop(self.0.enter());
-    }
-}
 
 impl Call {
     /// Marks this as a call that reads or writes data. Only such calls are traced and reported.
@@ -40,18 +32,26 @@ impl Call {
 
     /// Gives an attempt its own span, if the call is traced.
     #[inline]
-    pub(super) fn traced<T: 'static>(&self, partition: PartitionId, node: NodeId, answer: Answer<T>) -> Answer<T> {
+    pub(super) fn traced<T: 'static>(
+        &self,
+        router: &Router,
+        partition: PartitionId,
+        node: NodeId,
+        answer: Answer<T>,
+    ) -> Answer<T> {
         match &self.span {
             None => answer,
-            Some(call) => in_attempt(&call.0, partition, node, answer),
+            Some(call) => in_attempt(&call.0, router, partition, node, answer),
         }
     }
 }
 
 #[cold]
-fn in_attempt<T: 'static>(call: &Span, partition: PartitionId, node: NodeId, answer: Answer<T>) -> Answer<T> {
+fn in_attempt<T: 'static>(call: &Span, router: &Router, partition: PartitionId, node: NodeId, answer: Answer<T>) -> Answer<T> {
+    // Tracing back ends expect a server span below each client span, and a call within the process has none.
+    let kind = if router.peers.local() == Some(node) { "internal" } else { "client" };
     // Create the span inside the call's span, because a subscriber bases its sampling decision on the current span.
-    let span = call.in_scope(|| debug_span!(target: TRACE_TARGET, "attempt", %partition, %node, error = tracing::field::Empty));
+    let span = call.in_scope(|| debug_span!(target: TRACE_TARGET, "attempt", otel.kind = kind, %partition, %node, error = Empty));
     let failed = span.clone();
     let note_error = move |result: &Result<T, CallError>| {
         if let Err(error) = result {

@@ -18,8 +18,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::metrics::Calls;
-use super::{Messages, identity};
+use super::Messages;
+use super::counts::Calls;
+use super::identity::{Identity, Requires, Rules};
 use crate::error::{failed, no_leader, refused, stopped, too_many_requests};
 use crate::host::{Caller, Host, Meter, Settings};
 use crate::pb::FILE_DESCRIPTOR_SET;
@@ -30,6 +31,8 @@ use crate::store::{CALL_TIMEOUT, SCAN_TIMEOUT, Store};
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 /// A request up to this size is decoded without first counting the elements of its repeated fields, because it cannot have many.
 const SMALL_REQUEST_BYTES_MAX: usize = 4096;
+/// A larger request is decoded only for a caller that has permissions on keys.
+const UNCHECKED_BYTES_MAX: usize = 64 * 1024;
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(FILE_DESCRIPTOR_SET));
 
@@ -37,9 +40,9 @@ fn unreadable(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("grpc: error unmarshalling request: {error}"))
 }
 
-/// The error of a call that began before etcd's authentication was enabled.
-fn auth_enabled() -> Status {
-    Status::unavailable("kontiki: authentication has been enabled meanwhile; call again")
+/// The error of a call that began before etcd's authentication was enabled or disabled.
+fn auth_switched() -> Status {
+    Status::unavailable("kontiki: authentication has been enabled or disabled meanwhile; call again")
 }
 
 /// Whether a node serves its namespace.
@@ -59,12 +62,14 @@ pub(crate) struct Current {
     pub(crate) stopping: CancellationToken,
     pub(crate) opened: watch::Sender<Opened>,
     pub(crate) calls: Calls,
+    rules: Rules,
 }
 
 impl Current {
     pub(crate) fn new(host: Arc<dyn Host>, settings: Settings, stopping: CancellationToken) -> Self {
         let opened = watch::Sender::new(Opened::NotYet("the node is starting".to_owned()));
-        Self { host, settings, stopping, opened, calls: Calls::default() }
+        let rules = if host.tuning().follows_etcd { Rules::of_etcd(&settings.version) } else { Rules::Cluster };
+        Self { host, settings, stopping, opened, calls: Calls::default(), rules }
     }
 
     /// Returns the store of the namespace. If the node is still starting, waits for the namespace to open.
@@ -90,25 +95,24 @@ impl Current {
         needs_leader: bool,
         headers: &http::HeaderMap,
     ) -> Result<Call, Status> {
-        let has_auth = self.host.has_auth();
-        let is_public = identity::is_public(method, has_auth);
-        let identified =
-            if is_public { Ok(caller.clone()) } else { identity::identify(caller.clone(), method, has_auth, headers) };
-        let (caller, refusal) = match identified {
+        // A node that is starting may not have the access rules yet, so the caller is identified afterwards.
+        let store = self.store().await?;
+        let identity = Identity::new(caller.clone(), method, headers, self.host.has_auth(), self.rules);
+        let (caller, refusal) = match identity.check() {
             Ok(identified) => (identified, None),
-            // As in etcd, a watch stream with an invalid token opens, and its watchers are then cancelled. Some clients log in
+            // As in etcd, a watch stream opens without valid credentials, and its watchers are then cancelled. Some clients log in
             // again only after such a cancellation.
-            Err(invalid) if invalid.code() == tonic::Code::Unauthenticated && has_auth && method.ends_with("/Watch") => {
-                (caller, Some(invalid))
-            }
+            Err(refused) if identity.has_auth && identity.is_watch() => (caller, Some(refused)),
             Err(refused) => return Err(refused),
         };
-        let store = self.store().await?;
         if needs_leader && store.leader.borrow().is_none() {
             return Err(no_leader());
         }
-        let client = if is_public { store.client.clone() } else { caller.client(&store.client) };
-        Ok(Call { client, store, caller, refusal, has_auth, needs_leader, meter: None, timeout: None })
+        let client = match identity.requires {
+            Requires::Nothing | Requires::Identity => store.client.clone(),
+            Requires::User | Requires::Admin => caller.client(&store.client),
+        };
+        Ok(Call { client, store, caller, refusal, identity, needs_leader, meter: None, timeout: stated_timeout(headers) })
     }
 }
 
@@ -116,43 +120,66 @@ impl Current {
 #[derive(Clone)]
 pub(crate) struct Call {
     pub(super) store: Arc<Store>,
-    /// A client with the caller's permissions.
+    /// A client with the caller's permissions, or the node's own if the method requires no user.
     pub(super) client: Client,
     pub(super) caller: Arc<dyn Caller>,
-    /// For a watch stream with an invalid token, the error with which its watchers are cancelled.
+    /// For a watch stream without valid credentials, the error with which its watchers are cancelled.
     refusal: Option<Status>,
-    /// Whether etcd's authentication was enabled when the call began.
-    pub(super) has_auth: bool,
+    pub(super) identity: Identity,
     needs_leader: bool,
     meter: Option<Arc<dyn Meter>>,
     /// The timeout that the caller specified.
-    timeout: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
 }
 
 /// Parses the timeout from the headers of a gRPC or gateway request.
-pub(crate) fn stated_timeout(headers: &http::HeaderMap) -> Option<Duration> {
+fn stated_timeout(headers: &http::HeaderMap) -> Option<Duration> {
     kontiki_types::grpc_timeout::parse(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
 impl Call {
-    /// Sets the timeout that the caller specified.
-    pub(crate) fn with_timeout(self, timeout: Option<Duration>) -> Self {
-        Self { timeout, ..self }
-    }
-
     /// Sets the `Meter` that charges the decoded request and the response to the node's memory budget.
     pub(crate) fn metered(self, meter: Option<Arc<dyn Meter>>) -> Self {
         Self { meter, ..self }
     }
 
-    /// Decodes a request of `method`. For a large request, the elements of its repeated fields are first counted and charged to
-    /// the memory budget.
-    pub(super) fn decode<M: Message + Default>(&self, method: &str, request: Bytes) -> Result<M, Status> {
-        // A call is admitted when its headers arrive. Without this check, an unauthenticated caller could open a call while
-        // authentication is disabled, and send the request after it has been enabled.
-        if !self.has_auth && self.store.host.has_auth() {
-            return Err(auth_enabled());
+    /// Checks the caller's permission in the current access rules.
+    pub(super) fn judge(&self, need: Need<'_>) -> Result<(), Status> {
+        self.caller.judge(self.identity.method, need).map_err(failed)
+    }
+
+    /// Returns the internal keys of the namespace.
+    pub(super) fn all_keys(&self) -> KeyRange {
+        KeyRange::namespace(self.client.namespace_id())
+    }
+
+    /// Refuses a large request before it is decoded, unless the caller has permissions that such a request could use.
+    pub(crate) fn check_large(&self, bytes: usize) -> Result<(), Status> {
+        if bytes <= UNCHECKED_BYTES_MAX {
+            return Ok(());
         }
+        self.refusal.clone().map_or(Ok(()), Err)?;
+        match self.identity.method {
+            _ if self.identity.requires == Requires::Nothing => Err(refused(Refusal::RequestTooLarge)),
+            "etcdserverpb.KV/Put" | "etcdserverpb.KV/DeleteRange" => self.judge(Need::WriteWithin(&self.all_keys())),
+            method if method.contains(".Auth/") || method.contains(".Cluster/") => self.judge(Need::Admin),
+            _ => self.judge(Need::Within(&self.all_keys())),
+        }
+    }
+
+    /// Checks the caller's credentials again, and decodes a request. For a large request, the elements of its repeated fields are
+    /// first counted and charged to the memory budget.
+    pub(super) fn decode<M: Message + Default>(&self, request: Bytes) -> Result<M, Status> {
+        // A call is admitted when its headers arrive, but its requests may follow at any later time.
+        let Identity { method, has_auth, .. } = self.identity;
+        if has_auth != self.store.host.has_auth() {
+            return Err(auth_switched());
+        }
+        // A watch stream refuses only the new watcher, and keeps the others.
+        if has_auth && (!self.identity.is_watch() || request.len() > UNCHECKED_BYTES_MAX) {
+            self.identity.check()?;
+        }
+        self.check_large(request.len())?;
         if request.len() > SMALL_REQUEST_BYTES_MAX
             && let Some(lists) = SCHEMA.lists(method)
         {
@@ -173,7 +200,7 @@ impl Call {
         // still be served, so they skip the reservation while there is no leader.
         let is_exempt = is_serializable && self.store.leader.borrow().is_none();
         let Some(meter) = self.meter.as_ref().filter(|_| !is_exempt) else { return Ok(()) };
-        timeout(SCAN_TIMEOUT, meter.reserve_list()).await.map_err(|_| too_many_requests())
+        timeout(SCAN_TIMEOUT.max(self.timeout.unwrap_or_default()), meter.reserve_list()).await.map_err(|_| too_many_requests())
     }
 
     pub(super) async fn change(&self, change: Change) -> Result<(Revision, Body), Status> {
@@ -205,10 +232,19 @@ impl Call {
         self.caller.judge("etcdserverpb.Watch/Watch", Need::Read(PartitionId::default(), read)).map_err(failed)
     }
 
+    /// Like [`Call::check_read`], for a new watcher. If the caller has asked for it, the token must still be valid. The watchers of
+    /// a lock or an election belong to a request that was already checked.
+    pub(super) fn check_new_watcher(&self, read: &kontiki_types::Read) -> Result<(), Status> {
+        if self.identity.is_watch() {
+            self.identity.check()?;
+        }
+        self.check_read(read)
+    }
+
     /// Wraps a response stream so that it ends when the node stops, when etcd's authentication gets enabled, or when the caller
     /// requires a leader and there is none. The stream ends with an error that makes clients reconnect.
     pub(super) fn until_cut_off(&self, answers: Messages) -> Messages {
-        let (store, needs_leader, has_auth) = (self.store.clone(), self.needs_leader, self.has_auth);
+        let (store, needs_leader, has_auth) = (self.store.clone(), self.needs_leader, self.identity.has_auth);
         let cut_off = Box::pin(async move {
             let mut leader = store.leader.subscribe();
             let leaderless = async {
@@ -223,7 +259,7 @@ impl Call {
             let ending = async {
                 tokio::select! {
                     biased;
-                    () = store.host.until_auth(), if !has_auth => auth_enabled(),
+                    () = store.host.until_auth(), if !has_auth => auth_switched(),
                     status = leaderless => status,
                 }
             };

@@ -11,6 +11,7 @@ use super::caller::{Caller, Fingerprint, ROOT};
 use super::change::AccessChange;
 use super::grant::{Ranges, Right};
 use super::logins::Logins;
+use super::need::Need;
 use super::protected::Protected;
 use super::report::relative_time;
 use super::rules::{Rules, User};
@@ -26,35 +27,6 @@ pub trait Facts {
     fn former_member(&self, store: StoreId) -> Option<NodeId>;
     /// Returns whether this public key is also the authorizing node's own. Nodes that share a certificate cannot be told apart.
     fn is_own(&self, key: Fingerprint) -> bool;
-}
-
-/// The permission that a call requires.
-#[derive(Clone, Copy, Debug)]
-pub enum Need<'a> {
-    /// The caller must be a known user or node.
-    Known,
-    /// Permission to read the partition map. A removed node has it too, because that is how it learns of its removal.
-    Map,
-    /// The caller must be a node.
-    Node,
-    /// Permission to read the status of nodes.
-    Observe,
-    /// Permission to administer the cluster.
-    Admin,
-    /// Permission to make the given change to the access rules.
-    Change(&'a AccessChange),
-    /// Permission to use a partition's sessions or its clock. Read or write access to any key is enough for a user partition.
-    Partition(PartitionId),
-    /// Permission to run the given read on the given partition.
-    Read(PartitionId, &'a Read),
-    /// Permission for every operation and condition of the given write.
-    Write(&'a Write<Bytes>),
-    /// Write access to every key in the range.
-    WriteRange(&'a KeyRange),
-    /// Any right in a namespace that overlaps the range.
-    Within(&'a KeyRange),
-    /// Write access to at least one key of a namespace that overlaps the range.
-    WriteWithin(&'a KeyRange),
 }
 
 /// One version of the rules and namespaces, indexed for fast authorization.

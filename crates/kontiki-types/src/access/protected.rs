@@ -3,7 +3,7 @@
 //! nodes, and the system keys.
 
 use super::logins::Logins;
-use super::policy::Need;
+use super::need::Need;
 use crate::namespace::{BACKUP_ELECTIONS, Namespaces};
 use crate::{KeyRange, NamespaceId, PartitionId, Read};
 
