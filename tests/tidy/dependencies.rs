@@ -51,8 +51,9 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("kontiki-checker", &[]),
+    ("kontiki-examples", &["kontiki"]),
     ("kontiki-launcher", &[]),
-    ("kontiki-layering", &[]),
+    ("kontiki-tidy", &[]),
     ("kontiki-testing", &["kontiki-tls", "kontiki-server", "kontiki-client", "kontiki-raft", "kontiki-storage", "kontiki-types"]),
     (
         "kontiki-sim",
@@ -114,7 +115,7 @@ const ONLY: &[(&str, &[&str], &str)] = &[
     ),
     ("opentelemetry*", &["kontiki-cli"], "a host must be free to choose its version of OpenTelemetry"),
     ("tracing-opentelemetry", &["kontiki-cli"], "a host must be free to choose its version of OpenTelemetry"),
-    ("toml", &["kontiki-cli", "kontiki-layering"], "only the command line reads settings files"),
+    ("toml", &["kontiki-cli", "kontiki-tidy"], "only the command line reads settings files"),
 ];
 
 /// Packages that a crate must never use, with the reason.

@@ -46,6 +46,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-placement",
         &[
+            "planner",
             "replicas",
             "leaders",
             "merges",

@@ -5,10 +5,11 @@
 //! ```text
 //!   Cargo.toml of every crate ── dependencies   the layer table, the "never" list, pinned versions
 //!   crates/*/src              ── folders        the layers inside a crate
+//!                             ── cycles         no modules import each other
 //!                             ── api            the released API is unchanged
 //!   every .rs file            ── sources        confined dependencies, I/O interfaces (seams), file layout
 //!   cargo metadata, Cargo.lock── packages       licences, sources, banned packages, what a client compiles
-//!   tests/sim/planted/*.patch     ── planted        each still applies, and is documented
+//!   tests/sim/planted/*.patch ── planted        each still applies, and is documented
 //! ```
 //!
 //! Each checker is a function from data to a list of violations. It is itself tested on bad data, because a checker that
@@ -24,6 +25,7 @@
 )]
 
 mod api;
+mod cycles;
 mod dependencies;
 mod folders;
 mod packages;
@@ -47,13 +49,11 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("reading {}: {error}", path.display()))
 }
 
-/// Returns the folders that hold crates: every direct child of `crates/`, plus `bench`, `tests` and the crates nested in those
-/// two.
+/// Returns the folders of the workspace's members.
 fn crate_folders() -> Vec<String> {
-    let mut folders =
-        ["bench", "bench/micro", "tests", "tests/chaos", "tests/checker", "tests/sim", "tests/tidy", "tests/support/workload"]
-            .map(str::to_owned)
-            .to_vec();
+    let manifest: toml::Table = read(&root().join("Cargo.toml")).parse().expect("the workspace manifest parses");
+    let mut folders: Vec<String> = manifest["workspace"]["members"].clone().try_into().expect("a list of folders");
+    folders.retain(|folder| folder != "crates/*");
     for entry in std::fs::read_dir(root().join("crates")).expect("crates/ is a folder") {
         folders.push(format!("crates/{}", entry.expect("readable").file_name().to_string_lossy()));
     }
@@ -98,6 +98,11 @@ fn crates_depend_one_way() {
 #[test]
 fn folders_of_a_crate_use_only_those_below_them() {
     none(folders::check_folders(&all_sources()));
+}
+
+#[test]
+fn modules_import_each_other_in_no_cycle() {
+    none(cycles::check_cycles(all_sources(), cycles::ALLOWED));
 }
 
 #[test]
@@ -181,6 +186,13 @@ fn cargo(args: &str) -> String {
     let output = Command::new(env!("CARGO")).args(args.split(' ')).current_dir(root()).output().expect("cargo runs");
     assert!(output.status.success(), "cargo {args} failed:\n{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).expect("cargo prints UTF-8")
+}
+
+/// Features are shared with the host, and rustls panics in the host's own code if two of them each select a crypto provider.
+#[test]
+fn no_crate_selects_a_crypto_provider_for_its_host() {
+    let features = cargo("tree --locked --workspace --all-features --edges normal --invert rustls --depth 0 --format {f}");
+    assert_eq!(features.trim(), "std,tls12");
 }
 
 /// Cargo compiles RocksDB again if a crate below bindgen has other features.

@@ -196,6 +196,27 @@ impl Tree {
             .collect()
     }
 
+    /// Returns each import of a workspace item as (importing module, defining module).
+    pub fn imports(&self) -> Vec<(String, String)> {
+        let mut found = Vec::new();
+        for (module, bindings) in &self.modules {
+            for binding in bindings {
+                let Meaning::Imported(path) = &binding.meaning else { continue };
+                let mut targets = self.meaning(module, binding);
+                // An enum variant, or an item from a macro that was not expanded, counts as what contains it.
+                if path.len() > 1 && matches!(targets[..], [Target::Foreign(_)]) {
+                    targets = self.resolve(module, &path[..path.len() - 1]);
+                }
+                found.extend(targets.into_iter().filter_map(|target| match target {
+                    Target::Module(path) => Some((module.clone(), path)),
+                    Target::Item(item) => Some((module.clone(), self.items[item].module.clone())),
+                    Target::Foreign(_) => None,
+                }));
+            }
+        }
+        found
+    }
+
     fn meaning(&self, module: &str, binding: &Binding) -> Vec<Target> {
         match &binding.meaning {
             Meaning::Defined(target) => vec![target.clone()],
