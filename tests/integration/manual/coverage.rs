@@ -15,7 +15,8 @@ const EXEMPT: &[(&str, &str, &str)] = &[
     ("docs/develop/testing.md", "cargo add", "needs a package registry"),
     ("docs/develop/testing.md", "cargo test", "compiles the reader's project"),
     ("docs/develop/watch.md", "grpcurl", "needs grpcurl, which Debian 12 lacks; the module `grpc` checks the requests"),
-    ("docs/etcd/migrate.md", "--from-ca", "needs an etcd with TLS and passwords; see `make drill NAME=etcd-move`"),
+    ("docs/etcd/migrate.md", "--from-ca", "the Python tests paste it; see `tests/etcd_security`"),
+    ("docs/etcd/security.md", "kontiki server", "the Python tests paste them; see `tests/etcd_security`"),
     ("docs/operate/backup.md", "AWS_ACCESS_KEY_ID", "needs S3; see `make drill NAME=backup`"),
     ("docs/operate/deploy.md", "docker build", "needs a container engine"),
     ("docs/operate/deploy.md", "docker compose", "needs a container engine; see `make drill NAME=pods`"),
@@ -60,6 +61,12 @@ fn is_doc_test(page: &str, fence: &Fence) -> bool {
     is_included && fence.text.contains(start) && !has_hidden_lines
 }
 
+/// Returns whether the program of the manual's examples includes a Rust block.
+fn is_extracted(page: &str, fence: &Fence) -> bool {
+    let at = fences(&read(page)).iter().filter(|other| other.info == "rust,no_run").position(|other| other.line == fence.line);
+    at.is_some_and(|at| contains("tests/support/examples/manual.rs", &format!("\nexample!(\"{page}\", {});", at + 1)))
+}
+
 /// Returns whether a block is an example that no test runs.
 fn is_untested(page: &str, fence: &Fence) -> bool {
     let is_in_a_drill = || blocks::ALL.iter().any(|block| block.page == page && block.read().line == fence.line);
@@ -68,7 +75,7 @@ fn is_untested(page: &str, fence: &Fence) -> bool {
         "text" | "json" => true,
         "sh" => is_in_a_drill(),
         "toml" => is_in_a_drill() || contains("Cargo.toml", &fence.text),
-        "rust" => is_doc_test(page, fence) || contains("tests/examples/manual.rs", &fence.text),
+        "rust" => is_doc_test(page, fence) || is_extracted(page, fence),
         "python" => contains("clients/python/tests/test_manual.py", &format!("examples(\"{}\")", page.replace("docs/", ""))),
         _ => false,
     };

@@ -1,4 +1,4 @@
-//! Runs the Rust examples that need real files and ports. `tests/examples/manual.rs` holds a copy of each.
+//! Runs the Rust examples that need real files and ports. `tests/support/examples` extracts them from their pages.
 
 use std::path::PathBuf;
 
