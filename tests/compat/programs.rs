@@ -32,6 +32,7 @@ macro_rules! implements {
 }
 
 mod at_2b37cc0;
+mod at_49fecbd;
 mod at_9499897;
 mod at_9ff9579;
 mod at_d5c9ecd;
