@@ -1,5 +1,5 @@
-//! Creates a folder of compatibility test data in tests/compat/data, using the program that `KONTIKI_RELEASED` names. `KONTIKI_KEEP`
-//! gives the folder's name, which is the program's commit.
+//! Creates a folder of compatibility test data in tests/compat/data, using the program that `KONTIKI_RELEASED` names.
+//! `KONTIKI_KEEP` gives the folder's name, after the program's cluster level.
 //!
 //! ```text
 //!   one.tar.gz     the directory of a single node with four partitions: half of it is flushed, the rest is only in its log
@@ -159,7 +159,7 @@ async fn finish(client: &Client, level: Level, left: &mut Left) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes test data with an older program: docs/internals/formats/README.md"]
 async fn keep() {
-    let to = left::folder().join(std::env::var_os("KONTIKI_KEEP").expect("KONTIKI_KEEP names the folder: the program's commit"));
+    let to = left::folder().join(std::env::var_os("KONTIKI_KEEP").expect("KONTIKI_KEEP names the folder, such as level-17"));
     std::fs::create_dir_all(&to).expect("made");
     let backups = tempfile::tempdir().expect("a folder");
     let cuts = || Cuts::At(CUTS.map(str::to_owned).to_vec());

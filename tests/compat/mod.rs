@@ -2,12 +2,12 @@
 //! node.
 //!
 //! ```text
-//!   open      every folder of tests/compat/data: its data directories, logs and backup, with the current program        in `make test`
-//!   programs  a program written against the API of each release                                                      in `make test`
-//!   upgrade   three nodes of the released program, under load, to the current one, and back                          `make upgrade`
-//!   closing   enabling TLS and authentication under load, and back; also starting from the released program          both
-//!   merge_down  32 partitions of a program before level 13 are upgraded, and merged under load; takes 12 minutes      by hand
-//!   keep      writes a new folder of tests/compat/data                                                                  by hand
+//!   open        the data directories, logs and backups in `data`, with the current program      `make test`
+//!   programs    a program written against the API of each release                               `make test`
+//!   upgrade     three nodes of the released program, under load, to the current one, and back   `make upgrade`
+//!   closing     enabling TLS and authentication under load, and back; also from a release       both
+//!   merge_down  32 partitions from before level 13 are upgraded, and merged under load          `make drill NAME=merge-down`
+//!   keep        writes a new folder in `data`                                                   by hand
 //! ```
 //!
 //! `make upgrade`, `merge_down` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/internals/formats/README.md`

@@ -19,11 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from alerts_drill import RANGE, Drill
-from harness import (
-    NODES,
-    drill_folder,
-    until,
-)
+from harness import NODES, drill_folder, until
 
 # Kontiki has no such series, because its storage engine has no commits that wait for the disk.
 WITHOUT_MEANING = "etcd_disk_backend_commit_duration_seconds"

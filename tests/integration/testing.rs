@@ -488,7 +488,7 @@ fn a_failure_says_why_the_seed_what_happened_and_how_to_repeat_it() {
     let parts = [
         "seed 11",
         "nothing was written",
-        "tests/testing.rs:",
+        "integration/testing.rs:",
         "node-2 has started",
         "now it will fail",
         "KONTIKI_TESTING_SEED=11 cargo test -- --exact testing::a_failure_says_why",
