@@ -21,9 +21,9 @@ const METADATA_BLOCK_BYTES: usize = 8 * 1024;
 const SHARD_BYTES_MIN: usize = 4 * 1024 * 1024;
 /// At most 64 shards, as with RocksDB's default.
 const SHARD_BITS_MAX: u32 = 6;
-/// RocksDB's default window size, and zstd's fastest non-negative level.
-const ZSTD_WINDOW_BITS: i32 = -14;
-const ZSTD_LEVEL: i32 = 1;
+/// The estimated compaction debt at which RocksDB slows writes down. It stops them at twice as much. The estimate multiplies the
+/// size of level 0 by about ten for each level, so an import into a large store would reach the default (see `deferral`).
+const DEBT_BYTES_MAX: u64 = 512 << 30;
 
 /// - `avoid_flush_during_shutdown` makes a dropped engine lose exactly its unflushed writes, like a power failure, so that no
 ///   test or user can rely on a clean shutdown.
@@ -49,11 +49,12 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     rocks.set_level_zero_slowdown_writes_trigger(int(STOP_TABLES));
     rocks.set_level_zero_stop_writes_trigger(int(STOP_TABLES));
     rocks.set_max_open_files(int(options.open_files_max.max(64).min(open_files::tables_max())));
-    // Upper levels are rewritten often, so they use fast LZ4. The last level holds nine tenths of the data, so it uses the denser
-    // zstd, but at a low compression level. At zstd's default level, compression takes most of a compaction's time.
+    let debt_bytes_max = usize::try_from(DEBT_BYTES_MAX).unwrap_or(0);
+    rocks.set_soft_pending_compaction_bytes_limit(debt_bytes_max);
+    rocks.set_hard_pending_compaction_bytes_limit(2 * debt_bytes_max);
+    // All levels use LZ4. zstd is denser, but doubles the cost of a read that misses the cache. It must stay compiled in, because
+    // versions up to 0.1.2 used it for the last level.
     rocks.set_compression_type(DBCompressionType::Lz4);
-    rocks.set_bottommost_compression_type(DBCompressionType::Zstd);
-    rocks.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
     rocks.set_level_compaction_dynamic_level_bytes(true);
     // Smooths the writes of flush and compaction, so that neither fills the device's queue at once.
     rocks.set_bytes_per_sync(1024 * 1024);
@@ -61,6 +62,9 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     // may need that mutex. RocksDB still looks for leftover files when it opens, and after a failed flush or compaction.
     rocks.set_delete_obsolete_files_period_micros(u64::MAX / 2);
     rocks.set_stats_dump_period_sec(0);
+    // The manifest gains a record with each flush and compaction. By default it is rewritten only at 1 GiB, which a small volume
+    // lacks, and which the next start must replay. RocksDB raises this limit if the list of live files needs more.
+    rocks.set_max_manifest_file_size(4 * 1024 * 1024);
     Ok(rocks)
 }
 
@@ -79,16 +83,6 @@ pub(super) fn fit_to_volume(rocks: &mut Options, path: &std::path::Path) {
 /// Returns the number of threads among which one compaction is divided.
 pub(super) fn compaction_threads(options: &RocksOptions) -> u32 {
     (options.background_jobs_max / 2).max(1)
-}
-
-/// Returns the options for table files that are written externally and then ingested. They use cheap compression
-/// throughout, because a replica that catches up or a restore is waiting for them.
-pub(super) fn staged_tables(database: &Options) -> Options {
-    let mut options = database.clone();
-    options.set_bottommost_compression_type(DBCompressionType::Lz4);
-    // Disable the last level's compression options: given a compression level, RocksDB uses the slow variant of LZ4.
-    options.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, false);
-    options
 }
 
 fn table_options(options: &RocksOptions) -> BlockBasedOptions {

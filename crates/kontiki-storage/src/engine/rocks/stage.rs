@@ -41,8 +41,7 @@ const UNSYNCED_BYTES_MAX: usize = 4 * 1024 * 1024;
 const DIRECTORY: &str = "staging";
 
 /// The options for writing staged tables. No engine option affects the layout of a table.
-static TABLE_OPTIONS: LazyLock<Result<Options, rocksdb::Error>> =
-    LazyLock::new(|| options::database(&RocksOptions::default()).map(|database| options::staged_tables(&database)));
+static TABLE_OPTIONS: LazyLock<Result<Options, rocksdb::Error>> = LazyLock::new(|| options::database(&RocksOptions::default()));
 
 /// A staging area: the table files that will be ingested together.
 pub(super) struct RocksStage {
