@@ -1,11 +1,13 @@
-//! Prevents the ingestion of staged table files from causing a write stall.
+//! Prevents ingested table files and deferred compactions from causing a write stall.
 //!
 //! Tables that replace existing data must be placed above it, often in level 0. Many tables in level 0 slow writes down (see
 //! `throttle`) and finally stop them, because they suggest that compaction is not keeping up with flushes. Ingested tables say
 //! nothing about the write rate, and do not overlap each other. The slowdown and stop thresholds are therefore raised until
-//! compaction has moved the tables down.
+//! compaction has moved the tables down. The same holds for the tables that an import collects on purpose (see `deferral`).
 //!
 //! **Invariant:** only thresholds change. No data is touched, and a failure costs nothing but speed.
+
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::DB;
@@ -17,43 +19,54 @@ const FEW_TABLES: u64 = 10;
 
 /// The number of level 0 tables by which the write stall thresholds are currently raised.
 #[derive(Default)]
-pub(super) struct Level0(Mutex<u64>);
+pub(super) struct Level0 {
+    installed: Mutex<u64>,
+    /// Changes only while `installed` is locked.
+    deferred: AtomicU64,
+}
 
 impl Level0 {
     /// Sets the write stall thresholds of a newly opened database. Level 0 may still hold ingested tables whose compaction a
     /// restart interrupted.
     pub(super) fn of(db: &DB) -> Self {
         let extra = Some(tables(db)).filter(|tables| *tables >= 2 * FEW_TABLES).inspect(|tables| raise(db, *tables));
-        Self(Mutex::new(extra.unwrap_or(0)))
+        Self { installed: Mutex::new(extra.unwrap_or(0)), ..Self::default() }
     }
 
     /// Raises the write stall thresholds by twice `installed`: once for the tables to be ingested, and once for the flushes that
     /// happen while those tables are compacted. Hold the returned guard until the tables are ingested.
     pub(super) fn make_room(&self, db: &DB, installed: usize) -> MutexGuard<'_, u64> {
-        let mut extra = self.0.lock();
+        let mut extra = self.installed.lock();
         if tables(db) + installed as u64 >= FEW_TABLES {
             *extra += 2 * installed as u64;
-            raise(db, *extra);
+            raise(db, *extra + self.deferred.load(Ordering::Relaxed));
         }
         extra
     }
 
     /// Returns whether tables are being ingested, which blocks all writes.
     pub(super) fn is_installing(&self) -> bool {
-        self.0.is_locked()
+        self.installed.is_locked()
     }
 
-    /// Restores the default thresholds once compaction has caught up.
-    pub(super) fn restore(&self, db: &DB) {
-        if let Some(mut extra) = self.0.try_lock().filter(|extra| **extra > 0 && tables(db) < FEW_TABLES) {
-            *extra = 0;
-            raise(db, 0);
+    /// Makes room for the tables that an import `collects`, and lowers the thresholds again as compaction catches up.
+    pub(super) fn adjust(&self, db: &DB, collects: Option<u64>) {
+        let Some(mut installed) = self.installed.try_lock() else { return };
+        let (tables, deferred) = (tables(db), self.deferred.load(Ordering::Relaxed));
+        let before = *installed + deferred;
+        if tables < FEW_TABLES {
+            *installed = 0;
+        }
+        let deferred = deferred.min(tables.saturating_sub(FEW_TABLES)).max(collects.unwrap_or(0));
+        self.deferred.store(deferred, Ordering::Relaxed);
+        if *installed + deferred != before {
+            raise(db, *installed + deferred);
         }
     }
 
     /// Returns the number of tables by which the write stall thresholds are raised, or `None` while tables are being ingested.
     pub(super) fn extra(&self) -> Option<u64> {
-        self.0.try_lock().map(|extra| *extra)
+        self.installed.try_lock().map(|installed| *installed + self.deferred.load(Ordering::Relaxed))
     }
 }
 

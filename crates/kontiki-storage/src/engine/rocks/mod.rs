@@ -10,6 +10,7 @@
 //!
 //! The `errors` module converts errors to faults. It recognises a full disk, and maps corruption to `Fault::Corrupt`.
 
+mod deferral;
 mod errors;
 mod filter;
 mod health;
@@ -36,6 +37,7 @@ use kontiki_types::Fault;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, ErrorKind, FlushOptions, WriteBatch, WriteOptions};
 
+use self::deferral::{Deferral, LARGE_VALUE_BYTES, Room};
 use self::errors::fault;
 use self::info_log::InfoLog;
 use self::iterator_pool::IteratorPool;
@@ -100,6 +102,7 @@ struct Store {
     info_log: InfoLog,
     level0: Level0,
     priority: Priority,
+    deferral: Deferral,
 }
 
 impl std::fmt::Debug for RocksEngine {
@@ -203,6 +206,7 @@ impl Store {
             info_log,
             level0,
             priority: Priority::default(),
+            deferral: Deferral::new(),
         });
         store.set_pace();
         Ok(store)
@@ -246,6 +250,28 @@ impl Store {
         self.pace.set_queued(is_due && self.property("rocksdb.num-running-compactions") == 0);
     }
 
+    /// Adjusts the sizes of level 0 at which it is compacted, and at which writes are slowed down.
+    fn set_thresholds(&self, room: impl FnOnce() -> Option<Room>) {
+        let portion = self.deferral.portion(room);
+        self.level0.adjust(&self.db, portion.map(|portion| portion.tables));
+        if let Some(extra) = self.level0.extra() {
+            self.priority.adjust(&self.db, self.property("rocksdb.num-files-at-level0").saturating_sub(extra), portion);
+        }
+    }
+
+    /// Returns the room for deferring compactions. There is none once half of the cache is pinned, as level 0's indexes are.
+    fn room(&self, options: &RocksOptions) -> Option<Room> {
+        if self.property("rocksdb.block-cache-pinned-usage") > options.block_cache_bytes as u64 / 2 {
+            return None;
+        }
+        let tables = self.db.live_files().ok()?;
+        Some(Room {
+            free_bytes: crate::disk::free_bytes(&self.path).ok()?,
+            open_tables_max: options.open_files_max.min(crate::open_files::tables_max()).into(),
+            table_sizes: tables.iter().filter(|table| table.level == 0).map(|table| table.size as u64).collect(),
+        })
+    }
+
     /// Returns whether all writes are in table files. RocksDB makes even an empty flush wait until compaction has caught
     /// up, which can take ten seconds on a node that restarts right after ingesting gigabytes.
     fn is_flushed(&self) -> bool {
@@ -258,13 +284,18 @@ impl Store {
     fn write(&self, batch: &Batch, options: &WriteOptions) -> Result<(), rocksdb::Error> {
         // Reserve room for RocksDB's framing of each change, so that the buffer is allocated only once.
         let mut rocks = WriteBatch::with_capacity_bytes(batch.size_bytes() + 16 * batch.len() + 16);
+        let mut large_bytes = 0;
         for change in batch.changes() {
             match change {
-                Change::Put { key, value } => rocks.put(key, value),
+                Change::Put { key, value } => {
+                    large_bytes += if LARGE_VALUE_BYTES.contains(&value.len()) { value.len() } else { 0 };
+                    rocks.put(key, value);
+                }
                 Change::Delete { key } => rocks.delete(key),
             }
         }
         self.db.write_opt(rocks, options)?;
+        self.deferral.note_write(batch.size_bytes(), large_bytes);
         if self.pace.wrote(batch.size_bytes()) {
             self.set_pace();
         }
@@ -387,10 +418,7 @@ impl Engine for RocksEngine {
             // Clear the iterators only after `deletion.step`. RocksDB asynchronously deletes the tables that they pinned, and the
             // extra hard links that throttle the deletion must exist until then.
             store.iterators.clear();
-            store.level0.restore(&store.db);
-            if let Some(installed) = store.level0.extra() {
-                store.priority.adjust(&store.db, store.property("rocksdb.num-files-at-level0").saturating_sub(installed));
-            }
+            store.set_thresholds(|| store.room(&self.options));
             has_more
         })
     }
@@ -423,6 +451,7 @@ impl Engine for RocksEngine {
         }
         let _reading = self.disk_reads.begin();
         self.with(|store| {
+            store.deferral.note_read();
             let value = store.db.get_pinned(key).map_err(|error| store.fault("reading a key", error))?;
             Ok(value.map(|value| Bytes::copy_from_slice(&value)))
         })
@@ -431,14 +460,18 @@ impl Engine for RocksEngine {
     fn newest(&self, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fault> {
         let reading = self.may_read_disk().then(|| self.disk_reads.begin());
         self.with(|store| {
+            store.deferral.note_read();
             store.iterators.newest(&store.db, from, reading.is_some()).map_err(|error| store.fault("seeking a record", error))
         })
     }
 
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
-        self.with(|store| match self.may_read_disk() {
-            true => Ok(Box::new(Watched::new(store, from, to, self.disk_reads.slot())) as Box<dyn Cursor>),
-            false => Ok(Box::new(StoreCursor::in_cache(store, from, to))),
+        self.with(|store| {
+            store.deferral.note_cursor();
+            match self.may_read_disk() {
+                true => Ok(Box::new(Watched::new(store, from, to, self.disk_reads.slot())) as Box<dyn Cursor>),
+                false => Ok(Box::new(StoreCursor::in_cache(store, from, to))),
+            }
         })
     }
 
