@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 pub use cell::{Cell, Measurement, Row, Way};
 pub use idle::Idle;
-pub use matrix::{CONNECTIONS, Choices, of_targets, once};
+pub use matrix::{CONNECTIONS, Choices, of_slow_disk, of_targets, once};
 pub use report::{After, Report, Wait};
 
 use crate::disk::Device;

@@ -15,6 +15,7 @@
 //!     ├── processes, embedded, etcd      clusters of three on loopback, with data in the run's directory (children)
 //!     ├── floor                          the minimum cost of a replicated put on this machine
 //!     ├── usage, disk, machine           /proc/PID of every server; the time of an fdatasync on the data's disk
+//!     ├── slow_sync                      a slower disk, for all systems alike
 //!     └── figure                         a figure and its limit
 //! ```
 //!
@@ -48,6 +49,7 @@ pub mod processes;
 pub mod quick;
 pub mod report;
 pub mod size;
+pub mod slow_sync;
 pub mod splits;
 pub mod stall;
 pub mod tls;

@@ -39,6 +39,8 @@ pub struct Machine {
     pub load_average: Option<f64>,
     /// The disk that holds the data.
     pub disk: Disk,
+    /// The delay that `--slow-sync` adds to every sync. The times of `disk` include it.
+    pub sync_delay_ms: Option<u32>,
     /// The median round-trip time of a byte over loopback.
     pub loopback_p50_us: f64,
     /// A description of the durability guarantee of an acknowledged write.
@@ -58,6 +60,7 @@ impl Machine {
             processors: std::thread::available_parallelism().map_or(0, std::num::NonZero::get),
             load_average: usage::load_average(),
             disk: Disk::measure(directory)?,
+            sync_delay_ms: crate::slow_sync::delay_ms(),
             loopback_p50_us: loopback_p50_us().map_err(Failure::doing("measuring a round trip over loopback"))?,
             fsync: FSYNC,
         })
@@ -92,7 +95,8 @@ impl Machine {
         let memory = self.disk.is_memory().then(|| {
             "the data lies in memory, where fdatasync is free: the figures of writes mean nothing. Use --dir.".to_owned()
         });
-        busy.into_iter().chain(memory).collect()
+        let slow = self.sync_delay_ms.map(|ms| format!("every sync of every system is delayed by {ms} ms (--slow-sync)"));
+        busy.into_iter().chain(memory).chain(slow).collect()
     }
 
     /// Returns a sample for tests, which describes a busy machine with an in-memory file system.
@@ -107,6 +111,7 @@ impl Machine {
             processors: 2,
             load_average: Some(3.0),
             disk: Disk { file_system: "tmpfs".into(), fdatasync_p50_us: 1, fdatasync_p99_us: 2 },
+            sync_delay_ms: None,
             loopback_p50_us: 20.0,
             fsync: FSYNC,
         }

@@ -5,6 +5,8 @@
 //!   keys       millions of small keys, alternating with etcd; then ten times as many
 //!   embedded   gets from one embedded node, compared with direct calls to RocksDB
 //!   steady     puts at 70 % of the peak rate, for a long time
+//!   latency    the 99.9th percentile of puts at half of etcd's sustained rate, compared with etcd's
+//!   import     the rate of an import and the bytes that it writes, compared with another build
 //!   counter    adds to one counter, compared with puts
 //!   follower   the leader's processor time for the gets of an embedded follower
 //!   tracing    throughput with one call in a hundred traced
@@ -24,7 +26,9 @@ mod embedded;
 mod fill;
 mod follower;
 mod grown;
+mod import;
 mod keys;
+mod latency;
 mod observe;
 mod page_cache;
 mod tail;
@@ -67,7 +71,7 @@ pub struct Plan {
     /// keys: measure Kontiki again with this many times as many keys; 1 skips that measurement
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub growth: u64,
-    /// budget, grown, catch-up, five-nodes: gigabytes of rows; the disk needs five times as much
+    /// import, budget, grown, catch-up, five-nodes: gigabytes of rows; the disk needs five times as much
     #[arg(long, default_value_t = 10.0, value_parser = crate::splits::gigabytes)]
     pub gigabytes: f64,
     /// How many times each measurement is repeated
@@ -79,6 +83,12 @@ pub struct Plan {
     /// steady: how long the load lasts
     #[arg(long, value_name = "SECONDS", default_value_t = 1200, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub steady_for: u64,
+    /// latency: how long the load lasts on each system; finding etcd's sustained rate takes a fifth of that
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(5..=3600))]
+    pub latency_for: u64,
+    /// import: another `kontiki` program to compare with, such as an earlier release
+    #[arg(long, value_name = "FILE")]
+    pub baseline: Option<PathBuf>,
     /// catch-up: how long a node is away; 0 measures only the wiped node
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(0..=3600))]
     pub away_for: u64,
@@ -99,6 +109,10 @@ pub enum Part {
     Embedded,
     /// The latency of puts at 70 % of the peak rate
     Steady,
+    /// The 99.9th percentile latency of puts at half of etcd's sustained rate, compared with etcd
+    Latency,
+    /// The rate of an import of 4 KiB values, and the bytes that it writes to disk, compared with --baseline
+    Import,
     /// Atomic adds to one hot counter, compared with puts
     Counter,
     /// The leader's processor time for a get on an embedded follower, compared with a forwarded get
@@ -128,7 +142,7 @@ pub struct Run<'a> {
     pub server: PathBuf,
     /// The directory for the clusters' data.
     pub directory: PathBuf,
-    /// The etcd that the experiments `keys` and `grown` compare with. Without it, Kontiki is measured alone.
+    /// The etcd that the experiments `keys`, `latency` and `grown` compare with. Without it, Kontiki is measured alone.
     pub etcd: Option<Etcd>,
     /// The callback that receives progress messages.
     pub say: &'a dyn Fn(&str),
@@ -143,6 +157,8 @@ impl Run<'_> {
                 Part::Keys => keys::measure(self).await.map_err(Failure::doing("measuring many keys")),
                 Part::Embedded => embedded::measure(self).await.map_err(Failure::doing("measuring an embedded node")),
                 Part::Steady => keys::steady(self).await.map_err(Failure::doing("measuring a steady load")),
+                Part::Latency => latency::measure(self).await.map_err(Failure::doing("measuring the latency of puts")),
+                Part::Import => import::measure(self).await.map_err(Failure::doing("measuring an import")),
                 Part::Counter => counter::measure(self).await.map_err(Failure::doing("measuring a counter")),
                 Part::Follower => follower::measure(self).await.map_err(Failure::doing("measuring gets on a follower")),
                 Part::Tracing => observe::tracing(self).await.map_err(Failure::doing("measuring the cost of tracing")),

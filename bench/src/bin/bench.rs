@@ -15,7 +15,7 @@ use kontiki_bench::machine::Machine;
 use kontiki_bench::nodes::{self, Experiment};
 use kontiki_bench::operation::Operation;
 use kontiki_bench::quick::{self, Plan};
-use kontiki_bench::{Failure, figure, floor, neighbour, processes, size, splits, tls, txn, watch};
+use kontiki_bench::{Failure, figure, floor, neighbour, processes, size, slow_sync, splits, tls, txn, watch};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Uses the same allocator as the `kontiki` binary, because a node may run in this process.
@@ -28,12 +28,15 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 struct Cli {
     #[command(subcommand)]
     command: Command,
+    /// Delay every fsync of every measured system by this many milliseconds, as a network volume does. Needs Linux 5.19 and `cc`
+    #[arg(long, global = true, value_name = "MS", value_parser = clap::value_parser!(u32).range(1..=100))]
+    slow_sync: Option<u32>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Measure Kontiki and etcd alternately, and compare each result with its target. About a quarter of an hour; --rounds 1
-    /// takes four minutes
+    /// takes four minutes. With --slow-sync, only puts are measured by default
     Compare(Box<Compare>),
     /// Measure puts and linearizable gets at 1, 16, 64 and 256 clients, over gRPC and embedded, and the outage after a leader is
     /// killed. About two minutes
@@ -70,8 +73,8 @@ enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Measure millions of keys against etcd, a hot counter, gets on a follower, and 10 GB of data (under a memory budget, with
-    /// default settings, during catch-up and on five nodes). Over ninety minutes, 50 GB
+    /// Measure millions of keys against etcd, a hot counter, gets on a follower, and 10 GB of data (its import, under a memory
+    /// budget, with default settings, during catch-up and on five nodes). Over two hours, 50 GB
     Size {
         #[command(flatten)]
         plan: size::Plan,
@@ -261,6 +264,9 @@ impl Chosen {
 
     /// Returns the configurations that are measured in every round, and those that are measured in the first round only.
     fn cells(&self) -> (Vec<Cell>, Vec<Cell>) {
+        if self.is_all() && slow_sync::delay_ms().is_some() {
+            return (compare::of_slow_disk(), Vec::new());
+        }
         if self.is_all() {
             return (compare::of_targets(), compare::once());
         }
@@ -355,7 +361,11 @@ const IDLE_PARTITIONS: u32 = 200;
 const END_WITHIN: Duration = Duration::from_secs(2);
 
 fn main() -> ExitCode {
-    let command = Cli::parse().command;
+    let Cli { command, slow_sync } = Cli::parse();
+    if let Some(Err(failure)) = slow_sync.map(slow_sync::enter) {
+        eprintln!("bench: {failure}");
+        return ExitCode::FAILURE;
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -443,6 +453,7 @@ async fn run_compare(asked: &Compare) -> Result<(), Failure> {
     if etcd.is_none() && cells.iter().any(|cell| cell.way == Way::Etcd) {
         eprintln!("{}", etcd::HOW_TO_INSTALL);
     }
+    let is_all = asked.chosen.is_all() && slow_sync::delay_ms().is_none();
     let plan = compare::Plan {
         server: processes::server_binary(asked.common.server.clone())?,
         etcd,
@@ -450,8 +461,8 @@ async fn run_compare(asked: &Compare) -> Result<(), Failure> {
         cells,
         once,
         rounds: asked.rounds,
-        kills: asked.kills.unwrap_or(if asked.chosen.is_all() { KILLS } else { 0 }),
-        idle: or(asked.idle.clone(), if asked.chosen.is_all() { vec![IDLE_PARTITIONS] } else { Vec::new() }),
+        kills: asked.kills.unwrap_or(if is_all { KILLS } else { 0 }),
+        idle: or(asked.idle.clone(), if is_all { vec![IDLE_PARTITIONS] } else { Vec::new() }),
         keys: asked.keys,
         warm_up: seconds("warm-up", asked.warm_up)?,
         window: seconds("seconds", asked.seconds)?,

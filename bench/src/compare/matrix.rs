@@ -127,6 +127,7 @@ pub fn of_targets() -> Vec<Cell> {
         of(&[Way::Grpc, Way::Client, Way::Etcd, Way::Floor], Operation::Get, &[64, 256]),
         of(&[Way::Embedded], Operation::Get, &[64]),
         of(&[Way::Grpc, Way::Client, Way::Etcd], Operation::Scan, &[16]),
+        of(&[Way::Grpc, Way::Etcd, Way::Floor], Operation::Service, &[64]),
         over_partitions(Operation::Put, 64),
         over_partitions(Operation::Get, 64),
         over_partitions(Operation::Scan, 16),
@@ -140,6 +141,11 @@ pub fn of_targets() -> Vec<Cell> {
         .cells(),
     ]
     .concat()
+}
+
+/// Returns the configurations that are measured when syncs are delayed.
+pub fn of_slow_disk() -> Vec<Cell> {
+    Choices { ways: vec![Way::Grpc, Way::Client, Way::Etcd, Way::Floor], clients: vec![1, 8, 64], ..Choices::default() }.cells()
 }
 
 /// Returns the configurations that only help to explain the results. They are measured in the first round only.

@@ -269,6 +269,7 @@ pub(super) mod tests {
     pub(crate) fn report() -> Report {
         let mut report = Report::empty(Machine::bad());
         report.rows = vec![row(Way::Grpc, &[150.0, 100.0, 120.0]), row(Way::Etcd, &[50.0, 60.0, 50.0])];
+        report.rows.push(row(Way::Floor, &[300.0, 200.0, 240.0]));
         report.rows[0].rounds[1].errors = 7;
         report.rows[0].rounds[1].first_error = Some("no quorum".into());
         report.waits = vec![Wait { way: Way::Grpc, after: After::Start, ms: 700.0 }];
@@ -284,7 +285,7 @@ pub(super) mod tests {
             "lies in memory",
             "100-150",
             " 2.40 |",
-            "at least 2 x etcd",
+            "at least 0.62 x floor",
             "round 2: 7 FAILED, first: no quorum",
             "NOT MEASURED: round 2, etcd: gone",
             "700 ms",

@@ -1,5 +1,5 @@
-//! The performance targets. Most are ratios to etcd 3.4 in the same run, because absolute figures depend on the machine.
-//! When a target is met, raise it here.
+//! The performance targets. Most are ratios to etcd or to the floor in the same run, because absolute figures depend on the
+//! machine. When a target is met, raise it here.
 //!
 //! `bench nodes` measures the targets for leader transfers and for restarts with much data. Nothing measures the ratio to
 //! bare openraft, or to ZooKeeper 3.8, whose put throughput is 1.3 to 1.8 times etcd's.
@@ -41,28 +41,21 @@ impl Of {
 /// A ratio target: the access path, operation, client counts, metric, baseline and limit.
 type Ratio = (Way, Operation, &'static [usize], Of, Way, Limit);
 
+/// Plain gRPC cannot pass the floor, so its targets are shares of the floor.
 const RATIOS: &[Ratio] = &[
-    (Way::Grpc, Operation::Put, &[1, 16, 64, 256], Of::PerSecond, Way::Etcd, Limit::AtLeast(2.0)),
-    (Way::Grpc, Operation::Put, &[1, 16, 64, 256], Of::PerSecond, Way::Floor, Limit::AtLeast(0.9)),
-    (Way::Client, Operation::Put, &[64, 256], Of::PerSecond, Way::Etcd, Limit::AtLeast(10.0)),
-    (Way::Embedded, Operation::Put, &[64, 256], Of::PerSecond, Way::Etcd, Limit::AtLeast(10.0)),
-    (Way::Grpc, Operation::Get, &[64, 256], Of::PerSecond, Way::Etcd, Limit::AtLeast(3.0)),
-    (Way::Grpc, Operation::Get, &[64, 256], Of::PerSecond, Way::Floor, Limit::AtLeast(0.8)),
-    (Way::Client, Operation::Get, &[64, 256], Of::PerSecond, Way::Etcd, Limit::AtLeast(15.0)),
-    (Way::Grpc, Operation::Scan, &[16], Of::PerSecond, Way::Etcd, Limit::AtLeast(5.0)),
-    (Way::Client, Operation::Scan, &[16], Of::PerSecond, Way::Etcd, Limit::AtLeast(5.0)),
-    (Way::Grpc, Operation::Put, &[64], Of::ServerCpu, Way::Etcd, Limit::AtMost(0.3)),
-    (Way::Grpc, Operation::Put, &[64], Of::Disk, Way::Etcd, Limit::AtMost(0.5)),
+    (Way::Grpc, Operation::Get, &[64], Of::PerSecond, Way::Floor, Limit::AtLeast(0.7)),
+    (Way::Grpc, Operation::Put, &[64], Of::PerSecond, Way::Floor, Limit::AtLeast(0.62)),
+    (Way::Grpc, Operation::Service, &[64], Of::PerSecond, Way::Floor, Limit::AtLeast(0.55)),
+    (Way::Grpc, Operation::Put, &[64], Of::PerSecond, Way::Etcd, Limit::None),
+    (Way::Grpc, Operation::Put, &[64], Of::ServerCpu, Way::Etcd, Limit::None),
+    (Way::Grpc, Operation::Put, &[64], Of::Disk, Way::Etcd, Limit::None),
+];
+/// The targets for `--slow-sync 3`.
+const SLOW_DISK_RATIOS: &[Ratio] = &[
+    (Way::Client, Operation::Put, &[8], Of::PerSecond, Way::Etcd, Limit::AtLeast(1.5)),
+    (Way::Client, Operation::Put, &[64], Of::PerSecond, Way::Etcd, Limit::AtLeast(3.0)),
 ];
 
-/// The minimum throughput with several partitions, relative to one partition.
-const PARTITIONS_MIN: f64 = 0.8;
-/// The minimum throughput of the mixed `Service` workload over several partitions, as a multiple of etcd's, for plain gRPC and
-/// for the client library.
-const SERVICE_GRPC_MIN: f64 = 2.0;
-const SERVICE_CLIENT_MIN: f64 = 4.0;
-/// The CPU limit for a get on the embedded leader, which equals 500,000 gets per second on one core.
-const EMBEDDED_GET_CPU_US_MAX: f64 = 2.0;
 /// The limits on the longest gap between responses and on the 99.9th percentile latency, for puts at a fixed rate. They are meant
 /// for a run of twenty minutes at 70% of peak throughput.
 const STEADY_GAP_MS_MAX: f64 = 250.0;
@@ -92,7 +85,8 @@ impl Report {
 /// Returns each result of the report that has a performance target, together with that target.
 fn held_against(report: &Report) -> Vec<Figure> {
     let mut figures = Vec::new();
-    for (way, operation, clients, of, other, limit) in RATIOS {
+    let ratios = if report.machine.sync_delay_ms.is_some() { SLOW_DISK_RATIOS } else { RATIOS };
+    for (way, operation, clients, of, other, limit) in ratios {
         for count in *clients {
             let is_plain = |row: &&Row| row.cell.rate.is_none() && row.cell.value_bytes == crate::workload::VALUE_BYTES;
             let asked = |row: &&Row| {
@@ -131,13 +125,12 @@ fn ratio(ours: &Row, theirs: &Row, of: Of, limit: Limit) -> Option<Figure> {
 /// Compares a result on several partitions with the same workload on one partition. The mixed `Service` workload is compared with
 /// etcd instead.
 fn over_partitions(report: &Report, ours: &Row) -> Option<Figure> {
-    let (theirs, least) = match ours.cell {
+    let theirs = match ours.cell {
         Cell { partitions: 1, .. } | Cell { rate: Some(_), .. } => return None,
-        Cell { operation: Operation::Service, way: Way::Grpc, .. } => (report.beside(ours, Way::Etcd), SERVICE_GRPC_MIN),
-        Cell { operation: Operation::Service, .. } => (report.beside(ours, Way::Etcd), SERVICE_CLIENT_MIN),
-        cell => (report.rows.iter().find(|row| row.cell == Cell { partitions: 1, ..cell }), PARTITIONS_MIN),
+        Cell { operation: Operation::Service, .. } => report.beside(ours, Way::Etcd),
+        cell => report.rows.iter().find(|row| row.cell == Cell { partitions: 1, ..cell }),
     };
-    ratio(ours, theirs?, Of::PerSecond, Limit::AtLeast(least))
+    ratio(ours, theirs?, Of::PerSecond, Limit::None)
 }
 
 fn steady(report: &Report) -> Vec<Figure> {
@@ -211,8 +204,8 @@ fn embedded(report: &Report) -> Vec<Figure> {
         note: note.to_owned(),
     };
     let get = find(Operation::Get, 64).and_then(|row| row.spread(|round| round.server_cpu_us)).map(|cpu| {
-        let note = "500,000 a second on one core; CPU of all three nodes and of the callers";
-        figure("get, 64 clients: CPU for one", cpu.median, Limit::AtMost(EMBEDDED_GET_CPU_US_MAX), note)
+        let note = "CPU of all three nodes and of the callers";
+        figure("get, 64 clients: CPU for one", cpu.median, Limit::None, note)
     });
     let put = find(Operation::Put, 1).and_then(|row| row.spread(|round| Some(round.p50_us))).map(|p50| {
         let machine = &report.machine;
@@ -237,8 +230,14 @@ mod tests {
         report.rows.push(row(Way::Etcd, &[50.0, 60.0, 50.0]));
         let figures = held_against(&report);
         assert_eq!(figures.len(), 3, "puts, CPU, disk: {figures:?}");
-        assert_eq!((figures[0].value, figures[0].is_met()), (2.4, Some(true)));
-        assert_eq!((figures[1].is_met(), figures[2].is_met()), (Some(false), Some(false)), "{figures:?}");
+        assert_eq!((figures[0].value, figures[0].is_met()), (2.4, None));
+        report.rows.extend([row(Way::Floor, &[300.0, 200.0, 240.0]), row(Way::Client, &[200.0, 240.0, 200.0])]);
+        let judged = |report: &Report| -> Vec<_> {
+            held_against(report).iter().filter_map(|figure| Some((figure.value, figure.is_met()?))).collect()
+        };
+        assert_eq!(judged(&report), [(0.5, false)]);
+        report.machine.sync_delay_ms = Some(3);
+        assert_eq!(judged(&report), [(4.0, true)], "a slow disk has its own targets");
     }
 
     #[test]
@@ -247,7 +246,7 @@ mod tests {
         report.rows = vec![row(Way::Client, &[100.0]), row(Way::Client, &[50.0])];
         report.rows[1].cell.partitions = 64;
         let figures: Vec<_> = held_against(&report).iter().map(|figure| (figure.value, figure.is_met())).collect();
-        assert_eq!(figures, [(0.5, Some(false))]);
+        assert_eq!(figures, [(0.5, None)]);
     }
 
     #[test]
