@@ -12,7 +12,7 @@
 use std::fmt::{self, Write as _};
 
 /// A cost that exceeds the recorded one by more than this percentage is a regression.
-pub const WORSE_PERCENT: f64 = 15.0;
+pub const WORSE_PERCENT: f64 = 3.0;
 
 /// The noise floor per operation for instructions, allocations and bytes. Work that happens once in a few hundred operations may
 /// or may not fall within the measured operations.
@@ -183,8 +183,8 @@ mod tests {
     fn each_number_alone_can_be_too_much() {
         let recorded = figures("1", &[("a", [1000.0, 10.0, 500.0])]);
         let worse = |numbers| compare(&recorded, &figures("1", &[("a", numbers)])).worse;
-        assert!(worse([1149.0, 11.4, 574.0]).is_empty());
-        assert_eq!(worse([1151.0, 10.0, 500.0]), ["a: 1151 instructions per operation, recorded are 1000 (+15 %)"]);
+        assert!(worse([1029.0, 10.2, 514.0]).is_empty());
+        assert_eq!(worse([1031.0, 10.0, 500.0]), ["a: 1031 instructions per operation, recorded are 1000 (+3 %)"]);
         assert_eq!(worse([1000.0, 12.0, 500.0]), ["a: 12.00 allocations per operation, recorded are 10.00 (+20 %)"]);
         assert_eq!(worse([1000.0, 10.0, 1000.0]), ["a: 1000 bytes allocated per operation, recorded are 500 (+100 %)"]);
     }
