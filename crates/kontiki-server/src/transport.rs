@@ -44,6 +44,7 @@ use crate::state::map::MapCopy;
 use crate::state::origin::Traffic;
 use crate::state::paused::PausedStreams;
 
+pub(crate) mod batching;
 mod connection;
 pub(crate) mod handshake;
 pub(crate) mod incoming;

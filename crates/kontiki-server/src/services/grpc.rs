@@ -1,11 +1,17 @@
 //! The gRPC server of a node. It serves Kontiki's services, the standard health service and reflection on one port, and limits
 //! all resources that callers can use.
 
+use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
-use kontiki_client::{Client, KeepAlive};
+use futures::StreamExt as _;
+use http::{HeaderName, Request, Response};
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use kontiki_client::{Client, Io, KeepAlive, Monitored};
 use kontiki_proto::FILE_DESCRIPTOR_SET;
 use kontiki_proto::v1::access_server::AccessServer;
 use kontiki_proto::v1::cluster_server::ClusterServer;
@@ -20,24 +26,27 @@ use kontiki_proto::v1::watch_server::WatchServer;
 use kontiki_types::limits::{
     ANSWER_BYTES_MAX, CLIENT_SILENCE_MS_MAX, LOG_RECORD_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
 };
-use kontiki_types::{Error, ErrorKind};
-use tokio::time::sleep;
+use kontiki_types::{Error, ErrorKind, grpc_timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Server;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service as _;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use super::routes::Routes;
 use crate::local::Local;
 use crate::services::{
     AccessService, ClusterService, DiagnosticsService, Gate, KvService, LeasesService, Metered, NamespacesService,
     PartitioningService, PeerService, Relay, WatchService, only_this_cluster, only_this_founded_cluster,
 };
 use crate::state::metrics::Metrics;
+use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
-use crate::transport::{CONNECTION_WINDOW_BYTES, KEEP_ALIVE, Peers, STREAM_WINDOW_BYTES};
+use crate::transport::{CONNECTION_WINDOW_BYTES, KEEP_ALIVE, Peers, STREAM_WINDOW_BYTES, batching};
 
 /// The maximum number of concurrent calls on one connection. A peer has one append stream for each group that it leads, and
 /// an embedded client makes many small calls.
@@ -53,6 +62,9 @@ const PUBLIC_REQUEST_BYTES_MAX: usize = 4096;
 const WINDOW_BYTES_MIN: u32 = 8 * 1024 * 1024;
 /// The services that report their health by name; the empty name is the node as a whole.
 const NAMED: [&str; 3] = ["", "kontiki.v1.Kv", "kontiki.v1.Cluster"];
+/// The keep-alive settings of a new connection. For connections from other nodes, `Gate` shortens the timeout.
+const CLIENT_KEEP_ALIVE: KeepAlive = KeepAlive::new(KEEP_ALIVE.interval, Duration::from_millis(CLIENT_SILENCE_MS_MAX));
+static TIMEOUT_HEADER: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The services, ready to be served.
 pub(crate) struct Services {
@@ -102,22 +114,23 @@ impl Services {
         let cluster = Relay::new(Metered::new(cluster, this.buffers()), this.clone(), peers.clone());
         let diagnostics = DiagnosticsServer::new(DiagnosticsService(Local::new(this.clone())));
         let diagnostics = Relay::new(Metered::new(diagnostics, this.buffers()), this.clone(), peers.clone());
-        let peer = PeerServer::new(PeerService::new(this.clone(), peers));
-        let routes = Routes::new(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
-            .add_service(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
-            .add_service(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX))
-            .add_service(InterceptedService::new(kv, only_this_cluster.clone()))
-            .add_service(InterceptedService::new(access, only_this_cluster.clone()))
-            .add_service(InterceptedService::new(partitioning, only_this_cluster.clone()))
-            .add_service(InterceptedService::new(watch, only_this_cluster.clone()))
-            .add_service(InterceptedService::new(leases, only_this_cluster.clone()))
-            .add_service(InterceptedService::new(namespaces, only_this_cluster.clone()))
-            .add_service(InterceptedService::new(diagnostics, only_this_cluster.clone()))
-            .add_service(InterceptedService::new(pinned, only_this_cluster))
-            .add_service(InterceptedService::new(cluster, also_while_founding))
-            .add_service(
-                peer.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),
-            );
+        let peer = PeerServer::new(PeerService::new(this.clone(), peers))
+            .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
+        let routes = Routes::default()
+            .with(kv, only_this_cluster.clone())
+            .with(pinned, only_this_cluster.clone())
+            .with(leases, only_this_cluster.clone())
+            .with(watch, only_this_cluster.clone())
+            .with(access, only_this_cluster.clone())
+            .with(partitioning, only_this_cluster.clone())
+            .with(namespaces, only_this_cluster.clone())
+            .with(diagnostics, only_this_cluster)
+            .with(cluster, also_while_founding)
+            .with(peer, |_| Ok(()))
+            .with(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
+            .with(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
+            .with(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()));
         let share = this.buffers().and_then(|buffers| u32::try_from(buffers.window_bytes).ok());
         let window_bytes = share.map_or(CONNECTION_WINDOW_BYTES, |share| share.clamp(WINDOW_BYTES_MIN, CONNECTION_WINDOW_BYTES));
         Ok(Self { gate: Gate::new(this, routes), health, window_bytes })
@@ -130,21 +143,66 @@ impl Services {
 
     /// Serves until `stopped` is cancelled, and then until the calls in flight have finished or the connections are closed.
     pub(crate) async fn serve(self, incoming: Incoming, stopped: CancellationToken) {
-        // For connections from other nodes, `Gate` shortens this keep-alive timeout.
-        let keep_alive = KeepAlive::new(KEEP_ALIVE.interval, Duration::from_millis(CLIENT_SILENCE_MS_MAX));
-        let connections = incoming.into_stream().map_ok(move |connection| connection.monitored(keep_alive));
-        let server = Server::builder()
-            .http2_keepalive_interval(Some(keep_alive.interval))
-            .http2_keepalive_timeout(Some(KeepAlive::LIBRARY_TIMEOUT))
+        let mut http2 = Builder::new(TokioExecutor::new());
+        http2
+            .timer(TokioTimer::new())
+            .auto_date_header(false)
+            .keep_alive_interval(CLIENT_KEEP_ALIVE.interval)
+            .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
             .initial_stream_window_size(self.window_bytes / (CONNECTION_WINDOW_BYTES / STREAM_WINDOW_BYTES))
             .initial_connection_window_size(self.window_bytes)
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-            .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX));
-        let serving = server.serve_with_incoming_shutdown(self.gate, connections, stopped.cancelled_owned());
-        if let Err(error) = serving.await {
-            tracing::error!(%error, "gRPC is no longer served");
+            .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
+            .max_local_error_reset_streams(None);
+        let (tasks, mut connections) = (TaskTracker::new(), incoming.into_stream().boxed());
+        while let Some(Some(Ok(connection))) = stopped.run_until_cancelled(connections.next()).await {
+            let link = connection.link();
+            tasks.spawn(serve_connection(http2.clone(), connection, link, self.gate.clone(), stopped.child_token()));
         }
+        // Close the port now, or new callers would wait for a node that never accepts them.
+        drop(connections);
+        tasks.close();
+        tasks.wait().await;
     }
+}
+
+/// Serves a connection until it closes. Once `stopped` is cancelled, it accepts no more calls.
+async fn serve_connection(http2: Builder<TokioExecutor>, io: impl Io, link: Arc<Link>, gate: Gate, stopped: CancellationToken) {
+    // The service holds one reference, and so does each call until its response begins.
+    let caller = Arc::new(Origin::over(link.clone()));
+    let (holders, activity) = (Arc::downgrade(&caller), link.activity.clone());
+    // Neither a lone caller nor a Raft message waits for other tasks.
+    let expects_more = move || holders.strong_count() > 1 && link.traffic.get().is_none();
+    let service = service_fn(move |request| answer(gate.clone(), caller.clone(), request));
+    let connection = move |io: batching::Batched| async move {
+        let io = Monitored::server(Box::new(io), activity, CLIENT_KEEP_ALIVE);
+        let mut serving = pin!(http2.serve_connection(TokioIo::new(io), service));
+        let ended = match stopped.run_until_cancelled(serving.as_mut()).await {
+            Some(ended) => ended,
+            None => {
+                serving.as_mut().graceful_shutdown();
+                serving.await
+            }
+        };
+        if let Err(error) = ended {
+            tracing::debug!(%error, "a gRPC connection failed");
+        }
+    };
+    batching::serve(io, expects_more, connection).await;
+}
+
+/// Serves a call. It is cancelled if its response has not begun by the caller's deadline.
+async fn answer(
+    mut gate: Gate,
+    caller: Arc<Origin>,
+    mut request: Request<hyper::body::Incoming>,
+) -> Result<Response<Body>, Infallible> {
+    let within = request.headers().get(&TIMEOUT_HEADER).and_then(|stated| grpc_timeout::parse(stated.to_str().ok()?));
+    request.extensions_mut().insert(Origin::clone(&caller));
+    let response = gate.call(request.map(Body::new));
+    let Some(within) = within else { return response.await };
+    // This is the status that tonic's own server sends, and with it earlier versions.
+    timeout(within, response).await.unwrap_or_else(|_| Ok(Status::cancelled(tonic::TimeoutExpired(()).to_string()).into_http()))
 }
 
 /// Keeps the health service up to date until the node stops. It checks at the interval `every` until the node is ready, and

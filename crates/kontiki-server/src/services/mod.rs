@@ -19,6 +19,7 @@ mod namespaces;
 mod partitioning;
 mod peer;
 mod relay;
+mod routes;
 mod watch;
 
 use std::time::Duration;
@@ -70,6 +71,13 @@ fn origin(extensions: &::http::Extensions) -> Origin {
     extensions.get().cloned().unwrap_or_else(|| Origin::over(Link::new("", Proof::PLAIN)))
 }
 
+/// Returns whether a browser makes a request for a web page of another origin.
+fn is_other_origin<B>(request: &::http::Request<B>) -> bool {
+    let header = |name: &'static str| request.headers().get(name).map(::http::HeaderValue::as_bytes);
+    let authority = request.uri().authority().map(::http::uri::Authority::as_str);
+    kontiki_types::browser::is_other_origin(request.method() == ::http::Method::GET, authority, header)
+}
+
 /// Resolves a request's namespace. A name is replaced by the id, which is the field that the conversions read.
 #[inline]
 fn space_of(local: &Local, request: &mut (impl Namespaced + Holding)) -> Result<Space, CallError> {
@@ -111,29 +119,28 @@ fn administering(client: &Client, local: &Local, time: Duration) -> Client {
 }
 
 /// Rejects calls addressed to another cluster, before anything else is checked.
-pub(crate) fn only_this_cluster(this: ThisNode) -> impl tonic::service::Interceptor + Clone {
-    move |request: tonic::Request<()>| {
-        let Some(said) = request.metadata().get(CLUSTER_METADATA) else { return Ok(request) };
+pub(crate) fn only_this_cluster(this: ThisNode) -> impl Fn(&::http::HeaderMap) -> Result<(), Status> + Clone {
+    move |metadata| {
+        let Some(said) = metadata.get(CLUSTER_METADATA) else { return Ok(()) };
         let asked = said.to_str().ok().and_then(ClusterId::parse);
         let asked = asked.ok_or_else(|| {
             Reject::invalid(format!("the metadata {CLUSTER_METADATA} is not a UUID; give the cluster's id or leave it out"))
         });
-        let checked = asked.and_then(|asked| this.check_cluster(Some(asked)));
-        checked.map(|()| request).map_err(failed)
+        asked.and_then(|asked| this.check_cluster(Some(asked))).map_err(failed)
     }
 }
 
 /// Like [`only_this_cluster`], for the services that have streams or data. It also rejects calls that carry a cluster id while
 /// this node's cluster id is provisional. The provisional id may also be that of a former cluster with the same members, and that
 /// cluster's clients must not open a stream that survives into the new cluster.
-pub(crate) fn only_this_founded_cluster(this: ThisNode) -> impl tonic::service::Interceptor + Clone {
-    let mut check_id = only_this_cluster(this.clone());
-    move |request: tonic::Request<()>| {
-        if this.is_id_provisional() && request.metadata().contains_key(CLUSTER_METADATA) {
+pub(crate) fn only_this_founded_cluster(this: ThisNode) -> impl Fn(&::http::HeaderMap) -> Result<(), Status> + Clone {
+    let check_id = only_this_cluster(this.clone());
+    move |metadata| {
+        if this.is_id_provisional() && metadata.contains_key(CLUSTER_METADATA) {
             let why = format!("{} does not know its cluster yet: the cluster is being created", this.node());
             return Err(error::to_status(&CallError::unavailable(why)));
         }
-        tonic::service::Interceptor::call(&mut check_id, request)
+        check_id(metadata)
     }
 }
 

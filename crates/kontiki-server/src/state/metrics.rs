@@ -86,6 +86,8 @@ struct Inner {
     /// lock and hashes the labels.
     frequent: [OnceLock<(Counter, Histogram)>; 4],
     grpc: Family<GrpcLabels, Counter>,
+    /// The most frequent series in `grpc`.
+    frequent_grpc: [OnceLock<Counter>; 3],
     follower_reads: Counter,
     follower_redirects: Counter,
     node: NodeGauges,
@@ -159,6 +161,7 @@ impl Metrics {
             durations,
             frequent: Default::default(),
             grpc,
+            frequent_grpc: Default::default(),
             follower_reads,
             follower_redirects,
             node,
@@ -292,7 +295,11 @@ impl Metrics {
     /// Counts one gRPC call.
     pub(crate) fn grpc<T>(&self, method: &'static str, result: &Result<T, tonic::Status>) {
         let code = result.as_ref().err().map_or(tonic::Code::Ok, tonic::Status::code);
-        self.inner.grpc.get_or_create(&GrpcLabels { method, code: code_name(code) }).inc();
+        let look_up = || self.inner.grpc.get_or_create(&GrpcLabels { method, code: code_name(code) }).clone();
+        match ["Kv/Get", "Kv/Put", "Kv/Write"].iter().position(|frequent| *frequent == method) {
+            Some(at) if result.is_ok() => self.inner.frequent_grpc[at].get_or_init(look_up).inc(),
+            _ => look_up().inc(),
+        };
     }
 
     /// Renders all metrics for Prometheus.

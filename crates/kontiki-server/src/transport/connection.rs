@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_client::{Io, KeepAlive, Monitored};
+use kontiki_client::Io;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::transport::server::Connected;
@@ -36,9 +36,9 @@ impl Connection {
         Self { io, link, cut: cut.boxed(), is_cut: false, _place: place }
     }
 
-    /// Makes an accepted HTTP/2 connection also close when its peer goes silent.
-    pub(crate) fn monitored(self, keep_alive: KeepAlive) -> Self {
-        Self { io: Box::new(Monitored::server(self.io, self.link.activity.clone(), keep_alive)), ..self }
+    /// The other end of the connection.
+    pub(crate) fn link(&self) -> Arc<Link> {
+        self.link.clone()
     }
 
     fn counted(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {

@@ -81,7 +81,7 @@ impl Incoming {
         Self(connections.take_until(cut.cancelled_owned()).boxed())
     }
 
-    /// Returns the connections as a stream, for tonic. It ends when `cut` is cancelled.
+    /// Returns the connections as a stream. It ends when `cut` is cancelled.
     pub(crate) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> + Send {
         self.0.map(Ok)
     }
