@@ -20,15 +20,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.proto.common.v1.common_pb2 import KeyValue
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
-from harness import (
-    NODES,
-    PATIENCE_SECONDS,
-    PROGRAM,
-    Processes,
-    drill_folder,
-    require,
-    until,
-)
+from harness import NODES, PATIENCE_SECONDS, PROGRAM, Processes, drill_folder, require, until
 from kontiki_kv._proto import kv_pb2
 
 # The keys lie on either side of the boundary. They and the value contain a word that no span may contain.
@@ -164,6 +156,10 @@ def check_tree(drill: Drill, what: str, caller: Caller) -> None:
     require(instances == set(names), f"{what}: the spans come from {instances}")
     missing = {"request", "call", "attempt", "serve", "coordinate"} - {one.span.name for one in spans}
     require(not missing, f"{what}: the spans {missing} are missing")
+    servers = [one.span for one in spans if one.span.kind == Span.SPAN_KIND_SERVER]
+    require(servers == [one.span for one in spans if one.span.name == "request"], f"{what}: the server spans are {servers}")
+    clients = {one.span.span_id for one in spans if one.span.kind == Span.SPAN_KIND_CLIENT}
+    require(clients and clients <= {one.parent_span_id for one in servers}, f"{what}: a client span has no server span")
     for call in (one for one in spans if one.span.name == "call"):
         attempts_ms = sum(one.took_ms() for one in spans if one.span.parent_span_id == call.span.span_id)
         require(call.took_ms() >= attempts_ms / 2, f"{what}: the span of a call ends long before its attempts")

@@ -7,6 +7,7 @@
 //! ```
 
 mod otlp;
+mod otlp_http;
 mod propagator;
 mod queue;
 mod sampling;

@@ -49,10 +49,10 @@ pub fn traceparent() -> Option<String> {
 /// there is no span.
 pub fn request_span(method: &'static str, traceparent: Option<&str>) -> Span {
     match traceparent.and_then(|header| Some((header, is_sampled(header)?))) {
-        None => debug_span!(target: TRACE_TARGET, parent: None, "request", method),
+        None => debug_span!(target: TRACE_TARGET, parent: None, "request", otel.kind = "server", method),
         Some((_, false)) => Span::none(),
         Some((traceparent, true)) => {
-            let span = debug_span!(target: TRACE_TARGET, parent: None, "request", method, traceparent);
+            let span = debug_span!(target: TRACE_TARGET, parent: None, "request", otel.kind = "server", method, traceparent);
             if let Some(propagator) = PROPAGATOR.get().filter(|_| !span.is_disabled()) {
                 let _ = catch_unwind(AssertUnwindSafe(|| propagator.set_parent(&span, traceparent)));
             }

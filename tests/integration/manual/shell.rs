@@ -189,7 +189,7 @@ impl Shell {
 
 /// Returns whether an environment variable would change what the commands of the manual do.
 fn is_setting(name: &str) -> bool {
-    name.starts_with("KONTIKI_") || name.starts_with("ETCDCTL_") || name.to_lowercase().ends_with("_proxy")
+    ["KONTIKI_", "ETCDCTL_", "OTEL_"].iter().any(|prefix| name.starts_with(prefix)) || name.to_lowercase().ends_with("_proxy")
 }
 
 fn is_endless(step: &Step) -> bool {

@@ -1,5 +1,5 @@
-//! Sends spans to an OpenTelemetry collector, by OTLP over gRPC. If the collector is down or slow, spans may be lost, but nothing
-//! else may be affected.
+//! Sends spans to an OpenTelemetry collector, by OTLP over gRPC or HTTP. If the collector is down or slow, spans may be lost, but
+//! nothing else may be affected.
 //!
 //! ```text
 //!   ended spans ──> queue of bounded size ──> one thread ──> connection, on a runtime of its own ──> collector
@@ -10,27 +10,19 @@ use std::time::{Duration, Instant};
 
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
-use opentelemetry_otlp::WithExportConfig as _;
+use opentelemetry_otlp::tonic_types::metadata::MetadataMap;
+use opentelemetry_otlp::{WithExportConfig as _, WithTonicConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider, SpanData, SpanExporter};
 use tokio::runtime::Runtime;
 
+use super::otlp_http::HttpExporter;
 use super::propagator::TraceContext;
 use super::sampling::Traces;
 use crate::failure::Failure;
-use crate::settings::ServerSettings;
+use crate::settings::{ServerSettings, TraceExport};
 
-/// The default share of the requests without a `traceparent` that are traced.
-const RATIO: f64 = 0.01;
-/// The capacity of the queue. Spans that do not fit are dropped.
-const QUEUED_SPANS_MAX: usize = 8192;
-/// The maximum number of spans in one request to the collector.
-const BATCH_SPANS_MAX: usize = 512;
-/// How long spans wait for a batch to fill.
-const EXPORT_EVERY: Duration = Duration::from_secs(1);
-/// The timeout of one batch.
-const EXPORT_WITHIN: Duration = Duration::from_secs(10);
 /// How long the program waits at exit for the last spans to be exported.
 const COLLECTOR_PATIENCE: Duration = Duration::from_secs(1);
 /// The minimum interval between two warnings about the collector.
@@ -41,32 +33,46 @@ static EXPORT: OnceLock<(SdkTracerProvider, Runtime)> = OnceLock::new();
 
 /// Starts the export if the settings name a collector. The connection is made when the first spans are sent.
 pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, Failure> {
-    let Some(url) = &settings.diagnostics.otlp else { return Ok(None) };
+    let Some(export) = &settings.diagnostics.export else { return Ok(None) };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("otlp").enable_all().build();
     let runtime = runtime.map_err(|error| Failure::file("starting the export of traces", &error))?;
-    let exporter = {
+    let processor = {
         let _entered = runtime.enter();
-        opentelemetry_otlp::SpanExporter::builder().with_tonic().with_endpoint(url).with_timeout(EXPORT_WITHIN).build()
+        match &export.destination.http_path {
+            Some(path) => in_batches(export, HttpExporter::new(export, path)),
+            None => in_batches(export, grpc_exporter(export)?),
+        }
     };
-    let exporter = exporter.map_err(|error| Failure::config(format!("traces cannot be sent to {url}: {error}")))?;
-    let batches = BatchConfigBuilder::default()
-        .with_max_queue_size(QUEUED_SPANS_MAX)
-        .with_max_export_batch_size(BATCH_SPANS_MAX)
-        .with_scheduled_delay(EXPORT_EVERY);
-    let collector = Collector { exporter, url: url.clone(), warned_at: Mutex::default() };
     let resource = Resource::builder_empty().with_service_name("kontiki").with_attributes([
         KeyValue::new("service.version", env!("PROGRAM_VERSION")),
         KeyValue::new("service.instance.id", settings.address().to_owned()),
     ]);
+    let resource = resource.with_attributes(export.resource.clone().into_iter().map(|(key, value)| KeyValue::new(key, value)));
     let provider = SdkTracerProvider::builder()
         // Every span that arrives here has been sampled already.
         .with_sampler(Sampler::AlwaysOn)
         .with_resource(resource.build())
-        .with_span_processor(BatchSpanProcessor::builder(collector).with_batch_config(batches.build()).build())
+        .with_span_processor(processor)
         .build();
     let (provider, _) = EXPORT.get_or_init(|| (provider, runtime));
     kontiki::set_propagator(TraceContext);
-    Ok(Some(Traces { tracer: provider.tracer("kontiki"), ratio: settings.diagnostics.trace_ratio.unwrap_or(RATIO) }))
+    Ok(Some(Traces { tracer: provider.tracer("kontiki"), ratio: export.ratio }))
+}
+
+fn grpc_exporter(export: &TraceExport) -> Result<opentelemetry_otlp::SpanExporter, Failure> {
+    let url = format!("http://{}", export.destination.address);
+    let exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_endpoint(&url).with_timeout(export.timeout);
+    let exporter = exporter.with_metadata(MetadataMap::from_headers(export.headers.clone())).build();
+    exporter.map_err(|error| Failure::config(format!("traces cannot be sent to {url}: {error}")))
+}
+
+fn in_batches(export: &TraceExport, exporter: impl SpanExporter + 'static) -> BatchSpanProcessor {
+    let batches = BatchConfigBuilder::default()
+        .with_max_queue_size(export.queued_spans_max)
+        .with_max_export_batch_size(export.batch_spans_max)
+        .with_scheduled_delay(export.batch_delay);
+    let collector = Collector { exporter, url: format!("http://{}", export.destination.address), warned_at: Mutex::default() };
+    BatchSpanProcessor::builder(collector).with_batch_config(batches.build()).build()
 }
 
 /// Waits a bounded time for queued spans to be exported.
@@ -79,13 +85,13 @@ pub fn finish() {
 
 /// An exporter that logs a warning periodically while exports fail. OpenTelemetry itself would drop the spans silently.
 #[derive(Debug)]
-struct Collector {
-    exporter: opentelemetry_otlp::SpanExporter,
+struct Collector<E> {
+    exporter: E,
     url: String,
     warned_at: Mutex<Option<Instant>>,
 }
 
-impl SpanExporter for Collector {
+impl<E: SpanExporter> SpanExporter for Collector<E> {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         self.exporter.export(batch).await.inspect_err(|error| {
             let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);

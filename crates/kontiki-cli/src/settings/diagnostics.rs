@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use super::credentials::variable;
 use super::file::SettingValue;
 use super::flags::{ServerArgs, SettingsFile};
 use super::given::Sources;
+use super::otel::{self, OTLP_PORT, TraceExport, ratio};
 use super::read;
 use crate::failure::Failure;
 use crate::text::bare;
 use crate::values::{addresses, amounts};
 
-/// The default port of OTLP over gRPC.
-const OTLP_PORT: u16 = 4317;
 /// The shortest period of replica checks that a node accepts.
 const CHECK_PERIOD_MIN: Duration = Duration::from_secs(1);
 
@@ -22,21 +22,27 @@ pub struct Diagnostics {
     pub slow_call: Option<Duration>,
     /// The period of replica checks in the background. `Duration::MAX` turns them off, and `None` uses the default.
     pub check_period: Option<Duration>,
-    /// The URL of the OpenTelemetry collector. Without one, nothing is traced.
-    pub otlp: Option<String>,
-    /// The share of the requests without a `traceparent` that are traced, from 0 to 1. `None` uses the default.
+    /// The export of traces. Without one, nothing is traced.
+    pub export: Option<TraceExport>,
+    /// The value of `--trace-ratio`, if it is given.
     pub trace_ratio: Option<f64>,
+    /// Warnings about `OTEL_` variables.
+    pub warnings: Vec<String>,
 }
 
 impl Diagnostics {
     /// Merges the flags with the settings file.
     pub fn merge(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<Self, Failure> {
         let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
+        let otlp = read(one("otlp", &args.otlp, &file.otlp), collector)?;
+        let trace_ratio = read(one("trace_ratio", &args.trace_ratio, &file.trace_ratio), ratio)?;
+        let (export, warnings) = otel::export(otlp.as_deref(), trace_ratio, &variable);
         Ok(Self {
             slow_call: read(one("slow_call", &args.slow_call, &file.slow_call), time_or_off)?,
             check_period: read(one("check_period", &args.check_period, &file.check_period), check_period)?,
-            otlp: read(one("otlp", &args.otlp, &file.otlp), collector)?,
-            trace_ratio: read(one("trace_ratio", &args.trace_ratio, &file.trace_ratio), ratio)?,
+            export,
+            trace_ratio,
+            warnings,
         })
     }
 }
@@ -60,13 +66,6 @@ fn collector(typed: &str) -> Result<String, String> {
              as http://127.0.0.1:{OTLP_PORT}"
         ));
     }
-    match addresses::called(typed, Some(OTLP_PORT)) {
-        Ok(address) => Ok(format!("http://{address}")),
-        Err(why) => Err(format!("{why} (a collector usually receives OTLP/gRPC at http://HOST:{OTLP_PORT})")),
-    }
-}
-
-fn ratio(typed: &str) -> Result<f64, String> {
-    let ratio = bare(typed).parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
-    ratio.ok_or_else(|| "give a number from 0 to 1, such as 0.01 for one call in a hundred".to_owned())
+    addresses::called(typed, Some(OTLP_PORT))
+        .map_err(|why| format!("{why} (a collector usually receives OTLP/gRPC at http://HOST:{OTLP_PORT})"))
 }

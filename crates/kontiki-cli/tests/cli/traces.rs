@@ -1,9 +1,15 @@
-//! Tests that `server --otlp` is harmless while the collector fails. `tests/external/trace_drill.py` checks what a collector receives.
+//! Tests what a collector receives from one node, and that a failing collector is harmless.
 
 use std::io::ErrorKind;
 use std::process::Stdio;
 use std::time::Duration;
 
+use axum::http::HeaderMap;
+use bytes::Bytes;
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use prost::Message as _;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
@@ -59,14 +65,55 @@ async fn a_collector_that_never_answers_delays_neither_calls_nor_the_stop() {
 }
 
 #[tokio::test]
-async fn the_variables_of_opentelemetry_start_no_export() {
-    let collector = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+async fn the_variables_of_opentelemetry_configure_the_export() {
+    let collector = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", collector.local_addr().expect("it is bound"));
+    let (sender, mut batches) = tokio::sync::mpsc::channel(64);
+    let receive = move |headers: HeaderMap, body: Bytes| async move { drop(sender.try_send((headers, body))) };
+    tokio::spawn(axum::serve(collector, axum::Router::new().route("/v1/traces", axum::routing::post(receive))).into_future());
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str()),
-        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url.as_str()),
-        ("OTEL_TRACES_EXPORTER", "otlp"),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Basic%20a2V5=="),
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip"),
+        ("OTEL_SERVICE_NAME", "orders"),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=overridden, team=a%2Cb"),
+        ("OTEL_TRACES_SAMPLER", "parentbased_always_on"),
     ];
+    let _server = Server::start(&[], &variables, Stdio::null()).await;
+    loop {
+        let (headers, body) = timeout(DEADLINE, batches.recv()).await.expect("it exports in time").expect("a batch");
+        assert_eq!(headers["authorization"], "Basic a2V5==");
+        let sent = ExportTraceServiceRequest::decode(body).expect("protobuf").resource_spans.remove(0);
+        let attributes = sent.resource.expect("a resource").attributes;
+        for (key, value) in [("service.name", "orders"), ("team", "a,b")] {
+            let found = attributes.iter().find(|one| one.key == key).and_then(|one| one.value.clone()?.value);
+            assert_eq!(found, Some(Value::StringValue(value.to_owned())));
+        }
+        if let Some(request) = sent.scope_spans[0].spans.iter().find(|span| span.name == "request") {
+            assert_eq!(request.kind(), SpanKind::Server);
+            return;
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_export_over_http_ends_at_its_timeout() {
+    let collector = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("http://{}/spans", collector.local_addr().expect("it is bound"));
+    let variables = [("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url.as_str()), ("OTEL_EXPORTER_OTLP_TIMEOUT", "1000")];
+    let _server = Server::start(&["--trace-ratio", "1"], &variables, Stdio::null()).await;
+    let (mut connection, _) = timeout(DEADLINE, collector.accept()).await.expect("it connects in time").expect("accepted");
+    let mut request = Vec::new();
+    timeout(STOPS_WITHIN, connection.read_to_end(&mut request)).await.expect("it gives up in time").expect("read");
+    assert!(request.starts_with(b"POST /spans "));
+}
+
+#[tokio::test]
+async fn a_disabled_sdk_exports_nothing() {
+    let collector = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let url = format!("http://{}", collector.local_addr().expect("it is bound"));
+    let variables = [("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str()), ("OTEL_SDK_DISABLED", "true")];
     let mut server = Server::start(&["--trace-ratio", "1"], &variables, Stdio::piped()).await;
     let (mut log, mut text) = (server.log(), String::new());
     // If an export were running, it would send its spans no later than when the server stops.

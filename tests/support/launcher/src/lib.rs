@@ -31,8 +31,8 @@ const REAP_EVERY: Duration = Duration::from_millis(1);
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null());
-    for (name, _) in
-        std::env::vars_os().filter(|(name, _)| ["KONTIKI_", "AWS_"].iter().any(|own| name.to_string_lossy().starts_with(own)))
+    for (name, _) in std::env::vars_os()
+        .filter(|(name, _)| ["KONTIKI_", "AWS_", "OTEL_"].iter().any(|own| name.to_string_lossy().starts_with(own)))
     {
         command.env_remove(name);
     }
