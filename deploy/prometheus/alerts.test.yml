@@ -403,31 +403,19 @@ tests:
               summary: Prometheus finds no ready node in kontiki.
               runbook: docs/operate/monitoring.md#kontikiclusterdown
 
-  - name: pods that know only their hosts, or only their common zone, cannot see every risk
+  - name: pods do not know their zones, or are all on one host
     interval: 1m
     input_series:
-      - series: kontiki_node_info{job="kontiki", instance="a", zone="host/a"}
-        values: 1x61 stale
-      - series: kontiki_node_info{job="kontiki", instance="b", zone="k8s/b"}
+      - series: kontiki_problems{job="kontiki", instance="a", code="zone-unknown", severity="note"}
+        values: 3x61 stale
+      - series: kontiki_node_info{job="kontiki-crowded", instance="a", zone="h1@a"}
         values: 1x62
-      - series: kontiki_node_info{job="kontiki-single", instance="a", zone="host/a"}
+      - series: kontiki_node_info{job="kontiki-crowded", instance="b", zone="h1@a"}
         values: 1x62
-      - series: kontiki_node_info{job="kontiki-flat", instance="a", zone="k8s/a"}
-        values: 1x62
-      - series: kontiki_node_info{job="kontiki-flat", instance="b", zone="k8s/a"}
-        values: 1x62
-      - series: kontiki_node_info{job="kontiki-flat", instance="c", zone="k8s/a"}
-        values: 1x62
-      - series: kontiki_node_info{job="kontiki-flat", instance="d", zone="k8s/a"}
-        values: 1x61 stale
-      - series: kontiki_node_info{job="kontiki-spread", instance="a", zone="k8s/a"}
-        values: 1x62
-      - series: kontiki_node_info{job="kontiki-spread", instance="b", zone="k8s/b"}
-        values: 1x62
-      - series: kontiki_node_info{job="kontiki-spread", instance="c", zone="k8s/c"}
-        values: 1x62
-      - series: kontiki_node_info{job="kontiki-spread", instance="d", zone="k8s/a"}
-        values: 1x62
+      - series: kontiki_node_info{job="kontiki-crowded", instance="c", zone="h2@a"}
+        values: _x62 1
+      - series: kontiki_partitions{job="kontiki-crowded", instance="a"}
+        values: 2x62
     alert_rule_test:
       - { eval_time: 59m, alertname: KontikiZonesUnknown, exp_alerts: [] }
       - eval_time: 61m
@@ -437,8 +425,12 @@ tests:
             exp_annotations:
               summary: The nodes cannot tell whether one zone or host holds a majority of the replicas.
               runbook: docs/operate/monitoring.md#kontikizonesunknown
-          - exp_labels: { severity: warning, job: kontiki-flat }
+      - eval_time: 61m
+        alertname: KontikiZoneRisk
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kontiki-crowded }
             exp_annotations:
-              summary: The nodes cannot tell whether one zone or host holds a majority of the replicas.
-              runbook: docs/operate/monitoring.md#kontikizonesunknown
+              summary: One zone or host holds a majority of the replicas in 2 of the partitions.
+              runbook: docs/operate/monitoring.md#kontikizonerisk
       - { eval_time: 62m, alertname: KontikiZonesUnknown, exp_alerts: [] }
+      - { eval_time: 62m, alertname: KontikiZoneRisk, exp_alerts: [] }

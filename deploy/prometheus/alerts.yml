@@ -117,8 +117,12 @@ groups:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left to compact, and the amount is growing."
           runbook: docs/operate/monitoring.md#kontikicompactionbehind
 
+      # The metric omits a zone that holds all nodes. That is rarely intended if the zone is a single host, HOST@ZONE.
       - alert: KontikiZoneRisk
-        expr: max by (job) (kontiki_partitions_at_zone_risk) > 0
+        expr: |
+          max by (job) (kontiki_partitions_at_zone_risk) > 0
+            or max by (job) (kontiki_partitions)
+              and max by (job) (count by (job, zone) (kontiki_node_info{zone=~".+@.+"}) > 1) == count by (job) (kontiki_node_info)
         for: 1h
         labels:
           severity: warning
@@ -126,12 +130,11 @@ groups:
           summary: "One zone or host holds a majority of the replicas in {{ $value }} of the partitions."
           runbook: docs/operate/monitoring.md#kontikizonerisk
 
-      # The Helm chart gives these prefixes to the zones that it chooses. Up to three pods have a host each.
+      # The chart of 0.1.2 marks an unknown zone with the prefix host/.
       - alert: KontikiZonesUnknown
         expr: |
-          count by (job) (kontiki_node_info) > 1 and count by (job) (kontiki_node_info{zone=~"host/.*"})
-            or count by (job) (kontiki_node_info{zone=~"k8s/.*"}) > 3
-              and count by (job) (group by (job, zone) (kontiki_node_info)) == 1
+          max by (job) (kontiki_problems{code="zone-unknown"}) > 0
+            or count by (job) (kontiki_node_info{zone=~"host/.*"}) > 1
         for: 1h
         labels:
           severity: warning

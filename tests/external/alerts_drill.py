@@ -23,16 +23,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from harness import (
-    NODES,
-    PATIENCE_SECONDS,
-    PROGRAM,
-    ROOT,
-    DrillError,
-    Processes,
-    drill_folder,
-    until,
-)
+from harness import NODES, PATIENCE_SECONDS, PROGRAM, ROOT, DrillError, Processes, drill_folder, until
 
 ZONES = {1: "a", 2: "b", 3: "c"}
 RANGE = "10s"
@@ -206,9 +197,11 @@ def check_lost_nodes(drill: Drill) -> None:
     drill.expect("n3 is killed", NODE_MISSING)
     drill.kill(2)
     drill.expect("n2 is killed too", NODE_MISSING | {"KontikiPartitionsWithoutLeader"}, possible=("KontikiCallsFailing",))
-    drill.start(2)
-    drill.start(3)
-    drill.expect("both are started again", set())
+    drill.kill(1)
+    drill.expect("all are killed", {"KontikiNodeDown", "KontikiClusterDown"})
+    for node in NODES:
+        drill.start(node)
+    drill.expect("all are started again", set())
 
     drill.servers[1].send_signal(signal.SIGSTOP)
     drill.expect("n1 is frozen", NODE_MISSING)

@@ -93,6 +93,7 @@ fn move_towards(view: &View, left: &Descriptor, right: &Descriptor) -> Option<St
     let to = left.replicas.iter().map(|replica| replica.node).find(|node| right.replica_on(*node).is_none())?;
     let astray = right.replicas.iter().filter(|replica| left.replica_on(replica.node).is_none());
     let leader = view.leaders.get(&right.id);
-    let from = astray.min_by_key(|replica| (view.zone(replica.node) != view.zone(to), leader == Some(&replica.node)))?;
+    let distance = |from| (view.domains(from).last() != view.domains(to).last(), view.domains(from).ne(view.domains(to)));
+    let from = astray.min_by_key(|replica| (distance(replica.node), leader == Some(&replica.node)))?;
     Some(Step::ChangeReplicas { partition: right.id, conf: right.epoch.conf, add: vec![to], remove: vec![from.id] })
 }

@@ -102,6 +102,7 @@ pub mod code {
     pub const REPLICA_LAGS: &str = "replica-lags";
     pub const HOT_KEY: &str = "hot-key";
     pub const ZONE_RISK: &str = "zone-risk";
+    pub const ZONE_UNKNOWN: &str = "zone-unknown";
     pub const CHECK_FAILED: &str = "check-failed";
     pub const DATA_DAMAGED: &str = "data-damaged";
     pub const NODE_DOWN: &str = "node-down";
@@ -132,6 +133,7 @@ pub mod code {
         (REPLICA_LAGS, "calls-are-slow"),
         (HOT_KEY, "calls-are-slow"),
         (ZONE_RISK, "one-zone-holds-a-majority"),
+        (ZONE_UNKNOWN, "one-zone-holds-a-majority"),
         (CHECK_FAILED, "replicas-differ"),
         (DATA_DAMAGED, "data-files-are-damaged"),
         (NODE_DOWN, "a-node-is-down"),

@@ -1,7 +1,7 @@
 //! Tests changes of the replication factors. Voters come and go one at a time, namespaces are split apart and merged again as
 //! their factors require, and a replica that works is never removed before one that does not.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_placement::{Classifier, Step, View, plan};
 use kontiki_types::partition::initial_partitions;
@@ -64,6 +64,32 @@ fn a_factor() -> impl Strategy<Value = u32> {
 fn some_factors() -> impl Strategy<Value = Replication> {
     let own = prop::collection::btree_map((1..=5_u32).prop_map(NamespaceId), a_factor(), 0..=3);
     (a_factor(), own).prop_map(|(cluster, own)| Replication::new(cluster, own))
+}
+
+#[test]
+fn replicas_spread_over_zones_and_over_the_hosts_within_them() {
+    for (zones, domains) in [
+        (["h1@a", "h2@a", "h3@a", "h4@b", "h5@b", "h6@c"], 3 + 3),
+        (["h1@a", "h1@a", "h1@a", "h2@a", "h3@b", "h3@b"], 3 + 2),
+        (["h1@a", "h1@a", "h1@a", "h2@a", "h2@a", "h3@a"], 3 + 1),
+    ] {
+        let mut view = View { factor: 3, ..cluster(&zones, initial_partitions(&[], &[1, 2, 3].map(NodeId))) };
+        settle(&mut view).expect("it settles");
+        for descriptor in &view.map.partitions {
+            let holders = descriptor.replicas.iter().filter_map(|replica| view.map.node(replica.node));
+            let used: BTreeSet<_> = holders.flat_map(|node| node.zone.split('@')).collect();
+            assert_eq!(used.len(), domains, "{used:?} of {zones:?}");
+        }
+    }
+}
+
+#[test]
+fn five_replicas_share_a_host_rather_than_give_a_zone_the_majority() {
+    let zones = ["h1@a", "h2@a", "h3@a", "h4@b", "h4@b", "h5@c"];
+    let mut view = View { factor: 5, ..cluster(&zones, initial_partitions(&[], &[1, 2, 3, 4, 6].map(NodeId))) };
+    assert!(!view.map.zone_risks().is_empty());
+    settle(&mut view).expect("it settles");
+    assert_eq!(view.map.zone_risks(), BTreeMap::new());
 }
 
 proptest! {

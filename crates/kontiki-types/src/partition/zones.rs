@@ -6,6 +6,15 @@ use std::net::IpAddr;
 use super::{NodeInfo, PartitionMap};
 use crate::id::{NodeId, PartitionId};
 
+impl NodeInfo {
+    /// Returns the node's failure domains, the smallest first. The zone `HOST@ZONE` gives two: itself, and `ZONE`.
+    #[doc(hidden)]
+    pub fn failure_domains(&self) -> impl Iterator<Item = &str> {
+        let outer = self.zone.rsplit_once('@').map_or("", |(_, outer)| outer);
+        [self.zone.as_str(), outer].into_iter().filter(|name| !name.is_empty())
+    }
+}
+
 impl PartitionMap {
     /// Returns each zone or host that holds a majority of the voters of some partitions, with those partitions in key order. The
     /// keys of the result are labels for messages, such as `zone eu-1` or `host 10.0.0.1`.
@@ -18,7 +27,7 @@ impl PartitionMap {
         let members = || self.nodes.iter().filter(|node| node.state.is_member());
         let mut domains = BTreeMap::<String, BTreeSet<NodeId>>::new();
         for node in members() {
-            for (kind, name) in [("zone", node.zone.as_str()), ("host", host(node))] {
+            for (kind, name) in node.failure_domains().map(|name| ("zone", name)).chain([("host", host(node))]) {
                 if !name.is_empty() {
                     domains.entry(format!("{kind} {name}")).or_default().insert(node.id);
                 }
@@ -47,10 +56,11 @@ impl PartitionMap {
         let members = || self.nodes.iter().filter(|node| node.state.is_member());
         let is_replicated = self.partitions.iter().any(|one| one.replicas.iter().filter(|replica| replica.votes()).count() > 1);
         let first = members().next().filter(|_| is_replicated)?;
-        let is_one_zone = members().all(|node| node.zone == first.zone);
-        if is_one_zone && !first.zone.is_empty() {
-            return Some(format!("zone {}", first.zone));
+        let has_all = |zone: &&str| members().all(|node| node.failure_domains().any(|own| own == *zone));
+        if let Some(zone) = first.failure_domains().find(has_all) {
+            return Some(format!("zone {zone}"));
         }
+        let is_one_zone = members().all(|node| node.zone == first.zone);
         let is_one_host = members().all(|node| host(node) == host(first)) && (is_one_zone || host(first) != "localhost");
         is_one_host.then(|| format!("host {}", host(first)))
     }
@@ -87,6 +97,15 @@ mod tests {
     fn risks(map: &PartitionMap) -> Vec<String> {
         let ids = |partitions: &[PartitionId]| partitions.iter().map(|partition| partition.0).collect::<Vec<_>>();
         map.zone_risks().iter().map(|(domain, partitions)| format!("{domain}: {:?}", ids(partitions))).collect()
+    }
+
+    #[test]
+    fn both_the_host_and_the_zone_of_a_nested_name_count() {
+        let pods = [("p1", "h1@a"), ("p2", "h1@a"), ("p3", "h2@a"), ("p4", "h3@b")];
+        assert_eq!(risks(&map(&pods, &[&[1, 2, 4], &[1, 3, 4]])), ["zone a: [1, 2]", "zone h1@a: [1]"]);
+        let one_zone = map(&pods[..3], &[&[1, 2, 3]]);
+        assert_eq!(risks(&one_zone), ["zone h1@a: [1]"]);
+        assert_eq!(one_zone.sole_domain().as_deref(), Some("zone a"));
     }
 
     #[test]
