@@ -27,12 +27,12 @@ RUN apt-get update \
     && useradd --uid 10001 --gid 10001 --home-dir /var/lib/kontiki --no-create-home --shell /usr/sbin/nologin kontiki \
     && install --directory --owner 10001 --group 10001 --mode 0750 /var/lib/kontiki /data
 COPY LICENSE-APACHE LICENSE-MIT /usr/share/doc/kontiki/
-COPY --chmod=755 deploy/entrypoint /usr/local/bin/kontiki-entrypoint
 COPY --from=build /usr/local/bin/kontiki /usr/local/bin/kontiki
 
 # Kubernetes can verify `runAsNonRoot` only for a numeric user.
 USER 10001:10001
 VOLUME /var/lib/kontiki
 EXPOSE 7601 7611
-ENTRYPOINT ["kontiki-entrypoint"]
-CMD []
+ENTRYPOINT ["kontiki"]
+# Variables and a settings file override these flags. The data is below the mount point, where a file system may keep entries of its own.
+CMD ["server", "--default-data=/var/lib/kontiki/node", "--default-listen=0.0.0.0:7601", "--default-http=0.0.0.0:7611"]

@@ -23,17 +23,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from harness import (
-    ISOLATED,
-    NODES,
-    PATIENCE_SECONDS,
-    PROGRAM,
-    DrillError,
-    Processes,
-    address,
-    drill_folder,
-    until,
-)
+from harness import ISOLATED, NODES, PATIENCE_SECONDS, PROGRAM, DrillError, Processes, address, drill_folder, until
 
 BUCKET = "drill"
 LOCATION = f"s3://{BUCKET}/nightly"
@@ -70,7 +60,7 @@ class Drill(Processes):
     def run(self, *args: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         return super().run("--output", "json", *args, check=check)
 
-    def start_s3(self) -> None:
+    def start_s3(self, *more: str) -> None:
         credentials = [{"accessKey": self.key_id, "secretKey": self.secret_key}]
         identity = {"name": "drill", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List", "Tagging"]}
         (self.folder / "identities.json").write_text(json.dumps({"identities": [identity]}))
@@ -81,7 +71,7 @@ class Drill(Processes):
             "-s3 -s3.port.iceberg=0 -s3.iam=false -s3.localSocket=s3.sock -s3.config=identities.json"
         )
         ports = [f"-{service}.port={port}" for service, port in self.ports.items()]
-        self.spawn("weed", "weed", *options.split(), *ports, env=self.plain)
+        self.spawn("weed", "weed", *options.split(), *ports, *more, env=self.plain)
         until("SeaweedFS serves the bucket", self.create_bucket)
 
     def create_bucket(self) -> str:

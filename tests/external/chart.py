@@ -17,13 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from harness import (
-    ISOLATED,
-    PATIENCE_SECONDS,
-    ROOT,
-    DrillError,
-    until,
-)
+from harness import ISOLATED, PATIENCE_SECONDS, ROOT, DrillError, until
 
 Json = dict[str, Any]
 

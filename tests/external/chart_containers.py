@@ -18,10 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from chart import failure, run
-from harness import (
-    PROGRAM,
-    DrillError,
-)
+from harness import PROGRAM, DrillError
 
 SUBNET = "10.244.0"
 SUBNET_V6 = "fd00:244:"
@@ -60,6 +57,8 @@ class Spec:
     # The command and the variables of each init container.
     init: tuple[tuple[list[str], dict[str, str]], ...] = ()
     is_ipv6: bool = False
+    # Whether PATH leads to the shell and its tools.
+    has_shell: bool = False
 
 
 def volume_folder(name: str, user: int, group: int, mode: int) -> Path:
@@ -84,7 +83,7 @@ class Host:
         run("ip", "link", "set", "dev", "pods", "up")
 
         self.image = Path("image").resolve()
-        tools = {f"/usr/local/bin/{tool}": str(shutil.which(tool)) for tool in ("sh", "sleep", "mv")}
+        tools = {f"/bin/{tool}": str(shutil.which(tool)) for tool in ("sh", "sleep", "mv")}
         libraries = {os.path.normpath(path) for path in re.findall(r"(/\S+) \(0x", run("ldd", PROGRAM, *tools.values()))}
         self.env = {"PATH": "/usr/local/bin", "LD_LIBRARY_PATH": ":".join({os.path.dirname(path) for path in libraries})}
         files = {path: path for path in [*libraries, "/dev/null", "/dev/urandom"]}
@@ -141,7 +140,8 @@ class Sandbox:
         host.write_names()
 
     def environment(self, env: dict[str, str]) -> dict[str, str]:
-        return {**self.host.env, **{name: self.address if value == OWN_ADDRESS else value for name, value in env.items()}}
+        image = self.host.env | ({"PATH": "/usr/local/bin:/bin"} if self.spec.has_shell else {})
+        return {**image, **{name: self.address if value == OWN_ADDRESS else value for name, value in env.items()}}
 
     def execute(self, *command: str) -> str:
         """Runs a command as `kubectl exec` does."""

@@ -5,10 +5,10 @@ Commands, variables, users, volumes and probes come from the manifests. This scr
 follows the procedures of docs/operate/deploy.md. A client writes all the time: no write may fail, and after each stage every
 acknowledged write must be there.
 
-Run it with `scripts/python chart-drill [release] [founder] [disasters] [compose]`, which provides the Python client's packages.
+Run it with `scripts/python chart-drill [release] [founder] [disasters] [s3] [compose]`, which provides its packages.
 
 KONTIKI_BIN names the program (default: the one of the dev profile). `helm`, `kubectl`, `docker-compose` and `openssl` must be in
-PATH. Needs Linux and root, and touches nothing outside its own namespaces and folder.
+PATH. Needs Linux and root, and touches nothing outside its own namespaces and folder. `s3` needs `curl` and SeaweedFS's `weed`.
 """
 
 import itertools
@@ -26,16 +26,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import backup_drill
 from chart import NAMESPACE, Json, compose_services, failure, isolated, render, run, stateful_set
-from chart_containers import OWN_ADDRESS, Container, Host, Probe, Sandbox, Spec, volume_folder
-from harness import (
-    ISOLATED,
-    PROGRAM,
-    ROOT,
-    DrillError,
-    require_program,
-    until,
-)
+from chart_containers import OWN_ADDRESS, SUBNET, Container, Host, Probe, Sandbox, Spec, volume_folder
+from harness import ISOLATED, PROGRAM, ROOT, DrillError, require_program, until
 
 # The keys of the writer begin with a digit, so they reach all partitions.
 VALUES: Json = {"memoryBudget": "256Mi", "extraArgs": ["--boundaries=2,4,6,8"]}
@@ -254,6 +248,7 @@ class Release(Cluster):
             liveness=pod_probe(container, "livenessProbe") if "livenessProbe" in container else None,
             init=tuple(invocation(one, fields) for one in pod.get("initContainers", [])),
             is_ipv6=self.is_ipv6,
+            has_shell=bool({"restore", "maintenance"} & set(self.values)),
         )
         self.containers[ordinal] = Container(self.host, f"{name}.{self.spec['serviceName']}.{NAMESPACE}.svc.cluster.local", spec)
 
@@ -309,7 +304,9 @@ def check_zones(release: Release, wanted: list[str]) -> None:
 
     def crowded() -> list[Json]:
         partitions = json.loads(release.kontiki("partitions", "--output=json"))["partitions"]
-        return [partition for partition in partitions if len({zones[one["node"]] for one in partition["replicas"]}) < 3]
+        return [
+            partition for partition in partitions if len({zones[one["node"]].split("@")[-1] for one in partition["replicas"]}) < 3
+        ]
 
     release.wait("each partition is in three zones", crowded)
 
@@ -333,7 +330,8 @@ def check_disasters(host: Host, secret: str) -> None:
     with release.stage("start with only IPv6"):
         volume = {"name": "backups", "persistentVolumeClaim": {"claimName": "backups"}}
         release.upgrade({"extraVolumes": [volume], "extraVolumeMounts": [{"name": "backups", "mountPath": "/backups"}]})
-    check_zones(release, ["host/host-0", "host/host-1", "host/host-2"])
+    check_zones(release, ["host-0", "host-1", "host-2"])
+    release.wait("the zones are unknown", lambda: "zone-unknown" not in release.containers[0].get(7611, "/metrics", 10))
     log = release.containers[0].log
 
     with release.stage("restore after three lost volumes"):
@@ -370,6 +368,21 @@ def check_disasters(host: Host, secret: str) -> None:
     release.finish()
 
 
+def check_s3(host: Host, secret: str) -> None:
+    release = Release(host, "bucket", {"secret": secret})
+    with backup_drill.Drill(Path.cwd()) as store:
+        store.start_s3("-s3.ip.bind=0.0.0.0")
+        aws = {name: value.replace("127.0.0.1", f"{SUBNET}.1") for name, value in store.environment.items() if "AWS_" in name}
+        with release.stage("start with the credentials of S3"):
+            release.upgrade({"extraEnv": [{"name": name, "value": value} for name, value in aws.items()]})
+        with release.stage("restore from S3 after three lost volumes"):
+            release.stop_writer()
+            release.kontiki("backup", f"--to={backup_drill.LOCATION}/nightly")
+            release.destroy(0, 1, 2)
+            release.upgrade({"restore": {"from": backup_drill.LOCATION, "at": "latest"}})
+        release.finish()
+
+
 def check_release(host: Host, secret: str) -> None:
     release = Release(host, "kontiki", {"secret": secret})
     release.zones = dict(enumerate("abcab"))
@@ -382,7 +395,7 @@ def check_release(host: Host, secret: str) -> None:
         release.lose_volume(0)
     with release.stage("3 to 5 nodes"):
         release.upgrade({"replicaCount": 5})
-    check_zones(release, ["k8s/a", "k8s/a", "k8s/b", "k8s/b", "k8s/c"])
+    check_zones(release, [f"host-{ordinal}@{zone}" for ordinal, zone in release.zones.items()])
     with release.stage("3 to 5 replicas"):
         release.set_replicas(5)
     with release.stage("5 to 3 replicas"):
@@ -435,12 +448,12 @@ def seconds(duration: str) -> int:
 
 
 def service_spec(service: Json) -> Spec:
-    image = dict(re.findall(r"(?m)^(USER) (.*)", (ROOT / "deploy/Dockerfile").read_text()))
+    image = dict(re.findall(r"(?m)^(USER|ENTRYPOINT) (.*)", (ROOT / "deploy/Dockerfile").read_text()))
     user, group = map(int, image["USER"].split(":"))
     health = service["healthcheck"]
     interval = seconds(health["interval"])
     return Spec(
-        command=["sh", "-c", (ROOT / "deploy/entrypoint").read_text(), "entrypoint", *service["command"]],
+        command=[*json.loads(image["ENTRYPOINT"]), *service["command"]],
         env=service["environment"],
         user=user,
         groups=[group],
@@ -469,6 +482,7 @@ CHECKS: dict[str, Callable[[Host, str], None]] = {
     "release": check_release,
     "founder": check_sole_founder,
     "disasters": check_disasters,
+    "s3": check_s3,
     "compose": check_compose,
 }
 

@@ -11,14 +11,10 @@ import subprocess
 from pathlib import Path
 
 from chart import CHART, Json, expect_refusal, helm, install, isolated, run, start_api_server
-from harness import (
-    ROOT,
-    DrillError,
-    until,
-)
+from harness import ROOT, DrillError, until
 
-# The commit of version 0.1.1.
-RELEASED = "7746bceb"
+# The last commit of version 0.1.0.
+RELEASED = "04e21b9"
 ZONE = "topology.kubernetes.io/zone"
 ZONES = {"h1": "a", "h2": "b", "h3": "c"}
 
@@ -50,7 +46,7 @@ def start_control_plane() -> None:
         "accessModes": ["ReadWriteOnce"],
         "csi": {"driver": "none.example", "volumeHandle": "v"},
     }
-    create("PersistentVolume", [{"metadata": {"name": f"v{number}"}, "spec": spec} for number in range(12)])
+    create("PersistentVolume", [{"metadata": {"name": f"v{number}"}, "spec": spec} for number in range(21)])
     wait_tainted(0)
 
 
@@ -110,14 +106,27 @@ def check_released() -> None:
     values = {"nodeSelector": {"kubernetes.io/hostname": "h2"}}
     install("crowded", values, old)
     expect_hosts("the released chart on one host", "crowded", "h2 h2 h2")
-    # Kubernetes 1.35 adds this label.
-    run("kubectl", "label", "pods", selector("crowded"), f"{ZONE}=b", "--overwrite")
     if "WARNING: one host may hold" not in helm("upgrade", "crowded", CHART, "--reset-then-reuse-values", values={}):
         raise DrillError("the upgrade does not warn of the shared host")
     delete_pods("crowded")
     expect_hosts("after its upgrade", "crowded", "h2 h2 h2")
-    if any(one["name"] == "POD_ZONE" for one in pods("crowded")[0]["spec"]["containers"][0]["env"]):
-        raise DrillError("pods that share a host in a single zone no longer tell hosts apart")
+    run("kubectl", "apply", "--filename=-", given=helm("template", "rendered", CHART, values=values))
+    expect_hosts("`helm template` on one host", "rendered", "h2 h2 h2")
+
+
+def check_first_install() -> None:
+    """The defaults need neither three hosts nor the right to list them."""
+    run("kubectl", "taint", "nodes", "h1", "h3", "node-role.kubernetes.io/control-plane:NoSchedule")
+    install("small", {})
+    expect_hosts("one worker", "small", "h2 h2 h2")
+    run("kubectl", "taint", "nodes", "h1", "h3", "node-role.kubernetes.io/control-plane-")
+    run("kubectl", "create", "rolebinding", "tenant", "--clusterrole=cluster-admin", "--user=tenant")
+    helm("install", "tenant", CHART, "--kube-as-user=tenant", values={})
+    expect_hosts("an installer with rights in one namespace", "tenant", "h1 h2 h3")
+    run("kubectl", "create", "rolebinding", "editor", "--clusterrole=system:aggregate-to-view", "--user=editor")
+    limited = ("install", "editor", CHART, "--kube-as-user=editor", "--dry-run=server")
+    expect_refusal("a forbidden lookup", "add --set spread.minHosts=3", lambda: helm(*limited, values={}))
+    helm(*limited, values={"spread": {"minHosts": 3}})
 
 
 def check_maintenance(release: str) -> None:
@@ -144,12 +153,13 @@ def check_zone_lookup(release: str) -> None:
         command = [word.replace("/etc/kontiki/api/", "").replace("/tmp/", "") for word in spec["initContainers"][0]["command"]]
         api = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": "6443"}
         run(*command, env={**os.environ, **api, "POD_HOST": spec["nodeName"]})
-        return Path("zone").read_text()
+        start = spec["containers"][0]["command"][2].replace("/tmp/", "").replace("exec kontiki", "printenv KONTIKI_POD_ZONE")
+        return run("sh", "-c", start, env={**os.environ, "KONTIKI_POD_ZONE": ""}).strip()
 
     run("kubectl", "label", "node", "h3", f"{ZONE}-")
     specs = {pod["spec"]["nodeName"]: pod["spec"] for pod in pods(release)}
     found = {host: look_up(spec, spec["serviceAccountName"]) for host, spec in specs.items()}
-    if found != {"h1": "k8s/a\n", "h2": "k8s/b\n", "h3": ""}:
+    if found != {"h1": "a", "h2": "b", "h3": ""}:
         raise DrillError(f"the pods find the zones {found}")
     expect_refusal("a lookup without the role", "error: 403", lambda: look_up(specs["h1"], "default"))
 
@@ -159,6 +169,7 @@ def check() -> None:
     install("new", {})
     check_drain("new")
     check_released()
+    check_first_install()
     check_maintenance("new")
     check_zone_lookup("new")
 

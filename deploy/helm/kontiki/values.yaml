@@ -23,6 +23,7 @@ maintenance: false
 
 image:
   # No image is published. Build deploy/Dockerfile, and push it to your registry.
+  # An image of your own needs `sh` only for restore, maintenance and zoneLookup, and `curl` for zoneLookup.
   repository: kontiki
   # The default is the chart's appVersion.
   tag: ""
@@ -61,11 +62,11 @@ memoryBudget: ""
 spread:
   hosts: DoNotSchedule
   zones: ScheduleAnyway
-  # With hosts: DoNotSchedule, pods share a host only while this many hosts are usable. Set 1 to try the chart on one machine.
-  # With 0, it is 3, or the number of hosts in use if an installed release has never had three. `helm template` always gives 3.
+  # With hosts: DoNotSchedule, pods share a host only while this many hosts are usable. Set 3 if you have three or more.
+  # With 0, it is 3 once Helm has seen three hosts, and otherwise 1. `helm template` sees none.
   minHosts: 0
 # The field of the pod that gives the node its --zone. The replicas of a partition are placed in different zones where possible.
-# auto:          the zone of the pod's host if the pod knows it, as it does from Kubernetes 1.35, and otherwise the host
+# auto:          the host, and also its zone if the pod knows it, as it does from Kubernetes 1.35
 # spec.nodeName: the host, which is right if all hosts are in one zone
 # Empty for no zone.
 zoneField: auto

@@ -21,7 +21,7 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 
 {{/* The credentials are variables, so that commands run by `kubectl exec` have them too. */}}
 {{- define "kontiki.env" -}}
-{{ include "kontiki.fields" (dict "POD_NAME" "metadata.name" "POD_IPS" "status.podIPs") }}
+{{ include "kontiki.fields" (dict "POD_NAME" "metadata.name") }}
 {{- if eq .Values.tls.mode "secret" }}
 - name: KONTIKI_SECRET_FILE
   value: /etc/kontiki/tls/secret
@@ -57,7 +57,7 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
-{{/* Runs a script with the container's arguments. The scripts are part of the pod, so they work with the image of any release. */}}
+{{/* Runs a script with the container's arguments. Only optional features may use this, because an image need not have a shell. */}}
 {{- define "kontiki.script" -}}
 {{ dict "command" (list "sh" "-c" . "kontiki") | toYaml }}
 {{- end }}

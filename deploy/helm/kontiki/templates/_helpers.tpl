@@ -74,47 +74,27 @@ cluster. So its list grows with the pods. Listed nodes join a cluster if one of 
 {{ .Values.serviceAccountName | default (empty .Values.zoneLookup | ternary "" (include "kontiki.fullname" .)) }}
 {{- end }}
 
-{{/* The installed release, as JSON: the spec of its pods, and the host and zone of each scheduled one. `helm template` sees none. */}}
+{{/* The spec of the installed release's pods, as JSON. It is empty before the install, and for `helm template`. */}}
 {{- define "kontiki.installed" -}}
-{{- $name := include "kontiki.fullname" . }}
-{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $hosts := list }}
-{{- $zones := list }}
-{{- range $ordinal := until (dig "spec" "replicas" 0 $set | int) }}
-{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $ordinal) }}
-{{- $hosts = append $hosts (dig "spec" "nodeName" "" $pod) }}
-{{- $zones = append $zones (dig "metadata" "labels" "topology.kubernetes.io/zone" "" $pod) }}
-{{- end }}
-{{- dict "spec" (dig "spec" "template" "spec" dict $set) "hosts" (compact $hosts) "zones" (compact $zones) | toJson }}
+{{ lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kontiki.fullname" .) | dig "spec" "template" "spec" dict | toJson }}
 {{- end }}
 
-{{/* An upgrade must not demand hosts that may not exist, so pods that already share fewer than three may go on doing so. */}}
-{{- define "kontiki.minHosts" -}}
-{{- $installed := include "kontiki.installed" . | fromJson }}
-{{- $isStrict := empty $installed.spec }}
-{{- range $installed.spec.topologySpreadConstraints }}
-{{- $isStrict = or $isStrict (ge (int .minDomains) 3) }}
+{{/* A server replaces 0.0.0.0 if its pod has IPv6. The chart of 0.1.2 did that in a shell, and its image may still be in use. */}}
+{{- define "kontiki.anyAddress" -}}
+{{- $isIPv6 := false }}
+{{- range (include "kontiki.installed" . | fromJson).containers }}
+{{- $isIPv6 = or $isIPv6 (has "--listen=[::]:7601" (.args | default list)) }}
+{{- if contains "$POD_IPS" (toString .command) }}
+{{- $isIPv6 = lookup "v1" "Service" $.Release.Namespace (include "kontiki.fullname" $) | dig "spec" "ipFamilies" list | has "IPv6" }}
 {{- end }}
-{{- $hosts := uniq $installed.hosts | len | min 3 | max 1 }}
-{{- int .Values.spread.minHosts | default ($isStrict | ternary 3 $hosts) }}
 {{- end }}
-
-{{/* A node has only one failure domain. If pods share hosts within a single zone, the host is the one that matters. */}}
-{{- define "kontiki.zoneField" -}}
-{{- $field := .Values.zoneField | default "" }}
-{{- if and .Values.zoneLookup (ne $field "auto") }}
-{{- fail (printf "zoneLookup has no effect, because zoneField is %q; add --set zoneField=auto" $field) }}
-{{- end }}
-{{- $installed := include "kontiki.installed" . | fromJson }}
-{{- $pods := len $installed.hosts }}
-{{- $isOneZone := and (eq (len $installed.zones) $pods) (eq (uniq $installed.zones | len) 1) }}
-{{- and (eq $field "auto") $isOneZone (lt (uniq $installed.hosts | len) $pods) | ternary "spec.nodeName" $field }}
+{{- $isIPv6 | ternary "[::]" "0.0.0.0" }}
 {{- end }}
 
 {{/* Not empty if the pods restore a backup. After `--reuse-values`, the values of an older chart have no `restore`. */}}
 {{- define "kontiki.restores" -}}
 {{- if and (.Values.restore).from (not .Values.maintenance) }}
-{{- $spec := (include "kontiki.installed" . | fromJson).spec }}
+{{- $spec := include "kontiki.installed" . | fromJson }}
 {{- $serves := false }}
 {{- range $spec.containers }}
 {{- $serves = or $serves (has "server" (.args | default list)) }}

@@ -56,8 +56,10 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: {{ $policy }}
           {{- if and (eq $key "kubernetes.io/hostname") (eq $policy "DoNotSchedule") }}
+          {{- with include "kontiki.minHosts" $ | int }}
           # With fewer usable hosts, as during a drain, a pod waits instead of settling beside another one.
-          minDomains: {{ include "kontiki.minHosts" $ }}
+          minDomains: {{ . }}
+          {{- end }}
           {{- end }}
           # Hosts that these pods cannot use, such as those of the control plane, do not count as empty.
           nodeTaintsPolicy: Honor
@@ -108,12 +110,19 @@ spec:
           # The first process of a container ignores the signals that it does not handle.
           command: [sh, -c, "trap 'exit 0' TERM; while sleep 1; do :; done"]
           {{- else }}
-          {{- include "kontiki.script" (.Files.Get "files/start.sh") | nindent 10 }}
+          {{- if .Values.zoneLookup }}
+          {{- include "kontiki.script" "read -r KONTIKI_POD_ZONE </tmp/zone; exec kontiki \"$@\"" | nindent 10 }}
+          {{- else }}
+          command: [kontiki]
+          {{- end }}
+          {{- $any := include "kontiki.anyAddress" . }}
           args:
             - server
             - --data=/var/lib/kontiki/node
+            - --listen={{ $any }}:7601
             - --advertise=$(POD_NAME).{{ include "kontiki.domain" . }}:7601
             - --members={{ include "kontiki.members" . }}
+            - --http={{ $any }}:7611
             {{- if .Values.httpOpen }}
             - --http-open
             {{- end }}
@@ -125,12 +134,7 @@ spec:
             {{- end }}
           {{- end }}
           env:
-            {{- $zoneField := include "kontiki.zoneField" . }}
-            {{- if eq $zoneField "auto" }}
-            {{- include "kontiki.fields" (dict "POD_HOST" "spec.nodeName" "POD_ZONE" "metadata.labels['topology.kubernetes.io/zone']") | nindent 12 }}
-            {{- else if $zoneField }}
-            {{- include "kontiki.fields" (dict "KONTIKI_ZONE" $zoneField) | nindent 12 }}
-            {{- end }}
+            {{- include "kontiki.podFields" . | nindent 12 }}
             {{- include "kontiki.env" . | nindent 12 }}
           ports:
             - name: grpc
