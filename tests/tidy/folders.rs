@@ -133,8 +133,8 @@ const FOLDERS: &[(&str, &[&str])] = &[
         &[
             "https",
             "tls",
-            "guard",
             "verify",
+            "guard",
             "chain",
             "certificates",
             "login",
@@ -146,6 +146,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "x509",
             "names",
             "line",
+            "provider",
         ],
     ),
 ];

@@ -28,6 +28,7 @@ pub mod load;
 mod members;
 mod merges;
 pub mod namespaces;
+mod planner;
 mod refusal;
 mod replicas;
 mod scale;
@@ -39,45 +40,9 @@ pub use change::{change, settled};
 pub use class::Classifier;
 pub use limits::{AUTOMATIC_PARTITIONS_MAX, CHANGES_MAX, LEASE_PERCENT_MAX, RESHAPES_MAX, adaptive_settings, least_split_bytes};
 pub use members::{MemberStep, Membership, Progress, next_step};
+pub use planner::{plan, plan_round};
 pub use refusal::{Refusal, can_decommission, can_remove};
 pub use replicas::short_of_replicas;
 pub use splits::first_leader;
 pub use step::{SplitReason, Step};
 pub use view::{Class, Classes, View};
-
-/// Returns the next step towards a well-placed cluster, or `None` if no step is worth its disruption.
-///
-/// The cost of a view is the following list, compared lexicographically. Every step strictly lowers it.
-///
-/// 1. Replica changes that can never finish, because a joining replica's node is dead or being removed. They are cancelled.
-/// 2. Replicas on nodes that are lost, dead or leaving.
-/// 3. Boundaries between different replication factors that lie inside a partition, then missing or surplus replicas.
-/// 4. Leaving or lost nodes that hold nothing and are not yet marked as gone.
-/// 5. Partitions led by nodes that are leaving or slow.
-/// 6. For each reason to split, the sum of squares over the partitions that it applies to: size above the limit, leases near
-///    their limits, load, and time spent applying. A merge adds to no sum, as its result is at most half of a split threshold.
-/// 7. Boundaries between neighbours that should be merged, then the nodes that hold only one partition of such a pair.
-/// 8. Pairs of replicas of one partition in the same zone.
-/// 9. The sum over nodes of the squared total weight of each node's replicas. A replica's weight grows with its size.
-/// 10. The sum over nodes of the squared total load of the partitions that each node leads.
-/// 11. The sum over nodes of the squared number of partitions that each node leads.
-/// 12. The number of leader transfers needed to lower the previous item.
-/// 13. Partitions not led by their preferred leader, the descriptor's first voter.
-///
-/// Repeatedly planning and executing steps therefore terminates, as long as nothing else changes the view.
-pub fn plan(view: &View) -> Option<Step> {
-    replicas::cancel_change(view)
-        .or_else(|| replicas::repair(view))
-        .or_else(|| replicas::resize(view))
-        .or_else(|| replicas::gone(view))
-        .or_else(|| leaders::escape(view))
-        .or_else(|| splits::by_factor(view))
-        .or_else(|| splits::by_size(view))
-        .or_else(|| splits::by_load(view))
-        .or_else(|| splits::by_apply(view))
-        .or_else(|| replicas::balance(view))
-        .or_else(|| leaders::by_load(view))
-        .or_else(|| splits::to_even_out(view))
-        .or_else(|| leaders::spread(view))
-        .or_else(|| merges::merge(view))
-}

@@ -15,6 +15,9 @@ use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, Replica, Role};
 
 use crate::{CHANGES_MAX, Step, View, merges, splits};
 
+/// The total weight of each node's replicas.
+type Weights = BTreeMap<NodeId, usize>;
+
 /// Cancels a replica change that would never finish. Either a joining replica's node can no longer hold it, or the replicas that
 /// would remain have no responsive majority. This does not wait for the unresponsive nodes to be declared dead, because the
 /// pending change keeps an operator from removing such a node, or from restarting it with an empty disk.
@@ -43,6 +46,7 @@ fn is_missing(view: &View, node: NodeId) -> bool {
 }
 
 fn repair_where(view: &View, is_bad: &dyn Fn(NodeId) -> bool) -> Option<Step> {
+    let holds = view.weights();
     settled_partitions(view).into_iter().find_map(|descriptor| {
         let good = descriptor.replicas.iter().filter(|replica| view.may_keep(replica.node)).count();
         let mut all_bad = descriptor.replicas.iter().filter(|replica| is_bad(replica.node));
@@ -51,7 +55,7 @@ fn repair_where(view: &View, is_bad: &dyn Fn(NodeId) -> bool) -> Option<Step> {
             return Some(step(descriptor, &[], &[*bad]));
         }
         let bad = all_bad.next()?;
-        let to = best_node(view, descriptor, Some(bad.node), &[])?;
+        let to = best_node(view, &holds, descriptor, Some(bad.node), &[])?;
         Some(step(descriptor, &[to], &[*bad]))
     })
 }
@@ -67,40 +71,40 @@ fn can_do_without(view: &View, descriptor: &Descriptor, replica: &Replica) -> bo
 /// Adds a missing replica to a partition, or removes a surplus replica. A partition that is about to be split between two
 /// replication factors keeps its replicas until then, so that no data is copied needlessly.
 pub(crate) fn resize(view: &View) -> Option<Step> {
-    let bounds = view.factor_bounds();
+    let (bounds, holds) = (view.factor_bounds(), view.weights());
     let is_uniform = |descriptor: &&Descriptor| splits::factor_bound(view, &bounds, descriptor).is_none();
     settled_partitions(view).into_iter().filter(is_uniform).find_map(|descriptor| {
         let (has, most) = (descriptor.replicas.len(), view.most(descriptor));
         if has < view.wanted(descriptor) {
-            return grow(view, descriptor);
+            return grow(view, &holds, descriptor);
         }
         // Shrink only if there are more replicas than the replication factor. If the replicas merely outnumber the nodes that are
         // currently available, they are kept, because the other nodes may return.
         let too_many = most > 0 && has > most && is_calm(view);
-        too_many.then(|| shrink(view, descriptor)).flatten()
+        too_many.then(|| shrink(view, &holds, descriptor)).flatten()
     })
 }
 
 /// Removes one surplus replica. To go from three replicas to one, it removes two at once, because a group of two voters stops
 /// when either fails.
-fn shrink(view: &View, descriptor: &Descriptor) -> Option<Step> {
-    let mut removed = vec![surplus(view, descriptor)?];
+fn shrink(view: &View, holds: &Weights, descriptor: &Descriptor) -> Option<Step> {
+    let mut removed = vec![surplus(view, holds, descriptor)?];
     if (descriptor.replicas.len(), view.most(descriptor)) == (3, 1) {
         let mut rest = descriptor.clone();
         rest.replicas.retain(|replica| replica.id != removed[0].id);
-        removed.extend(surplus(view, &rest));
+        removed.extend(surplus(view, holds, &rest));
     }
     Some(step(descriptor, &[], &removed))
 }
 
 /// Adds one replica, provided that there are enough nodes for the next odd number of replicas. To go from one replica to three,
 /// it adds two at once, because a group of two voters stops when either fails.
-fn grow(view: &View, descriptor: &Descriptor) -> Option<Step> {
-    let (has, first) = (descriptor.replicas.len(), best_node(view, descriptor, None, &[])?);
+fn grow(view: &View, holds: &Weights, descriptor: &Descriptor) -> Option<Step> {
+    let (has, first) = (descriptor.replicas.len(), best_node(view, holds, descriptor, None, &[])?);
     if has.is_multiple_of(2) {
         return Some(step(descriptor, &[first], &[]));
     }
-    let both = [first, best_node(view, descriptor, None, &[first])?];
+    let both = [first, best_node(view, holds, descriptor, None, &[first])?];
     Some(step(descriptor, if has == 1 { &both[..] } else { &both[..1] }, &[]))
 }
 
@@ -122,8 +126,7 @@ pub fn short_of_replicas(view: &View, node: NodeId) -> Option<PartitionId> {
 /// Returns the replica that is cheapest to remove. In order of priority, it prefers a replica that does not work, is on a node
 /// that is leaving, shares its zone with another, is not the leader, is on the node with the highest total replica weight, and is
 /// listed last.
-fn surplus(view: &View, descriptor: &Descriptor) -> Option<Replica> {
-    let holds = view.weights();
+fn surplus(view: &View, holds: &Weights, descriptor: &Descriptor) -> Option<Replica> {
     let leads = |replica: &Replica| view.leaders.get(&descriptor.id) == Some(&replica.node);
     let without = |replica: &Replica| conflicts(view, nodes(descriptor).filter(|node| *node != replica.node));
     let listed = descriptor.replicas.iter().enumerate().filter(|(_, replica)| can_do_without(view, descriptor, replica));
@@ -167,6 +170,7 @@ pub(crate) fn balance(view: &View) -> Option<Step> {
         return None;
     }
     let holds = view.weights();
+    let takers = takers_by_zone(view, &holds);
     let mut best: Option<(Gain, Step)> = None;
     let complete = |descriptor: &&Descriptor| (1..=descriptor.replicas.len()).contains(&view.most(descriptor));
     let merging: BTreeSet<_> = merges::pairs(view).into_iter().flat_map(|(left, right)| [left.id, right.id]).collect();
@@ -174,7 +178,7 @@ pub(crate) fn balance(view: &View) -> Option<Step> {
     for descriptor in settled_partitions(view).into_iter().filter(complete).filter(is_free) {
         let weight = view.weight(descriptor.id) as isize;
         let now = conflicts(view, nodes(descriptor)) as isize;
-        for (replica, to) in moves(view, descriptor) {
+        for (replica, to) in moves(view, &holds, &takers, descriptor) {
             let then = nodes(descriptor).filter(|node| *node != replica.node).chain([to]);
             let gain = Gain {
                 zones: now - conflicts(view, then) as isize,
@@ -196,11 +200,30 @@ fn is_calm(view: &View) -> bool {
     !view.map.nodes.iter().any(|node| is_awaited(node.id))
 }
 
-/// All moves of one replica of a partition to a node that can take it.
-fn moves<'a>(view: &'a View, descriptor: &'a Descriptor) -> impl Iterator<Item = (Replica, NodeId)> {
-    let takers = view.map.nodes.iter().map(|node| node.id);
-    let takers: Vec<_> = takers.filter(|id| view.may_take(*id) && descriptor.replica_on(*id).is_none()).collect();
-    descriptor.replicas.iter().flat_map(move |replica| takers.clone().into_iter().map(|to| (*replica, to)))
+/// Returns the nodes of each zone that may be given a replica, the emptiest first.
+fn takers_by_zone(view: &View, holds: &Weights) -> Vec<Vec<NodeId>> {
+    let mut takers: Vec<_> = view.map.nodes.iter().map(|node| node.id).filter(|node| view.may_take(*node)).collect();
+    let zone = |node: &NodeId| view.map.node(*node).map(|info| &info.zone);
+    takers.sort_by_key(|node| (zone(node), load(holds, *node)));
+    takers.chunk_by(|one, other| zone(one) == zone(other)).map(<[_]>::to_vec).collect()
+}
+
+/// Returns the moves of one replica of a partition that may be the best. Only the emptiest free node of each zone counts. If
+/// some of these conflict with none of the other replicas, only the emptiest of them counts.
+fn moves(view: &View, holds: &Weights, zones: &[Vec<NodeId>], descriptor: &Descriptor) -> Vec<(Replica, NodeId)> {
+    let is_free = |node: &NodeId| descriptor.replica_on(*node).is_none();
+    let mut takers: Vec<_> = zones.iter().filter_map(|zone| zone.iter().copied().find(is_free)).collect();
+    takers.sort_by_cached_key(|node| (load(holds, *node), *node));
+    let mut moves = Vec::new();
+    for replica in &descriptor.replicas {
+        let others = || nodes(descriptor).filter(|node| *node != replica.node);
+        let fewest = conflicts(view, others());
+        match takers.iter().find(|to| conflicts(view, others().chain([**to])) == fewest) {
+            Some(to) => moves.push((*replica, *to)),
+            None => moves.extend(takers.iter().map(|to| (*replica, *to))),
+        }
+    }
+    moves
 }
 
 /// Returns the partitions whose replicas may be changed now, which are those with a leader and no change in progress.
@@ -209,32 +232,49 @@ fn moves<'a>(view: &'a View, descriptor: &'a Descriptor) -> impl Iterator<Item =
 fn settled_partitions(view: &View) -> Vec<&Descriptor> {
     let led = view.by_id().into_iter().filter(|descriptor| view.leaders.contains_key(&descriptor.id));
     let (changing, settled): (Vec<_>, Vec<_>) = led.partition(|descriptor| descriptor.is_changing());
-    if changing.len() < CHANGES_MAX { settled } else { Vec::new() }
+    if has_room_beside(view, &changing) { settled } else { Vec::new() }
+}
+
+/// Returns whether another change may begin. The cluster runs one for every two nodes, so that the time to rebuild a zone does
+/// not grow with the cluster, unless one node already sends or receives its maximum.
+fn has_room_beside(view: &View, changing: &[&Descriptor]) -> bool {
+    let is_busy = |node: &NodeId| {
+        let sends = changing.iter().filter(|descriptor| view.leaders.get(&descriptor.id) == Some(node));
+        let receives = changing.iter().filter_map(|descriptor| descriptor.replica_on(*node)).filter(|replica| !replica.votes());
+        sends.count().max(receives.count()) >= CHANGES_MAX
+    };
+    changing.len() < CHANGES_MAX.max(view.alive.len() / 2) && !view.alive.iter().any(is_busy)
 }
 
 /// Returns the best node for a new replica of a partition. The new replica will coexist with the current replicas, except the one
 /// on `instead_of`, and with further new replicas on the nodes in `besides`. The choice prefers an unused zone, then the lowest
 /// total replica weight, then the lowest node id.
-fn best_node(view: &View, descriptor: &Descriptor, instead_of: Option<NodeId>, besides: &[NodeId]) -> Option<NodeId> {
-    let holds = view.weights();
+fn best_node(
+    view: &View,
+    holds: &Weights,
+    descriptor: &Descriptor,
+    instead_of: Option<NodeId>,
+    besides: &[NodeId],
+) -> Option<NodeId> {
     let others: Vec<_> = nodes(descriptor).filter(|node| Some(*node) != instead_of).chain(besides.iter().copied()).collect();
     let free = |node: &NodeId| view.may_take(*node) && !others.contains(node) && descriptor.replica_on(*node).is_none();
     let candidates = view.map.nodes.iter().map(|node| node.id).filter(free);
-    candidates.min_by_key(|node| (conflicts(view, others.iter().copied().chain([*node])), load(&holds, *node), *node))
+    candidates.min_by_key(|node| (conflicts(view, others.iter().copied().chain([*node])), load(holds, *node), *node))
 }
 
 fn nodes(descriptor: &Descriptor) -> impl Iterator<Item = NodeId> {
     descriptor.replicas.iter().map(|replica| replica.node)
 }
 
-/// Returns the number of pairs of these nodes that share a zone.
+/// Returns the number of pairs of these nodes that share a zone. A pair that also shares its host in `HOST@ZONE` counts twice.
+/// Each triple in one zone adds three, so that five replicas share hosts in pairs rather than put a majority into one zone.
 fn conflicts(view: &View, nodes: impl Iterator<Item = NodeId>) -> usize {
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
-    nodes.filter_map(|node| view.zone(node)).for_each(|zone| *zones.entry(zone).or_default() += 1);
-    zones.values().map(|count| count * (count - 1) / 2).sum()
+    nodes.flat_map(|node| view.domains(node)).for_each(|zone| *zones.entry(zone).or_default() += 1);
+    zones.values().map(|count| count * (count - 1) * (count - 1) / 2).sum()
 }
 
-fn load(holds: &BTreeMap<NodeId, usize>, node: NodeId) -> isize {
+fn load(holds: &Weights, node: NodeId) -> isize {
     holds.get(&node).copied().unwrap_or(0) as isize
 }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kontiki_types::command::Route;
 use kontiki_types::{Epoch, NodeId, PartitionId, ReplicaId};
 
-/// One placement action. Steps are deliberately small, and the cluster is observed again after each.
+/// One placement action. Steps are deliberately small, and the cluster is observed again after each round of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Transfers the leadership of a partition.

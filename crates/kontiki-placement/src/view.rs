@@ -245,9 +245,9 @@ impl View {
         has_the_log && self.alive.contains(&node) && self.is_fit_to_lead(node)
     }
 
-    /// Returns a node's zone. A node without a zone conflicts with no other node.
-    pub(crate) fn zone(&self, node: NodeId) -> Option<&str> {
-        self.map.node(node).map(|info| info.zone.as_str()).filter(|zone| !zone.is_empty())
+    /// Returns a node's failure domains. A node without a zone conflicts with no other node.
+    pub(crate) fn domains(&self, node: NodeId) -> impl Iterator<Item = &str> {
+        self.map.node(node).into_iter().flat_map(kontiki_types::NodeInfo::failure_domains)
     }
 
     /// Returns the maximum number of replicas of a partition, regardless of the number of nodes. 0 means that its replica count
@@ -263,8 +263,7 @@ impl View {
 
     /// Returns how many replicas a partition should have, given the available nodes.
     pub(crate) fn wanted(&self, descriptor: &Descriptor) -> usize {
-        let usable = self.map.nodes.iter().filter(|node| self.may_keep(node.id)).count();
-        odd(self.most(descriptor).min(usable))
+        odd(self.map.nodes.iter().filter(|node| self.may_keep(node.id)).take(self.most(descriptor)).count())
     }
 
     /// Returns the partitions sorted by id, so that tie-breaking does not depend on their key ranges.

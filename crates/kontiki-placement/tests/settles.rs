@@ -4,6 +4,7 @@
 
 mod factors;
 mod reshapes;
+mod rounds;
 
 use std::collections::BTreeMap;
 

@@ -1,18 +1,19 @@
 //! The placement driver. The leader of the system partition polls all nodes for their status, keeps the map and the node
-//! entries up to date, and executes one step of the plan at a time. `kontiki-placement` decides on the steps.
+//! entries up to date, and executes the next steps of the plan. `kontiki-placement` decides on the steps.
 //!
 //! ```text
 //!   statuses and reports of all nodes ── register nodes ── copy newer descriptors into the map ── raise the level
-//!        ── abort unfinished merges ── View ── plan ── step
+//!        ── abort unfinished merges ── View ── plan ── steps
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use kontiki_client::{Client, ClusterChange, Endpoint, PartitionStatus};
 use kontiki_placement::namespaces::kept_bounds;
-use kontiki_placement::{Classifier, Step, View, plan};
+use kontiki_placement::{Classifier, Step, View, plan_round};
 use kontiki_raft::Group;
 use kontiki_types::command::Route;
 use kontiki_types::partitioning::ReplicaReport;
@@ -64,8 +65,8 @@ struct Driver {
     level: Raising,
     /// The nodes' health in the previous round.
     nodes: Option<Nodes>,
-    /// The step that the previous round planned, if that step must be planned twice in a row before it runs.
-    wanted: Option<Step>,
+    /// The steps that the previous round planned, if they must be planned twice in a row before they run.
+    wanted: Vec<Step>,
     failed_merges: FailedMerges,
     last_copy: LastCopy,
 }
@@ -87,7 +88,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
         classifier: Classifier::default(),
         level: Raising::default(),
         nodes: None,
-        wanted: None,
+        wanted: Vec::new(),
         failed_merges: FailedMerges::default(),
         last_copy: LastCopy::default(),
     };
@@ -109,7 +110,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
             None => {
                 driver.this.note_view(None);
                 (driver.classifier, driver.last_copy) = Default::default();
-                (driver.heard, driver.nodes, driver.wanted) = (BTreeMap::new(), None, None);
+                (driver.heard, driver.nodes, driver.wanted) = (BTreeMap::new(), None, Vec::new());
                 POLL_SOON
             }
         };
@@ -117,9 +118,9 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
 }
 
 impl Driver {
-    /// Runs one round, which executes at most one step. Returns the pause before the next round.
+    /// Runs one round. Returns the pause before the next round.
     async fn look(&mut self, system: &Group, moves: bool) -> Duration {
-        let (nodes_before, wanted_before) = (self.nodes.take(), self.wanted.take());
+        let (nodes_before, wanted_before) = (self.nodes.take(), std::mem::take(&mut self.wanted));
         if self.this.map_copy().current().partitions.is_empty() {
             return POLL_SOON;
         }
@@ -149,21 +150,23 @@ impl Driver {
         }
         self.nodes = Some([view.alive.clone(), view.dead.clone(), view.slow.clone()]);
         self.last_copy.leave_out_failed(&mut view);
-        let Some(step) = plan(&view) else { return POLL_EVERY };
-        let asks_twice = match step {
-            Step::ChangeReplicas { partition, .. }
-                if self.this.reshaping().is_merge_wanted(partition) && view.dead.is_empty() =>
-            {
+        self.act(system, &held, &view, &wanted_before, self.nodes == nodes_before).await
+    }
+
+    /// Plans steps, and executes them if the nodes' health `is_steady`. Returns the pause before the next round.
+    async fn act(&mut self, system: &Group, held: &Held, view: &View, wanted_before: &[Step], is_steady: bool) -> Duration {
+        let mut steps = self.plan(view).await;
+        // Steps that share a round are of one kind, and need the same precautions as the first.
+        let Some(step) = steps.first().cloned() else { return POLL_EVERY };
+        // All steps but replica changes must be planned in two consecutive rounds, because a leadership transfer or a split
+        // costs an election, and removing a node is permanent.
+        if !matches!(step, Step::ChangeReplicas { .. }) {
+            let repeated = steps.iter().zip(wanted_before).take_while(|(now, before)| now.is_same_decision(before)).count();
+            if repeated == 0 {
+                self.wanted = steps;
                 return POLL_EVERY;
             }
-            Step::ChangeReplicas { .. } => false,
-            // Other steps must be planned in two consecutive rounds, because a leadership transfer or a split costs an election,
-            // and removing a node is permanent.
-            _ => true,
-        };
-        if asks_twice && !wanted_before.is_some_and(|before| before.is_same_decision(&step)) {
-            self.wanted = Some(step);
-            return POLL_EVERY;
+            steps.truncate(repeated);
         }
         // Confirm the replication factor before removing a replica, because a deposed or lagging leader may not know that the
         // factor has been raised.
@@ -173,10 +176,31 @@ impl Driver {
                 return POLL_SOON;
             }
         }
-        if self.nodes == nodes_before && self.last_copy.allows(&self.this, &view, &step) {
-            self.carry_out(system, &view, step).await;
+        if is_steady && self.last_copy.allows(&self.this, view, &step) {
+            let running: Vec<_> = steps.into_iter().map(|step| self.carry_out(system, view, step)).collect();
+            let failed_merges = join_all(running).await;
+            for (at, is_refused) in failed_merges.into_iter().flatten() {
+                self.failed_merges.note(at, is_refused);
+            }
         }
         POLL_SOON
+    }
+
+    /// Returns the steps of a round, up to the first that would disturb a merge that an operator has requested.
+    async fn plan(&self, view: &View) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for step in plan_round(view) {
+            if let Step::ChangeReplicas { partition, .. } = step
+                && self.this.reshaping().is_merge_wanted(partition)
+                && view.dead.is_empty()
+            {
+                break;
+            }
+            steps.push(step);
+            // Planning each step examines all partitions, and other tasks should not wait for the whole round.
+            tokio::task::yield_now().await;
+        }
+        steps
     }
 
     /// Copies the partitions' current descriptors into the map. Returns whether the map is now up to date.
@@ -269,8 +293,9 @@ impl Driver {
         dead
     }
 
-    async fn carry_out(&mut self, system: &Group, view: &View, step: Step) {
-        let map = &view.map;
+    /// Executes a step. If it is a merge that fails, returns the boundary, and whether the merge was refused.
+    async fn carry_out(&self, system: &Group, view: &View, step: Step) -> Option<(Bytes, bool)> {
+        let (map, mut failed_merge) = (&view.map, None);
         let planned = |Route { partition, epoch }| {
             let known = map.get(partition).filter(|known| known.epoch == epoch);
             known.ok_or_else(|| CallError::unavailable(format!("the map has {partition} at an epoch other than {epoch}")))
@@ -303,7 +328,7 @@ impl Driver {
                 let merged = merge.await;
                 if let (Err(error), Some(right)) = (&merged, map.get(right.partition)) {
                     let is_refused = matches!(error, CallError::Reject(Reject::Invalid { .. }));
-                    self.failed_merges.note(right.range.start.clone(), is_refused);
+                    failed_merge = Some((right.range.start.clone(), is_refused));
                 }
                 merged.map(drop).map_err(Error::from)
             }
@@ -313,6 +338,7 @@ impl Driver {
             Ok(()) => tracing::info!(?step, "a step of placement was carried out"),
             Err(error) => tracing::info!(?step, %error, "a step of placement failed; the next round decides again"),
         }
+        failed_merge
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use futures::future::join_all;
 use kontiki_raft::Group;
 use kontiki_storage::system;
 use kontiki_types::{CallError, Condition, Descriptor, Op, PartitionId, PartitionMap};
@@ -22,7 +23,7 @@ struct Update<'a> {
 /// Writes the reported descriptors that are newer than the map. Returns `false` if a concurrent write won.
 pub(crate) async fn copy(this: &ThisNode, system: &Group, reported: &[&Descriptor]) -> Result<bool, CallError> {
     let map = this.held(system).await?.map;
-    let (updates, mut all_written) = (updates(&map, reported.iter().copied()), true);
+    let (updates, mut writes) = (updates(&map, reported.iter().copied()), Vec::new());
     for Update { old, new } in updates {
         let has = |all: &[&Descriptor], id| all.iter().any(|descriptor| descriptor.id == id);
         let mut conditions: Vec<_> = old.iter().copied().map(descriptor_is).collect();
@@ -30,9 +31,11 @@ pub(crate) async fn copy(this: &ThisNode, system: &Group, reported: &[&Descripto
         conditions.extend(born.map(|child| Condition::Absent { key: system::map_key(child.id) }));
         let mut ops: Vec<_> = new.iter().copied().map(put_descriptor).collect();
         ops.extend(old.iter().filter(|gone| !has(&new, gone.id)).map(|gone| Op::Delete { key: system::map_key(gone.id) }));
-        all_written &= write_if(system, conditions, ops).await?;
+        writes.push(write_if(system, conditions, ops));
     }
-    Ok(all_written)
+    // Each write is conditional on all that it replaces, so their order does not matter. Concurrent writes share log entries,
+    // after each of which the replicas read the whole map again.
+    join_all(writes).await.into_iter().try_fold(true, |all_written, written| Ok(written? && all_written))
 }
 
 fn updates<'a, 'r: 'a>(map: &'a PartitionMap, reported: impl Iterator<Item = &'r Descriptor>) -> Vec<Update<'a>> {

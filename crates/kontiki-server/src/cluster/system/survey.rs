@@ -26,9 +26,9 @@ pub(crate) fn stopped<'a>(map: &PartitionMap, answers: impl Iterator<Item = &'a 
     let mut stopped = BTreeSet::new();
     for status in answers {
         let node = status.node.id;
-        let works = |id| status.partitions.iter().any(|partition| partition.id == id && partition.fault.is_none());
+        let working: BTreeSet<_> = status.partitions.iter().filter(|one| one.fault.is_none()).map(|one| one.id).collect();
         let voting = map.partitions.iter().filter(|descriptor| descriptor.replica_on(node).is_some_and(Replica::votes));
-        stopped.extend(voting.map(|descriptor| descriptor.id).filter(|id| !works(*id)).map(|id| (id, node)));
+        stopped.extend(voting.map(|descriptor| descriptor.id).filter(|id| !working.contains(id)).map(|id| (id, node)));
     }
     stopped
 }
