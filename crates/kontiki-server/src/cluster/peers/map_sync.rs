@@ -35,6 +35,9 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 const ASK_SELDOM: Duration = Duration::from_secs(5);
 /// The minimum pause between rounds. Messages that suggest a stale map can arrive by the thousand.
 const ASK_RETRY_AFTER: Duration = Duration::from_millis(250);
+/// The number of maps after which a node with a suspicion asks only the replicas of the system partition. If it asked every
+/// member, the traffic of the cluster would grow with the square of its nodes times its partitions.
+const MAPS_PER_SUSPICION: usize = 4;
 /// The timeout of a request to one member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -97,7 +100,7 @@ pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept
     }
 }
 
-/// Fetches the map from other members: from all of them if the map is `suspected` to be stale, otherwise until one responds. Each
+/// Fetches the map from other members: from several if the map is `suspected` to be stale, otherwise until one responds. Each
 /// round starts with a different member. Without that, two nodes that were removed from the system partition while they were down
 /// could keep confirming each other's stale map forever.
 async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
@@ -105,13 +108,18 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
     let holders = map.get(PartitionId::SYSTEM).map(|system| system.replicas.clone()).unwrap_or_default();
     let mut addrs: Vec<String> =
         holders.iter().filter(|r| r.node != this.node()).filter_map(|r| this.map_copy().addr(r.node)).collect();
+    let (of_holders, mut maps) = (addrs.clone(), 0);
     addrs.extend(this.map_copy().others(this.node()).into_iter().filter(|addr| !addrs.contains(addr)).collect::<Vec<_>>());
     for addr in in_turn(addrs, turn) {
+        if maps >= MAPS_PER_SUSPICION && !of_holders.contains(&addr) {
+            continue;
+        }
         match map_at(&addr, this.dial(), this.identity().cluster).await {
             Ok(told) if !told.partitions.is_empty() && hear_unless_forked(this, &told).await => {
                 if !suspected {
                     return;
                 }
+                maps += 1;
             }
             Ok(_) => {}
             Err(error) => tracing::debug!(addr, %error, "a member could not be asked for its map"),

@@ -24,6 +24,9 @@ use crate::state::this_node::ThisNode;
 /// The bounds of the pause between two checks. The pause grows with the time since the node started.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// A node that waits for replicas asks every member for its status in each check, and many nodes may join at once. It therefore
+/// pauses once for every so many members.
+const MEMBERS_PER_PAUSE: usize = 8;
 /// A replica has caught up when it has applied every write that is older than this.
 const AGE_MS_MAX: u64 = 5000;
 /// How long one check waits for a replica to catch up, and for the status of the other nodes.
@@ -51,7 +54,9 @@ pub(crate) async fn run(this: ThisNode, moves: bool) {
     let waiting = async {
         while let Err(missing) = readiness.check().await {
             readiness.this.note_catching_up(Some(missing));
-            sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            let others = readiness.this.map_copy().others(readiness.this.node()).len();
+            let pauses = if readiness.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
+            sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX) * pauses as u32).await;
         }
         readiness.this.note_catching_up(None);
         tracing::info!(node = %readiness.this.node(), "the node has its replicas, and they have caught up");
