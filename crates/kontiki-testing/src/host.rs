@@ -174,7 +174,7 @@ impl Host {
     }
 
     /// Runs the machine's process, from one start until it dies. `env_of` creates its environment from a seed.
-    pub(crate) async fn live(self: Arc<Self>, env_of: fn(&Arc<Self>, u64) -> Env) {
+    pub(crate) async fn live(self: Arc<Self>, env_of: impl FnOnce(&Arc<Self>, u64) -> Env) {
         let start = self.starts.fetch_add(1, Ordering::Relaxed) + 1;
         *self.refused.lock() = None;
         let options = NodeOptions { level_max: self.level_of(start), ..self.options.clone() };

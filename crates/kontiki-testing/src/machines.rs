@@ -9,6 +9,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use kontiki_server::env::Env;
 use turmoil::Sim;
 
 use crate::host::{Death, Host};
@@ -41,8 +42,14 @@ impl Machines {
     /// An empty network. Its random choices derive from the seed, and without faults a message takes up to
     /// `latency_ms_max`.
     pub fn new(seed: u64, latency_ms_max: u64) -> Self {
+        Self::with_step(seed, latency_ms_max, STEP)
+    }
+
+    /// Like [`Machines::new`], with steps of another length, in whole milliseconds. Longer steps make a large network cheaper to
+    /// simulate, but delay each message by up to one step.
+    pub fn with_step(seed: u64, latency_ms_max: u64, step: Duration) -> Self {
         let sim = turmoil::Builder::new()
-            .tick_duration(STEP)
+            .tick_duration(step)
             .epoch(UNIX_EPOCH)
             .simulation_duration(Duration::from_secs(1_000_000))
             .tcp_capacity(TCP_CAPACITY)
@@ -56,11 +63,16 @@ impl Machines {
 
     /// Adds a machine with a node, and switches it on.
     pub fn add_host(&mut self, host: Arc<Host>) {
+        self.add_host_with(host, |env| env);
+    }
+
+    /// Like [`Machines::add_host`], but `adapt` changes the node's environment at each start, for example to observe its sockets.
+    pub fn add_host_with(&mut self, host: Arc<Host>, adapt: impl Fn(Env) -> Env + Clone + 'static) {
         let running = Arc::clone(&host);
         self.sim.host(host.name.as_str(), move || {
-            let host = Arc::clone(&running);
+            let (host, adapt) = (Arc::clone(&running), adapt.clone());
             async move {
-                host.live(env::of).await;
+                host.live(|host, seed| adapt(env::of(host, seed))).await;
                 Ok(())
             }
         });

@@ -53,6 +53,7 @@ mod converge;
 pub mod faults;
 pub mod invariants;
 pub mod judge;
+pub mod large;
 pub mod plan;
 pub mod run;
 pub mod shapes;

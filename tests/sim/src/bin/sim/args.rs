@@ -33,6 +33,8 @@ pub(crate) enum Command {
     Meta(Meta),
     /// Makes a failing run smaller while it still fails in the same way.
     Shrink(Shrink),
+    /// Measures a large cluster while it grows, loses a zone, and restarts node by node.
+    Large(Large),
     /// Lists the kinds of fault.
     Kinds,
 }
@@ -167,6 +169,22 @@ pub(crate) struct Shrink {
     pub(crate) seed: u64,
     #[command(flatten)]
     pub(crate) cut: Cut,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Large {
+    /// The number of nodes after the growth, 5 to 64.
+    #[arg(long, default_value_t = 64, value_parser = number(5..=64))]
+    pub(crate) nodes: usize,
+    /// The number of partitions, up to 1,000. Default: 1,000 for 64 nodes, and in proportion for fewer.
+    #[arg(long, value_parser = number(1..=1000))]
+    pub(crate) partitions: Option<usize>,
+    /// The seed.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Write the log lines that match this filter to stderr, with simulated times.
+    #[arg(long, value_name = "FILTER")]
+    pub(crate) log: Option<String>,
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //!   sim sweep --seeds 200         many seeds in parallel, up to the first that fails
 //!   sim meta --seeds 10           each seed twice: the complete traces must be equal
 //!   sim shrink --seed 7           a smaller run that fails in the same way
+//!   sim large --nodes 64          the traffic and the recovery times of a large cluster
 //!   sim kinds                     the kinds of fault
 //! ```
 #![allow(
@@ -15,6 +16,7 @@
 )]
 
 mod args;
+mod large;
 mod meta;
 mod shrink;
 mod single;
@@ -37,6 +39,7 @@ fn main() -> ExitCode {
         Command::Sweep(sweep) => sweep::run(&sweep),
         Command::Meta(meta) => meta::run(&meta),
         Command::Shrink(shrink) => shrink::run(&shrink),
+        Command::Large(large) => large::run(&large),
         Command::Kinds => {
             for (_, name, what) in kontiki_sim::faults::Kind::LIST {
                 println!("{name:<14} {what}");

@@ -52,16 +52,9 @@ pub(crate) fn run(run: &args::Run) -> Result<bool, String> {
         log_to(filter, std::io::stderr)?;
     }
     let (seed, seeded, aloud, drawn) = (run.seed, !run.unseeded, !run.quiet && !run.trace, cuts.clone());
-    // Use a fresh thread, so that earlier work on this one, such as creating the hash maps of the log filters, cannot
-    // affect the run.
-    let running = std::thread::Builder::new().name("simulation".to_owned()).stack_size(STACK_BYTES).spawn(move || {
-        interpose::begin(seeded.then_some(seed));
-        panics::note();
-        let plan = Plan::draw(seed, &drawn);
-        run::run(&plan, Arc::new(Story::new(aloud)), panics::noted)
-    });
-    let running = running.map_err(|error| format!("the thread of the simulation cannot be started: {error}"))?;
-    let report = running.join().map_err(|_| "the simulation itself has panicked".to_owned())?;
+    let report = simulate(seeded.then_some(seed), move || {
+        run::run(&Plan::draw(seed, &drawn), Arc::new(Story::new(aloud)), panics::noted)
+    })?;
     if run.trace {
         write_json(std::io::stdout(), &report.history).map_err(|error| format!("writing to stdout: {error}"))?;
     }
@@ -79,13 +72,25 @@ pub(crate) fn run(run: &args::Run) -> Result<bool, String> {
     std::process::exit(i32::from(!report.failures.is_empty()));
 }
 
+/// Runs a simulation on a fresh thread, so that earlier work on this one, such as creating the hash maps of the log filters,
+/// cannot affect it.
+pub(crate) fn simulate<T: Send + 'static>(seed: Option<u64>, run: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+    let running = std::thread::Builder::new().name("simulation".to_owned()).stack_size(STACK_BYTES).spawn(move || {
+        interpose::begin(seed);
+        panics::note();
+        run()
+    });
+    let running = running.map_err(|error| format!("the thread of the simulation cannot be started: {error}"))?;
+    running.join().map_err(|_| "the simulation itself has panicked".to_owned())
+}
+
 /// Returns the command that replays a seed.
 pub(crate) fn replay(seed: u64, cuts: &str) -> String {
     let cuts = if cuts.is_empty() { String::new() } else { format!(" ARGS=\"{}\"", cuts.trim_start()) };
     format!("replay: make sim SEED={seed}{cuts}")
 }
 
-fn log_to<W: for<'a> MakeWriter<'a> + Send + Sync + 'static>(filter: &str, writer: W) -> Result<(), String> {
+pub(crate) fn log_to<W: for<'a> MakeWriter<'a> + Send + Sync + 'static>(filter: &str, writer: W) -> Result<(), String> {
     let filter = EnvFilter::try_new(filter).map_err(|error| format!("--log {filter}: {error}"))?;
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_timer(Simulated).with_ansi(false).with_writer(writer);
     subscriber.try_init().map_err(|error| format!("the log cannot be set up: {error}"))
