@@ -36,6 +36,7 @@ pub(crate) struct HealthMetrics {
     pub redundancy: Redundancy,
     pub capacity: Capacity,
     pub problems: Vec<Problem>,
+    pub tasks: usize,
     /// `None` once the node has stopped.
     pub fsyncs: Option<Fsyncs>,
 }
@@ -113,6 +114,8 @@ impl HealthMetrics {
 impl Collector for HealthMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         self.encode_identity(&mut encoder)?;
+        let help = "Live tasks of the node's tokio runtime, including the application's if it shares the runtime";
+        encoder.encode_descriptor("runtime_tasks", help, None, MetricType::Gauge)?.encode_gauge(&self.tasks)?;
         self.encode_peers(&mut encoder)?;
         self.encode_redundancy(&mut encoder)?;
         self.encode_problems(&mut encoder)?;

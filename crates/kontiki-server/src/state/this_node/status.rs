@@ -152,6 +152,7 @@ impl ThisNode {
             redundancy: observed.redundancy(),
             capacity,
             problems: self.scrape_problems(),
+            tasks: self.feeds().runtime.metrics().num_alive_tasks(),
             fsyncs,
         };
         self.metrics().text(health, groups.as_deref(), self.wall_ms(), form)
