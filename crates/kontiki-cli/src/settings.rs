@@ -8,6 +8,7 @@
 
 mod aws;
 mod backups;
+mod container;
 mod credentials;
 mod diagnostics;
 mod etcd;
@@ -16,6 +17,7 @@ mod flags;
 mod given;
 mod local;
 mod location;
+mod otel;
 
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -24,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum as _;
-use kontiki::{EtcdOptions, Level, NodeId, RaftOptions, limits};
+use kontiki::{EtcdOptions, Level, NodeId, Problem, RaftOptions, limits};
 
 pub use backups::Backups;
 pub use credentials::{CredentialSources, Credentials};
@@ -36,6 +38,7 @@ pub use flags::{CredentialArgs, LogFormat, ServerArgs};
 use given::{Given, Source, Sources, one_of};
 pub use local::LocalServer;
 pub use location::TypedLocation;
+pub use otel::TraceExport;
 
 use crate::encoding::Encoding;
 use crate::failure::Failure;
@@ -74,6 +77,8 @@ pub struct ServerSettings {
     pub console_hosts: Vec<String>,
     /// The settings of the etcd-compatible API.
     pub etcd: EtcdOptions,
+    /// The sources of the etcd port's own certificates.
+    pub etcd_credentials: CredentialSources,
     /// The initial members. Empty for a single-node cluster.
     pub members: Vec<(NodeId, String)>,
     /// Whether the members were given without ids.
@@ -122,6 +127,8 @@ pub struct ServerSettings {
     pub log_format: Option<LogFormat>,
     /// Warnings about values that are used literally, but may have been meant differently.
     pub doubts: Vec<String>,
+    /// Problems with the settings that `kontiki doctor` should list.
+    pub problems: Vec<Problem>,
 }
 
 /// A memory budget.
@@ -168,7 +175,8 @@ impl ServerSettings {
         let config = args.config.as_ref().filter(|config| !config.is_empty());
         let config = config.map(|config| paths::setting(config, Path::new(""))).transpose().map_err(Failure::config)?;
         let file = config.as_deref().map_or_else(|| Ok(SettingsFile::default()), SettingsFile::read)?;
-        Self::merge(args, file, &config.unwrap_or_default(), encoding)
+        let container = args.container.clone();
+        Ok(container.complete(Self::merge(args, container.with_defaults(file), &config.unwrap_or_default(), encoding)?))
     }
 
     /// Returns the address at which others reach this node, as far as it can be derived from the settings.
@@ -181,6 +189,7 @@ impl ServerSettings {
     fn merge(args: ServerArgs, file: SettingsFile, path: &Path, encoding: Encoding) -> Result<Self, Failure> {
         let from = Sources { from_environment: &args.from_environment, file: path };
         let credentials = CredentialSources::of_server(&args, &file, path)?;
+        let etcd_credentials = CredentialSources::of_etcd(&args, &file, path)?;
         let etcd = etcd_options(&args, &file, &from)?;
         let diagnostics = Diagnostics::merge(&args, &file, &from)?;
         let backups = Backups::merge(&args, &file, &from)?;
@@ -234,6 +243,7 @@ impl ServerSettings {
             console_hosts: read(from.several("console_hosts", args.console_hosts, file.console_hosts), addresses::list)?
                 .map_or_else(Vec::new, |Addresses(hosts)| hosts),
             etcd,
+            etcd_credentials,
             is_list_plain: members.as_ref().is_some_and(|members| addresses::is_plain_list(&members.line())),
             members: read(members, addresses::members)?.map_or_else(Vec::new, |Members(members)| members),
             join: read(join, addresses::list)?.map_or_else(Vec::new, |Addresses(join)| join),
@@ -256,6 +266,7 @@ impl ServerSettings {
             rules_max_age,
             diagnostics,
             doubts: [&zone, &cluster_name].into_iter().flatten().filter_map(quoted).collect(),
+            problems: Vec::new(),
             zone: zone.map_or_else(String::new, |zone| zone.line()),
             cluster_name: cluster_name.map_or_else(String::new, |name| name.line()),
             log: file.log.map(|SettingValue(log)| log),
@@ -279,7 +290,11 @@ fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> R
     etcd.any_password = read(any_password, amounts::switch)?.unwrap_or(false);
     let any_certificate = one("etcd_any_certificate", &args.etcd_any_certificate, &file.etcd_any_certificate);
     etcd.any_certificate = read(any_certificate, amounts::switch)?.unwrap_or(false);
-    Ok(etcd)
+    if read(one("etcd_open", &args.etcd_open, &file.etcd_open), amounts::switch)? == Some(true) {
+        etcd = etcd.open();
+    }
+    let by_name = one("etcd_client_cert_auth", &args.etcd_client_cert_auth, &file.etcd_client_cert_auth);
+    Ok(if read(by_name, amounts::switch)? == Some(true) { etcd.client_cert_auth() } else { etcd })
 }
 
 fn budget(given: &Given) -> Result<Budget, Failure> {

@@ -13,6 +13,7 @@ use http::uri::Authority;
 use http::{Method, Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use kontiki_client::Client;
+use kontiki_types::browser;
 
 use crate::pages;
 
@@ -69,13 +70,21 @@ impl Console {
     pub fn respond<B>(&self, request: &Request<B>) -> Pin<Box<dyn Future<Output = Response<Bytes>> + Send>> {
         let named = request.headers().get(header::HOST).map(|host| host.to_str().unwrap_or_default());
         let host = request.uri().authority().map(Authority::as_str).or(named).unwrap_or_default();
-        self.answer(request.method(), host, request.uri().query().unwrap_or_default())
+        let value = |name: &'static str| request.headers().get(name).map(HeaderValue::as_bytes);
+        let is_other_origin = browser::is_other_origin(request.method() == Method::GET, Some(host), value);
+        self.answer(request.method(), host, is_other_origin, request.uri().query().unwrap_or_default())
     }
 
     /// This function is neither generic nor inlined, so that the code of the pages is compiled once, in this crate.
     #[inline(never)]
-    fn answer(&self, method: &Method, host: &str, query: &str) -> Pin<Box<dyn Future<Output = Response<Bytes>> + Send>> {
-        let refusal = self.refusal(method, host);
+    fn answer(
+        &self,
+        method: &Method,
+        host: &str,
+        is_other_origin: bool,
+        query: &str,
+    ) -> Pin<Box<dyn Future<Output = Response<Bytes>> + Send>> {
+        let refusal = self.refusal(method, host, is_other_origin);
         let (client, shows_keys, query) = (self.client.clone(), self.shows_keys, query.to_owned());
         Box::pin(async move {
             let mut response = match refusal {
@@ -89,7 +98,7 @@ impl Console {
         })
     }
 
-    fn refusal(&self, method: &Method, host: &str) -> Option<Response<Bytes>> {
+    fn refusal(&self, method: &Method, host: &str, is_other_origin: bool) -> Option<Response<Bytes>> {
         let plain = |status, text: String| pages::response(status, "text/plain; charset=utf-8", text.into());
         if !host_of(host).is_some_and(|host| is_local_or_address(&host) || self.hosts.contains(&host)) {
             let why = format!(
@@ -97,6 +106,9 @@ impl Console {
                  node, Console::hosts in a program\n"
             );
             return Some(plain(StatusCode::FORBIDDEN, why));
+        }
+        if is_other_origin {
+            return Some(plain(StatusCode::FORBIDDEN, format!("{}\n", browser::OTHER_ORIGIN)));
         }
         (method != Method::GET).then(|| {
             let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "the console is read-only; use GET\n".to_owned());

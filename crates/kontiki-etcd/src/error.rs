@@ -17,6 +17,10 @@ pub(crate) fn invalid(text: &str) -> Status {
     etcd(Code::InvalidArgument, text)
 }
 
+pub(crate) fn permission_denied() -> Status {
+    etcd(Code::PermissionDenied, "permission denied")
+}
+
 pub(crate) fn no_leader() -> Status {
     etcd(Code::Unavailable, "no leader")
 }
@@ -67,7 +71,7 @@ pub(crate) fn failed(error: CallError) -> Status {
         CallError::Retry(Retry::Overloaded { .. }) => too_many_requests(),
         CallError::Denied(denied) => match denied.reason {
             Denial::Unauthenticated => invalid("user name is empty"),
-            Denial::PermissionDenied => etcd(Code::PermissionDenied, "permission denied"),
+            Denial::PermissionDenied => permission_denied(),
             Denial::QuotaExceeded => etcd(Code::ResourceExhausted, NO_SPACE),
             _ => Status::unavailable(format!("kontiki: {denied}")),
         },
@@ -86,7 +90,7 @@ pub(crate) fn stream_failed(error: CallError) -> Status {
 /// Converts the error of a membership change, a leader transfer or a snapshot, for which etcd has no matching message.
 pub(crate) fn not_changed(error: Error) -> Status {
     match error.kind() {
-        ErrorKind::Denied => etcd(Code::PermissionDenied, "permission denied"),
+        ErrorKind::Denied => permission_denied(),
         ErrorKind::Invalid => Status::failed_precondition(format!("kontiki: {}", error.message())),
         _ => Status::unavailable(format!("kontiki: {}", error.message())),
     }

@@ -44,6 +44,10 @@ pub struct Tuning {
     pub more_urls: Vec<String>,
     /// The allowed CORS origins. If set, only web pages from these origins may call this front end.
     pub origins: Option<Vec<String>>,
+    /// Whether each method requires what it requires in etcd, where that differs from the cluster's own rights.
+    pub follows_etcd: bool,
+    /// Whether the node uses TLS on its port for peers.
+    pub has_peer_tls: bool,
 }
 
 /// etcd's defaults.
@@ -53,6 +57,8 @@ static USUAL: Tuning = Tuning {
     kept_revisions: None,
     more_urls: Vec::new(),
     origins: None,
+    follows_etcd: false,
+    has_peer_tls: false,
 };
 
 impl Default for Tuning {
@@ -112,6 +118,11 @@ pub trait Host: Send + Sync + 'static {
         String::new()
     }
 
+    /// Returns whether another member has failed to answer this node's last ping.
+    fn is_silent(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// Records a call in the node's metrics.
     fn count(&self, method: &'static str, result: &Result<(), Status>);
 
@@ -155,6 +166,38 @@ pub trait Caller: Send + Sync + 'static {
     /// Checks against the current access rules that the caller has a permission.
     fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError>;
 
+    /// Like [`Caller::judge`], but records no refusal.
+    fn may(&self, need: Need<'_>) -> bool {
+        self.judge("", need).is_ok()
+    }
+
+    /// Checks that the connection has a client certificate, if its address requires one. `is_api` is false for a request for the
+    /// health, version or metrics. The error is the reason for the refusal.
+    fn check_certificate(&self, _is_api: bool) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Returns whether the connection's address serves only metrics and health checks.
+    fn is_monitoring_only(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the gateway refuses this connection while authentication is enabled, as etcd's does with
+    /// `--client-cert-auth` if the certificate has a common name.
+    fn is_barred_from_gateway(&self) -> bool {
+        false
+    }
+
+    /// Returns the user that the connection's certificate names while authentication is enabled. That user may not exist.
+    fn certified_user(&self) -> Option<Arc<dyn Caller>> {
+        None
+    }
+
+    /// Returns the scheme that this caller needs in the members' client URLs, or `None` if they apply as advertised.
+    fn url_scheme(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Like [`Caller::client`], but the client's requests always carry the caller's identity, for the audit log.
     fn administrator(&self, own: &Client) -> Client {
         self.client(own)
@@ -165,8 +208,8 @@ pub trait Caller: Send + Sync + 'static {
         None
     }
 
-    /// Returns a caller with all permissions, if the node accepts any certificate from a trusted authority and this connection
-    /// has presented one.
+    /// Returns a caller that has all permissions until authentication is enabled, if the node admits this connection without
+    /// asking for a user: because of its certificate, or because the port is open.
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
         None
     }
@@ -186,8 +229,7 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
-    /// Queues the hashing of a password, and runs it outside the runtime's threads. The work is dropped if it waits in the queue
-    /// for too long.
+    /// Queues the hashing of a password, and runs it outside the runtime's threads. Dropping the future leaves the queue.
     fn run_hashing(&self, _work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }

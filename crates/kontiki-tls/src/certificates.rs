@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use kontiki_types::Error;
-use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -63,6 +62,12 @@ impl Certificates {
         Ok(())
     }
 
+    /// Returns whether there are trusted authorities. Replacing the certificates does not change that.
+    #[doc(hidden)]
+    pub fn has_authorities(&self) -> bool {
+        !self.loaded().authorities.is_empty()
+    }
+
     pub(crate) fn loaded(&self) -> Arc<Loaded> {
         self.0.load_full()
     }
@@ -80,6 +85,8 @@ impl PartialEq for Certificates {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
+
+impl Eq for Certificates {}
 
 fn load(pem: &Pem) -> Result<Loaded, Error> {
     let identity = match (pem.certificate.clone(), pem.key.clone()) {
@@ -118,7 +125,8 @@ pub(crate) fn identity(pem: &Issued) -> Result<Arc<CertifiedKey>, Error> {
     }
     let key = PrivateKeyDer::from_pem_slice(tidy(&pem.key).as_bytes())
         .map_err(|_| config("the private key has no whole block -----BEGIN PRIVATE KEY-----; give it in PEM"))?;
-    let key = any_supported_type(&key).map_err(|_| config(format!("the private key cannot be used; give {USABLE_KEYS}")))?;
+    let key = crate::provider::provider().key_provider.load_private_key(key);
+    let key = key.map_err(|_| config(format!("the private key cannot be used; give {USABLE_KEYS}")))?;
     let parsed: Result<Vec<_>, _> = chain.iter().map(|der| Parsed::from_der(der)).collect();
     let parsed = parsed.map_err(|error| config(format!("the certificate is not valid X.509: {error}; issue it again")))?;
     let own = key.public_key().and_then(|public| parsed.iter().position(|one| one.public_key == public.as_ref()));

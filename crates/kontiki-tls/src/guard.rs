@@ -75,6 +75,21 @@ pub struct Own {
     pub warning: Option<String>,
 }
 
+/// What is known about a caller's certificate besides its [`Proof`], if it has a path to a trusted authority.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Leaf {
+    /// Its common name, exactly as written, unless name constraints forbid it. etcd identifies users by this name.
+    pub common_name: Option<String>,
+    /// What it proves when it is not regarded as a node's. `until_ms` is set only if it is a valid client certificate.
+    pub as_client: Proof,
+    /// Whether it counts as a node's only because it names a member's host, as an application's certificate may too.
+    pub is_node_by_host: bool,
+}
+
+/// The result of a server handshake.
+pub type Handshake = io::Result<(Box<dyn Io>, Proof, Option<Leaf>)>;
+
 /// Secures connections. The caller sets the timeouts.
 pub trait Guard: Send + Sync + 'static {
     /// Performs the client handshake with the node at `addr`. If the node is not trusted, the I/O error wraps a
@@ -87,6 +102,17 @@ pub trait Guard: Send + Sync + 'static {
     /// after sending its first request, and could not tell whether a write had been applied. An error of the kind
     /// `PermissionDenied` describes a problem that the operator can fix.
     fn accept(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>>;
+
+    /// Like [`Guard::accept`], and also describes the client's certificate.
+    fn accept_with_leaf(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, Handshake> {
+        let accepted = self.accept(io, members);
+        Box::pin(async move { accepted.await.map(|(io, proof)| (io, proof, None)) })
+    }
+
+    /// Returns the common name of the certificate that the guard presents.
+    fn common_name(&self) -> Option<String> {
+        None
+    }
 
     /// Returns the credential that the guard presents.
     fn own(&self) -> Own;

@@ -16,6 +16,7 @@
 //!   line          the text format of secrets and tokens
 //!   issue         generates certificates
 //!   x509          parses certificates
+//!   provider      connects rustls to aws-lc-rs
 //! ```
 //!
 //! **Invariant:** no other crate uses rustls, aws-lc-rs or rcgen. Each configuration is given its crypto provider
@@ -30,6 +31,7 @@ mod line;
 pub mod login;
 mod names;
 mod path;
+mod provider;
 mod secret;
 mod signature;
 mod tls;
@@ -38,8 +40,10 @@ mod verify;
 mod x509;
 
 pub use certificates::{Certificates, Pem};
-pub use guard::{Credentials, Guard, Io, NodeCredentials, Own, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
+pub use guard::{Credentials, Guard, Handshake, Io, Leaf, NodeCredentials, Own, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
 pub use https::https_client;
+#[cfg(feature = "system-roots")]
+pub use https::{https_client_of_system, https_client_trusting_nobody};
 pub use issue::{Issued, NODE_HOST};
 pub use secret::{Secret, is_same_secret};
 pub use tls::Tls;

@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_types::access::{EXPIRY_WARNING_MS, Proof, ROOT, relative_time};
+use kontiki_types::access::{Caller, EXPIRY_WARNING_MS, Proof, ROOT, relative_time};
 use kontiki_types::{Denial, Error};
 use parking_lot::Mutex;
 use rustls::client::Resumption;
@@ -27,7 +27,7 @@ use tokio::io::BufReader;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificates::{self, Certificates, Loaded};
-use crate::guard::{Credentials, Guard, Io, NodeCredentials, Own, READ_BUFFER_BYTES};
+use crate::guard::{Credentials, Guard, Handshake, Io, NodeCredentials, Own, READ_BUFFER_BYTES};
 use crate::issue::{DAY_MS, Holder, NODE_HOST, YEAR_MS};
 use crate::line::config;
 use crate::path::Usage;
@@ -50,6 +50,8 @@ pub struct Tls {
     wall_ms: Clock,
     state: Mutex<State>,
     allows_tls12: AtomicBool,
+    /// Whether the certificates are unrelated to the cluster's: see [`Tls::separate`].
+    is_separate: bool,
 }
 
 struct State {
@@ -73,6 +75,7 @@ struct Built {
     tls13: Configs,
     with_tls12: Configs,
     own: Own,
+    common_name: Option<String>,
     /// Whether the certificate's names identify a node to clients that connect to this node's own addresses.
     is_named: bool,
 }
@@ -95,14 +98,24 @@ impl Tls {
     /// Creates the guard. Fails with `ErrorKind::Config` if the credentials cannot be read, or if other nodes would not
     /// accept this node's credentials.
     pub fn new(credentials: Credentials) -> Result<Self, Error> {
+        Self::create(credentials, false)
+    }
+
+    /// Creates the guard of a port that has its own certificate and authorities. Every proof is anonymous, so those authorities
+    /// cannot vouch for a node. Without authorities, clients are not asked for a certificate.
+    pub fn separate(certificates: Certificates, node: NodeCredentials) -> Result<Self, Error> {
+        Self::create(Credentials { certificates: Some(certificates), node: Some(node), ..Credentials::default() }, true)
+    }
+
+    fn create(credentials: Credentials, is_separate: bool) -> Result<Self, Error> {
         let wall_ms: Clock = match &credentials.node {
             Some(node) => node.wall_ms.clone(),
             None => Arc::new(|| UnixTime::now().as_secs() * 1000),
         };
         let files = credentials.certificates.as_ref().map(Certificates::loaded);
-        let built = Arc::new(build(&credentials, files.as_deref(), &wall_ms)?);
+        let built = Arc::new(build(&credentials, files.as_deref(), &wall_ms, is_separate)?);
         let state = Mutex::new(State { built, files, at_ms: wall_ms(), failure: None });
-        Ok(Self { state, credentials, wall_ms, allows_tls12: AtomicBool::new(false) })
+        Ok(Self { state, credentials, wall_ms, allows_tls12: AtomicBool::new(false), is_separate })
     }
 
     /// Returns the configurations that this guard uses, and the oldest TLS version that they allow.
@@ -116,7 +129,8 @@ impl Tls {
         let is_replaced = files.as_ref().map(Arc::as_ptr) != state.files.as_ref().map(Arc::as_ptr);
         let lasts_ms = if state.failure.is_some() { AGAIN_AFTER_MS } else { RENEW_AFTER_MS };
         if is_replaced || now_ms.abs_diff(state.at_ms) >= lasts_ms {
-            match build(&self.credentials, files.as_deref(), &self.wall_ms).and_then(|new| new.instead_of(&state.built, now_ms)) {
+            let built = build(&self.credentials, files.as_deref(), &self.wall_ms, self.is_separate);
+            match built.and_then(|new| new.instead_of(&state.built, now_ms)) {
                 Ok(built) => (state.built, state.failure) = (Arc::new(built), None),
                 Err(error) => state.failure = Some(error),
             }
@@ -165,7 +179,7 @@ fn trusted(credentials: &Credentials, files: Option<&Loaded>) -> Result<Vec<Cert
     Ok(all)
 }
 
-fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock) -> Result<Built, Error> {
+fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_separate: bool) -> Result<Built, Error> {
     let now_ms = wall_ms();
     let identity = identity(credentials, files, now_ms)?;
     let chain = identity.as_ref().map_or(&[][..], |identity| &identity.cert);
@@ -177,8 +191,12 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock) -> 
         // secret, so accept their host name too.
         node_names.push(NODE_HOST.to_owned());
     }
-    let mut trust = Trust::new(&trusted(credentials, files)?, &node_names, key.filter(|_| credentials.node.is_some()))?;
-    if credentials.node.is_some() {
+    let (authorities, common_name) = (trusted(credentials, files)?, leaf.as_ref().and_then(|leaf| leaf.common_name.clone()));
+    let asks_clients = !is_separate || !authorities.is_empty();
+    // A port that asks for no certificates verifies none. It lists its own chain only to learn when that expires.
+    let listed = if asks_clients { &authorities[..] } else { chain };
+    let mut trust = Trust::new(listed, &node_names, key.filter(|_| credentials.node.is_some()))?;
+    if credentials.node.is_some() && !is_separate {
         trust.own_hosts = leaf.filter(|_| is_from_file).map(|leaf| leaf.hosts).unwrap_or_default();
         trust.check_node(chain, &[], now_ms).map_err(|why| config(format!("the certificate of this node {why}")))?;
     }
@@ -193,14 +211,14 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock) -> 
         authority: trust.secret_authority().unwrap_or_default().to_vec(),
         warning: None,
     };
-    let verifier = Arc::new(Verifier { trust, wall_ms: wall_ms.clone() });
+    let verifier = Arc::new(Verifier { trust, wall_ms: wall_ms.clone(), asks_clients });
     let shown = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)));
     let configs = |versions: &[&'static SupportedProtocolVersion]| {
         Configs::new(versions, &verifier, shown.clone(), credentials.node.as_ref())
             .map_err(|error| config(format!("TLS cannot be set up: {error}")))
     };
     let (tls13, with_tls12) = (configs(&[&TLS13])?, configs(&[&TLS13, &TLS12])?);
-    Ok(Built { verifier, tls13, with_tls12, own, is_named })
+    Ok(Built { verifier, tls13, with_tls12, own, common_name, is_named })
 }
 
 impl Configs {
@@ -247,16 +265,27 @@ impl Guard for Tls {
     }
 
     fn accept(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>> {
-        let built = self.current();
+        self.accept_with_leaf(io, members).map(|accepted| accepted.map(|(io, proof, _)| (io, proof))).boxed()
+    }
+
+    fn common_name(&self) -> Option<String> {
+        self.current().common_name.clone()
+    }
+
+    fn accept_with_leaf(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, Handshake> {
+        let (built, is_separate) = (self.current(), self.is_separate);
         let (configs, oldest) = self.configs(&built);
         let server = configs.server.clone();
         async move {
             let server = server.ok_or_else(|| io::Error::other("only a node accepts connections"))?;
             let stream = TlsAcceptor::from(server).accept(io).await.map_err(|error| explain_to_node(oldest, error))?;
             let hosts: Vec<_> = members.iter().map(|addr| host_of(addr)).collect();
-            let Verifier { trust, wall_ms } = built.verifier.as_ref();
-            let proof = trust.prove(stream.get_ref().1.peer_certificates().unwrap_or_default(), &hosts, wall_ms());
-            Ok((Box::new(stream) as Box<dyn Io>, proof))
+            let Verifier { trust, wall_ms, .. } = built.verifier.as_ref();
+            let (mut proof, leaf) = trust.examine(stream.get_ref().1.peer_certificates().unwrap_or_default(), &hosts, wall_ms());
+            if is_separate {
+                proof = Proof { caller: Caller::Anonymous, ..leaf.as_ref().map_or(proof, |leaf| leaf.as_client.clone()) };
+            }
+            Ok((Box::new(stream) as Box<dyn Io>, proof, leaf))
         }
         .boxed()
     }
@@ -333,6 +362,8 @@ fn refusal(why: String) -> rustls::Error {
 struct Verifier {
     trust: Trust,
     wall_ms: Clock,
+    /// Whether clients are asked for a certificate.
+    asks_clients: bool,
 }
 
 impl fmt::Debug for Verifier {
@@ -401,6 +432,10 @@ impl ServerCertVerifier for Verifier {
 }
 
 impl ClientCertVerifier for Verifier {
+    fn offer_client_auth(&self) -> bool {
+        self.asks_clients
+    }
+
     fn client_auth_mandatory(&self) -> bool {
         false
     }

@@ -15,11 +15,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kontiki_types::access::{Caller, Fingerprint, Proof, ROOT, check_user_name};
+use kontiki_types::limits::LOGIN_NAME_BYTES_MAX;
 use kontiki_types::{ClusterId, Error, StoreId};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 
 use crate::chain;
+use crate::guard::Leaf;
 use crate::issue::{DAY_MS, NODE_HOST, STORE_URI, TOKEN_NAME, authority_name};
 use crate::line::config;
 use crate::names::{Name, Verdict};
@@ -63,7 +65,7 @@ impl Trust {
         node_names: &[String],
         own_node: Option<Fingerprint>,
     ) -> Result<Self, Error> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let provider = crate::provider::provider();
         let authorities: Vec<_> = trusted.iter().filter_map(|der| Parsed::from_der(der).ok()).collect();
         // An unreadable certificate in the trusted list is ignored, unless it may have issued another trusted authority. That
         // case is an error, because the unreadable certificate's constraints on that authority would go unchecked.
@@ -105,11 +107,11 @@ impl Trust {
 
     /// Returns the identity that a client has proven by holding the private key of this chain's leaf. `hosts` are the hosts of
     /// the cluster's members.
-    pub(crate) fn prove(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> Proof {
-        let Ok(presented) = Presented::read(chain) else { return Proof::of(Caller::Anonymous) };
+    pub(crate) fn examine(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> (Proof, Option<Leaf>) {
+        let Ok(presented) = Presented::read(chain) else { return (Proof::of(Caller::Anonymous), None) };
         let (leaf, key) = (&presented.leaf, presented.leaf.fingerprint());
         if leaf.common_name.as_deref() == Some(TOKEN_NAME) {
-            return Proof::of(Caller::Key(key));
+            return (Proof::of(Caller::Key(key)), None);
         }
         let as_node = |path: &Path<'_>| {
             self.check_node_path(path, hosts, now_ms)?;
@@ -131,22 +133,38 @@ impl Trust {
         };
         let paths = match self.paths(&presented) {
             Ok(paths) => paths,
-            Err(why) => return flawed(why, None),
-        };
-        let proof = match is_meant_as_node.then(|| first_valid(&paths, as_node)) {
-            Some(as_node) => as_node.or_else(|why| first_valid(&paths, as_user).map_err(|_| why)),
-            None => first_valid(&paths, as_user),
+            Err(why) => return (flawed(why, None), None),
         };
         // A valid client certificate that names no user still gets an expiry in its proof. That expiry shows that an authority
         // vouches for the certificate.
-        let as_client =
+        let expiry =
             |path: &Path<'_>| path.check_dates(now_ms, 0).and_then(|()| path.check(Usage::Client)).map(|()| path.expires_ms());
-        proof.unwrap_or_else(|why| flawed(why, first_valid(&paths, as_client).ok()))
+        let as_client = first_valid(&paths, as_user).unwrap_or_else(|why| flawed(why, first_valid(&paths, expiry).ok()));
+        let proof = match is_meant_as_node.then(|| first_valid(&paths, as_node)) {
+            Some(Ok(proof)) => proof,
+            Some(Err(why)) if as_client.flaw.is_some() => flawed(why, as_client.until_ms),
+            _ => as_client.clone(),
+        };
+        let is_allowed = |name: &String| {
+            let mut used = paths.iter().filter(|path| expiry(path).is_ok() == as_client.until_ms.is_some());
+            name.len() <= LOGIN_NAME_BYTES_MAX && used.any(|path| self.check_role_name(path, name, name == ROOT).is_ok())
+        };
+        let common_name = leaf.common_name.clone().filter(is_allowed);
+        let is_node_by_host = matches!(proof.caller, Caller::Node { .. })
+            && self.node_names.is_empty()
+            && !self.is_own(leaf)
+            && !leaf.hosts.iter().any(|host| host == NODE_HOST);
+        (proof, Some(Leaf { common_name, as_client, is_node_by_host }))
     }
 
     /// Returns whether the chain's names would identify a node to a client that connects to one of `hosts`.
     pub(crate) fn is_named_for(&self, chain: &[CertificateDer<'_>], hosts: &[&str]) -> bool {
         Presented::read(chain).is_ok_and(|presented| self.names_of_node(&presented.leaf, hosts).next().is_some())
+    }
+
+    #[cfg(test)]
+    pub(crate) fn prove(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> Proof {
+        self.examine(chain, hosts, now_ms).0
     }
 
     /// Checks that a chain is trusted for a usage, regardless of its names.

@@ -26,6 +26,8 @@
 
 pub mod access;
 pub mod address;
+#[doc(hidden)]
+pub mod browser;
 pub mod check;
 pub mod command;
 pub mod counter;

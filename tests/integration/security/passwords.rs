@@ -214,5 +214,5 @@ async fn any_certificate_of_the_authority_gets_the_keys_of_etcd_and_nothing_else
     ] {
         assert_eq!(status("root", path, body).await, "200", "{path}");
     }
-    assert_eq!(status("apiserver", "kv/put", put).await, "400", "with authentication, the name counts");
+    assert_eq!(status("apiserver", "kv/put", put).await, "403", "with authentication, the name counts");
 }

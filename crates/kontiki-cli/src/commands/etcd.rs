@@ -61,8 +61,8 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
         "etcd's users, roles and passwords are not imported, and this cluster is open: every caller may read and write all \
          imported keys, with any password or none; close the cluster (`kontiki access close`) before you switch"
     } else {
-        "etcd's users, roles and passwords are not imported; give each client a certificate (`kontiki cert user`) and its \
-         rights (`kontiki user grant`) before you switch"
+        "etcd's users, roles and passwords are not imported, so nodes with --etcd-open serve the keys to every caller until \
+         `etcdctl auth enable`; docs/etcd/security.md shows how to protect them as etcd did"
     })
 }
 
@@ -104,10 +104,9 @@ fn notes_on(users: &Users, unset: &[String], asked: &EtcdImport) -> Vec<String> 
             unset.join(", ")
         ));
     }
-    if asked.from_cert.is_some() && !users.has_auth() {
-        notes.push(
-            "to admit every certificate of etcd's authority, give the nodes --tls-ca and --etcd-any-certificate".to_owned(),
-        );
+    if asked.from_cert.is_some() {
+        let flags = "--etcd-cert-file, --etcd-key-file, --etcd-trusted-ca-file and --etcd-client-cert-auth";
+        notes.push(format!("to admit the same certificates as etcd, the nodes need {flags}"));
     }
     notes
 }

@@ -83,8 +83,9 @@ fn excessive_memory(settings: &ServerSettings) -> Option<Problem> {
 
 /// Logs where traces are sent, or warns that `--trace-ratio` has no effect without a collector.
 fn announce_traces(diagnostics: &Diagnostics) {
-    match (&diagnostics.otlp, diagnostics.trace_ratio) {
-        (Some(url), _) => tracing::info!("traces are sent to {url}"),
+    diagnostics.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    match (&diagnostics.export, diagnostics.trace_ratio) {
+        (Some(export), _) => tracing::info!("traces are sent to http://{}", export.destination.address),
         (None, Some(_)) => tracing::warn!("--trace-ratio has no effect without --otlp, which names the collector"),
         (None, None) => {}
     }
@@ -103,6 +104,8 @@ fn by_flags(error: Error) -> Failure {
         "token_ttl",
         "any_certificate",
         "cors",
+        "metrics",
+        "client_cert_auth",
     ];
     let by_flag =
         |text: String, name: &&str| text.replace(&format!("etcd.{name}"), &format!("--etcd-{}", name.replace('_', "-")));
@@ -173,7 +176,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         http_open: settings.http_open,
         rules_max_age: settings.rules_max_age,
     };
-    let bad_settings = excessive_memory(&settings);
+    let bad_settings: Vec<_> = settings.problems.iter().cloned().chain(excessive_memory(&settings)).collect();
     let console_hosts = settings.console_hosts.clone();
     let (backups, retention) = (settings.backups.clone(), settings.retention);
     let mut builder = budgeted(&settings).etcd_snapshots(kontiki_backup::etcd_snapshot).version(env!("PROGRAM_VERSION"));
@@ -189,7 +192,9 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     if settings.is_list_plain {
         builder = builder.member_addresses(settings.members.iter().map(|(_, address)| address));
     }
-    let options = NodeOptions { security, ..options(settings) };
+    let etcd =
+        settings.etcd_credentials.certificates()?.into_iter().fold(settings.etcd.clone(), kontiki::EtcdOptions::certificates);
+    let options = NodeOptions { security, etcd, ..options(settings) };
     if options.raft != RaftOptions::default() {
         let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = options.raft;
         tracing::info!(

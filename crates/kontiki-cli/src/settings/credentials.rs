@@ -37,6 +37,8 @@ pub struct CredentialSources {
     needs_tls: bool,
     /// The node's credential settings that are present but empty.
     empty: Vec<String>,
+    /// Whether these are the etcd port's own certificate files, which have other flags.
+    is_for_etcd: bool,
 }
 
 /// The credentials, read and checked.
@@ -88,6 +90,21 @@ impl CredentialSources {
         })
     }
 
+    /// Returns the sources of the etcd port's own certificates.
+    pub(super) fn of_etcd(args: &ServerArgs, file: &SettingsFile, path: &Path) -> Result<Self, Failure> {
+        let own = Self {
+            certificate: file_name("etcd-cert-file", &args.etcd_cert_file, &file.etcd_cert_file, path)?,
+            key: file_name("etcd-key-file", &args.etcd_key_file, &file.etcd_key_file, path)?,
+            authorities: file_name("etcd-trusted-ca-file", &args.etcd_trusted_ca_file, &file.etcd_trusted_ca_file, path)?,
+            is_for_etcd: true,
+            ..Self::default()
+        };
+        if let Some((flag, _)) = own.files().next().filter(|_| own.certificate.is_none()) {
+            return Err(Failure::config(format!("{flag} is given without --etcd-cert-file; give both")));
+        }
+        Ok(own)
+    }
+
     /// Returns the credential sources of a client. If none are given, uses the sources in the node's settings file, whose path is
     /// in `KONTIKI_CONFIG`.
     pub fn of_client(args: &CredentialArgs) -> Result<Self, Failure> {
@@ -106,14 +123,7 @@ impl CredentialSources {
     }
 
     fn merge(args: &CredentialArgs, file: &SettingsFile, path: &Path) -> Result<Self, Failure> {
-        let one = |flag: &str, typed: &Option<OsString>, line: &Option<SettingValue>| {
-            let texts =
-                [typed.as_ref().map(|typed| typed.to_string_lossy().into_owned()), line.clone().map(|SettingValue(line)| line)];
-            if texts.iter().flatten().any(|text| is_confidential(text) || text.contains("-----BEGIN")) {
-                return Err(Failure::config(format!("--{flag} is given the content of a file; give its name")));
-            }
-            path_setting(typed.clone(), line.clone(), path)
-        };
+        let one = |flag: &str, typed: &Option<OsString>, line: &Option<SettingValue>| file_name(flag, typed, line, path);
         let names =
             Sources { from_environment: &[], file: path }.several("node_names", args.node_names.clone(), file.node_names.clone());
         let names = names.map(|names| names.line()).unwrap_or_default();
@@ -129,17 +139,15 @@ impl CredentialSources {
             ignores_token: args.ignores_token,
             needs_tls: args.needs_tls,
             empty: Vec::new(),
+            is_for_etcd: false,
         })
     }
 
     /// Reads the credentials. Must be called inside the runtime, because it spawns a task that reloads the certificate
     /// files.
     pub fn load(&self) -> Result<Credentials, Failure> {
-        let pem = self.pem()?;
-        warn_of_revocation_lists(&pem);
-        let certificates = (pem != Pem::default()).then(|| Certificates::from_pem(&pem)).transpose();
         let credentials = Credentials {
-            certificates: certificates.map_err(|error| self.with_files(&error))?,
+            certificates: self.certificates()?,
             secret: line(self.secret.as_deref(), "KONTIKI_SECRET")?,
             token: if self.ignores_token { None } else { line(self.token.as_deref(), "KONTIKI_TOKEN")? },
             node_names: self.node_names.clone(),
@@ -154,16 +162,45 @@ impl CredentialSources {
                 .iter()
                 .for_each(|name| tracing::warn!("{name} is empty, so the node starts without credentials and speaks no TLS"));
         }
-        // Reload only regular files, because a pipe can be read only once.
-        if let Some(certificates) = credentials.certificates.clone().filter(|_| self.files().all(|(_, path)| path.is_file())) {
-            tokio::spawn(self.clone().follow(certificates, pem));
-        }
         Ok(credentials)
     }
 
+    /// Like [`CredentialSources::load`], for the certificate files alone.
+    pub fn certificates(&self) -> Result<Option<Certificates>, Failure> {
+        let pem = self.pem()?;
+        if pem == Pem::default() {
+            return Ok(None);
+        }
+        self.warn_of_revocation_lists(&pem);
+        let certificates = Certificates::from_pem(&pem).map_err(|error| self.with_files(&error))?;
+        // Reload only regular files, because a pipe can be read only once.
+        if self.files().all(|(_, path)| path.is_file()) {
+            tokio::spawn(self.clone().follow(certificates.clone(), pem));
+        }
+        Ok(Some(certificates))
+    }
+
+    fn warn_of_revocation_lists(&self, pem: &Pem) {
+        if pem.authorities.as_ref().is_some_and(|text| text.contains("-----BEGIN X509 CRL-----")) {
+            let [.., flag] = self.flags();
+            tracing::warn!(
+                "{flag} holds a revocation list, which is not read: the certificates on it are still accepted; remove their \
+                 holders with `kontiki user remove` or `kontiki node remove`"
+            );
+        }
+    }
+
+    fn flags(&self) -> [&'static str; 3] {
+        if self.is_for_etcd {
+            ["--etcd-cert-file", "--etcd-key-file", "--etcd-trusted-ca-file"]
+        } else {
+            ["--tls-cert", "--tls-key", "--tls-ca"]
+        }
+    }
+
     fn files(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
-        let all = [("--tls-cert", &self.certificate), ("--tls-key", &self.key), ("--tls-ca", &self.authorities)];
-        all.into_iter().filter_map(|(flag, path)| Some((flag, path.as_ref()?)))
+        let all = self.flags().into_iter().zip([&self.certificate, &self.key, &self.authorities]);
+        all.filter_map(|(flag, path)| Some((flag, path.as_ref()?)))
     }
 
     fn with_files(&self, error: &Error) -> Failure {
@@ -192,7 +229,7 @@ impl CredentialSources {
                     Ok(()) => tracing::info!("the certificate files have changed, and are read again"),
                     Err(failure) => tracing::warn!("the former certificates stay in use: {failure}"),
                 }
-                now.iter().for_each(warn_of_revocation_lists);
+                now.iter().for_each(|pem| self.warn_of_revocation_lists(pem));
                 handled = now.clone();
             }
             before = now;
@@ -222,13 +259,13 @@ fn empty_settings(args: &CredentialArgs, file: &SettingsFile) -> Vec<String> {
     empty
 }
 
-fn warn_of_revocation_lists(pem: &Pem) {
-    if pem.authorities.as_ref().is_some_and(|text| text.contains("-----BEGIN X509 CRL-----")) {
-        tracing::warn!(
-            "--tls-ca holds a revocation list, which is not read: the certificates on it are still accepted; remove their \
-             holders with `kontiki user remove` or `kontiki node remove`"
-        );
+/// Returns the file that a flag names, or otherwise a line of the settings file at `path`.
+fn file_name(flag: &str, typed: &Option<OsString>, line: &Option<SettingValue>, path: &Path) -> Result<Option<PathBuf>, Failure> {
+    let texts = [typed.as_ref().map(|typed| typed.to_string_lossy().into_owned()), line.clone().map(|SettingValue(line)| line)];
+    if texts.iter().flatten().any(|text| is_confidential(text) || text.contains("-----BEGIN")) {
+        return Err(Failure::config(format!("--{flag} is given the content of a file; give its name")));
     }
+    path_setting(typed.clone(), line.clone(), path)
 }
 
 /// Reads a secret or token from its file, or otherwise from its variable.

@@ -25,13 +25,33 @@ pub(super) fn ports(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) 
     }
     etcd.listen = first.map(|(address, _)| address);
     for (address, is_tls_only) in listens {
-        etcd = etcd.also_listen(format!("{}://{address}", if is_tls_only { "https" } else { "http" }));
+        etcd = etcd.also_listen(if is_tls_only { format!("https://{address}") } else { address });
+    }
+    let metrics = from.several("etcd_metrics", Vec::from_iter(args.etcd_metrics.clone()), file.etcd_metrics.clone());
+    for address in read(metrics, |typed| each_with_scheme(typed, |item| addresses::listened(item, None)))?.unwrap_or_default() {
+        etcd = etcd.listen_metrics(address);
     }
     let port = etcd.listen.as_deref().and_then(addresses::port_of).filter(|port| *port > 0);
-    let called = |typed: &str| addresses::items(typed).map(|item| addresses::called(item, port)).collect::<Result<Vec<_>, _>>();
+    let called = |typed: &str| each_with_scheme(typed, |item| addresses::called(item, port));
     let mut advertised = read(advertise, called)?.unwrap_or_default().into_iter();
     etcd.advertise = advertised.next();
     Ok(advertised.fold(etcd, |etcd, address| etcd.also_advertise(address)))
+}
+
+/// Returns the scheme with which an address was typed, including its `://`.
+fn scheme_of(item: &str) -> &'static str {
+    if addresses::asks_for_tls(item) {
+        "https://"
+    } else if item.to_lowercase().starts_with("http://") {
+        "http://"
+    } else {
+        ""
+    }
+}
+
+/// Parses a list of addresses, and keeps their schemes.
+fn each_with_scheme(typed: &str, parse: impl Fn(&str) -> Result<String, String>) -> Result<Vec<String>, String> {
+    addresses::items(typed).map(|item| Ok(format!("{}{}", scheme_of(item), parse(item)?))).collect()
 }
 
 /// Parses the addresses to listen on, and returns each with a flag that says whether it refuses plaintext. If any address asks
@@ -41,8 +61,12 @@ fn listened(typed: &str, asks_for_tls: bool) -> Result<Vec<(String, bool)>, Stri
     if items.is_empty() {
         return Err(format!("an address is missing; give HOST:PORT, such as 127.0.0.1:{PORT}"));
     }
-    let is_plain = |item: &str| items.len() > 1 && item.to_lowercase().starts_with("http://");
-    items.iter().map(|item| Ok((addresses::listened(item, Some(PORT))?, asks_for_tls && !is_plain(item)))).collect()
+    let parse = |item: &&str| {
+        let is_tls_only = asks_for_tls && (items.len() == 1 || scheme_of(item) != "http://");
+        let scheme = if is_tls_only { "" } else { scheme_of(item) };
+        Ok((format!("{scheme}{}", addresses::listened(item, Some(PORT))?), is_tls_only))
+    };
+    items.iter().map(parse).collect()
 }
 
 /// Adds the limits on requests, history, CORS origins and TLS versions to the options.
@@ -104,15 +128,15 @@ mod tests {
 
     #[test]
     fn each_address_of_a_list_has_its_own_scheme() {
-        let mut advertised = at("a:1").tls_only().also_advertise("c:2");
-        advertised.advertise = Some("b:1".to_owned());
+        let mut advertised = at("a:1").tls_only().also_advertise("https://c:2");
+        advertised.advertise = Some("https://b:1".to_owned());
         let cases = [
             ("etcd = 'https://a,http://127.0.0.1:2379'", at("a:2379").tls_only().also_listen("http://127.0.0.1:2379")),
             (
                 "etcd = ['http://a:1', 'https://b:1/', ':2']",
-                at("a:1").also_listen("https://b:1").also_listen("https://0.0.0.0:2"),
+                at("http://a:1").also_listen("https://b:1").also_listen("https://0.0.0.0:2"),
             ),
-            ("etcd = 'a:1, b:1'", at("a:1").also_listen("http://b:1")),
+            ("etcd = 'a:1, b:1'", at("a:1").also_listen("b:1")),
             ("etcd = 'http://a:1'\netcd_advertise = 'https://b,https://c:2'", advertised),
         ];
         for (text, expected) in cases {
@@ -141,7 +165,7 @@ mod tests {
             let parsed = listened(&typed, addresses::asks_for_tls(&typed)).unwrap();
             prop_assert_eq!(parsed.len(), schemes.len());
             for (port, (scheme, (address, is_tls_only))) in schemes.iter().zip(parsed).enumerate() {
-                prop_assert_eq!(address, format!("a:{port}"));
+                prop_assert_eq!(address.trim_start_matches("http://"), format!("a:{port}"));
                 prop_assert!(scheme.is_empty() || is_tls_only == addresses::asks_for_tls(scheme));
             }
         }

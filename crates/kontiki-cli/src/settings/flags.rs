@@ -107,9 +107,28 @@ server_settings! {
     /// Until `etcdctl auth enable`, give a token to every etcd client that sends a password, without checking it
     #[arg(long, env = "KONTIKI_ETCD_ANY_PASSWORD", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub etcd_any_password: Option<String> => SettingValue or "etcd-any-password",
-    /// Until `etcdctl auth enable`, let every client certificate of --tls-ca read and write all keys at --etcd, whatever its name
+    /// Until `etcdctl auth enable`, let every client certificate of --tls-ca read and write all keys at --etcd, whatever its name;
+    /// afterwards, accept no password without a certificate
     #[arg(long, env = "KONTIKI_ETCD_ANY_CERTIFICATE", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub etcd_any_certificate: Option<String> => SettingValue or "etcd-any-certificate",
+    /// Until `etcdctl auth enable`, let etcd clients without credentials make every call, even in a closed cluster
+    #[arg(long, env = "KONTIKI_ETCD_OPEN", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub etcd_open: Option<String> => SettingValue or "etcd-open",
+    /// Certificate that etcd clients are shown, in PEM; reloaded when it changes [default: the node's]
+    #[arg(long, env = "KONTIKI_ETCD_CERT_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub etcd_cert_file: Option<OsString> => SettingValue or "etcd-cert-file",
+    /// Private key of --etcd-cert-file in PEM [default: in the same file]
+    #[arg(long, env = "KONTIKI_ETCD_KEY_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub etcd_key_file: Option<OsString> => SettingValue or "etcd-key-file",
+    /// CAs from which every etcd client with TLS needs a certificate; until `etcdctl auth enable`, its holder may make every call
+    #[arg(long, env = "KONTIKI_ETCD_TRUSTED_CA_FILE", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
+    pub etcd_trusted_ca_file: Option<OsString> => SettingValue or "etcd-trusted-ca-file",
+    /// Take the common name of a certificate of --etcd-trusted-ca-file as the etcd user
+    #[arg(long, env = "KONTIKI_ETCD_CLIENT_CERT_AUTH", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub etcd_client_cert_auth: Option<String> => SettingValue or "etcd-client-cert-auth",
+    /// Addresses that serve only etcd's metrics and health checks, without asking for a user [default: not served]
+    #[arg(long, env = "KONTIKI_ETCD_METRICS", hide_env_values = true, value_name = "ADDRS")]
+    pub etcd_metrics: Option<String> => SettingList or "etcd-metrics",
     /// The nodes that create the cluster: HOST:PORT,... or 1=HOST:PORT,2=HOST:PORT,... The same on every node; one that is not
     /// listed joins them [default: this node alone]
     #[arg(long, env = "KONTIKI_MEMBERS", hide_env_values = true, value_name = "ADDRS")]
@@ -117,7 +136,7 @@ server_settings! {
     /// Nodes of a running cluster, HOST:PORT,...: a node with an empty data directory joins it and is given an id. One that answers is enough
     #[arg(long, env = "KONTIKI_JOIN", hide_env_values = true, value_name = "ADDRS")]
     pub join: Vec<String> => SettingList,
-    /// Failure domain of the node, such as a rack: replicas of a partition are placed in different zones where possible
+    /// Failure domain of the node, such as a rack, or HOST@ZONE: replicas of a partition are placed in different zones where possible
     #[arg(long, env = "KONTIKI_ZONE", hide_env_values = true, value_name = "NAME")]
     pub zone: Option<String> => SettingValue,
     /// Replicas per partition of a new cluster, once it has enough nodes; the same on every node. `kontiki replicas set`
@@ -190,10 +209,11 @@ server_settings! {
     /// Time within which the replicas of each partition are compared once in the background, at least 1s; off leaves only `kontiki check` [default: 7d]
     #[arg(long, env = "KONTIKI_CHECK_PERIOD", hide_env_values = true, value_name = "TIME")]
     pub check_period: Option<String> => SettingValue or "check-period",
-    /// OpenTelemetry collector to send traces to, by OTLP/gRPC without TLS, such as 127.0.0.1:4317 [default: no traces]
+    /// OpenTelemetry collector to send traces to, by OTLP/gRPC without TLS, such as 127.0.0.1:4317 [default:
+    /// that of the OTEL_ variables, or no traces]
     #[arg(long, env = "KONTIKI_OTLP", hide_env_values = true, value_name = "URL")]
     pub otlp: Option<String> => SettingValue,
-    /// With --otlp: share of the calls without a traceparent that are traced, from 0 to 1 [default: 0.01]
+    /// Share of the calls without a traceparent that are traced, from 0 to 1 [default: that of the OTEL_ variables, or 0.01]
     #[arg(long, env = "KONTIKI_TRACE_RATIO", hide_env_values = true, value_name = "RATIO")]
     pub trace_ratio: Option<String> => SettingValue or "trace-ratio",
     /// Where one elected node writes scheduled backups: a directory that all nodes share, or s3://BUCKET/PREFIX with the usual AWS_
@@ -210,9 +230,34 @@ server_settings! {
     /// [default: 7d, and at least 7 full backups]
     #[arg(long, env = "KONTIKI_BACKUP_KEEP", hide_env_values = true, value_name = "N|TIME")]
     pub backup_keep: Option<String> => SettingValue or "backup-keep",
+    #[command(flatten)]
+    pub container: ContainerArgs,
     /// The names of the settings whose values came from environment variables rather than from the command line.
     #[arg(skip)]
     pub from_environment: Vec<String>,
+}
+
+/// The defaults of the image, and the facts that a pod learns when it is scheduled.
+#[derive(Clone, Debug, Default, Args)]
+pub struct ContainerArgs {
+    /// Default of --data
+    #[arg(long, hide = true)]
+    pub(super) default_data: Option<String>,
+    /// Default of --listen
+    #[arg(long, hide = true)]
+    pub(super) default_listen: Option<String>,
+    /// Default of --http
+    #[arg(long, hide = true)]
+    pub(super) default_http: Option<String>,
+    /// Addresses of the pod
+    #[arg(long, hide = true, env = "KONTIKI_POD_IPS", hide_env_values = true)]
+    pub(super) pod_ips: Option<String>,
+    /// Host of the pod
+    #[arg(long, hide = true, env = "KONTIKI_POD_HOST", hide_env_values = true)]
+    pub(super) pod_host: Option<String>,
+    /// Zone of the pod's host
+    #[arg(long, hide = true, env = "KONTIKI_POD_ZONE", hide_env_values = true)]
+    pub(super) pod_zone: Option<String>,
 }
 
 impl SettingsFile {

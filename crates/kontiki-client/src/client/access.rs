@@ -78,8 +78,19 @@ impl Client {
     /// Like [`Client::change_access`], for etcd's accounts and roles.
     #[doc(hidden)]
     pub async fn change_logins(&self, change: LoginChange) -> Result<AccessChanged, CallError> {
-        let version = self.router().change_logins(&change, self.call()).await?;
-        Ok(self.confirmed(version).await)
+        Ok(self.confirmed(self.commit_logins(&change).await?).await)
+    }
+
+    /// Like [`Client::change_logins`], but returns the new version of the access rules without waiting for the members.
+    #[doc(hidden)]
+    pub async fn commit_logins(&self, change: &LoginChange) -> Result<u64, CallError> {
+        self.router().change_logins(change, self.call()).await
+    }
+
+    /// Returns whether a member confirms, within this client's timeout, that it enforces a version of the access rules.
+    #[doc(hidden)]
+    pub async fn is_enforced_by(&self, node: NodeId, version: u64) -> bool {
+        self.router().confirms(&self.map(), node, version, self.call()).await
     }
 
     /// Waits for the members to enforce the given version of the access rules.

@@ -15,11 +15,12 @@ use serde_json::Value;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+use super::connection::Connection;
 use super::json::{self, Requests};
-use super::{Connection, pages};
+use super::response::{page, refusal, whole};
 use crate::error::{failed, mixed_up};
 use crate::host::Meter;
-use crate::services::{self, Handler, Handling, METHODS, Messages};
+use crate::services::{self, Call, Handler, Handling, METHODS, Messages};
 
 /// The prefixes of paths that etcd serves but this gateway does not implement.
 const UNANSWERED: [&str; 2] = ["maintenance/hash", "maintenance/downgrade"];
@@ -56,17 +57,17 @@ fn http_status(code: Code) -> StatusCode {
 /// `message`.
 fn failure(status: &Status) -> Response<Body> {
     let (text, code) = (Value::from(status.message()), status.code() as i32);
-    pages::page(http_status(status.code()), "application/json", format!(r#"{{"error":{text},"code":{code},"message":{text}}}"#))
+    page(http_status(status.code()), "application/json", format!(r#"{{"error":{text},"code":{code},"message":{text}}}"#))
 }
 
 pub(super) async fn answer(connection: Connection, request: Request<Body>) -> Response<Body> {
     let path = percent_decode_str(path_of(request.uri().path()).unwrap_or_default()).decode_utf8_lossy().into_owned();
     let method = METHODS.iter().find(|method| method.paths.contains(&path.as_str()));
     if method.is_none() && !UNANSWERED.iter().any(|start| path.starts_with(start)) {
-        return pages::refusal(StatusCode::NOT_FOUND, "Not Found");
+        return refusal(StatusCode::NOT_FOUND, "Not Found");
     }
     if request.method() != Method::POST {
-        return pages::refusal(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+        return refusal(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
     let Some(method) = method else {
         return failure(&Status::unimplemented(format!("kontiki: {path} is not supported (docs/etcd/differences.md)")));
@@ -92,10 +93,9 @@ async fn call(
 ) -> Result<Body, Status> {
     let is_endless = request.extensions().get::<EndlessBody>().is_some();
     let needs_leader = request.headers().get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
-    let timeout = services::stated_timeout(request.headers());
     let (head, body) = request.into_parts();
     let call = match connection.current.begin(connection.caller.clone(), method.name, needs_leader, &head.headers).await {
-        Ok(call) => call.with_timeout(timeout),
+        Ok(call) => call,
         Err(refused) if is_endless => return Err(refused),
         Err(refused) => {
             discard(body).await;
@@ -106,7 +106,7 @@ async fn call(
     let is_stream = method.handler.is_stream();
     let (body, meter) = connection.metered(is_stream, body, false);
     let limits = json::Limits::new(connection.current.host.tuning(), is_stream);
-    let mut requests = requests(Requests::new(kinds.input(), limits), body, meter.clone().filter(|_| is_stream));
+    let mut requests = requests(Requests::new(kinds.input(), limits), body, call.clone(), meter.clone().filter(|_| is_stream));
     // The first request determines the HTTP status. An empty body is an empty request.
     let first = requests.try_next().await?.unwrap_or_default();
     match method.handler {
@@ -115,7 +115,7 @@ async fn call(
             while !is_endless && requests.next().await.is_some_and(|request| request.is_ok()) {}
             drop(requests);
             let response = answer(call.metered(meter.clone()), handling.received(first)).await?;
-            let body = pages::whole(json::text(kinds.output(), handling.sent(response))?);
+            let body = whole(json::text(kinds.output(), handling.sent(response))?);
             Ok(match meter {
                 Some(meter) => meter.response(body),
                 None => body,
@@ -135,7 +135,7 @@ async fn call(
 
 /// Briefly reads the body of a refused request. An unread body resets the stream or the connection, and clients such as curl then
 /// report the reset instead of the response.
-async fn discard(mut body: Body) {
+pub(super) async fn discard(mut body: Body) {
     let reading = async { while let Some(Ok(_)) = body.frame().await {} };
     let _ = tokio::time::timeout(DISCARD_TIMEOUT, reading).await;
 }
@@ -162,22 +162,24 @@ fn broken_off(status: Status) -> Status {
 
 /// Splits an HTTP body into JSON requests. For a streaming call, the buffered text of an incomplete request is charged to the
 /// memory budget through `meter`.
-fn requests(parser: Requests, body: Body, meter: Option<Arc<dyn Meter>>) -> Messages {
-    let next = async |(mut requests, mut body, meter, mut is_over): (Requests, Body, Option<Arc<dyn Meter>>, bool)| loop {
-        match requests.next(is_over)? {
-            Some(request) => return Ok(Some((request, (requests, body, meter, is_over)))),
-            None if is_over => return Ok(None),
-            None => {}
-        }
-        if let Some(meter) = &meter {
-            meter.charge(requests.buffered_bytes()).map_err(failed)?;
-        }
-        match body.frame().await.transpose().map_err(broken_off)? {
-            Some(frame) => requests.push(frame.data_ref().map_or(&[], |data| data)),
-            None => is_over = true,
-        }
-    };
-    stream::try_unfold((parser, body, meter, false), next).fuse().boxed()
+fn requests(parser: Requests, body: Body, call: Call, meter: Option<Arc<dyn Meter>>) -> Messages {
+    let next =
+        async |(mut requests, mut body, call, meter, mut is_over): (Requests, Body, Call, Option<Arc<dyn Meter>>, bool)| loop {
+            call.check_large(requests.buffered_bytes())?;
+            match requests.next(is_over)? {
+                Some(request) => return Ok(Some((request, (requests, body, call, meter, is_over)))),
+                None if is_over => return Ok(None),
+                None => {}
+            }
+            if let Some(meter) = &meter {
+                meter.charge(requests.buffered_bytes()).map_err(failed)?;
+            }
+            match body.frame().await.transpose().map_err(broken_off)? {
+                Some(frame) => requests.push(frame.data_ref().map_or(&[], |data| data)),
+                None => is_over = true,
+            }
+        };
+    stream::try_unfold((parser, body, call, meter, false), next).fuse().boxed()
 }
 
 /// Formats one response of a stream as a line of JSON, and also returns whether it is an error. Each line is a separate HTTP

@@ -17,7 +17,7 @@ use tonic::{Code, Status, Streaming};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::Connection;
+use super::connection::Connection;
 use crate::services::{Handler, METHODS, Messages};
 
 /// The initial buffer size for a request. A typical request fits, and the allocator serves this size from its per-thread cache.
@@ -79,10 +79,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
         if head.headers.get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
             return Err(Status::unimplemented("kontiki: compressed requests are not supported; send them uncompressed"));
         }
-        let call = current
-            .begin(caller, method.name, needs_leader, &head.headers)
-            .await?
-            .with_timeout(crate::services::stated_timeout(&head.headers));
+        let call = current.begin(caller, method.name, needs_leader, &head.headers).await?;
         Ok(match method.handler {
             Handler::Unary(answer) => {
                 let request = only(&mut requests, bytes_max).await?;

@@ -3,7 +3,7 @@
 use http::{Response, StatusCode};
 use tonic::body::Body;
 
-use super::pages::{TEXT, page, refusal};
+use super::response::{TEXT, page, refusal};
 use crate::services::{Current, check_health};
 
 /// One check of `/livez` or `/readyz`.

@@ -9,8 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt as _, stream};
 use http::header::{
-    AUTHORIZATION, CONNECTION, HOST, ORIGIN, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
-    SEC_WEBSOCKET_VERSION, UPGRADE,
+    AUTHORIZATION, CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::Frame;
@@ -25,7 +24,9 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tonic::body::Body;
 
-use super::{Connection, gateway, pages};
+use super::connection::Connection;
+use super::gateway;
+use super::response::refusal;
 use crate::services::Messages;
 
 /// The text that a server appends to the caller's key before hashing the key (RFC 6455, section 1.3).
@@ -55,26 +56,16 @@ pub(super) fn is_requested(request: &Request<Incoming>) -> bool {
         && has_item(request.headers(), UPGRADE, "websocket")
 }
 
-/// Returns whether a browser makes the request for a page of another site.
-fn is_cross_site(headers: &HeaderMap) -> bool {
-    let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, host)| has_item(headers, HOST, host));
-    !items(headers, ORIGIN).into_iter().all(is_own)
-}
-
 /// Responds to a handshake. If the handshake succeeds, it is stored in `accepted`.
-pub(super) fn accept(connection: &Connection, mut request: Request<Incoming>, accepted: &Accepted) -> Response<Body> {
+pub(super) fn accept(mut request: Request<Incoming>, accepted: &Accepted) -> Response<Body> {
     let headers = request.headers();
     let key = headers.get(SEC_WEBSOCKET_KEY).filter(|key| !key.is_empty() && has_item(headers, SEC_WEBSOCKET_VERSION, "13"));
     let proof = key.map(|key| Sha1::from([key.as_bytes(), KEY_SUFFIX.as_bytes()].concat()).digest().bytes());
     let Some(proof) = proof.and_then(|proof| HeaderValue::from_str(&BASE64_STANDARD.encode(proof)).ok()) else {
-        let mut response = pages::refusal(StatusCode::BAD_REQUEST, "Bad Request");
+        let mut response = refusal(StatusCode::BAD_REQUEST, "Bad Request");
         response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         return response;
     };
-    // A browser presents its user's certificate on behalf of any page, and lets that page read from a WebSocket.
-    if connection.caller.has_certificate() && is_cross_site(headers) {
-        return pages::refusal(StatusCode::FORBIDDEN, "a page of another origin may not use the caller's certificate");
-    }
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));

@@ -102,6 +102,19 @@ async fn change(client: &Client, change: LoginChange) -> Result<(), Error> {
     }
 }
 
+/// Makes several changes. Each confirmation would wait for a member that is down, so only protection and the last are confirmed.
+async fn change_all(client: &Client, changes: Vec<LoginChange>) -> Result<(), Error> {
+    let count = changes.len();
+    for (at, one) in changes.into_iter().enumerate() {
+        if one == LoginChange::Protect || at + 1 == count {
+            change(client, one).await?;
+        } else {
+            client.commit_logins(&one).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Checks that no other pinned namespace is in use, because users and roles apply in all of them.
 async fn check_sole_store(client: &Client) -> Result<(), Error> {
     let map = client.refresh_map().await?;
@@ -168,10 +181,7 @@ impl Users {
         // out by an import that cannot succeed.
         let pb::ResponseHeader { cluster_id, revision, .. } = header(source).await?;
         Target::begin(client.clone(), cluster_id, revision).await?;
-        for one in changes {
-            change(client, one).await?;
-        }
-        Ok(())
+        change_all(client, changes).await
     }
 
     /// If etcd requires authentication, checks that the cluster already requires it too.
@@ -203,9 +213,7 @@ impl Users {
         changes.extend(users.map(|user| LoginChange::RemoveUser { user: user.clone() }));
         let roles = old.roles.keys().filter(|role| *role != ROOT && !now.logins.roles.contains_key(*role));
         changes.extend(roles.map(|role| LoginChange::RemoveRole { role: role.clone() }));
-        for one in changes {
-            change(client, one).await?;
-        }
+        change_all(client, changes).await?;
         self.logins = now.logins;
         Ok(())
     }

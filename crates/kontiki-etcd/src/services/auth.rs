@@ -1,14 +1,18 @@
 //! `etcdserverpb.Auth`. Accounts and roles are part of the cluster's access rules. A change goes to the leader of the system
-//! partition, and returns once the members enforce it. The read-only calls can therefore use this node's copy of the rules.
+//! partition, and returns once the reachable members enforce it. The read-only calls can therefore use this node's copy of the
+//! rules.
 
 use std::collections::BTreeSet;
 use std::sync::Once;
+use std::time::Duration;
 
+use futures::future::join_all;
 use kontiki_types::access::Need;
 use kontiki_types::logins::{LoginChange, Password, Permission};
 use kontiki_types::pinned::Query;
-use kontiki_types::{CallError, Reject, Retry};
+use kontiki_types::{CallError, NodeId, Reject, Retry};
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::{Call, password};
@@ -18,6 +22,14 @@ use crate::pb::etcdserverpb::{self as pb, ResponseHeader};
 
 /// The token that a login gets while authentication is disabled, if the node accepts any password.
 const MEANINGLESS_TOKEN: &str = "unchecked.0";
+/// How long a password waits to be hashed if its caller has set no deadline and stays connected.
+const HASHING_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a change may take if its caller has set no longer deadline.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait for a member to confirm a change.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which that wait checks whether the member still answers pings.
+const SILENCE_POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Returns the header of a response. It queries with the node's own client, because the caller may not have permission to read
 /// any key.
@@ -48,19 +60,45 @@ fn rejected(error: CallError) -> Status {
 
 /// Changes the users, roles or authentication state, and returns the response header.
 async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeader>, Status> {
+    let (began, within) = (Instant::now(), call.timeout.unwrap_or(CHANGE_TIMEOUT));
+    // The token may have been revoked while a new password was waiting to be hashed.
+    call.identity.check()?;
     check_admin(call)?;
     let (header, client) = (header(call).await?, call.caller.administrator(&call.store.client));
-    let changed = Box::pin(client.change_logins(change)).await.map_err(rejected)?;
-    for node in changed.unconfirmed {
+    let version = Box::pin(client.with_timeout(within.max(CHANGE_TIMEOUT)).commit_logins(&change)).await.map_err(rejected)?;
+    // The change is made, so the response must arrive before the caller's deadline.
+    let (left, map) = (CONFIRM_TIMEOUT.min(within.saturating_sub(began.elapsed()) / 2), call.store.host.map());
+    let members = map.nodes.iter().filter(|node| node.state.is_member());
+    let confirmations: Vec<_> = members.map(|node| until_enforced(call, node.id, version, left)).collect();
+    join_all(confirmations).await;
+    Ok(header)
+}
+
+/// Waits until a member enforces a version of the access rules, or has stopped answering pings.
+async fn until_enforced(call: &Call, node: NodeId, version: u64, within: Duration) {
+    let client = call.store.client.with_timeout(within);
+    let silent = async {
+        sleep(SILENCE_POLL_EVERY).await;
+        while !call.store.host.is_silent(node) {
+            sleep(SILENCE_POLL_EVERY).await;
+        }
+    };
+    let is_confirmed = tokio::select! {
+        biased;
+        is_confirmed = Box::pin(client.is_enforced_by(node, version)) => is_confirmed,
+        () = silent => false,
+    };
+    if !is_confirmed {
         tracing::warn!(%node, "a member has not confirmed a change of etcd's users; it enforces the previous ones until it reconnects");
     }
-    Ok(header)
 }
 
 /// Runs `work`, which hashes a password, once the caller reaches the front of the hashing queue.
 async fn hashing<T: Send + 'static>(call: &Call, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     let (sender, result) = oneshot::channel();
-    call.caller.run_hashing(Box::new(move || drop(sender.send(work())))).await;
+    let queued = call.caller.run_hashing(Box::new(move || drop(sender.send(work()))));
+    // After a timeout, the work has either been dropped with its sender, or is about to finish.
+    let _ = timeout(call.timeout.unwrap_or(HASHING_TIMEOUT), queued).await;
     // The Go client logs in before each stream, and closes a watch permanently on any code other than `Unavailable`.
     result.await.map_err(|_| Status::unavailable("kontiki: too many logins are waiting; try again"))
 }

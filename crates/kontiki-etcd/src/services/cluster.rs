@@ -42,9 +42,10 @@ pub(super) async fn list(call: &Call, request: pb::MemberListRequest) -> Result<
         call.query(Query::Members, false).await?;
     }
     let mut members = members(call).await?;
-    // Authentication requires nodes with TLS, which advertise `https`. A client that logs in without TLS needs `http` URLs.
-    if call.has_auth && !call.caller.is_encrypted() {
-        members.iter_mut().flat_map(|member| &mut member.client_ur_ls).for_each(|url| *url = url.replacen("https:", "http:", 1));
+    if let Some(scheme) = call.caller.url_scheme() {
+        for url in members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
+            url.replace_range(..url.find("://").unwrap_or_default(), scheme);
+        }
     }
     Ok(pb::MemberListResponse { members, header: call.header(0) })
 }

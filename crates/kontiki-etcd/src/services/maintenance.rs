@@ -7,6 +7,7 @@ use kontiki_types::pinned::{self, Body, Freshness, Query, Revision};
 use kontiki_types::{KeyRange, NodeId};
 use tonic::{Code, Status};
 
+use super::identity::Rules;
 use super::{Call, Current};
 use crate::error::{etcd, failed, mixed_up, not_changed};
 use crate::pb::etcdserverpb::alarm_request::AlarmAction;
@@ -54,6 +55,9 @@ pub(super) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::Stat
 
 /// Reports the only supported alarm, which reflects the namespace's byte quota and clears automatically.
 pub(super) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
+    if request.action() != AlarmAction::Get && call.identity.has_auth && call.identity.rules == Rules::Etcd {
+        call.judge(Need::Admin)?;
+    }
     if request.action() == AlarmAction::Activate && request.alarm() != AlarmType::None {
         return Err(Status::unimplemented("kontiki: alarms cannot be raised manually; set a quota with `kontiki namespace set`"));
     }
@@ -66,7 +70,7 @@ pub(super) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::
 
 /// Does nothing, because the storage engine compacts its files automatically.
 pub(super) async fn defragment(call: &Call, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
-    if call.has_auth {
+    if call.identity.has_auth {
         call.caller.judge("etcdserverpb.Maintenance/Defragment", Need::Admin).map_err(|error| match failed(error) {
             denied if denied.code() == Code::PermissionDenied => Status::unknown("auth: permission denied"),
             other => other,

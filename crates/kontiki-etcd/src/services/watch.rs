@@ -226,7 +226,7 @@ impl Stream {
             self.next_id += 1;
         }
         let id = if asked.watch_id == 0 { self.next_id } else { asked.watch_id };
-        let refusal = match self.denial(&read)? {
+        let refusal = match denial(self.call.check_new_watcher(&read))? {
             _ if asked.start_revision < 0 => COMPACTED.to_owned(),
             _ if range.is_empty() => "mvcc: watcher range is empty".to_owned(),
             Some(denial) => denial,
@@ -247,15 +247,6 @@ impl Stream {
         self.watchers.insert(id, Watcher { range, read, asked, start, has_caught_up: start > flagged_above, had_events: false });
         self.send(current, WatchResponse { watch_id: id, created: true, ..WatchResponse::default() });
         Ok(Ok(()))
-    }
-
-    /// Returns the cancel reason if the caller is not allowed to read the range.
-    fn denial(&self, read: &Read) -> Result<Option<String>, Status> {
-        match self.call.check_read(read) {
-            Ok(()) => Ok(None),
-            Err(unsure) if unsure.code() == Code::Unavailable => Err(unsure),
-            Err(denied) => Ok(Some(format!("rpc error: code = {:?} desc = {}", denied.code(), denied.message()))),
-        }
     }
 
     fn cancel(&mut self, id: i64, revision: Revision, response: WatchResponse) {
@@ -281,7 +272,7 @@ impl Stream {
                 Box::pin(history(&self.call, History { range, from, upto, with_previous, is_live: false })).await?
             }
         };
-        match (self.denial(&self.watchers[&id].read)?, found) {
+        match (denial(self.call.check_read(&self.watchers[&id].read))?, found) {
             (Some(cancel_reason), _) => self.cancel(id, upto, WatchResponse { cancel_reason, ..WatchResponse::default() }),
             (None, Err(compact_revision)) => self.cancel(id, 0, WatchResponse { compact_revision, ..WatchResponse::default() }),
             (None, Ok((reached, revisions))) => {
@@ -316,6 +307,15 @@ impl Stream {
             }
         }
         None
+    }
+}
+
+/// Returns the cancel reason if a permission check has refused the caller.
+fn denial(checked: Result<(), Status>) -> Result<Option<String>, Status> {
+    match checked {
+        Ok(()) => Ok(None),
+        Err(unsure) if unsure.code() == Code::Unavailable => Err(unsure),
+        Err(denied) => Ok(Some(format!("rpc error: code = {:?} desc = {}", denied.code(), denied.message()))),
     }
 }
 

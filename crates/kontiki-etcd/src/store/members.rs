@@ -74,7 +74,7 @@ impl Store {
     /// Converts a member to the form that etcd clients see. The only node of a cluster is named `default`, like an etcd
     /// without a configured name.
     pub(crate) fn member(&self, Listed { record, node }: Listed) -> pb::Member {
-        let scheme = if self.settings.url.starts_with("https:") { "https" } else { "http" };
+        let scheme = if self.host.tuning().has_peer_tls { "https" } else { "http" };
         let is_learner = record.is_learner || node.as_ref().is_some_and(|node| self.lacks_vote(node.id));
         let (name, peer_ur_ls) = match node {
             Some(node) => {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use kontiki_client::Client;
+use kontiki_tls::Certificates;
 use kontiki_types::address::{of_https, without_url};
 use kontiki_types::limits::PINNED_OPS_MAX;
 use kontiki_types::namespace::{DEFAULT_NAME, check_name};
@@ -15,6 +16,36 @@ const PERIODS: std::ops::RangeInclusive<Duration> = Duration::from_millis(100)..
 /// Streams a backup of the named namespace as one file.
 pub(crate) type WriteSnapshot = fn(Client, String) -> BoxStream<'static, Result<Bytes, Error>>;
 
+/// The scheme with which an address was given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scheme {
+    Http,
+    /// The address refuses plaintext.
+    Https,
+    Unstated,
+}
+
+/// Splits an address into its `host:port` and its scheme.
+fn split(addr: &str) -> (&str, Scheme) {
+    let other = if addr.contains("://") { Scheme::Http } else { Scheme::Unstated };
+    of_https(addr).map_or((without_url(addr), other), |plain| (plain, Scheme::Https))
+}
+
+/// How an address is served.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Served {
+    pub scheme: Scheme,
+    /// Whether it serves only metrics and health checks.
+    pub is_monitoring_only: bool,
+}
+
+impl Served {
+    /// Returns the name of the option that lists the address.
+    pub(crate) fn option(self) -> &'static str {
+        if self.is_monitoring_only { "etcd.metrics" } else { "etcd.listen" }
+    }
+}
+
 /// Options of the etcd front end (`docs/etcd/migrate.md`), which needs the cargo feature `etcd`. It is disabled by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -23,6 +54,7 @@ pub struct EtcdOptions {
     pub listen: Option<String>,
     /// The `host:port` at which clients reach this node. Clients replace their endpoints with the advertised addresses of
     /// all members. Default: `listen`, with the host of the node's own address if `listen` is a wildcard address.
+    /// An address with `http://` or `https://` is advertised with that scheme.
     pub advertise: Option<String>,
     /// The name of the pinned (etcd-compatible, single-partition) namespace to serve, which is created if it does not exist. Must
     /// be the same on all nodes. Default `etcd`.
@@ -40,12 +72,17 @@ pub struct EtcdOptions {
     pub any_password: bool,
     /// While etcd's authentication is disabled, let every client certificate from a trusted authority read and write all keys on
     /// this port, whatever its name. By default, a certificate must name a user if the cluster requires authentication.
+    /// While it is enabled, a closed cluster with this option accepts no password without a certificate.
     pub any_certificate: bool,
     pub(crate) is_tls_only: bool,
     pub(crate) is_tls13_only: bool,
     /// Further addresses to listen on, as they were given, including their schemes.
     more_listen: Vec<String>,
-    pub(crate) more_advertise: Vec<String>,
+    more_advertise: Vec<String>,
+    metrics: Vec<String>,
+    pub(crate) is_open: bool,
+    pub(crate) certificates: Option<Certificates>,
+    pub(crate) has_client_cert_auth: bool,
     pub(crate) txn_ops_max: usize,
     pub(crate) request_bytes_max: usize,
     pub(crate) kept_revisions: Option<u64>,
@@ -68,6 +105,10 @@ impl Default for EtcdOptions {
             is_tls13_only: false,
             more_listen: Vec::new(),
             more_advertise: Vec::new(),
+            metrics: Vec::new(),
+            is_open: false,
+            certificates: None,
+            has_client_cert_auth: false,
             txn_ops_max: PINNED_OPS_MAX,
             request_bytes_max: 1536 * 1024,
             kept_revisions: None,
@@ -101,9 +142,40 @@ impl EtcdOptions {
     /// Adds a `host:port` to the addresses at which clients reach this node.
     #[must_use]
     pub fn also_advertise(mut self, addr: impl Into<String>) -> Self {
-        let addr: String = addr.into();
-        self.more_advertise.push(without_url(&addr).to_owned());
+        self.more_advertise.push(addr.into());
         self
+    }
+
+    /// Serves only metrics and health checks on this `host:port`, without asking for a user, like etcd's `--listen-metrics-urls`.
+    #[must_use]
+    pub fn listen_metrics(mut self, addr: impl Into<String>) -> Self {
+        self.metrics.push(addr.into());
+        self
+    }
+
+    /// Admits clients without credentials as etcd does, even in a closed cluster. They may read the metrics, and until etcd's
+    /// authentication is enabled they may make every call, including those that change users and members. The node's other ports
+    /// stay closed.
+    #[must_use]
+    pub fn open(self) -> Self {
+        Self { is_open: true, ..self }
+    }
+
+    /// Gives this port its own certificate and key, like etcd's `--cert-file` and `--key-file`. Only addresses with `http://` then
+    /// accept plaintext. The node still needs a secret or certificates for its other ports.
+    ///
+    /// With authorities, as with etcd's `--trusted-ca-file`, every TLS connection needs a client certificate from one of them. Its
+    /// holder is admitted as by [`EtcdOptions::open`]. These authorities are not trusted on any other port.
+    #[must_use]
+    pub fn certificates(self, certificates: Certificates) -> Self {
+        Self { certificates: Some(certificates), ..self }
+    }
+
+    /// Identifies a caller without a token by the common name of its certificate, like etcd's `--client-cert-auth`. This needs
+    /// [`EtcdOptions::certificates`] with authorities.
+    #[must_use]
+    pub fn client_cert_auth(self) -> Self {
+        Self { has_client_cert_auth: true, ..self }
     }
 
     /// Sets the maximum number of operations in a transaction that this node accepts. Default 128. A number above
@@ -136,13 +208,33 @@ impl EtcdOptions {
         Self { origins: Some(plain.collect()), ..self }
     }
 
-    /// Returns each `host:port` to listen on, and whether it refuses plaintext.
-    pub(crate) fn listens(&self) -> Vec<(&str, bool)> {
-        let more = self.more_listen.iter().map(|addr| match of_https(addr) {
-            Some(plain) => (plain, true),
-            None => (without_url(addr), self.is_tls_only && !addr.contains("://")),
-        });
-        self.listen.iter().map(|addr| (addr.as_str(), self.is_tls_only)).chain(more).collect()
+    /// Returns each `host:port` to listen on. The addresses for metrics come last.
+    pub(crate) fn listens(&self) -> Vec<(&str, Served)> {
+        let mut all = Vec::new();
+        for (addr, given) in self.listen.iter().chain(&self.more_listen).map(|addr| split(addr)) {
+            let is_tls_only = match given {
+                Scheme::Unstated => self.is_tls_only || self.certificates.is_some(),
+                Scheme::Http | Scheme::Https => self.is_tls_only && all.is_empty(),
+            };
+            all.push((addr, Served { scheme: if is_tls_only { Scheme::Https } else { given }, is_monitoring_only: false }));
+        }
+        let metrics = self.metrics.iter().map(|addr| split(addr));
+        all.extend(metrics.map(|(addr, scheme)| (addr, Served { scheme, is_monitoring_only: true })));
+        all
+    }
+
+    /// Returns each `host:port` that was given to be advertised.
+    pub(crate) fn advertised(&self) -> impl Iterator<Item = (&str, Scheme)> {
+        self.advertise.iter().chain(&self.more_advertise).map(|addr| split(addr))
+    }
+
+    /// Returns whether the port admits callers by etcd's rules rather than the cluster's.
+    pub(crate) fn follows_etcd(&self) -> bool {
+        self.is_open || self.certificates.is_some()
+    }
+
+    pub(crate) fn has_own_authorities(&self) -> bool {
+        self.certificates.as_ref().is_some_and(Certificates::has_authorities)
     }
 
     pub(crate) fn check(&self, has_credentials: bool) -> Result<(), Error> {
@@ -159,13 +251,25 @@ impl EtcdOptions {
                 .to_owned()
         } else if self.listen.is_none() && !self.more_listen.is_empty() {
             "etcd.listen is not set, but further addresses are; give it the first of them".to_owned()
+        } else if self.listen.is_none() && !self.metrics.is_empty() {
+            "etcd.metrics is set without etcd.listen; give both".to_owned()
+        } else if self.certificates.is_some() && !has_credentials {
+            "the etcd port has a certificate, but the node's own port would serve the same keys unprotected; give the node a secret \
+             or certificates too"
+                .to_owned()
+        } else if self.has_client_cert_auth && !self.has_own_authorities() {
+            "etcd.client_cert_auth is set, and the etcd port has no authorities; give them (--etcd-trusted-ca-file)".to_owned()
+        } else if self.any_certificate && self.follows_etcd() {
+            "etcd.any_certificate does not apply to an etcd port that is open or has its own certificate; leave it out".to_owned()
         } else if let Some(origin) = self.origins.iter().flatten().find(|origin| *origin != "*" && !is_origin(origin)) {
             format!("etcd.cors has {origin:?}; give a scheme and a host without a path, such as https://admin.example.com")
         } else if self.txn_ops_max == 0 {
             "etcd.max_txn_ops is 0, which allows no transaction; give 1 or more".to_owned()
         } else if self.request_bytes_max < 1024 {
             format!("etcd.max_request_bytes is {} bytes; give 1KiB or more", self.request_bytes_max)
-        } else if (self.is_tls_only || self.listens().iter().any(|(_, is_tls_only)| *is_tls_only)) && !has_credentials {
+        } else if (self.is_tls_only || self.listens().iter().any(|(_, served)| served.scheme == Scheme::Https))
+            && !has_credentials
+        {
             "etcd.listen asks for TLS, and there are no credentials; give the node a secret or certificates".to_owned()
         } else if self.any_certificate && !has_credentials {
             "etcd.any_certificate is set, and there are no credentials; give the node certificates".to_owned()

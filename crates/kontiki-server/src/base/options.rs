@@ -205,16 +205,17 @@ impl NodeOptions {
             }
         }
         let listens = self.etcd.listens();
-        for (at, &(etcd, _)) in listens.iter().enumerate() {
-            let is_fixed = host_and_port("etcd.listen", etcd)?.1 != 0;
+        for (at, &(etcd, kind)) in listens.iter().enumerate() {
+            let option = kind.option();
+            let is_fixed = host_and_port(option, etcd)?.1 != 0;
             if is_fixed && (etcd == self.listen || Some(etcd) == self.http_listen.as_deref()) {
-                return Err(config(format!("etcd.listen is {etcd}, as is listen or http_listen; give etcd a port of its own")));
+                return Err(config(format!("{option} is {etcd}, as is listen or http_listen; give etcd a port of its own")));
             }
             if is_fixed && listens[..at].iter().any(|(earlier, _)| *earlier == etcd) {
-                return Err(config(format!("etcd.listen has {etcd} twice; give each address once")));
+                return Err(config(format!("{option} has {etcd} twice; give each address once")));
             }
         }
-        self.etcd.advertise.iter().chain(&self.etcd.more_advertise).try_for_each(|addr| reachable("etcd.advertise", addr))?;
+        self.etcd.advertised().try_for_each(|(addr, _)| reachable("etcd.advertise", addr))?;
         if let Some(advertise) = &self.advertise {
             reachable("advertise", advertise)?;
         } else if self.members.is_empty() && is_wildcard(listen_host) {
@@ -347,7 +348,7 @@ impl NodeOptions {
 
     /// Normalizes all addresses to `host:port`, the form in which nodes store and compare them.
     pub(crate) fn without_urls(mut self) -> Self {
-        let optional = [&mut self.advertise, &mut self.http_listen, &mut self.etcd.listen, &mut self.etcd.advertise];
+        let optional = [&mut self.advertise, &mut self.http_listen];
         let listed = self.members.iter_mut().map(|(_, addr)| addr).chain(&mut self.join);
         for addr in optional.into_iter().flatten().chain(listed).chain([&mut self.listen]) {
             *addr = without_url(addr).to_owned();

@@ -34,16 +34,28 @@ fn returned(reply: &TxnReply) -> (usize, usize) {
 }
 
 impl Local {
-    pub(super) async fn pinned_now(&self, route: Route, call: Call, wait: Duration) -> Result<Answer, CallError> {
-        self.this.level().check(Level::PINNED)?;
-        let follower_rules = self.follower_rules(route, matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)))?;
+    async fn pinned_group(&self, route: Route) -> Result<(Group, NamespaceId), CallError> {
         self.authorize("Pinned/Call", Need::Partition(route.partition))?;
         let group = self.group(route).await?;
         let own = group.descriptor();
         if !own.is_pinned() {
             return Err(Reject::invalid(format!("{} holds no pinned namespace", own.id)).into());
         }
-        let (namespace, is_small) = (key::namespace_of(&own.range.start), call.is_small());
+        Ok((group, key::namespace_of(&own.range.start)))
+    }
+
+    /// Checks that the caller has any permission in a pinned namespace. A large call must pass this check before it is decoded,
+    /// because decoding can take many times its size in memory.
+    pub(crate) async fn admit_pinned(&self, route: Route, within: Duration) -> Result<(), CallError> {
+        let found = tokio::time::timeout(within, self.pinned_group(route)).await;
+        let (_, namespace) = found.map_err(|_| CallError::unavailable(format!("{} is not ready", route.partition)))??;
+        self.authorize("Pinned/Call", Need::Within(&KeyRange::namespace(namespace)))
+    }
+
+    pub(super) async fn pinned_now(&self, route: Route, call: Call, wait: Duration) -> Result<Answer, CallError> {
+        self.this.level().check(Level::PINNED)?;
+        let follower_rules = self.follower_rules(route, matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)))?;
+        let ((group, namespace), is_small) = (self.pinned_group(route).await?, call.is_small());
         self.this.check_namespace(namespace)?;
         let authorized_by = self.this.access().version();
         self.authorize_pinned(&group, namespace, &call)?;

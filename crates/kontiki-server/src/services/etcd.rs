@@ -2,16 +2,16 @@
 
 mod passwords;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kontiki_client::Client;
 use kontiki_etcd::{Caller, Host, Meter, Tuning};
-use kontiki_tls::{is_same_secret, login};
-use kontiki_types::access::{self, Need, Policy, Proof};
+use kontiki_tls::{Leaf, is_same_secret, login};
+use kontiki_types::access::{self, Need, Policy, Proof, Rules};
 use kontiki_types::namespace::Quotas;
-use kontiki_types::{Bytes, CallError, ClusterId, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionMap};
+use kontiki_types::{Bytes, CallError, ClusterId, Denial, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionMap};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
@@ -20,10 +20,11 @@ use tonic::body::Body;
 use self::passwords::{HashQueue, Tokens, signed_for};
 use super::metered::{Download, Upload, WhenFull};
 use super::names_caller;
-use crate::base::etcd::{EtcdOptions, WriteSnapshot};
+use crate::base::etcd::{EtcdOptions, Scheme, Served, WriteSnapshot};
+use crate::base::options::NodeOptions;
 use crate::state::buffers::{Account, Hold, Pool};
 use crate::state::metrics::Form;
-use crate::state::origin::{Link, Origin};
+use crate::state::origin::{ETCD_GUEST, Link, Origin};
 use crate::state::this_node::ThisNode;
 
 /// The memory that a list request reserves before it reads. Its actual size is not known until then.
@@ -71,6 +72,10 @@ impl Host for EtcdHost {
         login::sign(logins.token_key(), user, logins.accounts.get(user).map_or(0, |account| account.stamp), self.0.wall_ms())
     }
 
+    fn is_silent(&self, node: NodeId) -> bool {
+        self.0.round_trips().answered().get(&node) == Some(&false)
+    }
+
     fn count(&self, method: &'static str, result: &Result<(), Status>) {
         self.0.metrics().grpc(method, result);
     }
@@ -102,18 +107,29 @@ impl Host for EtcdHost {
     }
 }
 
-/// The state that the connections of the etcd port share in order to identify their callers.
-pub(crate) struct EtcdLogins {
+/// The state that the connections of the etcd port share.
+pub(crate) struct EtcdPort {
     hashes: HashQueue,
     tokens: Tokens,
-    any_password: bool,
-    any_certificate: bool,
+    options: EtcdOptions,
+    /// Whether every TLS connection needs a certificate from the port's own authorities.
+    has_own_authorities: bool,
+    /// Whether metrics are served without authentication.
+    is_http_open: bool,
+    /// The schemes of the addresses that the node advertises.
+    advertised: Vec<Scheme>,
 }
 
-impl EtcdLogins {
-    pub(crate) fn new(options: &EtcdOptions) -> Self {
-        let EtcdOptions { token_ttl, any_password, any_certificate, .. } = *options;
-        Self { hashes: HashQueue::new(), tokens: Tokens::new(token_ttl), any_password, any_certificate }
+impl EtcdPort {
+    pub(crate) fn new(NodeOptions { etcd, security, .. }: &NodeOptions, advertised: Vec<Scheme>) -> Self {
+        Self {
+            hashes: HashQueue::new(),
+            tokens: Tokens::new(etcd.token_ttl),
+            options: etcd.clone(),
+            has_own_authorities: etcd.has_own_authorities(),
+            is_http_open: security.http_open,
+            advertised,
+        }
     }
 }
 
@@ -131,32 +147,80 @@ pub(crate) struct EtcdCaller {
     /// The identity whose permissions apply.
     origin: Origin,
     connection: Origin,
-    logins: Arc<EtcdLogins>,
+    port: Arc<EtcdPort>,
+    address: Served,
+    /// The cached results of [`Caller::by_certificate`] and [`Caller::certified_user`].
+    guest: OnceLock<Arc<dyn Caller>>,
+    certified: OnceLock<Arc<dyn Caller>>,
+    /// Whether this caller is a result of [`Caller::certified_user`].
+    is_certified: bool,
     verified: Mutex<Option<Verified>>,
     /// The cached client that makes calls on behalf of this caller, and the version of the access rules when it was created.
     named: Mutex<Option<(u64, Client)>>,
-    /// Whether metrics are served without authentication.
-    is_http_open: bool,
     /// Only a connection's oldest list request competes for memory, so that memory is shared fairly among connections.
     lists: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl EtcdCaller {
-    pub(crate) fn new(this: ThisNode, origin: Origin, is_http_open: bool, logins: Arc<EtcdLogins>) -> Self {
-        let (connection, verified, named) = (origin.clone(), Mutex::default(), Mutex::default());
-        Self { this, origin, connection, logins, verified, named, is_http_open, lists: Arc::default() }
+    pub(crate) fn new(this: ThisNode, connection: Origin, port: Arc<EtcdPort>, address: Served) -> Self {
+        let (guest, certified, verified, named, lists) = Default::default();
+        let origin = connection.clone();
+        let mut own =
+            Self { this, origin, connection, port, address, guest, certified, is_certified: false, verified, named, lists };
+        if own.port.has_own_authorities {
+            own.origin = own.origin_of(access::Caller::Anonymous);
+        }
+        own
     }
 
-    /// Returns a caller on the same connection with the permissions of `origin`.
-    fn acting(&self, origin: Origin) -> Arc<dyn Caller> {
-        let own = Self::new(self.this.clone(), self.connection.clone(), self.is_http_open, self.logins.clone());
-        Arc::new(Self { origin, lists: self.lists.clone(), ..own })
+    /// Returns an origin on this connection's host. Refusing it does not close the connection, as refusing a certificate does.
+    fn origin_of(&self, caller: access::Caller) -> Origin {
+        Origin::over(Link::new(&format!("{}:0", self.host()), Proof::of(caller)))
     }
 
-    /// Returns a caller with the permissions of `user`. This node vouches for the name, as a certificate authority does for the
-    /// name in a certificate.
+    /// Returns a caller on the same connection, with the permissions of the first of `names` that is a user. This node vouches for
+    /// the names, as a certificate authority does for those in a certificate.
+    fn acting(&self, names: Vec<String>) -> Self {
+        let own = Self::new(self.this.clone(), self.connection.clone(), self.port.clone(), self.address);
+        Self { origin: self.origin_of(access::Caller::Certified(names)), lists: self.lists.clone(), ..own }
+    }
+
     fn acting_for(&self, user: String) -> Arc<dyn Caller> {
-        self.acting(Origin::over(Link::new(&format!("{}:0", self.host()), Proof::of(access::Caller::Certified(vec![user])))))
+        Arc::new(self.acting(vec![user]))
+    }
+
+    fn proof(&self) -> Option<&Proof> {
+        self.connection.link.as_ref().map(|link| &link.proof)
+    }
+
+    fn leaf(&self) -> Option<&Leaf> {
+        self.connection.link.as_ref()?.leaf.get()
+    }
+
+    fn has_trusted_certificate(&self) -> bool {
+        self.proof().is_some_and(|proof| proof.until_ms.is_some())
+    }
+
+    fn is_node(&self) -> bool {
+        self.proof().is_some_and(|proof| matches!(proof.caller, access::Caller::Node { .. }))
+    }
+
+    /// Returns whether the port admits this connection without asking for a user. A node's certificate needs no such admission, and
+    /// that of a removed node must not get it.
+    fn is_guest(&self) -> bool {
+        let takes_certificates = self.port.has_own_authorities || self.port.options.any_certificate;
+        self.port.options.is_open || (takes_certificates && self.has_trusted_certificate() && !self.is_node())
+    }
+
+    /// Returns the user names in a certificate. etcd takes only the exact common name. With the cluster's authorities, the names
+    /// that identify a user on the other ports count too.
+    fn names_in(&self, leaf: &Leaf) -> Vec<String> {
+        let mut names = Vec::from_iter(leaf.common_name.clone().filter(|_| leaf.as_client.until_ms.is_some()));
+        if let (access::Caller::Certified(others), false) = (&leaf.as_client.caller, self.port.has_own_authorities) {
+            names.extend_from_slice(others);
+        }
+        names.dedup();
+        names
     }
 
     fn host(&self) -> &str {
@@ -173,7 +237,7 @@ impl EtcdCaller {
 
 impl Caller for EtcdCaller {
     fn client(&self, own: &Client) -> Client {
-        if self.origin.link.is_none() || !names_caller(&self.this, &self.origin) {
+        if !names_caller(&self.this, &self.origin) {
             return own.clone();
         }
         let (version, mut named) = (self.this.access().version(), self.named.lock());
@@ -196,20 +260,73 @@ impl Caller for EtcdCaller {
         if let Some(last) = verified.as_ref().filter(is_current).filter(|last| is_same_secret(token, &last.token)) {
             return Some(last.caller.clone());
         }
-        let Some(user) = self.logins.tokens.user_of(policy.logins(), token, self.this.wall_ms()) else {
+        let Some(user) = self.port.tokens.user_of(policy.logins(), token, self.this.wall_ms()) else {
             return signed_for(policy.logins(), token).filter(|_| may_be_expired).map(|(user, _)| self.acting_for(user));
         };
-        let (caller, until) = (self.acting_for(user), now + self.logins.tokens.trusted_for());
+        let (caller, until) = (self.acting_for(user), now + self.port.tokens.trusted_for());
         *verified = Some(Verified { token: token.to_owned(), rules_version, until, caller: caller.clone() });
         Some(caller)
     }
 
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
-        let Proof { caller, until_ms, .. } = &self.connection.link.as_ref().filter(|_| self.logins.any_certificate)?.proof;
-        // Refuse if the access rules may be out of date, because authentication may have been enabled since.
-        self.this.check_rules_age().ok()?;
-        // Exclude node certificates, which have all permissions anyway.
-        (until_ms.is_some() && !matches!(caller, access::Caller::Node { .. })).then(|| self.acting(Origin::EMBEDDED))
+        // Refuse if the access rules are unknown or too old, because authentication may have been enabled since.
+        (self.is_guest() && self.this.access().version() != Rules::ASSUMED && self.this.check_rules_age().is_ok())
+            .then(|| self.guest.get_or_init(|| Arc::new(self.acting(ETCD_GUEST.map(str::to_owned).to_vec()))).clone())
+    }
+
+    fn certified_user(&self) -> Option<Arc<dyn Caller>> {
+        let (options, leaf) = (&self.port.options, self.leaf().filter(|_| self.has_trusted_certificate())?);
+        let is_removed_node = self.is_node() && self.name().is_none();
+        if is_removed_node || (self.port.has_own_authorities && !options.has_client_cert_auth) {
+            return None;
+        }
+        let user = self.certified.get_or_init(|| Arc::new(Self { is_certified: true, ..self.acting(self.names_in(leaf)) }));
+        // Under the cluster's own rules, a certificate that names no user keeps its meaning on the other ports.
+        (options.any_certificate || options.follows_etcd() || user.name().is_some()).then(|| user.clone())
+    }
+
+    fn check_certificate(&self, is_api: bool) -> Result<(), String> {
+        let access = self.this.access();
+        let is_required = if self.port.options.any_certificate {
+            // Without etcd's authentication, a closed cluster refuses such a call anyway.
+            is_api && access.has_logins() && access.is_closed()
+        } else {
+            self.port.has_own_authorities && self.is_encrypted()
+        };
+        if !is_required || self.has_trusted_certificate() || self.name().is_some() {
+            return Ok(());
+        }
+        let option = if self.port.has_own_authorities { "--etcd-trusted-ca-file" } else { "--etcd-any-certificate" };
+        let flaw = self.proof().and_then(|proof| proof.flaw.as_deref()).unwrap_or("connect with one from a trusted authority");
+        let why = format!("this address requires a client certificate, because the node has {option}; {flaw}");
+        self.this.count_uncertified(&self.connection, &why);
+        Err(why)
+    }
+
+    fn is_monitoring_only(&self) -> bool {
+        self.address.is_monitoring_only
+    }
+
+    fn is_barred_from_gateway(&self) -> bool {
+        self.port.options.has_client_cert_auth && self.leaf().is_some_and(|leaf| leaf.common_name.is_some())
+    }
+
+    fn url_scheme(&self) -> Option<&'static str> {
+        let advertises = |scheme: Scheme| self.port.advertised.contains(&scheme);
+        if advertises(Scheme::Https) {
+            None
+        } else if self.is_encrypted() {
+            // An address with `http://` accepts TLS too, and a caller that uses it must not be led to plaintext.
+            advertises(Scheme::Http).then_some("https")
+        } else {
+            // A member with TLS records `https` if its address has no scheme. Up to version 0.1.2, it does so for every address.
+            let may_have_older_members = self.this.access().has_logins() && !self.port.options.follows_etcd();
+            (advertises(Scheme::Unstated) || may_have_older_members).then_some("http")
+        }
+    }
+
+    fn may(&self, need: Need<'_>) -> bool {
+        self.this.may(&self.origin, need)
     }
 
     fn name(&self) -> Option<String> {
@@ -217,16 +334,16 @@ impl Caller for EtcdCaller {
     }
 
     fn is_encrypted(&self) -> bool {
-        self.connection.link.as_ref().is_some_and(|link| link.proof.is_encrypted)
+        self.proof().is_some_and(|proof| proof.is_encrypted)
     }
 
     fn may_use_any_password(&self) -> bool {
-        self.logins.any_password
+        self.port.options.any_password
     }
 
     fn run_hashing(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some(turn) = self.logins.hashes.turn(self.host()).await else { return };
+            let Some(turn) = self.port.hashes.turn(self.host()).await else { return };
             // Move the permit into the closure, because the hashing continues even if the caller disconnects.
             let hashing = move || {
                 let _turn = turn;
@@ -237,11 +354,15 @@ impl Caller for EtcdCaller {
     }
 
     fn count_failed_login(&self, user: &str) {
-        self.this.count_failed_login(&self.connection, user);
+        self.this.count_failed_login(&self.origin_of(access::Caller::Anonymous), user);
     }
 
     fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
-        self.this.authorize(&self.origin, method, need)?;
+        self.this.authorize(&self.origin, method, need).map_err(|error| match error {
+            // To etcd, a certificate that names no user is authenticated, and has no permissions.
+            CallError::Denied(denied) if self.is_certified => Denial::PermissionDenied.because(denied.message).into(),
+            other => other,
+        })?;
         if let Some(link) = &self.connection.link {
             link.admitted.get_or_init(|| ());
         }
@@ -249,7 +370,7 @@ impl Caller for EtcdCaller {
     }
 
     fn has_certificate(&self) -> bool {
-        self.origin.link.as_ref().is_some_and(|link| !matches!(link.proof.caller, access::Caller::Anonymous))
+        self.connection.has_certificate()
     }
 
     fn meter(&self) -> Option<Arc<dyn Meter>> {
@@ -261,7 +382,7 @@ impl Caller for EtcdCaller {
     }
 
     fn metrics(&self) -> Result<String, CallError> {
-        if !self.is_http_open {
+        if !(self.port.is_http_open || self.address.is_monitoring_only || self.is_guest()) {
             self.judge("/metrics", Need::Observe)?;
         }
         Ok(self.this.metrics_text(Form::Text))

@@ -9,17 +9,18 @@ use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either, ready};
-use http::{Request, Response};
+use http::header::{CONTENT_TYPE, ORIGIN};
+use http::{Method, Request, Response};
 use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, EXPLAIN_METADATA, error};
 use kontiki_types::access::{Caller, Facts as _, Need, OnBehalf};
-use kontiki_types::{CallError, Reject};
+use kontiki_types::{CallError, Reject, browser};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
-use tonic::service::Routes;
 
 use super::diagnostics::{self, Explain};
+use super::routes::Routes;
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 use crate::transport::KEEP_ALIVE;
@@ -111,7 +112,7 @@ fn refuse(status: Status) -> GateFuture {
 
 impl Gate {
     pub(crate) fn new(this: ThisNode, routes: Routes) -> Self {
-        Self { this, routes: routes.prepare() }
+        Self { this, routes }
     }
 
     fn pass_public(&mut self, request: Request<Body>) -> GateFuture {
@@ -162,6 +163,16 @@ impl Gate {
     }
 }
 
+/// Returns whether a request must be refused because a web page has caused it. A page cannot send gRPC's content type to this port
+/// by itself, so a call that has that type and no certificate comes from a gRPC-Web proxy.
+fn is_from_page(request: &Request<Body>) -> bool {
+    let is_grpc = || request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    // Browsers name the origin of every POST, so a program's call costs one lookup.
+    (request.headers().contains_key(ORIGIN) || request.method() != Method::POST)
+        && super::is_other_origin(request)
+        && (!is_grpc() || super::origin(request.extensions()).has_certificate())
+}
+
 /// Returns the origin of a request, including the callers named in its metadata.
 fn named_origin(request: &Request<Body>) -> Result<Origin, CallError> {
     let origin = super::origin(request.extensions());
@@ -185,6 +196,9 @@ impl Service<Request<Body>> for Gate {
     }
 
     fn call(&mut self, request: Request<Body>) -> GateFuture {
+        if is_from_page(&request) {
+            return refuse(Status::permission_denied(browser::OTHER_ORIGIN));
+        }
         let path = request.uri().path();
         let Some(&row) = path.strip_prefix(PACKAGE).and_then(|name| METHODS.iter().find(|(method, _)| *method == name)) else {
             let is_public = PUBLIC.iter().any(|service| path.starts_with(service));

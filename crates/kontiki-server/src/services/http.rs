@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use axum::Router;
 use axum::extract::{ConnectInfo, Request, State};
+use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use futures::future::BoxFuture;
 use http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER, VARY};
 use http::{HeaderMap, StatusCode};
 use kontiki_types::access::Need;
-use kontiki_types::{CallError, Denial};
+use kontiki_types::{CallError, Denial, browser};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -112,11 +113,19 @@ impl Probes {
 /// Serves until `stopped`.
 pub(crate) async fn serve(incoming: Incoming, probes: Probes, stopped: CancellationToken) {
     let routes = Router::new().route("/metrics", get(metrics_text)).route("/livez", get(livez)).route("/readyz", get(readyz));
-    let routes = routes.route("/", any(page)).with_state(probes).into_make_service_with_connect_info::<Origin>();
+    let routes = routes.route("/", any(page)).layer(map_request(check_origin));
+    let routes = routes.with_state(probes).into_make_service_with_connect_info::<Origin>();
     let serving = axum::serve(incoming, routes).with_graceful_shutdown(stopped.cancelled_owned());
     if let Err(error) = serving.await {
         tracing::error!(%error, "HTTP is no longer served");
     }
+}
+
+async fn check_origin(ConnectInfo(origin): ConnectInfo<Origin>, request: Request) -> Result<Request, (StatusCode, &'static str)> {
+    if origin.has_certificate() && super::is_other_origin(&request) {
+        return Err((StatusCode::FORBIDDEN, browser::OTHER_ORIGIN));
+    }
+    Ok(request)
 }
 
 async fn metrics_text(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>, headers: HeaderMap) -> Response {

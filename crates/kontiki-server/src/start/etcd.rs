@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_client::Client;
 use kontiki_etcd::{Front, Settings, Tuning};
+use kontiki_tls::{Guard, NodeCredentials, Tls};
 use kontiki_types::Error;
 use kontiki_types::limits::{PINNED_RAISED_BYTES_MAX, PINNED_RAISED_OPS_MAX};
 use tokio::task::JoinSet;
@@ -13,12 +15,21 @@ use tonic::transport::server::Connected as _;
 
 use super::sockets::acceptor;
 use crate::base::env::{Env, Listener};
-use crate::base::etcd::{EtcdOptions, WriteSnapshot};
+use crate::base::etcd::{EtcdOptions, Scheme, WriteSnapshot};
 use crate::base::options::NodeOptions;
-use crate::services::etcd::{EtcdCaller, EtcdHost, EtcdLogins};
+use crate::services::etcd::{EtcdCaller, EtcdHost, EtcdPort};
 use crate::state::this_node::ThisNode;
+use crate::transport::batching;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::Incoming;
+
+/// The addresses for metrics together get the port's limit on connections divided by this.
+const MONITORING_SHARE: u64 = 16;
+/// The interval at which the port's own certificate is checked for problems.
+const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(60);
+
+/// A `host:port` and its scheme.
+type Url = (String, Scheme);
 
 /// Returns the `host:port` at which clients reach a front end whose configured address is `told` and whose bound address is
 /// `listening`.
@@ -28,14 +39,62 @@ fn advertised(told: &str, listening: &str, own: &str) -> String {
     format!("{host}:{}", listening.rsplit_once(':').unwrap_or_default().1)
 }
 
-/// Returns the address to advertise by default: the first that other machines can reach, or the first address if there is none.
-fn most_public(reached: &[String]) -> String {
-    let is_local =
-        |addr: &str| addr.starts_with("localhost:") || addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_loopback());
-    reached.iter().find(|addr| !is_local(addr)).or(reached.first()).cloned().unwrap_or_default()
+/// Returns the URLs for the member list, given those at which the listeners are reached. The default is the first that other
+/// machines can reach. An advertised address without a scheme gets that of the listener that it most likely leads to.
+fn urls(etcd: &EtcdOptions, mut reached: Vec<Url>) -> Vec<Url> {
+    reached.sort_by_key(|(addr, _)| {
+        addr.starts_with("localhost:") || addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_loopback())
+    });
+    let takes_plaintext = reached.iter().any(|(_, scheme)| *scheme != Scheme::Https);
+    let given = etcd.advertised().map(|(addr, given)| {
+        let listener = reached.iter().min_by_key(|(own, _)| (own != addr, own.rsplit(':').next() != addr.rsplit(':').next()));
+        let is_kept = given != Scheme::Unstated && takes_plaintext;
+        (addr.to_owned(), listener.filter(|_| !is_kept).map_or(given, |(_, scheme)| *scheme))
+    });
+    reached.first().filter(|_| etcd.advertise.is_none()).cloned().into_iter().chain(given).collect()
 }
 
-fn tuning(etcd: &EtcdOptions, scheme: &str) -> Tuning {
+/// Builds the port's TLS layer, if the node has credentials. `addrs` are the addresses that a generated certificate must name.
+fn guard(env: &Env, options: &NodeOptions, this: &ThisNode, addrs: Vec<String>) -> Result<Option<Arc<dyn Guard>>, Error> {
+    let (store, protocol) = (this.identity().store, "h2,http/1.1");
+    let guard = match options.etcd.certificates.clone() {
+        Some(own) => {
+            let tls = Tls::separate(own, NodeCredentials { store, addrs, protocol, wall_ms: env.wall_ms.clone() });
+            Some(Arc::new(tls.map_err(|error| Error::new(error.kind(), format!("for the etcd port, {error}")))?) as Arc<dyn Guard>)
+        }
+        None => options.security.guard(env, store, addrs, protocol)?,
+    };
+    guard.iter().filter(|_| !options.etcd.is_tls13_only).for_each(|guard| guard.allow_tls12());
+    Ok(guard)
+}
+
+/// Logs when the port's own certificate is about to expire, or its replacement is rejected.
+async fn watch_certificate(guard: Arc<dyn Guard>) {
+    let mut logged = None;
+    loop {
+        let warning = guard.own().warning;
+        if let Some(new) = warning.as_ref().filter(|_| warning != logged) {
+            tracing::warn!("on the etcd port, {new}");
+        }
+        logged = warning;
+        tokio::time::sleep(CERTIFICATE_CHECK_EVERY).await;
+    }
+}
+
+/// Logs who gets more permissions than the operator may expect.
+fn warn_of_exposure(NodeOptions { etcd, security, .. }: &NodeOptions, this: &ThisNode) {
+    if etcd.is_open && !this.access().has_logins() {
+        tracing::warn!("--etcd-open lets etcd clients without credentials make every call until `etcdctl auth enable`");
+    }
+    if etcd.certificates.is_none() && security.certificates.is_some() && security.node_names.is_empty() {
+        tracing::warn!(
+            "an etcd client's certificate that names a member's host may count as a node's; set --node-names, or give the etcd \
+             port its own certificates (docs/etcd/security.md)"
+        );
+    }
+}
+
+fn tuning(NodeOptions { etcd, security, .. }: &NodeOptions, more_urls: Vec<String>) -> Tuning {
     let at_most = |what: &str, given: usize, limit: usize| {
         if given > limit {
             tracing::warn!("the limit on {what} is set to {given}, and is lowered to {limit}, which is the highest possible");
@@ -47,7 +106,9 @@ fn tuning(etcd: &EtcdOptions, scheme: &str) -> Tuning {
     tuning.request_bytes_max = at_most("the bytes of an etcd request", etcd.request_bytes_max, PINNED_RAISED_BYTES_MAX);
     tuning.kept_revisions = etcd.kept_revisions;
     tuning.origins = etcd.origins.clone().filter(|origins| !origins.iter().any(|origin| origin == "*"));
-    tuning.more_urls = etcd.more_advertise.iter().map(|addr| format!("{scheme}://{addr}")).collect();
+    tuning.more_urls = more_urls;
+    tuning.follows_etcd = etcd.follows_etcd();
+    tuning.has_peer_tls = security.has_credentials();
     tuning
 }
 
@@ -55,7 +116,7 @@ fn tuning(etcd: &EtcdOptions, scheme: &str) -> Tuning {
 type Listeners = Vec<(Box<dyn Listener>, String)>;
 
 /// Returns a future that serves the listeners until the node stops. `places` is the limit on concurrent connections, which is
-/// divided equally among the listeners.
+/// divided among the listeners.
 pub(super) fn start(
     env: &Env,
     options: &NodeOptions,
@@ -64,34 +125,47 @@ pub(super) fn start(
     snapshots: Option<WriteSnapshot>,
     (listeners, places): (Listeners, u64),
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
-    let logins = Arc::new(EtcdLogins::new(&options.etcd));
-    let (etcd, own) = (options.etcd.clone(), this.info().addr);
-    let listens = options.etcd.listens();
-    let reached: Vec<_> = listens.iter().zip(&listeners).map(|((told, _), (_, addr))| advertised(told, addr, &own)).collect();
-    let reached_at = etcd.advertise.clone().unwrap_or_else(|| most_public(&reached));
-    let named = [vec![own, reached_at.clone()], etcd.more_advertise.clone(), reached].concat();
-    let guard = options.security.guard(env, this.identity().store, named, "h2,http/1.1")?;
-    guard.iter().filter(|_| !etcd.is_tls13_only).for_each(|guard| guard.allow_tls12());
-    let scheme = if guard.is_some() { "https" } else { "http" };
-    let (url, host) = (format!("{scheme}://{reached_at}"), EtcdHost(this.clone(), tuning(&etcd, scheme), snapshots));
+    let (etcd, own, listens) = (options.etcd.clone(), this.info().addr, options.etcd.listens());
+    let bound = listens.iter().zip(&listeners);
+    let reached: Vec<Url> = bound.map(|((told, served), (_, addr))| (advertised(told, addr, &own), served.scheme)).collect();
+    let for_api = listens.iter().filter(|(_, served)| !served.is_monitoring_only).count();
+    let urls = urls(&etcd, reached[..for_api].to_vec());
+    let guard = guard(env, options, this, urls.iter().chain(&reached).map(|(addr, _)| addr.clone()).chain([own]).collect())?;
+    let port = Arc::new(EtcdPort::new(options, urls.iter().map(|(_, scheme)| *scheme).collect()));
+    let mut texts = urls.iter().map(|(addr, scheme)| match (scheme, &guard) {
+        (Scheme::Http, _) | (Scheme::Unstated, None) => format!("http://{addr}"),
+        (Scheme::Https, _) | (Scheme::Unstated, Some(_)) => format!("https://{addr}"),
+    });
+    let (url, host) = (texts.next().unwrap_or_default(), EtcdHost(this.clone(), tuning(options, texts.collect()), snapshots));
+    warn_of_exposure(options, this);
     tracing::info!(%url, namespace = etcd.namespace, "the node answers the clients of etcd");
     let (namespace, version, seed) = (etcd.namespace, etcd.version, env.seed.wrapping_add(this.incarnation().nonce));
     let settings =
         Settings { namespace, url, version, progress_every: etcd.progress_every, compact_after: etcd.compact_after, seed };
     let front = Front::new(Arc::new(host), client.clone(), settings, this.stopping().clone());
-    let (share, mut incoming) = (places / listeners.len().max(1) as u64, stream::SelectAll::new());
-    for ((listener, _), (_, is_tls_only)) in listeners.into_iter().zip(listens) {
+    let (for_api, for_metrics) = (for_api as u64, (listens.len() - for_api) as u64);
+    let (reserved, mut incoming) = (places / MONITORING_SHARE * for_metrics.min(1), stream::SelectAll::new());
+    for ((listener, _), (_, served)) in listeners.into_iter().zip(listens) {
+        let share = if served.is_monitoring_only { reserved / for_metrics } else { (places - reserved) / for_api };
+        let is_tls_only = served.scheme == Scheme::Https;
         let acceptor = acceptor(guard.clone(), this, options).map(|acceptor| Acceptor { is_tls_only, ..acceptor });
-        incoming.push(Incoming::new(listener, acceptor, share, this.cut().clone()).into_stream().boxed());
+        let connections = Incoming::new(listener, acceptor, share, this.cut().clone()).into_stream();
+        incoming.push(connections.map_ok(move |connection| (connection, served)).boxed());
     }
-    let (this, is_http_open) = (this.clone(), options.security.http_open);
+    let (this, own_guard) = (this.clone(), guard.filter(|_| options.etcd.certificates.is_some()));
     Ok(async move {
         let mut tasks = JoinSet::new();
         tasks.spawn(front.clone().run());
+        if let Some(guard) = own_guard {
+            let watching = this.stopping().clone().run_until_cancelled_owned(watch_certificate(guard));
+            tasks.spawn(async move { watching.await.unwrap_or_default() });
+        }
         let mut incoming = std::pin::pin!(incoming.take_until(this.stopping().cancelled()));
-        while let Some(Ok(connection)) = incoming.next().await {
-            let caller = Arc::new(EtcdCaller::new(this.clone(), connection.connect_info(), is_http_open, logins.clone()));
-            tasks.spawn(front.clone().serve(connection, caller));
+        while let Some(Ok((connection, served))) = incoming.next().await {
+            let caller = Arc::new(EtcdCaller::new(this.clone(), connection.connect_info(), port.clone(), served));
+            let front = front.clone();
+            // One commit may have events for each of a connection's watch streams, so more output can always follow.
+            tasks.spawn(batching::serve(connection, || true, move |io| front.serve(io, caller)));
             while tasks.try_join_next().is_some() {}
         }
         while tasks.join_next().await.is_some() {}
@@ -107,8 +181,25 @@ mod tests {
         assert_eq!(advertised("localhost:0", "127.0.0.1:4711", "kv1:7601"), "localhost:4711");
         assert_eq!(advertised("0.0.0.0:2379", "0.0.0.0:2379", "kv1:7601"), "kv1:2379");
         assert_eq!(advertised("[::]:2379", "[::]:2379", "[fd00::1]:7601"), "[fd00::1]:2379");
-        let first = |addrs: &[&str]| most_public(&addrs.iter().map(ToString::to_string).collect::<Vec<_>>());
-        assert_eq!(first(&["127.0.0.1:1", "localhost:2", "[::1]:3", "kv1:4", "kv1:5"]), "kv1:4");
-        assert_eq!(first(&["localhost:1", "127.0.0.1:2"]), "localhost:1");
+    }
+
+    #[test]
+    fn an_advertised_address_has_a_scheme_that_its_listener_serves() {
+        use Scheme::{Http, Https, Unstated};
+        let mixed = [("127.0.0.1:1", Http), ("[::1]:1", Http), ("kv:1", Https), ("kv:2", Http)];
+        for (reached, advertise, expected) in [
+            (&mixed[..], None, ("kv:1", Https)),
+            (&mixed[..2], None, ("127.0.0.1:1", Http)),
+            (&mixed[..], Some("name:1"), ("name:1", Https)),
+            (&mixed[..], Some("name:2"), ("name:2", Http)),
+            (&mixed[..], Some("127.0.0.1:1"), ("127.0.0.1:1", Http)),
+            (&mixed[2..3], Some("http://name:1"), ("name:1", Https)),
+            (&[("kv:1", Unstated)][..], Some("http://name:1/"), ("name:1", Http)),
+        ] {
+            let mut etcd = EtcdOptions::default();
+            etcd.advertise = advertise.map(str::to_owned);
+            let reached = reached.iter().map(|&(addr, scheme)| (addr.to_owned(), scheme)).collect();
+            assert_eq!(urls(&etcd, reached), [(expected.0.to_owned(), expected.1)], "{advertise:?}");
+        }
     }
 }

@@ -44,8 +44,8 @@ impl Sockets {
             None => None,
         };
         let mut etcd = Vec::new();
-        for (address, _) in options.etcd.listens() {
-            etcd.push(listen(env, "etcd.listen", address).await?);
+        for (address, kind) in options.etcd.listens() {
+            etcd.push(listen(env, kind.option(), address).await?);
         }
         Ok(Self { grpc, addr, http, etcd, descriptors_max: env.listen.descriptors_max(), tls_only })
     }
@@ -56,7 +56,7 @@ pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode, options: 
     let (of, clock, mut told) = (this.clone(), this.clone(), options.node_addrs());
     told.push(this.info().addr);
     let members = Box::new(move || [of.map_copy().others(of.node()), told.clone()].concat());
-    Some(Acceptor::new(guard?, members, Arc::new(move || clock.wall_ms())))
+    Some(Acceptor { access: Some(this.access().clone()), ..Acceptor::new(guard?, members, Arc::new(move || clock.wall_ms())) })
 }
 
 async fn listen(env: &Env, option: &str, address: &str) -> Result<(Box<dyn Listener>, String), Error> {

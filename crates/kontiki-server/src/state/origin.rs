@@ -5,12 +5,22 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use kontiki_client::Activity;
-use kontiki_types::access::{OnBehalf, Proof};
+use kontiki_tls::Leaf;
+use kontiki_types::access::{Caller, OnBehalf, Proof, ROOT};
 use tokio::sync::{Notify, Semaphore};
 
 /// The maximum number of concurrent health and reflection calls on one unauthenticated connection, if the cluster requires
 /// authentication. Each call holds buffers.
 const PUBLIC_CALLS_MAX: usize = 16;
+
+/// The names of an etcd client that has all permissions only because etcd's authentication is disabled. A node that knows it to be
+/// enabled refuses them, so a node with outdated rules cannot forward such a call. Older nodes take the first name.
+pub(crate) const ETCD_GUEST: [&str; 2] = [ROOT, "(etcd guest)"];
+
+/// Returns whether a caller has the names [`ETCD_GUEST`].
+pub(crate) fn is_etcd_guest(caller: &Caller) -> bool {
+    matches!(caller, Caller::Certified(names) if *names == ETCD_GUEST)
+}
 
 /// The bytes on the connections that carry Raft messages between this node and its peers.
 #[derive(Debug, Default)]
@@ -35,6 +45,8 @@ pub(crate) struct Link {
     pub host: String,
     /// The identity that the peer proved in the handshake.
     pub proof: Proof,
+    /// The peer's certificate, if it has a path to a trusted authority.
+    pub leaf: OnceLock<Leaf>,
     /// Set by the connection's first authorized call. Until then, the connection may be evicted in favour of newer ones.
     pub admitted: OnceLock<()>,
     /// Counts this connection among its host's open connections that presented no credentials.
@@ -56,6 +68,7 @@ impl Link {
         Arc::new(Self {
             host,
             proof,
+            leaf: OnceLock::new(),
             admitted: OnceLock::new(),
             keyless: OnceLock::new(),
             refused: Notify::new(),
@@ -83,6 +96,11 @@ impl Origin {
 
     pub(crate) fn over(link: Arc<Link>) -> Self {
         Self { link: Some(link), ..Self::EMBEDDED }
+    }
+
+    /// Returns whether the connection's peer has presented a certificate that may confer permissions.
+    pub(crate) fn has_certificate(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.proof.caller != Caller::Anonymous || link.leaf.get().is_some())
     }
 
     /// Returns the account to which this connection's memory is charged. The number is unique among the open connections.

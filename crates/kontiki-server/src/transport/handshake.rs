@@ -50,6 +50,8 @@ pub(crate) struct Acceptor {
     /// Returns the members' current addresses.
     pub members: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// The access rules, unless the port is opened before the node has any.
+    pub access: Option<Arc<Access>>,
     /// Whether the port refuses plaintext.
     pub is_tls_only: bool,
     /// When a warning was last logged about a node whose certificate has expired but is in its grace period.
@@ -79,6 +81,7 @@ impl Acceptor {
             guard,
             members,
             wall_ms,
+            access: None,
             is_tls_only: false,
             warned_of_grace: Mutex::default(),
             warned_of_refusal: Mutex::default(),
@@ -92,12 +95,12 @@ impl Acceptor {
             let mut io = Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, io));
             let is_tls = *io.fill_buf().await.ok()?.first()? == TLS_FIRST_BYTE;
             let done = if is_tls {
-                self.guard.accept(io, (self.members)()).await
+                self.guard.accept_with_leaf(io, (self.members)()).await
             } else if self.is_tls_only {
                 let _ = timeout(REFUSAL_TIMEOUT, refuse_plaintext(io)).await;
                 Err(io::Error::new(io::ErrorKind::PermissionDenied, "the caller speaks plaintext; give it an https:// address"))
             } else {
-                Ok((io as Box<dyn Io>, Proof::PLAIN))
+                Ok((io as Box<dyn Io>, Proof::PLAIN, None))
             };
             match &done {
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied && is_due(&self.warned_of_refusal) => {
@@ -108,14 +111,23 @@ impl Acceptor {
             }
             done.ok()
         };
-        let (io, proof) = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
+        let (io, mut proof, leaf) = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
+        if let (Caller::Node { key, .. }, Some(leaf), Some(access)) = (&proof.caller, &leaf, &self.access)
+            && access.is_application(*key, leaf)
+        {
+            proof = leaf.as_client.clone();
+        }
         if let (Caller::Node { .. }, Some(flaw)) = (&proof.caller, &proof.flaw)
             && is_due(&self.warned_of_grace)
         {
             tracing::warn!(from = peer.addr, "a node is accepted only for 7 days after its certificate has expired: {flaw}");
         }
         let lasts = proof.until_ms.map_or(Duration::MAX, |until| Duration::from_millis(until.saturating_sub((self.wall_ms)())));
-        Some((io, Link::new(&peer.addr, proof), lasts))
+        let link = Link::new(&peer.addr, proof);
+        if let Some(leaf) = leaf {
+            link.leaf.get_or_init(|| leaf);
+        }
+        Some((io, link, lasts))
     }
 }
 
@@ -143,6 +155,10 @@ struct Secured {
 impl Dial for Secured {
     fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
         self.dial.guard(credentials)
+    }
+
+    fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        Self { dial: kontiki_client::rotated(self.dial.clone(), first), ..self.clone() }.dial(addr)
     }
 
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! An account belongs to the cluster's user of the same name. If the account's name is not valid for a user of the cluster, the
-//! account has no such user, and can be used only with its password.
+//! account has no such user, and can be used only on the etcd port.
 
 mod change;
 #[cfg(test)]

@@ -9,12 +9,9 @@ use kontiki_types::logins::Logins;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
 
-/// How long a password may wait for its turn to be hashed.
-const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The number of runtime threads per password that may be hashed concurrently.
-const THREADS_PER_HASH: usize = 4;
+const THREADS_PER_HASH: usize = 2;
 /// The number of queues over which the callers' hosts are spread.
 const HOST_QUEUES: usize = 64;
 /// Expired tokens are dropped once the number of stored tokens exceeds this number plus twice the last count of live tokens.
@@ -38,14 +35,11 @@ impl HashQueue {
         Self { turns: Arc::new(Semaphore::new(at_once)), by_host: (0..HOST_QUEUES).map(|_| Semaphore::new(at_once)).collect() }
     }
 
-    /// Waits for a permit to hash one password. Returns `None` if the wait is too long.
+    /// Waits for a permit to hash one password. The caller sets the timeout.
     pub(super) async fn turn(&self, host: &str) -> Option<OwnedSemaphorePermit> {
         let own = &self.by_host[usize::from(sha256(host.as_bytes())[0]) % HOST_QUEUES];
-        let waiting = async {
-            let _first_of_its_host = own.acquire().await.ok()?;
-            self.turns.clone().acquire_owned().await.ok()
-        };
-        timeout(WAIT_MAX, waiting).await.ok()?
+        let _first_of_its_host = own.acquire().await.ok()?;
+        self.turns.clone().acquire_owned().await.ok()
     }
 }
 
@@ -118,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_host_with_many_attempts_delays_another_by_one_and_the_rest_are_refused() {
+    async fn a_host_with_many_attempts_delays_another_by_one_and_the_rest_keep_waiting() {
         let queue = HashQueue::with_turns(1);
         let queue_of = |host: &str| usize::from(sha256(host.as_bytes())[0]) % HOST_QUEUES;
         let quiet = ["b", "c", "d"].into_iter().find(|host| queue_of(host) != queue_of("a")).unwrap();
@@ -129,6 +123,8 @@ mod tests {
         assert!(waiting.remove(0).await.is_some());
         let kept = waiting.pop().unwrap().await;
         assert!(kept.is_some());
-        assert!(waiting.remove(0).await.is_none());
+        assert!(tokio::time::timeout(Duration::from_secs(3600), &mut waiting[0]).await.is_err());
+        drop(kept);
+        assert!(waiting.remove(0).await.is_some());
     }
 }

@@ -234,9 +234,13 @@ impl KvService {
 
     pub(super) async fn answer_pinned(&self, request: v1::PinnedRequest, time: Duration) -> Result<v1::PinnedResponse, Status> {
         self.count("Pinned/Call", async {
+            let route = route_of(request.route)?;
+            if request.call.len() > crate::state::buffers::SMALL_REQUEST_BYTES_MAX {
+                Box::pin(self.local.admit_pinned(route, time)).await.map_err(failed)?;
+            }
             let call = encoding::decode(&request.call)
                 .map_err(|error| failed(Reject::invalid(format!("the call cannot be read: {error}"))))?;
-            let answer = self.local.pinned(route_of(request.route)?, call, time).await.map_err(failed)?;
+            let answer = self.local.pinned(route, call, time).await.map_err(failed)?;
             Ok(v1::PinnedResponse { answer: encoding::encode(&answer).into() })
         })
         .await

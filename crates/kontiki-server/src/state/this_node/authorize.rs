@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 
 use super::ThisNode;
 use crate::base::security::RULES_CURRENT_WITHIN;
-use crate::state::origin::{Link, Origin};
+use crate::state::origin::{Link, Origin, is_etcd_guest};
 
 /// How long a forwarded call waits for this node to fetch access rules as new as the forwarding node's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -98,7 +98,7 @@ impl ThisNode {
     fn decide<'p>(&self, policy: &'p Policy, origin: &Origin, heed: Heed, need: Need<'_>) -> Result<Subject<'p>, Forbidden<'p>> {
         let mut subject = match &origin.link {
             Some(link) if heed == Heed::All => {
-                policy.identify(&link.proof.caller, self).map_err(|denied| with_flaw(link, denied))
+                self.identify(policy, &link.proof.caller).map_err(|denied| with_flaw(link, denied))
             }
             _ => Ok(Subject::UNLIMITED),
         };
@@ -113,9 +113,16 @@ impl ThisNode {
                 let denied = Denial::PermissionDenied.because(format!("{user} may not call on behalf of others: only root may"));
                 return Err(Forbidden { user, denied, by_forwarder: false });
             }
-            subject = policy.identify(caller, self);
+            subject = self.identify(policy, caller);
         }
         check(subject, need)
+    }
+
+    fn identify<'p>(&self, policy: &'p Policy, caller: &Caller) -> Result<Subject<'p>, Denied> {
+        if policy.logins().enabled && is_etcd_guest(caller) {
+            return Err(Denial::Unauthenticated.because("etcd's authentication has been enabled; log in"));
+        }
+        policy.identify(caller, self)
     }
 
     /// Builds the error for a forbidden call. A client does not retry after `Denied`, so a node whose rules may be out of date
@@ -183,6 +190,13 @@ impl ThisNode {
         self.count(origin, "etcdserverpb.Auth/Authenticate", &Forbidden { user, denied, by_forwarder: false }, true);
     }
 
+    /// Counts and logs a request on a connection that lacks the client certificate that the etcd port requires.
+    #[cfg(feature = "etcd")]
+    pub(crate) fn count_uncertified(&self, origin: &Origin, why: &str) {
+        let denied = Denial::Unauthenticated.because(why);
+        self.count(origin, "etcd", &Forbidden { user: ANONYMOUS, denied, by_forwarder: false }, true);
+    }
+
     /// Returns whether the call would be allowed, without counting anything.
     pub(crate) fn may(&self, origin: &Origin, need: Need<'_>) -> bool {
         let policy = self.access().policy();
@@ -199,7 +213,8 @@ impl ThisNode {
 
     /// The name of the caller, for an audit row.
     pub(crate) fn caller_name(&self, origin: &Origin) -> String {
-        self.as_if_closed(origin, Need::Known).unwrap_or_else(|_| ANONYMOUS.to_owned())
+        let is_guest = origin.on_behalf.as_ref().and_then(|named| named.callers.last()).is_some_and(is_etcd_guest);
+        self.as_if_closed(origin, Need::Known).ok().filter(|_| !is_guest).unwrap_or_else(|| ANONYMOUS.to_owned())
     }
 
     /// Checks that a Raft message comes from the node that it claims to. Every message is checked, because rules and
