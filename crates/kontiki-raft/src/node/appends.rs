@@ -129,7 +129,7 @@ impl Groups {
             Box::pin(self.await_birth(append.address.partition)).await;
         }
         let (group, committed_next) = (self.replica_at(from, append.address)?, committed_next(&append.request));
-        let reply = group.append(append.request).await?;
+        let reply = deliver(&group, append.request).await?;
         self.pace(&group, committed_next, &reply).await;
         Ok(reply)
     }
@@ -138,7 +138,7 @@ impl Groups {
     pub(super) async fn append_single(&self, group: &Group, message: &Envelope) -> Result<Bytes, TransportError> {
         let request = codec::decode_append(message)?;
         let committed_next = committed_next(&request);
-        let reply = group.append(request).await?;
+        let reply = deliver(group, request).await?;
         self.pace(group, committed_next, &reply).await;
         Ok(codec::encode_append_reply(&reply))
     }
@@ -173,42 +173,41 @@ fn committed_next(request: &AppendRequest) -> u64 {
     last.min(request.leader_commit.map(|committed| committed.index)).map_or(0, |index| index + 1)
 }
 
-impl Group {
-    async fn append(&self, request: AppendRequest) -> Result<AppendReply, TransportError> {
-        if let Some(hang) = self.disk().refusal_of_appends() {
-            return Err(TransportError::Unreachable(hang.to_string()));
-        }
-        // openraft would log an error for every heartbeat that it cannot pass to a stopped core.
-        if self.has_ended() {
-            return Err(super::inbound::stopped(&self.fault().unwrap_or_else(|| "it was shut down".to_owned())));
-        }
-        self.check_may_replay(&request)?;
-        let is_empty = request.entries.is_empty();
-        let reply = self.raft().append_entries(request).await.map_err(|error| super::inbound::stopped(&error))?;
-        if reply.is_ok() {
-            self.note_accepted();
-            // openraft answers a heartbeat while earlier entries are still being written. Wait for those writes, because the
-            // leader takes the reply as a sign that this disk works (`replica/step_down.rs`).
-            if is_empty && let Some(last) = self.log().last_index() {
-                self.log().wait_durable(last).await.map_err(|fault| super::inbound::stopped(&fault))?;
-            }
-        }
-        Ok(reply)
+/// Passes an append to the Raft core of its replica.
+async fn deliver(group: &Group, request: AppendRequest) -> Result<AppendReply, TransportError> {
+    if let Some(hang) = group.shared().disk.refusal_of_appends() {
+        return Err(TransportError::Unreachable(hang.to_string()));
     }
+    // openraft would log an error for every heartbeat that it cannot pass to a stopped core.
+    if group.has_ended() {
+        return Err(super::inbound::stopped(&group.fault().unwrap_or_else(|| "it was shut down".to_owned())));
+    }
+    check_may_replay(group, &request)?;
+    let is_empty = request.entries.is_empty();
+    let reply = group.raft().append_entries(request).await.map_err(|error| super::inbound::stopped(&error))?;
+    if reply.is_ok() {
+        group.note_accepted();
+        // openraft answers a heartbeat while earlier entries are still being written. Wait for those writes, because the
+        // leader takes the reply as a sign that this disk works (`replica/step_down.rs`).
+        if is_empty && let Some(last) = group.log().last_index() {
+            group.log().wait_durable(last).await.map_err(|fault| super::inbound::stopped(&fault))?;
+        }
+    }
+    Ok(reply)
+}
 
-    /// Checks whether an empty replica may replay the log from the group's first entry. That is allowed only if the replica is a
-    /// founding member and the partition's range epoch is still the initial one. Any other replica was created under a newer
-    /// descriptor, and must not replay commands that ran under older ones. After a refusal, a leader that still has its whole log
-    /// soon trims it (`upkeep/compaction.rs`) and sends a snapshot instead.
-    fn check_may_replay(&self, request: &AppendRequest) -> Result<(), TransportError> {
-        let first = request.entries.first().filter(|first| first.log_id.index == 0).map(|first| &first.payload);
-        if let Some(EntryPayload::Membership(founders)) = first
-            && (founders.get_node(&self.replica().0).is_none() || self.descriptor().epoch.bounds > 1)
-            && self.log().last_index().is_none()
-        {
-            let why = format!("replica {} of {} joined later, and begins with a snapshot", self.replica(), self.partition());
-            return Err(TransportError::Unreachable(why));
-        }
-        Ok(())
+/// Checks whether an empty replica may replay the log from the group's first entry. That is allowed only if the replica is a
+/// founding member and the partition's range epoch is still the initial one. Any other replica was created under a newer
+/// descriptor, and must not replay commands that ran under older ones. After a refusal, a leader that still has its whole log
+/// soon trims it (`upkeep/compaction.rs`) and sends a snapshot instead.
+fn check_may_replay(group: &Group, request: &AppendRequest) -> Result<(), TransportError> {
+    let first = request.entries.first().filter(|first| first.log_id.index == 0).map(|first| &first.payload);
+    if let Some(EntryPayload::Membership(founders)) = first
+        && (founders.get_node(&group.replica().0).is_none() || group.descriptor().epoch.bounds > 1)
+        && group.log().last_index().is_none()
+    {
+        let why = format!("replica {} of {} joined later, and begins with a snapshot", group.replica(), group.partition());
+        return Err(TransportError::Unreachable(why));
     }
+    Ok(())
 }

@@ -53,7 +53,7 @@ impl Groups {
         let heartbeat: Heartbeat = encoding::decode(&message.payload).map_err(|error| malformed(&error))?;
         let answered_at = self.heartbeats().answered_at(message.from_node, heartbeat.after);
         let quiesces = |idle: &IdleGroup| {
-            self.get(idle.partition).is_some_and(|group| group.try_quiesce(message.from_node, idle, answered_at))
+            self.get(idle.partition).is_some_and(|group| try_quiesce(&group, message.from_node, idle, answered_at))
         };
         let awake = heartbeat.idle.iter().zip(0..).filter(|(idle, _)| !quiesces(idle)).map(|(_, at)| at).collect();
         let number = self.heartbeats().next_answer(message.from_node, self.identity().incarnation.starts << 32);
@@ -65,29 +65,27 @@ pub(crate) fn malformed(error: &dyn std::fmt::Display) -> TransportError {
     TransportError::refused(Refusal::Malformed, format!("a heartbeat does not parse: {error}"))
 }
 
-impl Group {
-    /// On a follower: quiesces if it is up to date with its leader, and returns whether it did. The leader is known to have
-    /// built its heartbeat after `answered_at`.
-    fn try_quiesce(&self, leader_on: NodeId, idle: &IdleGroup, answered_at: Option<Instant>) -> bool {
-        let (vote, last) = (Vote::from(idle.vote), LogId::from(idle.last));
-        let agrees = {
-            let watched = self.raft().metrics();
-            let now = watched.borrow_watched();
-            self.replica() == idle.follower
-                && self.descriptor().node_of(idle.leader).is_none_or(|node| node == leader_on)
-                && now.running_state.is_ok()
-                && now.current_leader == Some(idle.leader.0)
-                && now.last_applied == Some(last)
-                && self.log().last_index() == Some(last.index)
-                && self.log().vote().is_some_and(|own| own.leader_id == vote.leader_id)
-        };
-        if !agrees || self.has_ended() {
-            return false;
-        }
-        self.quiescence().quiesce();
-        if let Some(at) = answered_at.and_then(|at| at.checked_sub(Duration::from_micros(idle.confirmed_us))) {
-            self.note_complete(at);
-        }
-        true
+/// On a follower: quiesces if it is up to date with its leader, and returns whether it did. The leader is known to have
+/// built its heartbeat after `answered_at`.
+fn try_quiesce(group: &Group, leader_on: NodeId, idle: &IdleGroup, answered_at: Option<Instant>) -> bool {
+    let (vote, last) = (Vote::from(idle.vote), LogId::from(idle.last));
+    let agrees = {
+        let watched = group.raft().metrics();
+        let now = watched.borrow_watched();
+        group.replica() == idle.follower
+            && group.descriptor().node_of(idle.leader).is_none_or(|node| node == leader_on)
+            && now.running_state.is_ok()
+            && now.current_leader == Some(idle.leader.0)
+            && now.last_applied == Some(last)
+            && group.log().last_index() == Some(last.index)
+            && group.log().vote().is_some_and(|own| own.leader_id == vote.leader_id)
+    };
+    if !agrees || group.has_ended() {
+        return false;
     }
+    group.quiescence().quiesce();
+    if let Some(at) = answered_at.and_then(|at| at.checked_sub(Duration::from_micros(idle.confirmed_us))) {
+        group.note_complete(at);
+    }
+    true
 }

@@ -32,29 +32,33 @@ impl Groups {
             kind::APPEND => (kind::APPEND_REPLY, self.append_single(&group, &message).await?),
             kind::VOTE => {
                 let (request, is_transfer) = codec::decode_vote_request(&message.payload)?;
-                let reply = match group.refuses_to_elect(&self.config().options).filter(|_| !is_transfer) {
+                let reply = match group.elections().refuses_to_elect(&self.config().options).filter(|_| !is_transfer) {
                     Some(refusal) => refusal,
-                    None => group.vote(request, is_transfer).await.map_err(|error| stopped(&error))?,
+                    None => group.elections().vote(request, is_transfer).await.map_err(|error| stopped(&error))?,
                 };
                 (kind::VOTE_REPLY, codec::encode_vote_reply(&reply))
             }
             kind::PRE_VOTE => {
                 let (request, _) = codec::decode_vote_request(&message.payload)?;
-                let reply = match group.refuses_to_elect(&self.config().options) {
+                let reply = match group.elections().refuses_to_elect(&self.config().options) {
                     Some(refusal) => refusal,
-                    None => group.logs().around(group.raft().pre_vote(request)).await.map_err(|error| stopped(&error))?,
+                    None => group.shared().logs.around(group.raft().pre_vote(request)).await.map_err(|error| stopped(&error))?,
                 };
                 (kind::VOTE_REPLY, codec::encode_vote_reply(&reply))
             }
             kind::TRANSFER_LEADER => {
                 let request = codec::decode_transfer(&message.payload)?;
-                let reply =
-                    group.logs().around(group.raft().handle_transfer_leader(request)).await.map_err(|error| stopped(&error))?;
+                let reply = group
+                    .shared()
+                    .logs
+                    .around(group.raft().handle_transfer_leader(request))
+                    .await
+                    .map_err(|error| stopped(&error))?;
                 group.quiescence().note_heard();
                 (kind::TRANSFER_LEADER_REPLY, codec::encode_transfer_reply(&reply))
             }
             kind::VOTED => (kind::VOTED_REPLY, codec::encode_voted(group.log().vote().as_ref())),
-            freshness::PROBE => (freshness::PROBE_REPLY, freshness::encode(group.probe_reply())),
+            freshness::PROBE => (freshness::PROBE_REPLY, freshness::encode(group.staleness().probe_reply())),
             other => {
                 let why = format!("message kind {other} is not known here; upgrade this node");
                 return Err(TransportError::refused(Refusal::Malformed, why));
@@ -76,7 +80,7 @@ impl Groups {
         self.identity().check(message)?;
         let indexes = batched::decode_addresses(&message.payload)?.into_iter().map(|address| {
             let group = self.replica_at(message.from_node, address).ok();
-            async move { group?.index_for(address.from).await }
+            async move { group?.shared().read_index.index_for(address.from).await }
         });
         let indexes = join_all(indexes).await;
         Ok(self.answer(message, kind::READ_INDEXES_REPLY, batched::encode_indexes(&indexes, self.rules_version())))

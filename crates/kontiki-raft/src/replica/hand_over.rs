@@ -14,15 +14,17 @@
 //!
 //! **Invariant:** writes are paused for a bounded time, whatever the other replicas do.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_types::{CallError, NodeId, Reject, Retry, limits};
+use kontiki_types::{CallError, NodeId, Retry, limits};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::base::type_config::TypeConfig;
-use crate::replica::group::Group;
+use crate::replica::shared::Shared;
 
 /// Writes are paused for a leadership transfer once the target lacks at most this many entries, not counting those in flight.
 const CLOSE_ENTRIES: u64 = limits::ENTRIES_IN_FLIGHT_MAX as u64;
@@ -42,70 +44,70 @@ const LAST_ENTRY_TIMEOUT: Duration = Duration::from_millis(60);
 /// election.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Group {
-    /// Transfers leadership to another node and waits until that node leads.
-    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), CallError> {
-        self.check_leads()?;
-        if to == self.node() {
-            return Ok(());
-        }
-        // Use the Raft membership, not the descriptor. The descriptor lists a replica as "joining" until the whole change
-        // is done, and such a replica may have to lead in order to finish the change.
-        let members = self.membership();
-        if !members.nodes.iter().any(|(replica, node)| *node == to && members.votes(*replica)) {
-            let partition = self.partition();
-            let why = format!("{to} holds no voting replica of {partition}; see the partition's replicas");
-            return Err(Reject::invalid(why).into());
-        }
-        self.hand_over(|node| node == to, 0).await
+/// The leadership transfers of one replica.
+pub(super) struct HandOver {
+    shared: Arc<Shared>,
+    /// Allows only one transfer at a time.
+    under_way: Mutex<()>,
+}
+
+impl HandOver {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        Self { shared, under_way: Mutex::default() }
     }
 
-    /// Transfers leadership to a voter for which `fit` returns true, and waits until it leads. If several voters are
-    /// eligible, different values of `turn` choose different ones. After an error, either this replica is still the leader
-    /// or the leader is unknown.
-    pub async fn hand_over(&self, fit: impl Fn(NodeId) -> bool, turn: usize) -> Result<(), CallError> {
-        self.check_leads()?;
-        let Ok(_alone) = self.handing_over().try_lock() else {
-            return Err(CallError::unavailable(format!("the leadership of {} is being handed over already", self.partition())));
+    /// Transfers leadership to the voter that `fit` and `turn` choose. `prepare` runs first, unless a transfer is under way.
+    pub(super) async fn run(
+        &self,
+        fit: impl Fn(NodeId) -> bool,
+        turn: usize,
+        prepare: impl Future<Output = ()>,
+    ) -> Result<(), CallError> {
+        self.shared.check_leads()?;
+        let Ok(_alone) = self.under_way.try_lock() else {
+            return Err(CallError::unavailable(format!(
+                "the leadership of {} is being handed over already",
+                self.shared.partition
+            )));
         };
-        let fit = |node| fit(node) && !self.disk().is_stalled(node);
-        self.record_lease_clock().await;
-        self.quiescence().ensure_active().await;
+        let fit = |node| fit(node) && !self.shared.disk.is_stalled(node);
+        prepare.await;
+        self.shared.quiescence.ensure_active().await;
         // Send a heartbeat to idle followers, so that a voter that is down is not chosen.
         let asked = Instant::now();
-        self.raft().trigger().heartbeat().await.map_err(|fatal| self.stopped(&fatal))?;
+        self.shared.raft.trigger().heartbeat().await.map_err(|fatal| self.shared.stopped(&fatal))?;
         let close = self.close_target((&fit, turn), asked);
         self.within(TARGET_TIMEOUT, "no other voter that has caught up was heard", close).await??;
-        let held = self.within(DRAIN_TIMEOUT, "what is under way was not committed", self.hold_proposals()).await?;
+        let held = self.within(DRAIN_TIMEOUT, "what is under way was not committed", self.shared.proposer.hold()).await?;
         let complete = self.target((&fit, turn), asked, |now| length(now.last_log_index));
         let (to, term) = self.within(LAST_ENTRY_TIMEOUT, "no other voter had the last entry", complete).await??;
-        self.begin_hand_over(term);
-        self.raft().trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
+        self.shared.leadership.hands_over(term);
+        self.shared.raft.trigger().transfer_leader(to).await.map_err(|fatal| self.shared.stopped(&fatal))?;
         let taken = self.within(TAKEOVER_TIMEOUT, "the new leader did not take over", self.taken_over(term)).await;
         // Wait until the new leader is known, so that redirects can name it.
-        self.settled().await;
+        self.shared.settled().await;
         drop(held);
         match taken? {
             Some(leader) if leader == to => Ok(()),
-            Some(leader) if leader == self.replica().0 => Err(CallError::unavailable(format!(
+            Some(leader) if leader == self.shared.replica.0 => Err(CallError::unavailable(format!(
                 "the chosen voter did not take over {}, and this replica was elected again",
-                self.partition()
+                self.shared.partition
             ))),
-            Some(_) => Err(self.check_leads().err().unwrap_or_else(|| self.stopped(&"another voter was elected"))),
-            None => Err(self.stopped(&"it was shut down")),
+            Some(_) => Err(self.shared.check_leads().err().unwrap_or_else(|| self.shared.stopped(&"another voter was elected"))),
+            None => Err(self.shared.stopped(&"it was shut down")),
         }
     }
 
     /// Adapts a time limit to the heartbeat interval, which operators raise for slow networks.
     fn stretched(&self, limit: Duration) -> Duration {
-        let heartbeat_ms = u32::try_from(self.raft().config().heartbeat_interval).unwrap_or(u32::MAX);
+        let heartbeat_ms = u32::try_from(self.shared.raft.config().heartbeat_interval).unwrap_or(u32::MAX);
         limit * heartbeat_ms.max(HEARTBEAT_MS) / HEARTBEAT_MS
     }
 
     /// Runs one step of a transfer, and fails with the reason `late` if the step exceeds its time limit.
     async fn within<T>(&self, limit: Duration, late: &str, step: impl Future<Output = T>) -> Result<T, CallError> {
         let limit = self.stretched(limit);
-        timeout(limit, step).await.map_err(|_| self.late(late, limit))
+        timeout(limit, step).await.map_err(|_| self.shared.late(late, limit))
     }
 
     /// Waits for a voter that is nearly caught up. One round of proposals may have many entries, so a voter that lacks many
@@ -113,7 +115,7 @@ impl Group {
     async fn close_target(&self, choice: (&impl Fn(NodeId) -> bool, usize), asked: Instant) -> Result<(u64, u64), CallError> {
         let committed = |now: &RaftMetrics<TypeConfig>| length(now.cluster_committed.map(|id| id.index));
         loop {
-            let at_start = committed(&self.raft().metrics().borrow_watched());
+            let at_start = committed(&self.shared.raft.metrics().borrow_watched());
             let close = self.target(choice, asked, move |now| at_start.min(committed(now).saturating_sub(CLOSE_ENTRIES)));
             if let Ok(found) = timeout(self.stretched(LAST_ENTRY_TIMEOUT), close).await {
                 return found;
@@ -129,25 +131,25 @@ impl Group {
         asked: Instant,
         needed: impl Fn(&RaftMetrics<TypeConfig>) -> u64,
     ) -> Result<(u64, u64), CallError> {
-        let mut metrics = self.raft().metrics();
+        let mut metrics = self.shared.raft.metrics();
         loop {
             let now = metrics.borrow_watched().clone();
-            if now.current_leader != Some(self.replica().0) {
-                return Err(Retry::NotLeader { partition: self.partition(), leader: self.leader() }.into());
+            if now.current_leader != Some(self.shared.replica.0) {
+                return Err(Retry::NotLeader { partition: self.shared.partition, leader: self.shared.leader() }.into());
             }
             let able = able(&now, choice.0, asked.elapsed() + self.stretched(HEARD_BEFORE), needed(&now));
             if let Some(to) = able.get(choice.1 % able.len().max(1)) {
                 return Ok((*to, now.current_term));
             }
             if metrics.changed().await.is_err() {
-                return Err(self.stopped(&"it was shut down"));
+                return Err(self.shared.stopped(&"it was shut down"));
             }
         }
     }
 
     /// Waits for the leader of a later term and returns its replica id. Returns `None` if this replica was shut down.
     async fn taken_over(&self, term: u64) -> Option<u64> {
-        let mut metrics = self.raft().server_metrics();
+        let mut metrics = self.shared.raft.server_metrics();
         loop {
             let (now, leader) = {
                 let now = metrics.borrow_watched();

@@ -17,7 +17,7 @@
 //! **Invariant:** at every position of the log, the descriptor lists every voter, because a node deletes a replica that is not
 //! listed. A membership takes effect when it is appended, and a descriptor only when it is applied, so neither can be checked
 //! against the other while one is in flight. Membership changes and descriptor changes therefore run one at a time
-//! (`Group::in_turn`).
+//! (`MembershipChanges::in_turn`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,10 +28,11 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::base::type_config::{LeaderId, LogId, ReplicaNode, StoredMembership, TypeConfig};
-use crate::replica::group::{Group, unexpected};
+use crate::replica::shared::{Shared, unexpected};
 
 /// A membership change that takes longer than this is reported as unconfirmed. It may have to replicate two entries.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,6 +78,33 @@ pub struct GroupMembership {
 }
 
 impl GroupMembership {
+    /// Returns the membership as one replica knows it.
+    pub(super) fn of(shared: &Shared) -> Self {
+        let conf = shared.reader.descriptor().epoch.conf;
+        let watched = shared.raft.metrics();
+        let metrics = watched.borrow_watched();
+        let stored = &metrics.membership_config;
+        let heard = shared.acknowledged.alive_since(metrics.current_term, Instant::now().checked_sub(UNRESPONSIVE_AFTER));
+        let told = metrics.replication.iter().flatten();
+        let sets = stored.membership().get_joint_config().iter();
+        Self {
+            seen: MembershipSeen { membership: *stored.log_id(), conf },
+            committed: stored.log_id() == metrics.committed_membership_config.log_id(),
+            voters: sets.map(|set| set.iter().map(|id| ReplicaId(*id)).collect()).collect(),
+            nodes: stored.nodes().map(|(id, node)| (ReplicaId(*id), NodeId(node.node))).collect(),
+            next: told.filter_map(|(id, matched)| Some((ReplicaId(*id), matched.as_ref()?.index + 1))).collect(),
+            answers: heard.into_iter().chain([shared.replica]).collect(),
+            last_next: metrics.last_log_index.map_or(0, |last| last + 1),
+            trimmed: metrics.purged.is_some(),
+        }
+    }
+
+    /// Returns the nodes of the remaining voters other than `own`, one of which will be the next leader.
+    pub(super) fn successors(&self, own: ReplicaId, leaving: &BTreeSet<ReplicaId>) -> BTreeSet<NodeId> {
+        let others = self.nodes.iter().filter(|(replica, _)| **replica != own && self.votes(**replica));
+        others.filter(|(replica, _)| !leaving.contains(replica)).map(|(_, node)| *node).collect()
+    }
+
     /// Returns whether the group is in joint consensus: a change has begun but not finished.
     pub fn is_joint(&self) -> bool {
         self.voters.len() > 1
@@ -100,101 +128,27 @@ impl GroupMembership {
     }
 }
 
-impl Group {
-    /// Returns the group's membership as this replica knows it.
-    pub fn membership(&self) -> GroupMembership {
-        let conf = self.descriptor().epoch.conf;
-        let watched = self.raft().metrics();
-        let metrics = watched.borrow_watched();
-        let stored = &metrics.membership_config;
-        let heard = self.acknowledged().alive_since(metrics.current_term, Instant::now().checked_sub(UNRESPONSIVE_AFTER));
-        let told = metrics.replication.iter().flatten();
-        let sets = stored.membership().get_joint_config().iter();
-        GroupMembership {
-            seen: MembershipSeen { membership: *stored.log_id(), conf },
-            committed: stored.log_id() == metrics.committed_membership_config.log_id(),
-            voters: sets.map(|set| set.iter().map(|id| ReplicaId(*id)).collect()).collect(),
-            nodes: stored.nodes().map(|(id, node)| (ReplicaId(*id), NodeId(node.node))).collect(),
-            next: told.filter_map(|(id, matched)| Some((ReplicaId(*id), matched.as_ref()?.index + 1))).collect(),
-            answers: heard.into_iter().chain([self.replica()]).collect(),
-            last_next: metrics.last_log_index.map_or(0, |last| last + 1),
-            trimmed: metrics.purged.is_some(),
-        }
+/// Runs a leader's changes of the membership and the descriptor.
+pub(super) struct MembershipChanges {
+    shared: Arc<Shared>,
+    /// Allows only one change at a time.
+    changing: Arc<Mutex<()>>,
+}
+
+impl MembershipChanges {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        Self { shared, changing: Arc::default() }
     }
 
-    /// Adds a learner: a replica that receives the log but does not vote. The log is trimmed first, so that the new replica
-    /// starts from a snapshot. A replica that was created empty must not replay history under a newer descriptor.
-    pub async fn add_learner(&self, replica: ReplicaId, node: NodeId, seen: MembershipSeen) -> Result<(), CallError> {
-        self.check_leads()?;
-        match self.membership().nodes.get(&replica) {
-            Some(known) if *known == node => return Ok(()),
-            Some(known) => {
-                let partition = self.partition();
-                let why =
-                    format!("replica {replica} of {partition} lives on {known}, not on {node}; a replica id is never used twice");
-                return Err(Reject::invalid(why).into());
-            }
-            None => {}
-        }
-        self.ensure_log_trimmed().await?;
-        let nodes = [(replica.0, ReplicaNode { node: node.0 })].into();
-        self.change(ChangeMembers::AddNodes(nodes), true, seen).await
-    }
-
-    /// Promotes the learners in `add` to voters and removes the voters in `remove` from the group, in one change. The change
-    /// is joint unless every old quorum overlaps every new one. If this replica is to be removed, it transfers leadership
-    /// instead and returns `NotLeader`, and the next leader makes the change.
-    pub async fn change_voters(
-        &self,
-        add: &BTreeSet<ReplicaId>,
-        remove: &BTreeSet<ReplicaId>,
-        seen: MembershipSeen,
-    ) -> Result<(), CallError> {
-        self.check_leads()?;
-        let now = self.membership();
-        if !now.is_joint() && add.iter().all(|replica| now.votes(*replica)) && !remove.iter().any(|replica| now.votes(*replica)) {
+    /// Replaces the descriptor with a newer one.
+    pub(super) async fn set_descriptor(&self, descriptor: Descriptor) -> Result<(), CallError> {
+        self.shared.check_leads()?;
+        if *self.shared.reader.descriptor() == descriptor {
             return Ok(());
         }
-        let staying = self.successors(&now, remove);
-        if remove.contains(&self.replica()) && !staying.is_empty() {
-            self.hand_over(|node| staying.contains(&node), 0).await?;
-            return Err(Retry::NotLeader { partition: self.partition(), leader: self.leader() }.into());
-        }
-        let ids = |replicas: &BTreeSet<ReplicaId>| replicas.iter().map(|replica| replica.0).collect::<BTreeSet<_>>();
-        let changes = vec![ChangeMembers::AddVoterIds(ids(add)), ChangeMembers::RemoveVoters(ids(remove))];
-        self.change(ChangeMembers::Batch(changes), false, seen).await
-    }
-
-    /// Finishes an interrupted joint change. Does nothing if there is none.
-    pub async fn finish_joint(&self, seen: MembershipSeen) -> Result<(), CallError> {
-        self.check_leads()?;
-        if !self.membership().is_joint() {
-            return Ok(());
-        }
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), false, seen).await
-    }
-
-    /// Removes learners from the group.
-    pub async fn remove_nodes(&self, replicas: &BTreeSet<ReplicaId>, seen: MembershipSeen) -> Result<(), CallError> {
-        self.check_leads()?;
-        let now = self.membership();
-        let present: BTreeSet<u64> = replicas.iter().filter(|replica| now.nodes.contains_key(replica)).map(|id| id.0).collect();
-        if present.is_empty() {
-            return Ok(());
-        }
-        self.change(ChangeMembers::RemoveNodes(present), true, seen).await
-    }
-
-    /// Replaces the descriptor with a newer one. Returns `Reject::StaleEpoch` if it is not newer than the current one, and
-    /// `Reject::Invalid` if it cancels a change whose voters have already changed.
-    pub async fn set_descriptor(&self, descriptor: Descriptor) -> Result<(), CallError> {
-        self.check_leads()?;
-        if *self.descriptor() == descriptor {
-            return Ok(());
-        }
-        let change = move |group: Group, turn: Turn| async move {
-            check_not_too_late(&group.descriptor(), &descriptor, &turn.membership)?;
-            match group.propose_as(Some(turn.leader), Command::SetDescriptor { descriptor }).await? {
+        let change = move |shared: Arc<Shared>, turn: Turn| async move {
+            check_not_too_late(&shared.reader.descriptor(), &descriptor, &turn.membership)?;
+            match shared.propose_as(Some(turn.leader), Command::SetDescriptor { descriptor }).await? {
                 Reply::Descriptor(_) => Ok(()),
                 other => Err(unexpected(other)),
             }
@@ -202,32 +156,27 @@ impl Group {
         self.in_turn(change).await
     }
 
-    /// Returns the nodes of the other remaining voters, one of which will be the next leader.
-    fn successors(&self, now: &GroupMembership, leaving: &BTreeSet<ReplicaId>) -> BTreeSet<NodeId> {
-        let others = now.nodes.iter().filter(|(replica, _)| **replica != self.replica() && now.votes(**replica));
-        others.filter(|(replica, _)| !leaving.contains(replica)).map(|(_, node)| *node).collect()
-    }
-
-    async fn change(
+    /// Changes the membership, unless it or the descriptor differs from what the caller has `seen`.
+    pub(super) async fn change(
         &self,
         changes: ChangeMembers<u64, ReplicaNode>,
         retain: bool,
         seen: MembershipSeen,
     ) -> Result<(), CallError> {
-        let partition = self.partition();
-        let change = move |group: Group, turn: Turn| async move {
-            if group.descriptor().epoch.conf != seen.conf {
+        let partition = self.shared.partition;
+        let change = move |shared: Arc<Shared>, turn: Turn| async move {
+            if shared.reader.descriptor().epoch.conf != seen.conf {
                 return Err(CallError::unavailable(format!("the replicas of {partition} have changed meanwhile; look again")));
             }
-            group.quiescence().ensure_active().await;
+            shared.quiescence.ensure_active().await;
             let guards = [
                 Precondition::LastMembershipLogId { last_membership_log_id: seen.membership },
                 Precondition::CommittedLeaderId { committed_leader_id: turn.leader },
             ];
-            match group.logs().around(group.raft().change_membership_if(changes, retain, guards)).await {
+            match shared.logs.around(shared.raft.change_membership_if(changes, retain, guards)).await {
                 Ok(_) => Ok(()),
                 Err(RaftError::APIError(error)) => Err(change_error(partition, error)),
-                Err(RaftError::Fatal(fatal)) => Err(group.stopped(&fatal)),
+                Err(RaftError::Fatal(fatal)) => Err(shared.stopped(&fatal)),
             }
         };
         self.in_turn(change).await
@@ -236,40 +185,41 @@ impl Group {
     /// Runs a change of the membership or the descriptor after the previous one has finished. Once started, the change continues
     /// in a separate task even if the caller stops waiting. Otherwise it could be left half done, or never be proposed on a
     /// partition that takes longer than its callers' timeout to apply its pending entries.
-    async fn in_turn<F>(&self, change: impl FnOnce(Group, Turn) -> F + Send + 'static) -> Result<(), CallError>
+    async fn in_turn<F>(&self, change: impl FnOnce(Arc<Shared>, Turn) -> F + Send + 'static) -> Result<(), CallError>
     where
         F: Future<Output = Result<(), CallError>> + Send + 'static,
     {
-        let lock = timeout(STEP_TIMEOUT, self.changing().clone().lock_owned()).await;
-        let (lock, group) = (lock.map_err(|_| self.late("an earlier change did not finish", STEP_TIMEOUT))?, self.clone());
+        let lock = timeout(STEP_TIMEOUT, self.changing.clone().lock_owned()).await;
+        let (lock, shared) =
+            (lock.map_err(|_| self.shared.late("an earlier change did not finish", STEP_TIMEOUT))?, self.shared.clone());
         let changing = tokio::spawn(async move {
             let _lock = lock;
-            let turn = group.apply_log().await?;
-            change(group, turn).await
+            let turn = apply_log(&shared).await?;
+            change(shared, turn).await
         });
         match timeout(STEP_TIMEOUT, changing).await {
-            Ok(outcome) => outcome.map_err(|_| self.stopped(&"the task that changed its members ended"))?,
-            Err(_) => Err(not_known(self.partition())),
+            Ok(outcome) => outcome.map_err(|_| self.shared.stopped(&"the task that changed its members ended"))?,
+            Err(_) => Err(not_known(self.shared.partition)),
         }
     }
+}
 
-    /// Waits until the entries that are now in the log have been applied, including changes that a former leader has left behind.
-    async fn apply_log(&self) -> Result<Turn, CallError> {
-        let state = self.raft().with_raft_state(|state| {
-            let leader = state.server_state.is_leader().then(|| state.vote_ref().leader_id);
-            (leader, state.log_ids.last().map_or(0, |last| last.index + 1), state.membership_state.effective().clone())
-        });
-        let (leader, last_next, membership) = state.await.map_err(|fatal| self.stopped(&fatal))?;
-        let leader = leader.ok_or(Retry::NotLeader { partition: self.partition(), leader: None })?;
-        let (mut applied, mut leadership) = (self.applied(), self.leadership());
-        tokio::select! {
-            biased;
-            is_applied = async { applied.wait_for(|next| *next >= last_next).await.is_ok() } => {
-                if is_applied { Ok(Turn { leader, membership }) } else { Err(self.stopped(&"it was shut down")) }
-            }
-            () = async { drop(leadership.wait_for(|leader| *leader != Some(self.node())).await) } => {
-                Err(Retry::NotLeader { partition: self.partition(), leader: self.leader() }.into())
-            }
+/// Waits until the entries that are now in the log have been applied, including changes that a former leader has left behind.
+async fn apply_log(shared: &Shared) -> Result<Turn, CallError> {
+    let state = shared.raft.with_raft_state(|state| {
+        let leader = state.server_state.is_leader().then(|| state.vote_ref().leader_id);
+        (leader, state.log_ids.last().map_or(0, |last| last.index + 1), state.membership_state.effective().clone())
+    });
+    let (leader, last_next, membership) = state.await.map_err(|fatal| shared.stopped(&fatal))?;
+    let leader = leader.ok_or(Retry::NotLeader { partition: shared.partition, leader: None })?;
+    let (mut applied, mut leadership) = (shared.applied.clone(), shared.leadership.watch());
+    tokio::select! {
+        biased;
+        is_applied = async { applied.wait_for(|next| *next >= last_next).await.is_ok() } => {
+            if is_applied { Ok(Turn { leader, membership }) } else { Err(shared.stopped(&"it was shut down")) }
+        }
+        () = async { drop(leadership.wait_for(|leader| *leader != Some(shared.node)).await) } => {
+            Err(Retry::NotLeader { partition: shared.partition, leader: shared.leader() }.into())
         }
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::base::options::RaftOptions;
 use crate::log::disk_watch::DiskHang;
-use crate::replica::group::Group;
+use crate::replica::shared::Shared;
 
 /// How long the leader of an idle group waits before it steps down because of a hung disk. Without writes, it has no proof that
 /// its followers' disks work, so their nodes need time to probe their disks and report a stall.
@@ -24,41 +24,39 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 /// this replica cannot learn that while it cannot save its vote.
 const UNCONFIRMED_AFTER: Duration = Duration::from_secs(5);
 
-impl Group {
-    /// Steps down if this replica is the leader and another replica can take over. Called at each disk check while the disk
-    /// hangs.
-    pub(crate) fn step_down(&self, hang: &DiskHang, options: &RaftOptions) {
-        let Some((to, term)) = self.is_leader().then(|| self.successor(hang, options)).flatten() else { return };
-        tracing::info!(partition = %self.partition(), to, "the leader steps down, because the disk hangs");
-        self.begin_hand_over(term);
-        let this = self.clone();
-        // An error means that the replica has stopped.
-        tokio::spawn(async move { this.raft().trigger().transfer_leader(to).await });
-    }
+/// Steps down if the replica is the leader and another replica can take over. Called at each disk check while the disk
+/// hangs.
+pub(crate) fn step_down(shared: &Shared, hang: &DiskHang, options: &RaftOptions) {
+    let Some((to, term)) = shared.is_leader().then(|| successor(shared, hang, options)).flatten() else { return };
+    tracing::info!(partition = %shared.partition, to, "the leader steps down, because the disk hangs");
+    shared.leadership.hands_over(term);
+    let raft = shared.raft.clone();
+    // An error means that the replica has stopped.
+    tokio::spawn(async move { raft.trigger().transfer_leader(to).await });
+}
 
-    /// Returns the replica that should take over, and the current term.
-    fn successor(&self, hang: &DiskHang, options: &RaftOptions) -> Option<(u64, u64)> {
-        let watched = self.raft().metrics();
-        let now = watched.borrow_watched();
-        let members = now.membership_config.membership();
-        let matched = |id: &u64| now.replication.as_ref()?.get(id).copied().flatten().map(|matched| matched.index);
-        let others = || members.voter_ids().filter(|id| *id != now.id);
-        if hang.lasted() >= UNCONFIRMED_AFTER && self.led_ago(&now).is_none_or(|ago| ago >= UNCONFIRMED_AFTER) {
-            return Some((others().max_by_key(matched)?, now.current_term));
-        }
-        let alive = self.acknowledged().alive_since(now.current_term, Instant::now().checked_sub(options.silent_after()));
-        let has_backlog = now.last_log_index > now.last_applied.map(|applied| applied.index);
-        let is_able = |id: &u64| {
-            let has_written = has_backlog && matched(id) >= now.last_log_index;
-            alive.contains(&ReplicaId(*id))
-                && members.get_node(id).is_some_and(|on| !self.disk().is_stalled(NodeId(on.node)))
-                && (has_written || hang.is_of_engine() || hang.lasted() >= IDLE_AFTER)
-        };
-        let able: BTreeSet<u64> = others().filter(is_able).collect();
-        // This replica can still vote for its successor if the storage engine hangs but the Raft log still works.
-        let votes = |id: &&u64| able.contains(*id) || (**id == now.id && !hang.is_of_log());
-        let has_quorum = members.get_joint_config().iter().all(|set| set.iter().filter(votes).count() > set.len() / 2);
-        let best = able.iter().copied().max_by_key(matched).filter(|_| has_quorum)?;
-        Some((best, now.current_term))
+/// Returns the replica that should take over, and the current term.
+fn successor(shared: &Shared, hang: &DiskHang, options: &RaftOptions) -> Option<(u64, u64)> {
+    let watched = shared.raft.metrics();
+    let now = watched.borrow_watched();
+    let members = now.membership_config.membership();
+    let matched = |id: &u64| now.replication.as_ref()?.get(id).copied().flatten().map(|matched| matched.index);
+    let others = || members.voter_ids().filter(|id| *id != now.id);
+    if hang.lasted() >= UNCONFIRMED_AFTER && shared.led_ago(&now).is_none_or(|ago| ago >= UNCONFIRMED_AFTER) {
+        return Some((others().max_by_key(matched)?, now.current_term));
     }
+    let alive = shared.acknowledged.alive_since(now.current_term, Instant::now().checked_sub(options.silent_after()));
+    let has_backlog = now.last_log_index > now.last_applied.map(|applied| applied.index);
+    let is_able = |id: &u64| {
+        let has_written = has_backlog && matched(id) >= now.last_log_index;
+        alive.contains(&ReplicaId(*id))
+            && members.get_node(id).is_some_and(|on| !shared.disk.is_stalled(NodeId(on.node)))
+            && (has_written || hang.is_of_engine() || hang.lasted() >= IDLE_AFTER)
+    };
+    let able: BTreeSet<u64> = others().filter(is_able).collect();
+    // This replica can still vote for its successor if the storage engine hangs but the Raft log still works.
+    let votes = |id: &&u64| able.contains(*id) || (**id == now.id && !hang.is_of_log());
+    let has_quorum = members.get_joint_config().iter().all(|set| set.iter().filter(votes).count() > set.len() / 2);
+    let best = able.iter().copied().max_by_key(matched).filter(|_| has_quorum)?;
+    Some((best, now.current_term))
 }

@@ -88,7 +88,7 @@ async fn an_overloaded_leader_answers_the_retry_of_a_write_that_it_has_applied()
     }
     stall_apply(&cluster, &at_leader, false);
 
-    let _held = leader.hold_proposals().await;
+    let _held = leader.shared().proposer.hold().await;
     let retried = leader.write_after(write, Version::ZERO, Duration::from_millis(100)).await.expect("the outcome is known");
     let row = get(&leader, &ReadLevel::Linearizable, "k").await.expect("reads");
     assert!(row.is_some() && retried.results.len() == 1, "{row:?} {retried:?}");
@@ -97,8 +97,8 @@ async fn an_overloaded_leader_answers_the_retry_of_a_write_that_it_has_applied()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_sends_queued_writes_elsewhere() {
     let (cluster, leader, _) = cluster().await;
-    // With all in-flight permits taken, later writes stay in the queue.
-    let _held = leader.hold_proposals().await;
+    // While proposing is paused, later writes stay in the queue.
+    let _held = leader.shared().proposer.hold().await;
     let (_, error) = first_refusal(&leader).await;
     assert!(matches!(error, CallError::Retry(Retry::Overloaded { .. })), "{error}");
     cluster.wires.cut(leader.node(), true);

@@ -188,7 +188,7 @@ async fn a_new_leader_sends_no_read_index_before_its_first_entry() {
     stall_applies(&cluster, new, true);
     old.transfer_leader(new.node()).await.expect("transferred");
     eventually("the follower knows the new leader", async || follower.leader() == Some(new.node())).await;
-    assert_eq!(new.index_for(follower.replica()).await, None);
+    assert_eq!(new.shared().read_index.index_for(follower.replica()).await, None);
     stall_applies(&cluster, new, false);
     serves(follower, "old").await;
     serves(&old, "old").await;
@@ -230,7 +230,7 @@ async fn reads_on_the_leader_wait_for_the_index_that_it_has_sent_to_a_follower()
     let before = leader.log().committed().expect("there");
     let committed = LogId { index: before.index + 1, ..before };
     leader.log().clone().save_committed(Some(committed)).await.expect("saved");
-    let index = leader.index_for(followers[0].replica()).await.expect("it leads");
+    let index = leader.shared().read_index.index_for(followers[0].replica()).await.expect("it leads");
     assert_eq!((index.committed, index.next), (committed, committed.index + 1));
     assert_eq!(leader.acknowledged().sent_commit_next(), index.next);
 }

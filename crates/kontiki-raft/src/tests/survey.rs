@@ -52,7 +52,7 @@ async fn range_deletes_take_turns_when_their_keys_do_not_fit_in_memory_together(
         leader.write(write_of(puts.collect())).await.expect("puts");
     }
     let delete = |start, end| write_of(vec![Op::DeleteRange { start: user(start), end: user(end) }]);
-    let paused = leader.hold_proposals().await;
+    let paused = leader.shared().proposer.hold().await;
     // The first delete keeps its memory reservation while it is queued.
     let mut first = pin!(leader.write(delete("a", "b")));
     let waits_for_memory = async || {

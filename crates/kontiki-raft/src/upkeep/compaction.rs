@@ -223,7 +223,7 @@ async fn trim(groups: &Groups, trims: Vec<Trim>) -> Vec<Result<(), CallError>> {
     }
     let told = trims.iter().zip(applied).map(async |(Trim { group, upto }, applied)| {
         group.progress().set_durable(applied);
-        group.forget_before(*upto).await
+        group.trimmer().forget_before(*upto).await
     });
     join_all(told).await
 }

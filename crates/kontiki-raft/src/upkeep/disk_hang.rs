@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log::disk_watch::{CHECK_EVERY, DiskHang};
 use crate::node::groups::Groups;
+use crate::replica::step_down::step_down;
 
 /// How long a follower with a hung disk keeps accepting appends, even though it cannot acknowledge them. The follower thus stays
 /// in contact with its leader, and a short stall of all disks triggers no election.
@@ -43,9 +44,9 @@ fn act(groups: &Groups, hang: Option<DiskHang>) {
     let piles_up = |hang: DiskHang| hang.is_of_log() || groups.log_reader().needed_bytes() > groups.log_bytes_max();
     groups.disk_watch().refuse_appends(hang.is_some_and(|hang| hang.lasted() >= REFUSES_AFTER && piles_up(hang)));
     for group in groups.all() {
-        group.bypass().set(hang.is_some() && !group.is_leader());
+        group.shared().bypass.set(hang.is_some() && !group.is_leader());
         if let Some(hang) = &hang {
-            group.step_down(hang, &config.options);
+            step_down(group.shared(), hang, &config.options);
         }
     }
 }

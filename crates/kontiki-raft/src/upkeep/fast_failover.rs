@@ -36,11 +36,11 @@ impl Groups {
     /// node that notices the failure.
     pub fn succeed(self: &Arc<Self>, dead: NodeId) {
         for group in self.all() {
-            let Some((leader, vote)) = group.led_by(dead) else { continue };
+            let Some((leader, vote)) = led_by(&group, dead) else { continue };
             let stopping = self.stopping().clone();
             tokio::spawn(async move {
                 tokio::select! {
-                    () = group.succeed(leader, vote) => {}
+                    () = campaign(&group, leader, vote) => {}
                     () = stopping.cancelled() => {}
                 }
             });
@@ -48,49 +48,47 @@ impl Groups {
     }
 }
 
-impl Group {
-    /// Returns the id of the group's replica on `node`, and this replica's vote. Returns `None` unless the replica on `node` is
-    /// the leader or this replica is a candidate.
-    fn led_by(&self, node: NodeId) -> Option<(u64, Vote)> {
-        let watched = self.raft().server_metrics();
-        let now = watched.borrow_watched();
-        let is_missed = |id: u64| id != self.replica().0 && (now.current_leader == Some(id) || now.state.is_candidate());
-        let (missed, _) = now.membership_config.nodes().find(|(id, on)| on.node == node.0 && is_missed(**id))?;
-        Some((*missed, now.vote))
-    }
+/// Returns the id of the group's replica on `node`, and the replica's vote. Returns `None` unless the replica on `node` is
+/// the leader or the replica is a candidate.
+fn led_by(group: &Group, node: NodeId) -> Option<(u64, Vote)> {
+    let watched = group.raft().server_metrics();
+    let now = watched.borrow_watched();
+    let is_missed = |id: u64| id != group.replica().0 && (now.current_leader == Some(id) || now.state.is_candidate());
+    let (missed, _) = now.membership_config.nodes().find(|(id, on)| on.node == node.0 && is_missed(**id))?;
+    Some((*missed, now.vote))
+}
 
-    async fn succeed(&self, leader: u64, vote: Vote) {
-        // Wake first, because a quiescent replica rejects vote requests.
-        self.quiescence().ensure_active().await;
-        let mut before = vote;
-        for tried in 0..TRIES {
-            // Revoke the leader's lease at every attempt, because its last messages may have been processed since the first
-            // attempt.
-            self.lease().end();
-            // This request makes openraft revoke the leader's lease. It has no other effect, because it names another
-            // replica as the transfer target.
-            let no_lease = TransferRequest::new(vote, leader, None);
-            // Stagger the campaigns, or the replicas would compete with each other.
-            let is_next = tried >= self.election_turn();
-            let raft = self.raft();
-            let told = async move {
-                let _ = self.logs().around(raft.handle_transfer_leader(no_lease)).await?;
-                // Read the vote from the core itself, which may still be saving it. A replica that has just voted for
-                // another candidate must not campaign against it.
-                let now = raft.with_raft_state(|state| *state.vote_ref()).await?;
-                let has_successor = now.committed && now != vote;
-                if is_next && now == before && !has_successor {
-                    raft.trigger().elect(true).await?;
-                }
-                Ok::<_, Fatal<TypeConfig>>(now)
-            };
-            match told.await {
-                Ok(now) => before = now,
-                // The replica was shut down.
-                Err(_) => return,
+async fn campaign(group: &Group, leader: u64, vote: Vote) {
+    // Wake first, because a quiescent replica rejects vote requests.
+    group.quiescence().ensure_active().await;
+    let mut before = vote;
+    for tried in 0..TRIES {
+        // Revoke the leader's lease at every attempt, because its last messages may have been processed since the first
+        // attempt.
+        group.elections().lease.end();
+        // This request makes openraft revoke the leader's lease. It has no other effect, because it names another
+        // replica as the transfer target.
+        let no_lease = TransferRequest::new(vote, leader, None);
+        // Stagger the campaigns, or the replicas would compete with each other.
+        let is_next = tried >= group.elections().turn();
+        let raft = group.raft();
+        let told = async move {
+            let _ = group.shared().logs.around(raft.handle_transfer_leader(no_lease)).await?;
+            // Read the vote from the core itself, which may still be saving it. A replica that has just voted for
+            // another candidate must not campaign against it.
+            let now = raft.with_raft_state(|state| *state.vote_ref()).await?;
+            let has_successor = now.committed && now != vote;
+            if is_next && now == before && !has_successor {
+                raft.trigger().elect(true).await?;
             }
-            sleep(PAUSE * (tried + 1)).await;
+            Ok::<_, Fatal<TypeConfig>>(now)
+        };
+        match told.await {
+            Ok(now) => before = now,
+            // The replica was shut down.
+            Err(_) => return,
         }
+        sleep(PAUSE * (tried + 1)).await;
     }
 }
 
@@ -156,11 +154,11 @@ mod tests {
         let term = leader.status().term;
         let mistaken = cluster.running().find(|group| group.replica() != leader.replica()).expect("two others");
         let patience = crate::RaftOptions::default();
-        assert!(mistaken.refuses_to_elect(&patience).is_none(), "openraft keeps the lease");
+        assert!(mistaken.elections().refuses_to_elect(&patience).is_none(), "openraft keeps the lease");
         cluster.groups(cluster.place_of(&mistaken)).succeed(leader.node());
         eventually("it keeps the lease itself", async || {
             cluster.write("a", "2").await;
-            mistaken.refuses_to_elect(&patience).is_some()
+            mistaken.elections().refuses_to_elect(&patience).is_some()
         })
         .await;
         assert_eq!((cluster.leader().await.node(), leader.status().term), (leader.node(), term));

@@ -68,13 +68,13 @@ impl Groups {
         let mut idle_on: BTreeMap<NodeId, Vec<(Group, IdleGroup)>> = BTreeMap::new();
         for group in self.all() {
             if group.quiescence().is_quiescent_follower() {
-                group.wake_if_needed(&self.config().options, in_time);
+                wake_if_needed(&group, &self.config().options, in_time);
                 continue;
             }
-            let idle = group.idle(&self.config().options, &gone);
-            group.give_way(&self.config().options, idle.is_some());
+            let idle = idle_followers(&group, &self.config().options, &gone);
+            give_way(&group, &self.config().options, idle.is_some());
             let Some(followers) = idle else {
-                group.wake_if_needed(&self.config().options, in_time);
+                wake_if_needed(&group, &self.config().options, in_time);
                 continue;
             };
             for (node, idle) in followers {
@@ -140,79 +140,77 @@ impl Groups {
     }
 }
 
-impl Group {
-    /// On an idle leader: returns the heartbeat item for each follower's node. The leader quiesces once all followers are
-    /// quiescent, ignoring those whose nodes are in `gone`.
-    fn idle(&self, options: &RaftOptions, gone: &BTreeSet<NodeId>) -> Option<Vec<(NodeId, IdleGroup)>> {
-        // First read the time at which a majority last confirmed this leader. Read the log's end afterwards, so that it covers
-        // everything acknowledged by that time. A leader without a majority sends nothing, so that it does not keep its followers
-        // from electing another leader.
-        let confirmed = self.confirmed_ago().filter(|ago| *ago < options.silent_after())?;
-        let (vote, last, followers) = {
-            let watched = self.raft().metrics();
-            let now = watched.borrow_watched();
-            let members = &now.membership_config;
-            let is_settled = members.membership().get_joint_config().len() == 1
-                && members.log_id() == now.committed_membership_config.log_id();
-            let last = now.last_applied.filter(|applied| is_settled && Some(applied.index) == self.log().last_index())?;
-            let others = members.nodes().filter(|(replica, _)| **replica != self.replica().0);
-            let others: Vec<_> = others.map(|(replica, node)| (ReplicaId(*replica), NodeId(node.node))).collect();
-            (now.vote, last, others)
-        };
-        if self.quiescence().idle_for(last) < Duration::from_millis(options.rest_after_ms) {
-            return None;
-        }
-        let there = followers.iter().filter(|(_, node)| !gone.contains(node));
-        self.quiescence().quiesce_with(there.map(|(replica, _)| *replica), options.silent_after());
-        let idle = |follower| IdleGroup {
-            partition: self.partition(),
-            leader: self.replica(),
-            follower,
-            vote: (&vote).into(),
-            last: (&last).into(),
-            confirmed_us: u64::try_from(confirmed.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX),
-        };
-        Some(followers.into_iter().map(|(replica, node)| (node, idle(replica))).collect())
+/// On an idle leader: returns the heartbeat item for each follower's node. The leader quiesces once all followers are
+/// quiescent, ignoring those whose nodes are in `gone`.
+fn idle_followers(group: &Group, options: &RaftOptions, gone: &BTreeSet<NodeId>) -> Option<Vec<(NodeId, IdleGroup)>> {
+    // First read the time at which a majority last confirmed this leader. Read the log's end afterwards, so that it covers
+    // everything acknowledged by that time. A leader without a majority sends nothing, so that it does not keep its followers
+    // from electing another leader.
+    let confirmed = group.shared().confirmed_ago().filter(|ago| *ago < options.silent_after())?;
+    let (vote, last, followers) = {
+        let watched = group.raft().metrics();
+        let now = watched.borrow_watched();
+        let members = &now.membership_config;
+        let is_settled =
+            members.membership().get_joint_config().len() == 1 && members.log_id() == now.committed_membership_config.log_id();
+        let last = now.last_applied.filter(|applied| is_settled && Some(applied.index) == group.log().last_index())?;
+        let others = members.nodes().filter(|(replica, _)| **replica != group.replica().0);
+        let others: Vec<_> = others.map(|(replica, node)| (ReplicaId(*replica), NodeId(node.node))).collect();
+        (now.vote, last, others)
+    };
+    if group.quiescence().idle_for(last) < Duration::from_millis(options.rest_after_ms) {
+        return None;
     }
+    let there = followers.iter().filter(|(_, node)| !gone.contains(node));
+    group.quiescence().quiesce_with(there.map(|(replica, _)| *replica), options.silent_after());
+    let idle = |follower| IdleGroup {
+        partition: group.partition(),
+        leader: group.replica(),
+        follower,
+        vote: (&vote).into(),
+        last: (&last).into(),
+        confirmed_us: u64::try_from(confirmed.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX),
+    };
+    Some(followers.into_iter().map(|(replica, node)| (node, idle(replica))).collect())
+}
 
-    /// Wakes a replica that should no longer be quiescent: a leader that is not idle, or a follower whose leader is silent.
-    fn wake_if_needed(&self, options: &RaftOptions, in_time: bool) {
-        if !self.quiescence().is_quiescent() {
-            return;
-        }
-        // Wait at least as long as openraft would. Stagger the followers, or they would campaign against each other.
-        let patience = options.lease() + Duration::from_millis(options.election_min_ms);
-        let turn = Duration::from_millis(options.election_min_ms) * self.election_turn();
-        let silence = self.quiescence().silence().unwrap_or(Duration::MAX);
-        let is_silent = silence.checked_sub(patience).is_some_and(|beyond| beyond >= turn);
-        if self.quiescence().leads() || (is_silent && in_time) {
-            self.quiescence().wake();
-        }
+/// Wakes a replica that should no longer be quiescent: a leader that is not idle, or a follower whose leader is silent.
+fn wake_if_needed(group: &Group, options: &RaftOptions, in_time: bool) {
+    if !group.quiescence().is_quiescent() {
+        return;
     }
+    // Wait at least as long as openraft would. Stagger the followers, or they would campaign against each other.
+    let patience = options.lease() + Duration::from_millis(options.election_min_ms);
+    let turn = Duration::from_millis(options.election_min_ms) * group.elections().turn();
+    let silence = group.quiescence().silence().unwrap_or(Duration::MAX);
+    let is_silent = silence.checked_sub(patience).is_some_and(|beyond| beyond >= turn);
+    if group.quiescence().leads() || (is_silent && in_time) {
+        group.quiescence().wake();
+    }
+}
 
-    /// Makes a leader without a majority alternate between sending heartbeats and staying silent. A follower that receives
-    /// heartbeats votes for no other candidate. In a partial network partition, a follower that reaches both sides would
-    /// otherwise leave the larger side without a leader indefinitely. Each phase lasts two lease durations, counted from the last
-    /// reply of a majority. openraft's own remedy is not used, because it would also suppress the heartbeat that wakes a
-    /// quiescent group.
-    fn give_way(&self, options: &RaftOptions, is_confirmed: bool) {
-        // If the leader's own disk hangs, the followers are probably silent for the same reason, and an election would not
-        // help. `replica/step_down.rs` limits how long such a leader stays.
-        let is_alone = !is_confirmed && self.disk().hang().is_none() && {
-            let watched = self.raft().metrics();
-            let now = watched.borrow_watched();
-            now.state.is_leader() && self.led_ago(&now).is_none_or(|ago| ago > options.lease())
-        };
-        // Add one lease duration, because the leader had already been without a majority for that long when `alone_for` began
-        // counting.
-        let turn = self
-            .quiescence()
-            .alone_for(is_alone)
-            .map(|alone| (alone + options.lease()).as_millis() / (2 * options.lease()).as_millis().max(1));
-        let (sends, switches) = (turn.is_none_or(|turn| turn % 2 == 0), self.raft().runtime_config());
-        // Setting openraft's heartbeat flag wakes the Raft core even if the value is unchanged, so set it only when it differs.
-        if switches.is_heartbeat_enabled() != sends {
-            switches.heartbeat(sends);
-        }
+/// Makes a leader without a majority alternate between sending heartbeats and staying silent. A follower that receives
+/// heartbeats votes for no other candidate. In a partial network partition, a follower that reaches both sides would
+/// otherwise leave the larger side without a leader indefinitely. Each phase lasts two lease durations, counted from the last
+/// reply of a majority. openraft's own remedy is not used, because it would also suppress the heartbeat that wakes a
+/// quiescent group.
+fn give_way(group: &Group, options: &RaftOptions, is_confirmed: bool) {
+    // If the leader's own disk hangs, the followers are probably silent for the same reason, and an election would not
+    // help. `replica/step_down.rs` limits how long such a leader stays.
+    let is_alone = !is_confirmed && group.shared().disk.hang().is_none() && {
+        let watched = group.raft().metrics();
+        let now = watched.borrow_watched();
+        now.state.is_leader() && group.shared().led_ago(&now).is_none_or(|ago| ago > options.lease())
+    };
+    // Add one lease duration, because the leader had already been without a majority for that long when `alone_for` began
+    // counting.
+    let turn = group
+        .quiescence()
+        .alone_for(is_alone)
+        .map(|alone| (alone + options.lease()).as_millis() / (2 * options.lease()).as_millis().max(1));
+    let (sends, switches) = (turn.is_none_or(|turn| turn % 2 == 0), group.raft().runtime_config());
+    // Setting openraft's heartbeat flag wakes the Raft core even if the value is unchanged, so set it only when it differs.
+    if switches.is_heartbeat_enabled() != sends {
+        switches.heartbeat(sends);
     }
 }

@@ -25,14 +25,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_storage::engine::{Engine, Part};
 use kontiki_storage::schema;
-use kontiki_types::{CallError, Command, Fault, KeyRange, PartitionId, Reply, Version};
+use kontiki_types::{Fault, KeyRange, PartitionId, Version};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::options::HistoryOptions;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
-use crate::replica::group::{Group, unexpected};
+use crate::replica::group::Group;
 
 /// The number of garbage collection rounds per retention period. Old versions outlive the retention by at most one round.
 const ROUNDS_PER_RETENTION: u64 = 8;
@@ -240,18 +240,6 @@ async fn reclaim_part(groups: &Groups, part: Part, least: u64) -> Result<(), Fau
         groups.note_reclaim();
     }
     Ok(())
-}
-
-impl Group {
-    /// Raises the partition's horizon (its oldest readable version), at most to the partition's clock, and returns the new
-    /// horizon. From then on, every replica refuses reads below it.
-    pub async fn advance_horizon(&self, to: Version) -> Result<Version, CallError> {
-        self.check_leads()?;
-        match self.propose(Command::AdvanceHorizon { to }).await? {
-            Reply::Horizon(horizon) => Ok(horizon),
-            other => Err(unexpected(other)),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -102,7 +102,7 @@ impl Groups {
             }
         };
         drop((waiting, unopened));
-        let campaigning = timeout(CAMPAIGN_FOR, group.campaign_until_leader_known(self.has_quick_elections()));
+        let campaigning = timeout(CAMPAIGN_FOR, campaign_until_leader_known(&group, self.has_quick_elections()));
         if let Some(Ok(())) = self.stopping.run_until_cancelled(campaigning).await {
             let mut times = self.births.times.lock();
             if times.len() < limits::PARTITIONS_MAX as usize {
@@ -122,7 +122,7 @@ impl Groups {
     /// the replica receives messages. Otherwise it could learn of a leader first, and would then campaign against it.
     pub(super) async fn campaign_at_birth(&self, group: &Group) {
         let is_first = group.descriptor().replicas.first().is_some_and(|first| first.id == group.replica());
-        if self.has_quick_elections() && is_first && group.is_newborn() {
+        if self.has_quick_elections() && is_first && is_newborn(group) {
             // An error means that the replica has stopped.
             let _ = group.raft().trigger().elect(false).await;
         }
@@ -202,49 +202,47 @@ impl Groups {
     }
 }
 
-impl Group {
-    /// Returns whether this replica was created by a split and has not voted yet.
-    fn is_newborn(&self) -> bool {
-        self.log().vote().is_some_and(|vote| vote.leader_id == birth_position().leader_id)
-    }
+/// Returns whether the replica was created by a split and has not voted yet.
+fn is_newborn(group: &Group) -> bool {
+    group.log().vote().is_some_and(|vote| vote.leader_id == birth_position().leader_id)
+}
 
-    /// Votes for the replica `first` in the new partition's first election, without waiting for its request. Returns `false` if
-    /// this replica has voted before.
-    ///
-    /// This builds and handles exactly the vote request that `first` sends, and stores the vote as usual. To Raft, that request
-    /// merely arrives twice.
-    async fn vote_at_birth(&self, first: ReplicaId) -> bool {
-        let born = birth_position();
-        if !self.is_newborn() {
-            return false;
-        }
-        let vote = Vote { leader_id: LeaderId { term: born.leader_id.term + 1, node_id: first.0 }, committed: false };
-        self.vote(VoteRequest::new(vote, Some(born)), false).await.is_ok()
+/// Votes for the replica `first` in the new partition's first election, without waiting for its request. Returns `false` if
+/// the replica has voted before.
+///
+/// This builds and handles exactly the vote request that `first` sends, and stores the vote as usual. To Raft, that request
+/// merely arrives twice.
+async fn vote_at_birth(group: &Group, first: ReplicaId) -> bool {
+    let born = birth_position();
+    if !is_newborn(group) {
+        return false;
     }
+    let vote = Vote { leader_id: LeaderId { term: born.leader_id.term + 1, node_id: first.0 }, committed: false };
+    group.elections().vote(VoteRequest::new(vote, Some(born)), false).await.is_ok()
+}
 
-    /// Campaigns until a leader is known, after a delay that depends on this replica's position in the descriptor.
-    /// Pre-votes keep these campaigns from disrupting an elected leader.
-    async fn campaign_until_leader_known(&self, has_quick_election: bool) {
-        let replicas = &self.descriptor().replicas;
-        let turn = replicas.iter().take_while(|replica| replica.id != self.replica()).count();
-        let campaigning = async {
-            let has_voted = match replicas.first() {
-                Some(first) if has_quick_election => first.id == self.replica() || self.vote_at_birth(first.id).await,
-                _ => false,
-            };
-            for _ in 0..turn.max(has_voted.into()) {
-                sleep(CAMPAIGN_INTERVAL).await;
-            }
-            while self.elect().await.is_ok() {
-                sleep(CAMPAIGN_INTERVAL).await;
-            }
-            std::future::pending().await
+/// Campaigns until a leader is known, after a delay that depends on the replica's position in the descriptor.
+/// Pre-votes keep these campaigns from disrupting an elected leader.
+async fn campaign_until_leader_known(group: &Group, has_quick_election: bool) {
+    let replicas = &group.descriptor().replicas;
+    let turn = replicas.iter().take_while(|replica| replica.id != group.replica()).count();
+    let campaigning = async {
+        let has_voted = match replicas.first() {
+            Some(first) if has_quick_election => first.id == group.replica() || vote_at_birth(group, first.id).await,
+            _ => false,
         };
-        let mut leadership = self.leadership();
-        tokio::select! {
-            biased;
-            Ok(_) = leadership.wait_for(Option::is_some) => {}
-            () = campaigning => {}
+        for _ in 0..turn.max(has_voted.into()) {
+            sleep(CAMPAIGN_INTERVAL).await;
         }
+        while group.elect().await.is_ok() {
+            sleep(CAMPAIGN_INTERVAL).await;
+        }
+        std::future::pending().await
+    };
+    let mut leadership = group.leadership();
+    tokio::select! {
+        biased;
+        Ok(_) = leadership.wait_for(Option::is_some) => {}
+        () = campaigning => {}
     }
 }

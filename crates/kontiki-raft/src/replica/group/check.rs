@@ -13,7 +13,7 @@ use super::{Group, unexpected};
 impl Group {
     /// Makes every replica take an engine snapshot at the same log entry. Returns the partition's `CheckState` as of that entry.
     pub async fn begin_check(&self) -> Result<CheckState, CallError> {
-        self.leads().await?;
+        self.shared().leads().await?;
         let begun = match self.propose_check(CheckCommand::Begin).await? {
             Reply::CheckBegun(index) => index,
             other => return Err(unexpected(other)),
@@ -30,7 +30,7 @@ impl Group {
     /// Proposes the entry that begins or ends a check. A rejection becomes `Unavailable`, because all its possible causes are
     /// transient.
     async fn propose_check(&self, command: CheckCommand) -> Result<Reply, CallError> {
-        match self.propose(Command::Check(Box::new(command))).await? {
+        match self.shared().propose(Command::Check(Box::new(command))).await? {
             Reply::Rejected(reject) => Err(CallError::unavailable(reject.to_string())),
             reply => Ok(reply),
         }
@@ -41,7 +41,7 @@ impl Group {
         let is_applied = self.applied().wait_for(|next| *next > begun).await.is_ok();
         match self.inner.check_view.upgrade().filter(|_| is_applied) {
             Some(kept) => kept.get(begun).ok_or_else(|| self.check_is_over()),
-            None => Err(self.stopped(&self.fault().unwrap_or_else(|| "it was shut down".to_owned()))),
+            None => Err(self.shared().stopped(&self.fault().unwrap_or_else(|| "it was shut down".to_owned()))),
         }
     }
 

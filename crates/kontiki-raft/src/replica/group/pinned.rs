@@ -26,7 +26,7 @@ impl Group {
     /// Like [`Group::change_pinned`], but refuses the change with `Overloaded` if it waits longer than `patience` to be
     /// proposed.
     pub async fn change_pinned_within(&self, step: PinnedStep, patience: Option<Duration>) -> Result<Answer, CallError> {
-        self.leads().await?;
+        self.shared().leads().await?;
         match self.propose_step(Step::Pinned(Box::new(step)), Version::ZERO, Duration::ZERO, patience).await? {
             StepReply::Pinned(answer) => Ok(Answer { term: self.term(), ..*answer }),
             other => Err(unexpected(Reply::Steps(vec![other]))),
@@ -50,7 +50,7 @@ impl Group {
         let is_in_memory = match &query {
             Query::History(asked) if asked.is_live => {
                 let reached = self.reached(version(asked.from), NEXT_REVISION_TIMEOUT.min(wait / 2)).await;
-                if !reached.ok_or_else(|| self.stopped(&"it was shut down"))? && self.bypass().is_on() {
+                if !reached.ok_or_else(|| self.shared().stopped(&"it was shut down"))? && self.shared().bypass.is_on() {
                     return Err(Bypass::refusal(self.partition()));
                 }
                 reader.has_recent(asked)
@@ -63,7 +63,7 @@ impl Group {
             None => {
                 let reader = reader.clone();
                 let kind = if matches!(&query, Query::Read(txn) if txn.is_small()) { ReadKind::OneKey } else { ReadKind::Other };
-                Box::pin(self.disk().read(kind, move || reader.query(&query, led_ms))).await??
+                Box::pin(self.shared().disk.read(kind, move || reader.query(&query, led_ms))).await??
             }
         };
         if let Ok(Body::Status(status)) = &mut answer.body {
@@ -75,6 +75,6 @@ impl Group {
 
     /// The term of this replica.
     pub fn term(&self) -> u64 {
-        self.inner.raft.server_metrics().borrow_watched().vote.leader_id.term
+        self.raft().server_metrics().borrow_watched().vote.leader_id.term
     }
 }

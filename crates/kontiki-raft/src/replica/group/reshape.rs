@@ -32,7 +32,7 @@ impl Group {
     }
 
     async fn propose_split(&self, mut split: Split, command: fn(Split, Bytes, Bytes) -> Reshape) -> Result<Reply, CallError> {
-        self.leads().await?;
+        self.shared().leads().await?;
         let (parent, now) = (self.descriptor(), self.membership());
         split.halves(&parent)?;
         // A follower that has not replied yet is assumed to be at index 0. If this partition was itself split off milliseconds
@@ -62,19 +62,19 @@ impl Group {
 
     /// Proposes a step of a merge. The caller must ensure the preconditions that [`Reshape`] documents.
     pub async fn propose_reshape(&self, command: Reshape) -> Result<Reply, CallError> {
-        self.leads().await?;
+        self.shared().leads().await?;
         if matches!(command, Reshape::Seal { .. }) { Box::pin(self.seal(command)).await } else { self.reshape(command).await }
     }
 
     /// Proposes a `Seal`, which freezes the partition for a merge and is rejected while transactions hold locks. A steady stream
     /// of transactions could hold locks indefinitely, so new `Prepare`s are delayed until the existing locks are released.
     async fn seal(&self, command: Reshape) -> Result<Reply, CallError> {
-        let _claim = self.inner.expiry_claims.add([self.descriptor().range.clone()].into_iter().collect());
+        let _claim = self.inner.lock_waits.claim_for_expiry([self.descriptor().range.clone()].into_iter().collect());
         let until = Instant::now() + LOCK_DRAIN_TIMEOUT;
         let attempt = async || {
-            if !self.inner.reader.locks().is_empty() {
+            if !self.reader().locks().is_empty() {
                 // A timeout is ignored. If locks remain, the `Seal` is rejected with that reason.
-                let _ = self.await_locks(until, Locks::is_empty).await;
+                let _ = self.inner.lock_waits.wait(until, Locks::is_empty).await;
             }
             self.reshape(command.clone()).await
         };
@@ -87,18 +87,19 @@ impl Group {
 
     async fn reshape(&self, command: Reshape) -> Result<Reply, CallError> {
         // The first poll queues the command that starts recording session evictions, and then the split or merge.
-        let ((), reply) = tokio::join!(biased; self.track_evictions(), self.propose(Command::Reshape(Box::new(command))));
+        let ((), reply) =
+            tokio::join!(biased; self.track_evictions(), self.shared().propose(Command::Reshape(Box::new(command))));
         match reply {
             Ok(rejected @ Reply::Rejected(_)) => Err(unexpected(rejected)),
             Ok(reply) => Ok(reply),
-            Err(error) => Err(self.named(error).await),
+            Err(error) => Err(self.shared().named(error).await),
         }
     }
 
     /// Fences off `epoch`: increments the partition's range epoch, unless the partition's epoch already differs from `epoch`.
     /// Returns the descriptor in effect afterwards.
     pub async fn fence(&self, epoch: Epoch) -> Result<Descriptor, CallError> {
-        self.leads().await?;
+        self.shared().leads().await?;
         let known = self.descriptor();
         if known.epoch == epoch {
             let epoch = Epoch { bounds: epoch.bounds + 1, ..epoch };

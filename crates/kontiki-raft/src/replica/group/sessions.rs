@@ -10,19 +10,19 @@ impl Group {
     /// Adopts a session unless the partition already knows it, and returns whether the partition knows it afterwards. Below
     /// cluster level 10, nothing is adopted. The partition's clock advances to the version at which the session was opened.
     pub async fn adopt_session(&self, session: SessionId, wait: Duration) -> Result<bool, CallError> {
-        self.leads().await?;
-        if !self.inner.proposer.allows(Level::HARDENING) || self.check_not_far_ahead(session.opened).is_err() {
+        self.shared().leads().await?;
+        if !self.shared().proposer.allows(Level::HARDENING) || self.check_not_far_ahead(session.opened).is_err() {
             // A new leader may not yet have applied the entry that added the session.
             self.confirm(wait).await?;
-            return Ok(self.inner.reader.knows_session(session));
+            return Ok(self.reader().knows_session(session));
         }
-        match self.propose(Command::AdoptSession { stamp_ms: (self.inner.wall_ms)(), session }).await {
+        match self.shared().propose(Command::AdoptSession { stamp_ms: (self.inner.wall_ms)(), session }).await {
             Ok(Reply::SessionOpened(_)) => Ok(true),
             Ok(Reply::Rejected(Reject::SessionExpired { .. })) => Ok(false),
             Ok(other) => Err(unexpected(other)),
             // This is safe to retry: the caller's write has not been proposed yet, and adoption is idempotent.
             Err(CallError::Ambiguous(lost)) => Err(CallError::unavailable(lost.reason)),
-            Err(error) => Err(self.named(error).await),
+            Err(error) => Err(self.shared().named(error).await),
         }
     }
 
@@ -30,8 +30,8 @@ impl Group {
     /// version `floor`. A restore calls this, because the restored data contains writes of sessions that the new cluster does not
     /// know. Needs cluster level 10.
     pub async fn refuse_sessions_up_to(&self, floor: Version) -> Result<(), CallError> {
-        self.leads().await?;
-        match self.propose(Command::TrackEvictions { floor }).await? {
+        self.shared().leads().await?;
+        match self.shared().propose(Command::TrackEvictions { floor }).await? {
             Reply::None => Ok(()),
             other => Err(unexpected(other)),
         }
@@ -40,8 +40,8 @@ impl Group {
     /// Starts recording session evictions before a split or merge. Without that record, the resulting partitions must refuse all
     /// unknown sessions that were opened before the split or merge. That is safe too, so a failure is ignored.
     pub(super) async fn track_evictions(&self) {
-        if self.inner.proposer.allows(Level::HARDENING) && !self.inner.reader.tracks_evictions() {
-            let _ = self.propose(Command::TrackEvictions { floor: Version::ZERO }).await;
+        if self.shared().proposer.allows(Level::HARDENING) && !self.reader().tracks_evictions() {
+            let _ = self.shared().propose(Command::TrackEvictions { floor: Version::ZERO }).await;
         }
     }
 }

@@ -3,18 +3,22 @@
 //! Those writes therefore do not wait while a range delete or a range condition iterates over many deleted keys. If the node has
 //! a memory budget, the write then reserves [the memory](crate::replica::range_memory) that its apply will need.
 
+use std::sync::{Arc, OnceLock};
+
 use bytes::Bytes;
 use futures::FutureExt;
 use kontiki_storage::machine::Survey;
 use kontiki_types::CallError;
-use kontiki_types::pinned::{self, Body, Change, Freshness, PinnedStep, Query};
+use kontiki_types::pinned::{self, Body, Change, PinnedStep, Query};
 use kontiki_types::txn::Step;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Duration, Instant, timeout};
 
-use super::Group;
 use crate::log::exec::Exec as _;
+use crate::log::read_queue::ReadKind;
 use crate::replica::proposer::overloaded;
+use crate::replica::range_memory::RangeMemory;
+use crate::replica::shared::Shared;
 
 /// Ranges with at most this many keys are not pre-scanned for tombstones. Visiting the keys during apply costs less than waking a
 /// thread.
@@ -24,7 +28,18 @@ const UNRESERVED_BYTES_MAX: usize = 64 * 1024;
 /// The minimum time allowed for a tombstone pre-scan, so that the retries of a caller with a short timeout still make progress.
 const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
-impl Group {
+/// Pre-scans the ranges of a leader's writes, and reserves their memory.
+pub(super) struct Surveyor {
+    shared: Arc<Shared>,
+    /// The node's memory limit for range operations. Not set on a node without a memory budget.
+    range_memory: Arc<OnceLock<RangeMemory>>,
+}
+
+impl Surveyor {
+    pub(super) fn new(shared: Arc<Shared>, range_memory: Arc<OnceLock<RangeMemory>>) -> Self {
+        Self { shared, range_memory }
+    }
+
     /// Pre-scans a write's ranges for tombstones, and reserves the memory for its apply. Returns what is left of the queue
     /// timeout `patience`, and the reservation. If the time runs out, the write is refused, and its retry skips the deleted keys
     /// that have been found so far.
@@ -34,18 +49,18 @@ impl Group {
         survey: Survey,
         patience: Option<Duration>,
     ) -> Result<(Option<Duration>, Option<OwnedSemaphorePermit>), CallError> {
-        if self.reader().is_short(&survey, SHORT_KEYS_MAX.min(self.disk().keys_per_survey_step())) {
+        if self.shared.reader.is_short(&survey, SHORT_KEYS_MAX.min(self.shared.disk.keys_per_survey_step())) {
             return Ok((patience, None));
         }
         let (began, limit) = (Instant::now(), patience.map_or(Duration::MAX, |patience| patience.max(TIMEOUT_MIN)));
         let late = |what| {
             let limit_ms = usize::try_from(limit.as_millis()).unwrap_or(usize::MAX);
-            self.outage().unwrap_or_else(|| overloaded(what, limit_ms))
+            self.shared.outage().unwrap_or_else(|| overloaded(what, limit_ms))
         };
         let bytes = timeout(limit, self.memory_for(step, survey))
             .await
             .map_err(|_| late("the time in ms that a write waits for its ranges to be searched for deleted keys"))??;
-        let reserved = match self.inner.range_memory.get().filter(|_| bytes > UNRESERVED_BYTES_MAX) {
+        let reserved = match self.range_memory.get().filter(|_| bytes > UNRESERVED_BYTES_MAX) {
             Some(memory) => timeout(limit.saturating_sub(began.elapsed()), memory.reserve(bytes))
                 .await
                 .map_err(|_| late("the time in ms that a write waits for the memory that other range deletes use"))?,
@@ -57,7 +72,7 @@ impl Group {
     /// Runs the tombstone pre-scan, and returns the bytes of memory that applying the write needs. Only an etcd transaction can
     /// exceed the memory limit, because other writes delete a limited number of keys.
     async fn memory_for(&self, step: &Step<Bytes>, mut survey: Survey) -> Result<usize, CallError> {
-        let (Some(memory), Step::Pinned(pinned)) = (self.inner.range_memory.get(), step) else {
+        let (Some(memory), Step::Pinned(pinned)) = (self.range_memory.get(), step) else {
             return Ok(self.run_survey(survey, usize::MAX).await.kept_bytes());
         };
         if let Change::Txn(txn) = &pinned.change
@@ -79,11 +94,13 @@ impl Group {
     /// Returns a pre-scan of only those branches that an etcd transaction would take now. A write that is applied before the
     /// transaction can still change which branches it takes.
     async fn survey_of_chosen_branches(&self, txn: &pinned::Txn) -> Result<Survey, CallError> {
-        let answer = self.query_pinned(Query::Read(txn.only_compares()), (Freshness::AtLeast(0), false), Duration::ZERO).await?;
+        let (reader, compares) = (self.shared.reader.clone(), txn.only_compares());
+        let kind = if compares.is_small() { ReadKind::OneKey } else { ReadKind::Other };
+        let answer = Box::pin(self.shared.disk.read(kind, move || reader.query(&Query::Read(compares), None))).await??;
         let Ok(Body::Txn(branches)) = answer.body else { return Ok(Survey::default()) };
         let block = pinned::Block { success: txn.chosen_ops(&branches).into_iter().cloned().collect(), ..Default::default() };
         let step = Step::<Bytes>::Pinned(Box::new(PinnedStep { request: None, change: Change::Txn(block.into()) }));
-        Ok(Survey::of(&self.descriptor(), &step).unwrap_or_default())
+        Ok(Survey::of(&self.shared.reader.descriptor(), &step).unwrap_or_default())
     }
 
     /// Runs a pre-scan until it is complete, or the keys found need more than `kept_bytes_max` bytes of memory. If the replica
@@ -92,7 +109,8 @@ impl Group {
         while !survey.is_over() && survey.kept_bytes() <= kept_bytes_max {
             let (done, stepped) = oneshot::channel();
             let _ = self
-                .raft()
+                .shared
+                .raft
                 .external_state_machine_request(|machine| machine.survey(survey).map(|rest| drop(done.send(rest))).boxed())
                 .await;
             survey = stepped.await.ok().flatten().unwrap_or_default();
