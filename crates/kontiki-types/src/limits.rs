@@ -152,9 +152,9 @@ pub const GAPS_MAX: usize = 64;
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum number of writes batched into one log entry. It bounds the size of the entry's reply.
 pub const ENTRY_WRITES_MAX: usize = 1024;
-/// The maximum number of write batches in one Raft group that are proposed but not yet applied. One batch is replicated while the
-/// next collects writes. With a higher limit, each batch would cost the same but hold fewer writes. A batch is one log entry,
-/// unless commands that need their own entries arrive between its writes.
+/// The maximum number of full write batches in one Raft group that are proposed but not yet applied. While the group waits for its
+/// disks or the network, it may spread as many writes over more, smaller batches. A batch is one log entry, unless commands that
+/// need their own entries arrive between its writes.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 2;
 /// The maximum number of writes queued for one group's proposer. Further writes fail immediately with `Overloaded`.
 pub const PROPOSALS_QUEUED_MAX: usize = 8192;

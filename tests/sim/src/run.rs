@@ -45,6 +45,8 @@ pub struct Report {
     pub planned: (usize, usize),
     /// A lower bound on the number of linearizable reads that followers served.
     pub follower_reads: u64,
+    /// See [`Watch::wide_looks`].
+    pub wide_looks: u64,
     /// Lower bounds on how many spans (parts of a partition) and complete rounds (whole partitions) replica checks have compared.
     pub checked: (usize, usize),
     /// The number of former members that have returned through a readmission.
@@ -65,6 +67,7 @@ impl fmt::Display for Report {
         writeln!(f, "{simulated_ms} ms simulated, {faults} faults, {looks} looks at the invariants")?;
         writeln!(f, "{} calls: {ok} answered, {failed} certainly without effect, {unknown} unknown", self.history.len())?;
         writeln!(f, "{} linearizable reads on followers", self.follower_reads)?;
+        writeln!(f, "{} looks at a wide window of batches", self.wide_looks)?;
         writeln!(f, "{} spans of replica checks\n{} rounds of replica checks", self.checked.0, self.checked.1)?;
         if self.readmissions > 0 {
             writeln!(f, "{} readmitted nodes", self.readmissions)?;
@@ -206,6 +209,7 @@ impl Run {
             faults: self.faults.count,
             served_after_ms,
             looks: self.watch.looks,
+            wide_looks: self.watch.wide_looks,
             reshapes: self.watch.bounds.counts(),
             planned: self.watch.bounds.counts_by_planner(),
             follower_reads: self.by_followers.total(),

@@ -84,6 +84,8 @@ pub struct Watch {
     pub violations: Vec<String>,
     /// The number of checks so far.
     pub looks: u64,
+    /// The number of checks at which a leader allowed 8 or more batches in flight, which it does only after it has filled 4.
+    pub wide_looks: u64,
 }
 
 impl Default for Watch {
@@ -96,6 +98,7 @@ impl Default for Watch {
             checks: NoFinding::default(),
             violations: Vec::new(),
             looks: 0,
+            wide_looks: 0,
         }
     }
 }
@@ -109,6 +112,8 @@ impl Watch {
         }
         let seen = Seen::look(cluster);
         self.looks += 1;
+        let widest = cluster.hosts().iter().filter_map(|host| Some(host.running()?.groups()?.widest_window())).max();
+        self.wide_looks += u64::from(widest >= Some(8));
         let mut due: Vec<&mut (dyn Invariant + 'static)> = self.cheap.iter_mut().map(Box::as_mut).collect();
         if steps.is_multiple_of(COMPARE_EVERY_STEPS) {
             due.extend(self.contents.iter_mut().map(Box::as_mut));

@@ -489,6 +489,11 @@ impl Groups {
         }
     }
 
+    /// Returns the largest number of write batches that a leader on this node currently allows in flight, or 0 if none leads.
+    pub fn widest_window(&self) -> usize {
+        self.all().iter().filter(|group| group.is_leader()).map(|group| group.shared().proposer.window()).max().unwrap_or(0)
+    }
+
     /// Returns the log's fsync latency in us, as in [`Groups::log_stats`].
     pub fn fsync_us(&self) -> u64 {
         self.queue.disk().fsync_us().max(self.disk.stalled_us())

@@ -1,6 +1,6 @@
 //! The proposer of a group. It collects the writes of concurrent callers, packs them into one log entry, encodes the entry
 //! once and passes it to openraft. Packing raises write throughput by a factor of three to eight. No caller waits for a
-//! timer: the next batch accumulates while the number of rounds in flight is at its limit.
+//! timer: the next batch accumulates while the number of rounds in flight is at its limit, which `window` adapts.
 //!
 //! A round is the set of entries that are proposed together, usually just one. Some commands, such as opening a session or
 //! advancing the clock, need an entry of their own. They share a round with their neighbours in the queue, so that later writes
@@ -10,6 +10,9 @@
 //! which is safe to retry. Otherwise its caller would time out without knowing whether the write was applied.
 //!
 //! **Invariant:** no command newer than the cluster level is proposed, and only the proposer creates entries with commands.
+
+mod in_flight;
+mod window;
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
@@ -25,9 +28,11 @@ use kontiki_types::{
 };
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::impls::ProgressResponder;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Duration, Instant, Sleep, sleep};
 
+use self::in_flight::{Held, InFlight, Place};
+use self::window::ROUND_ENTRIES_MAX;
 use crate::adapter::raft::Raft;
 use crate::base::type_config::{LeaderId, Payload, TypeConfig};
 use crate::base::worker;
@@ -40,9 +45,6 @@ use crate::replica::unclaimed::Unclaimed;
 /// How long the `Resolve` of a committed transaction waits for another write to share a log entry with. The delay is harmless,
 /// because the transaction's client already has its reply.
 const RESOLVE_LINGERS: Duration = Duration::from_millis(1);
-/// The maximum number of entries that are proposed together in one round. Even two full rounds are well below the lag at which a
-/// replica counts as behind.
-const ROUND_ENTRIES_MAX: usize = 64;
 /// How often the queue is scanned for timed-out writes while no entry can be proposed.
 const SWEEP_EVERY: Duration = Duration::from_millis(50);
 /// The retry delay in ms for a write that timed out in the queue. The write may be large, so it should not be resent
@@ -92,13 +94,10 @@ pub(crate) struct Proposer {
     partition: PartitionId,
     sender: mpsc::Sender<Proposal>,
     load: Arc<Load>,
-    in_flight: Arc<Semaphore>,
+    in_flight: Arc<InFlight>,
     hurry: Arc<Notify>,
     level: ClusterLevel,
 }
-
-/// A guard that pauses proposing. New proposals are queued while it exists.
-pub(crate) struct Held(#[expect(dead_code, reason = "it is held, not used")] OwnedSemaphorePermit);
 
 /// Wall clock of the node, in ms since the Unix epoch.
 pub(crate) type WallMs = Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -112,7 +111,7 @@ struct Packer {
     timeline: Arc<Timeline>,
     waiting: Waiting,
     next_sweep: Pin<Box<Sleep>>,
-    in_flight: Arc<Semaphore>,
+    in_flight: Arc<InFlight>,
     hurry: Arc<Notify>,
 }
 
@@ -141,7 +140,7 @@ impl Proposer {
     ) -> Self {
         let (sender, queue) = mpsc::channel(limits::PROPOSALS_QUEUED_MAX);
         let (load, next_sweep) = (Arc::<Load>::default(), Box::pin(sleep(SWEEP_EVERY)));
-        let in_flight = Arc::new(Semaphore::new(limits::ENTRIES_IN_FLIGHT_MAX));
+        let in_flight = Arc::<InFlight>::default();
         let waiting = Waiting { queue, load: load.clone(), held: VecDeque::new() };
         let hurry = Arc::new(Notify::new());
         let packer = Packer {
@@ -160,15 +159,14 @@ impl Proposer {
         Self { partition, sender, load, in_flight, hurry, level }
     }
 
-    /// Waits until every entry in flight has completed, and pauses proposing. Permits are granted in FIFO order, so a
-    /// steady stream of proposals cannot starve this call.
+    /// Waits until every entry in flight has completed, and pauses proposing.
     pub(crate) async fn hold(&self) -> Held {
-        let all = u32::try_from(limits::ENTRIES_IN_FLIGHT_MAX).unwrap_or(u32::MAX);
-        match self.in_flight.clone().acquire_many_owned(all).await {
-            Ok(places) => Held(places),
-            // The semaphore is never closed.
-            Err(_) => std::future::pending().await,
-        }
+        self.in_flight.hold().await
+    }
+
+    /// Returns how many rounds may currently be in flight.
+    pub(crate) fn window(&self) -> usize {
+        self.in_flight.window().width()
     }
 
     /// Returns whether the cluster level is at least `level`.
@@ -271,22 +269,22 @@ impl Packer {
                     () = sleep(RESOLVE_LINGERS) => {}
                 }
             }
-            // Form the batch only once a permit is free, so that proposals that arrive in the meantime are packed into it.
-            let Some(permit) = self.place().await else { return };
-            self.propose_round(Arc::new(permit)).await;
+            // Form the batch only once a place is free, so that proposals that arrive in the meantime are packed into it.
+            let place = self.place().await;
+            self.propose_round(Arc::new(place)).await;
         }
     }
 
-    /// Proposes the waiting proposals, in order, as one round of entries. The permit is released when the last of these entries
+    /// Proposes the waiting proposals, in order, as one round of entries. The place is released when the last of these entries
     /// has completed.
-    async fn propose_round(&mut self, permit: Arc<OwnedSemaphorePermit>) {
+    async fn propose_round(&mut self, place: Arc<Place>) {
         let mut round_bytes = 0;
         for _ in 0..ROUND_ENTRIES_MAX {
             let Some(next) = self.waiting.take() else { return };
             self.quiescence.ensure_active().await;
             match next {
                 Proposal::Step(first) => {
-                    round_bytes += self.propose_steps(first, permit.clone()).await;
+                    round_bytes += self.propose_steps(first, place.clone()).await;
                     let met_command = matches!(self.waiting.held.front(), Some(Proposal::Command { .. }));
                     if !met_command || round_bytes >= limits::ENTRY_BYTES_MAX {
                         return;
@@ -294,14 +292,16 @@ impl Packer {
                 }
                 Proposal::Command { command, only_as, since, answer } => {
                     let done = move |result| drop(answer.send(result));
-                    self.propose(encoding::encode(&command), only_as, since, permit.clone(), done).await;
+                    let encoded = encoding::encode(&command);
+                    place.window().add_entry(0, encoded.len());
+                    self.propose(encoded, only_as, since, place.clone(), done).await;
                 }
             }
         }
     }
 
     /// Proposes one entry that contains `first` and the operations queued behind it. Returns the entry's size in bytes.
-    async fn propose_steps(&mut self, first: Queued, permit: Arc<OwnedSemaphorePermit>) -> usize {
+    async fn propose_steps(&mut self, first: Queued, place: Arc<Place>) -> usize {
         let (steps, answers, after, timestamp, since) = self.waiting.gather(first);
         if steps.is_empty() {
             return 0;
@@ -312,19 +312,20 @@ impl Packer {
         };
         let (encoded, only_as) = (encoding::encode(&command), timestamp.map(|timestamp| timestamp.leader));
         let (bytes, load) = (encoded.len(), self.waiting.load.clone());
-        self.propose(encoded, only_as, since, permit, move |result| distribute(command, answers, result, &load.unclaimed)).await;
+        place.window().add_entry(answers.len(), bytes);
+        self.propose(encoded, only_as, since, place, move |result| distribute(command, answers, result, &load.unclaimed)).await;
         bytes
     }
 
-    /// Waits for a permit to put another round in flight. In the meantime, refuses writes that time out in the queue.
-    async fn place(&mut self) -> Option<OwnedSemaphorePermit> {
-        let (mut place, mut stalled_since) = (pin!(self.in_flight.clone().acquire_owned()), None);
+    /// Waits for a place to put another round in flight. In the meantime, refuses writes that time out in the queue.
+    async fn place(&mut self) -> Place {
+        let (mut place, mut stalled_since) = (pin!(self.in_flight.clone().place()), None);
         loop {
             tokio::select! {
                 biased;
                 place = &mut place => {
                     self.waiting.load.stalled_ms.store(0, Ordering::Relaxed);
-                    return place.ok();
+                    return place;
                 }
                 () = &mut self.next_sweep => {}
             }
@@ -341,7 +342,7 @@ impl Packer {
         command: Vec<u8>,
         only_as: Option<LeaderId>,
         last_queued_at: Instant,
-        permit: Arc<OwnedSemaphorePermit>,
+        place: Arc<Place>,
         done: impl FnOnce(Result<Reply, CallError>) + Send + 'static,
     ) {
         if self.bypass.is_on() {
@@ -382,8 +383,12 @@ impl Packer {
                 }
                 None => Err(CallError::ambiguous(format!("the leader of {partition} has stepped down, because its disk hangs"))),
             };
-            timeline.ended(number);
-            drop(permit);
+            match timeline.ended(number) {
+                _ if result.is_err() => place.window().reset(),
+                Some((commit, apply)) => place.window().note_applied(commit, apply),
+                None => {}
+            }
+            drop(place);
             done(result);
         });
     }
@@ -469,8 +474,8 @@ fn command_of(steps: Vec<Step<Bytes>>, after: Version, stamp_ms: u64) -> Command
 
 fn write_error(partition: PartitionId, lease: Duration, error: ClientWriteError<TypeConfig>) -> CallError {
     match error {
-        // This replica is the leader, but no majority has answered its appends recently. `Group::refusal` keeps this `Overloaded`
-        // error if the majority is merely slow, and replaces it with `Unavailable` in an outage.
+        // This replica is the leader, but no majority has answered its appends recently. `Shared::refusal` keeps this
+        // `Overloaded` error if the majority is merely slow, and replaces it with `Unavailable` in an outage.
         ClientWriteError::ForwardToLeader(ForwardToLeader { reason: ForwardReason::LeaseExpired, .. }) => waited_too_long(lease),
         ClientWriteError::ForwardToLeader(forward) => {
             let leader = forward.leader_node.map(|node| NodeId(node.node));

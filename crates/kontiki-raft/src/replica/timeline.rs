@@ -13,8 +13,9 @@ use tokio::time::{Duration, Instant};
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 
-/// How many entries are remembered. A few are enough, because a write's timings are looked up as soon as it has its reply.
-const ENTRIES_MAX: usize = 32;
+/// How many entries are remembered. A write's timings are looked up as soon as it has its reply, so twice the proposer's
+/// widest window is enough.
+const ENTRIES_MAX: usize = 64;
 
 /// The recent entries of one leader.
 pub(crate) struct Timeline {
@@ -89,10 +90,12 @@ impl Timeline {
     }
 
     /// Records that an entry has completed, and that its writes are about to get their replies.
-    pub(crate) fn ended(&self, number: usize) {
-        if let Some(entry) = self.recent.lock().get_mut(number) {
-            entry.ended_at = Some(Instant::now());
-        }
+    /// Returns how long it took to commit and then to apply, if that is known.
+    pub(crate) fn ended(&self, number: usize) -> Option<(Duration, Duration)> {
+        let (mut recent, now) = (self.recent.lock(), Instant::now());
+        let entry = recent.get_mut(number)?;
+        entry.ended_at = Some(now);
+        entry.commit.map(|commit| (commit.at - entry.proposed_at, now - commit.at))
     }
 
     /// Returns how long a write spent in each stage between `queued_at` and `now`, or an empty list if its entry is no longer
@@ -220,7 +223,7 @@ mod tests {
         for number in 0..100 {
             assert_eq!(recent.push(entry(start, [number; 4], (0, 0))) as u64, number);
         }
-        assert!(recent.get_mut(67).is_none() && recent.get_mut(68).is_some());
+        assert!(recent.get_mut(35).is_none() && recent.get_mut(36).is_some());
         assert_eq!(told(&recent, start, 10, 200), [""; 0]);
         assert_eq!(told(&recent, start, 99, 200), ["reply 101 ms"]);
     }

@@ -18,3 +18,4 @@ mod snapshot_crash;
 mod snapshot_offer;
 mod survey;
 mod turns;
+mod window;

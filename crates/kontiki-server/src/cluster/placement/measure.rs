@@ -94,6 +94,7 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
         }
         if let Some(groups) = this.groups() {
             this.metrics().partitions().births(&groups.take_birth_times(), groups.births_waiting());
+            this.metrics().partitions().write_window(groups.widest_window());
         }
     }
 }

@@ -33,6 +33,7 @@ pub(crate) struct PartitionMetrics {
     merges: Family<MergeLabels, Counter>,
     births: Histogram,
     births_waiting: NodeGauge,
+    write_window: NodeGauge,
 }
 
 impl Default for PartitionMetrics {
@@ -47,6 +48,7 @@ impl Default for PartitionMetrics {
             // The buckets span 0.5 ms to 16 s.
             births: Histogram::new(exponential_buckets(0.000_5, 2.0, 16)),
             births_waiting: Gauge::default(),
+            write_window: Gauge::default(),
         }
     }
 }
@@ -70,6 +72,8 @@ impl PartitionMetrics {
             "Replicas that a split has made and that are not open yet",
             self.births_waiting.clone(),
         );
+        let help = "Most batches of writes that a leader on this node allows in flight; above 2, disks or network are the limit";
+        registry.register("write_window", help, self.write_window.clone());
     }
 
     /// Counts one split.
@@ -87,6 +91,11 @@ impl PartitionMetrics {
     pub(crate) fn births(&self, took: &[Duration], waiting: usize) {
         took.iter().for_each(|took| self.births.observe(took.as_secs_f64()));
         self.births_waiting.set(waiting as u64);
+    }
+
+    /// Records the widest window of write batches among this node's leaders.
+    pub(crate) fn write_window(&self, batches: usize) {
+        self.write_window.set(batches as u64);
     }
 
     /// Records the size and load of a partition, or removes them if `figures` is `None`.

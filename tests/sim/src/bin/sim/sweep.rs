@@ -12,8 +12,9 @@ use crate::single::replay;
 const RUN_WITHIN: Duration = Duration::from_secs(600);
 
 /// Identifies the report lines whose counts a sweep adds up, to show that the seeds exercise these code paths.
-const COUNTED: [&str; 6] = [
+const COUNTED: [&str; 7] = [
     " linearizable reads on followers",
+    " looks at a wide window of batches",
     " spans of replica checks",
     " rounds of replica checks",
     " splits by the planner",

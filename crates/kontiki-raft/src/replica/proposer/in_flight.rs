@@ -1,0 +1,67 @@
+//! Lets the proposer wait for a place in its [`Window`], and lets a leadership transfer wait until nothing is in flight.
+
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+use tokio::time::Instant;
+
+use super::window::Window;
+
+/// The rounds that one group has in flight.
+#[derive(Default)]
+pub(super) struct InFlight {
+    window: Mutex<Window>,
+    round_ended: Notify,
+    /// Each round holds this lock shared, and a pause holds it exclusively. The lock is granted in FIFO order, so a steady stream
+    /// of rounds cannot starve a pause.
+    gate: Arc<RwLock<()>>,
+}
+
+/// One round's place in the window. Dropping it ends the round.
+pub(super) struct Place {
+    in_flight: Arc<InFlight>,
+    number: u64,
+    _passing: OwnedRwLockReadGuard<()>,
+}
+
+/// A guard that pauses proposing. New proposals are queued while it exists.
+pub(crate) struct Held {
+    _closed: OwnedRwLockWriteGuard<()>,
+}
+
+impl InFlight {
+    pub(super) fn window(&self) -> MutexGuard<'_, Window> {
+        self.window.lock()
+    }
+
+    /// Waits until another round may begin. Only one task may call this at a time.
+    pub(super) async fn place(self: Arc<Self>) -> Place {
+        let passing = self.gate.clone().read_owned().await;
+        loop {
+            let begun = self.window().begin(Instant::now());
+            match begun {
+                Some(number) => return Place { in_flight: self, number, _passing: passing },
+                None => self.round_ended.notified().await,
+            }
+        }
+    }
+
+    /// Waits until all rounds have ended. No round begins until the returned guard is dropped.
+    pub(super) async fn hold(&self) -> Held {
+        Held { _closed: self.gate.clone().write_owned().await }
+    }
+}
+
+impl Place {
+    pub(super) fn window(&self) -> MutexGuard<'_, Window> {
+        self.in_flight.window()
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.window().end(self.number);
+        self.in_flight.round_ended.notify_one();
+    }
+}
