@@ -147,8 +147,8 @@ const CASES: &[Case] = &[
     Case {
         name: "otlp",
         forms: &["otel", "otel:4317", "http://otel:4317/", "'http://otel'"],
-        actual: |s| s.diagnostics.otlp.clone().unwrap_or_default(),
-        expected: "http://otel:4317",
+        actual: |s| s.diagnostics.export.clone().map(|export| export.destination.address).unwrap_or_default(),
+        expected: "otel:4317",
     },
     Case {
         name: "trace_ratio",
