@@ -5,8 +5,10 @@ pub(crate) mod activity;
 pub(crate) mod connector;
 mod frames;
 pub(crate) mod monitor;
+mod names;
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -21,6 +23,14 @@ pub trait Dial: Send + Sync + 'static {
     /// Connects to `addr` (`host:port`). It needs no timeout, because the caller applies `ClientOptions::connect_timeout`.
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
 
+    /// Like [`Dial::dial`], but if the host has several addresses, begins with the one at index `first`, modulo their number.
+    /// The client calls it to leave a node that accepts connections but does not serve. The default ignores `first`, so a
+    /// wrapper around [`TcpDial`] should forward this method too.
+    fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        let _ = first;
+        self.dial(addr)
+    }
+
     /// Returns the layer that secures connections with the given credentials. This is TLS, except in a simulated network.
     fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
         Ok(Arc::new(Tls::new(credentials)?))
@@ -28,17 +38,50 @@ pub trait Dial: Send + Sync + 'static {
 }
 
 /// Connects over TCP. Nagle's algorithm is disabled, because it would delay small requests.
+///
+/// The addresses of a name are tried 250 ms apart. While a name server is slow, the name's previous addresses are used.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpDial;
 
 impl Dial for TcpDial {
-    #[allow(clippy::disallowed_types, reason = "this is the network seam of the client")]
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        self.dial_from(addr, 0)
+    }
+
+    #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "this is the network seam of the client")]
+    fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         Box::pin(async move {
-            let stream = tokio::net::TcpStream::connect(addr).await?;
+            let open = tokio::net::TcpStream::connect::<SocketAddr>;
+            let stream = if let Ok(ip) = addr.parse::<SocketAddr>() {
+                open(ip).await?
+            } else {
+                let name = addr.clone();
+                let lookup = async move { tokio::net::lookup_host(addr).await.map(Vec::from_iter) };
+                names::connect(name, first, lookup, open).await?
+            };
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Box<dyn Io>)
         })
+    }
+}
+
+/// Wraps `dial` so that each connection begins with a name's address at index `first`.
+pub fn rotated(dial: Arc<dyn Dial>, first: usize) -> Arc<dyn Dial> {
+    Arc::new(Rotated { dial, first })
+}
+
+struct Rotated {
+    dial: Arc<dyn Dial>,
+    first: usize,
+}
+
+impl Dial for Rotated {
+    fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
+        self.dial.guard(credentials)
+    }
+
+    fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        self.dial.dial_from(addr, self.first)
     }
 }
 
@@ -70,12 +113,16 @@ impl Dial for Secured {
     }
 
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        self.dial_from(addr, 0)
+    }
+
+    fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         if let Some(warning) = self.guard.own().warning
             && self.warned.lock().replace(warning.clone()).as_ref() != Some(&warning)
         {
             tracing::warn!("{warning}");
         }
-        let (dialling, guard) = (self.dial.dial(addr.clone()), self.guard.clone());
+        let (dialling, guard) = (self.dial.dial_from(addr.clone(), first), self.guard.clone());
         Box::pin(async move { guard.connect(dialling.await?, &addr).await })
     }
 }

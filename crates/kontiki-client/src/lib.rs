@@ -79,6 +79,7 @@ pub use dial::{
     activity::{Activity, unless_stalled},
     connector::Connector,
     monitor::{KeepAlive, Monitored},
+    rotated,
 };
 pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
 pub use endpoint::delivery::Delivery;

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use kontiki_client::{ClientOptions, ClusterChange, Dial, Endpoint, Join, Joined, Remote};
+use kontiki_client::{ClientOptions, ClusterChange, Dial, Endpoint, Join, Joined, Remote, rotated};
 use kontiki_types::{CallError, ClusterId, Denial, Error, ErrorKind, Level, NodeId, NodeState, Reject, StoreId, address};
 use tokio::time::{Instant, sleep};
 
@@ -334,12 +334,13 @@ struct Requests<'a> {
     last: String,
     /// Whether the last round found that this node needs a readmission.
     is_held_back: bool,
+    rounds: usize,
 }
 
 impl<'a> Requests<'a> {
     fn new(env: &'a Env, addrs: &'a [String], join: Join, patience: Patience) -> Self {
         let (since, logged, last) = (Instant::now(), BTreeMap::new(), String::new());
-        Self { env, addrs, join, patience, since, logged, last, is_held_back: false }
+        Self { env, addrs, join, patience, since, logged, last, is_held_back: false, rounds: 0 }
     }
 
     fn pause(&self) -> Duration {
@@ -350,9 +351,12 @@ impl<'a> Requests<'a> {
     /// permanently.
     async fn round(&mut self) -> Result<Option<Joined>, Error> {
         let (was_held_back, mut untrusted) = (std::mem::take(&mut self.is_held_back), 0);
+        // A name's first address may lead to a node that is frozen or cut off, or to this one.
+        let dial = rotated(self.env.dial.clone(), self.rounds);
+        self.rounds += 1;
         for addr in self.addrs {
             let cluster = if let Patience::ForCluster(cluster) = self.patience { Some(cluster) } else { None };
-            let node = remote(&self.env.dial, addr, cluster, &ClientOptions::default()).map_err(Error::from)?;
+            let node = remote(&dial, addr, cluster, &ClientOptions::default()).map_err(Error::from)?;
             match self.attempt(&node).await {
                 Ok(Some(joined)) => return Ok(Some(joined)),
                 Ok(None) if self.is_held_back => {
