@@ -317,6 +317,22 @@ def test_namespace_whose_name_is_reused(cluster, client, p):
     assert until(lambda: error_of(lambda: client("get", key=p)), "the old namespace is rejected") == "no_namespace"
 
 
+@pytest.mark.parametrize("change", ["deleted", "replaced"])
+def test_lock_whose_namespace_goes(cluster, client, p, change):
+    name = p.strip("/")
+    cluster.run("namespace", "create", name)
+    client("namespace", name=name)
+    client("lock", name="job", ttl_ms=LONG_TTL_MS)
+    client.send("lost")
+    if change == "replaced":
+        cluster.run("-n", name, "backup", "--to", name)
+        assert not client.has_answered()
+        cluster.run("restore", "--from", name, "--into", name, "--replace")
+    else:
+        cluster.run("namespace", "delete", name)
+    client.receive()
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and several loopback addresses")
 class TestOneNameForManyNodes:
     """A writer, a watcher and an idle lock holder each know one endpoint, which leads to a node that then fails."""
@@ -336,9 +352,10 @@ class TestOneNameForManyNodes:
 
     @staticmethod
     def endpoint(cluster, kind, ready):
-        """Returns the fields of `connect`. The balancer follows the list `ready`, but the name keeps all its addresses."""
+        """Returns the fields of `connect`. The balancer follows the list `ready` one connection late, and the name not at all."""
         if kind == "balancer":
-            address = cluster.proxy.add_balancer(lambda: ready[0])
+            choices = [ready[0]]
+            address = cluster.proxy.add_balancer(lambda: choices.append(ready[0]) or choices.pop(0))
             return {"proxies": {address: address}}
         port = int(cluster.enter_context(_reserve_address()).split(":")[1])
         return {
@@ -350,8 +367,7 @@ class TestOneNameForManyNodes:
         """Returns the seconds until a write succeeds and until the watch delivers it, and the error of a guarded write."""
         cluster.await_redundancy()
         ready = list(cluster.nodes)
-        fields = self.endpoint(cluster, kind, ready)
-        writer, watcher, holder = (connect(cluster, **fields) for _ in range(3))
+        writer, watcher, holder = (connect(cluster, **self.endpoint(cluster, kind, ready)) for _ in range(3))
         writer("add", key=p + "n", delta=1)
         start_watch(watcher, p + "n")
         until(lambda: not error_of(lambda: holder("lock", name=p + "job", ttl_ms=3000)), "the lock is acquired within its TTL")
@@ -378,10 +394,6 @@ class TestOneNameForManyNodes:
     @pytest.mark.parametrize("fault", ["silent", "cut_off"])
     @pytest.mark.parametrize("kind", ["balancer", "name"])
     def test_leaves_the_node(self, divisible_cluster, connect, flavour, kind, fault, p):
-        if kind == "name" and flavour not in ("blocking", "asyncio"):
-            pytest.skip("the driver cannot be given a name's addresses")
-        if (flavour, fault) == ("rust", "cut_off"):
-            pytest.xfail("the Rust client keeps its connection to a node that is cut off")
         results = []
         for number in range(10):  # A busy machine may delay a round.
             results.append(self.attempt(divisible_cluster, partial(connect, flavour), kind, fault, f"{p}{number}/"))

@@ -44,7 +44,7 @@ use parking_lot::Mutex;
 use self::lease::renewer::Renewer;
 use self::map_updates::with_map_updates;
 use self::public_error::public;
-use crate::dial::{Dial, TcpDial, secured};
+use crate::dial::{Dial, TcpDial, rotated, secured};
 use crate::endpoint::Endpoint;
 use crate::options::ClientOptions;
 use crate::remote::{KnownCluster, Remote, Unusable};
@@ -74,9 +74,9 @@ struct Shared {
 }
 
 impl Shared {
-    fn new(local: Option<(NodeId, Arc<dyn Endpoint>)>, seeds: Vec<String>, connect: Connect, options: &ClientOptions) -> Self {
+    fn new(peers: Peers, options: &ClientOptions) -> Self {
         Self {
-            router: Router::new(Peers::new(local, seeds, connect), options),
+            router: Router::new(peers, options),
             token: Mutex::default(),
             merged: AtomicU64::new(0),
             contended: Mutex::default(),
@@ -114,7 +114,7 @@ impl std::fmt::Debug for Client {
 /// Creating clients.
 impl Client {
     /// Connects to a cluster, given the address of any of its nodes as `host:port` or as a URL. Pass several addresses, so
-    /// that the client can connect while some nodes are down.
+    /// that the client can connect while some nodes are down. An address may also be a load balancer, or a name for several nodes.
     ///
     /// Waits until it has fetched the partition map. Fails with `ErrorKind::Unavailable` if no address responds in time.
     pub async fn connect(addrs: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, Error> {
@@ -148,8 +148,11 @@ impl Client {
         }
         let shared = Arc::new_cyclic(|client| {
             let known = KnownCluster::default();
-            let connect = with_map_updates(client.clone(), remotes(dial, options.clone(), move || known.clone()));
-            Shared::new(None, seeds, connect, &options)
+            let (known, kept) = (move || known.clone(), options.clone());
+            let connect = with_map_updates(client.clone(), remotes(dial.clone(), options.clone(), known.clone()));
+            let reconnect =
+                move |addr: &str, first: usize| remotes(rotated(dial.clone(), first), kept.clone(), known.clone())(addr);
+            Shared::new(Peers::new(None, seeds, connect).with_spares(Box::new(reconnect)), &options)
         });
         let client = Self::over(shared, &options);
         client.refresh_map().await?;
@@ -179,7 +182,7 @@ impl Client {
         connect: Connect,
         options: &ClientOptions,
     ) -> Self {
-        Self::over(Arc::new(Shared::new(local, seeds, connect, options)), options)
+        Self::over(Arc::new(Shared::new(Peers::new(local, seeds, connect), options)), options)
     }
 
     fn over(shared: Arc<Shared>, options: &ClientOptions) -> Self {

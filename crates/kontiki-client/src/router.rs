@@ -13,6 +13,7 @@ mod access;
 mod call;
 mod check;
 mod choose;
+mod gateway;
 mod lease;
 mod level;
 mod logins;
@@ -51,6 +52,7 @@ pub(crate) use read::Served;
 pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;
 
+use self::gateway::Searches;
 use self::map_cache::{MapCache, View};
 use self::nearest::Nearest;
 use self::peers::Peers;
@@ -77,10 +79,11 @@ const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(1);
 
 /// The state that all calls of a client share.
 pub(crate) struct Router {
-    pub(crate) peers: Peers,
-    pub(crate) map: MapCache,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) map: Arc<MapCache>,
     pub(crate) sessions: Sessions,
     nearest: Nearest,
+    searches: Searches,
     pace: Pace,
     attempt_timeout: Duration,
     /// The highest version in any reply. A snapshot at this version or a lower one is known to exist.
@@ -159,15 +162,18 @@ struct Target {
     route: Route,
     node: NodeId,
     endpoint: Arc<dyn Endpoint>,
+    /// Whether the attempt goes through another node.
+    is_relayed: bool,
 }
 
 impl Router {
     pub(crate) fn new(peers: Peers, options: &ClientOptions) -> Self {
         Self {
-            peers,
-            map: MapCache::default(),
+            peers: Arc::new(peers),
+            map: Arc::default(),
             sessions: Sessions::default(),
             nearest: Nearest::default(),
+            searches: Searches::default(),
             pace: Pace::new(options.backoff_min, options.backoff_max, options.retry_budget, options.seed_or_random()),
             attempt_timeout: options.attempt_timeout,
             newest: AtomicU64::new(0),
@@ -233,7 +239,7 @@ impl Router {
                 continue;
             }
             let descriptor = &view.map.partitions[at];
-            let Some((node, endpoint)) = self.choose(&view.map, descriptor, aim, call) else {
+            let Some((node, endpoint, is_relayed)) = self.choose(&view.map, descriptor, aim, call) else {
                 Box::pin(self.refresh_and_pause(
                     call,
                     view.generation,
@@ -244,7 +250,7 @@ impl Router {
             };
             let endpoint = call.through(endpoint)?;
             let route = descriptor.route();
-            return Ok((Target { at, partition: descriptor.id, route, node, endpoint, view }, asked));
+            return Ok((Target { at, partition: descriptor.id, route, node, endpoint, is_relayed, view }, asked));
         }
     }
 
@@ -284,8 +290,13 @@ impl Router {
             time = time.saturating_mul(call.escalation_at(target.node)).min(call.left()).min(call.attempt_max);
         }
         call.attempts += 1;
-        let answer = call.traced(target.partition, target.node, send(time));
-        match limited(call, target.endpoint.as_ref(), time, answer, applies).await {
+        let answer = call.traced(self, target.partition, target.node, send(time));
+        let result = if target.is_relayed {
+            Box::pin(self.supervised(target, limited(call, target.endpoint.as_ref(), time, answer, applies))).await
+        } else {
+            limited(call, target.endpoint.as_ref(), time, answer, applies).await
+        };
+        match result {
             Ok(answer) => {
                 // Do not report the retries of a read that any replica may serve. Such a read may use up whole attempts on
                 // purpose, while it waits for a later write.
@@ -383,19 +394,7 @@ impl Router {
                     self.pause(call, Duration::ZERO).await?;
                 }
             }
-            Action::Follow(None) | Action::Elsewhere => {
-                self.map.forget_leader(target.partition, target.node);
-                call.turn += 1;
-                // If the nodes have moved to new addresses, nothing at the old addresses sends a redirect, so refresh the map
-                // periodically.
-                call.failures += 1;
-                if call.failures.is_multiple_of(FAILURES_PER_REFRESH)
-                    && let Err(error) = self.refresh(call, generation).await
-                {
-                    debug!(%error, "the map could not be refreshed");
-                }
-                self.pause(call, Duration::ZERO).await?;
-            }
+            Action::Follow(None) | Action::Elsewhere => self.move_on(call, target).await?,
             Action::Replaced => {
                 self.map.forget_leader(target.partition, target.node);
                 call.turn += 1;
@@ -410,6 +409,31 @@ impl Router {
             Action::GiveUp | Action::NewSession => {}
         }
         Ok(Next::Again)
+    }
+
+    /// Backs off after a node could not serve an attempt, and directs the next attempt to another node or gateway.
+    async fn move_on(&self, call: &mut Call, target: &Target) -> Result<(), CallError> {
+        self.map.forget_leader(target.partition, target.node);
+        call.failures += 1;
+        // A node that reports its own fault has been reached.
+        if !matches!(call.last_error.as_deref(), Some(CallError::Fault(_)))
+            && let Some(leader) = self.await_search(call, target).await
+        {
+            self.pause(call, Duration::ZERO).await?;
+            // Other failed attempts may have cleared the cached leader meanwhile.
+            self.map.set_leader(target.partition, leader);
+            call.turn = 0;
+            return Ok(());
+        }
+        call.turn += 1;
+        // If the nodes have moved to new addresses, nothing at the old addresses sends a redirect, so refresh the map
+        // periodically.
+        if call.failures.is_multiple_of(FAILURES_PER_REFRESH)
+            && let Err(error) = self.refresh(call, target.view.generation).await
+        {
+            debug!(%error, "the map could not be refreshed");
+        }
+        self.pause(call, Duration::ZERO).await
     }
 
     /// Records a successful attempt.

@@ -14,8 +14,8 @@ use crate::endpoint::request::{NodeRequest, NodeResponse};
 use crate::endpoint::status::NodeStatus;
 use crate::endpoint::{Answer, Endpoint};
 
-/// A node, and the endpoint through which it is reached.
-type Way = (NodeId, Arc<dyn Endpoint>);
+/// A node, the endpoint through which it is reached, and whether another node relays that endpoint's calls.
+type Way = (NodeId, Arc<dyn Endpoint>, bool);
 
 impl Router {
     /// Chooses the node and endpoint for the next attempt. The first attempt goes to the node most likely to serve the call.
@@ -26,7 +26,7 @@ impl Router {
         if let Some(leader) = leader.filter(|_| aim == Aim::Leader && call.turn == 0)
             && let Some(direct) = self.peers.node(map, leader).filter(|direct| self.peers.is_open(direct.as_ref()))
         {
-            return Some((leader, direct));
+            return Some((leader, direct, false));
         }
         let mut nodes: Vec<NodeId> = Vec::with_capacity(replicas.len() + 1);
         let local = self.peers.local().filter(|local| descriptor.replica_on(*local).is_some());
@@ -34,6 +34,7 @@ impl Router {
             Aim::LeaderFirst => Aim::Leader,
             Aim::Near if call.turn > 0 || local.is_none() => Aim::Leader,
             Aim::Any if call.turn >= replicas.len() => Aim::Leader,
+            Aim::Any if call.turn == 0 && local.is_none() && self.searches.prefers_leader() => Aim::Leader,
             aim => aim,
         };
         match aim {
@@ -64,12 +65,12 @@ impl Router {
     /// through another node as a proxy, because no other replica can serve the request. The other nodes are called through a
     /// proxy only if none of them responds directly.
     fn way(&self, map: &PartitionMap, of: &Descriptor, nodes: &[NodeId], leader: Option<NodeId>, turn: usize) -> Option<Way> {
-        let detour = |node| Some((node, self.peers.detour(map, node, turn)?));
+        let detour = |node| Some((node, self.peers.detour(map, node, turn)?, true));
         let (mut silent, mut found) = (Vec::new(), None);
         for node in nodes {
             let Some(direct) = self.peers.node(map, *node) else { continue };
             if self.peers.is_open(direct.as_ref()) {
-                found = Some((*node, direct));
+                found = Some((*node, direct, false));
                 break;
             }
             silent.push((*node, direct.clone()));
@@ -79,13 +80,13 @@ impl Router {
                     break;
                 }
                 if direct.is_reachable() {
-                    return Some((*node, direct));
+                    return Some((*node, direct, false));
                 }
             }
         }
         let Some(found) = found.or_else(|| nodes.iter().find_map(|node| detour(*node))) else {
             let worth_a_try = silent.iter().find(|(_, direct)| direct.is_reachable());
-            return worth_a_try.or(silent.first()).cloned();
+            return worth_a_try.or(silent.first()).map(|(node, direct)| (*node, direct.clone(), false));
         };
         for (node, direct) in &silent {
             self.peers.check(*node, direct, Route { partition: of.id, epoch: of.epoch });

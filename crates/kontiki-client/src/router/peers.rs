@@ -11,8 +11,8 @@
 //! A background task checks whether the direct connection works again. No call waits for that check.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kontiki_types::command::Route;
@@ -25,10 +25,30 @@ use crate::endpoint::{Contact, Endpoint};
 /// Creates an endpoint for an address without blocking. The endpoint connects on its first call.
 pub(crate) type Connect = Box<dyn Fn(&str) -> Arc<dyn Endpoint> + Send + Sync>;
 
+/// Like [`Connect`], but the endpoint prefers the name's address at the given index.
+pub(crate) type Reconnect = Box<dyn Fn(&str, usize) -> Arc<dyn Endpoint> + Send + Sync>;
+
+/// The minimum interval between two spare connections, which limits their rate during an outage.
+pub(super) const SPARE_EVERY: Duration = Duration::from_millis(250);
 /// The minimum interval between two checks of whether a node responds at its own address again.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The timeout of one check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A connection to a seed address that is not in the map, and may therefore lead to any node.
+#[derive(Clone)]
+pub(super) struct Gateway {
+    addr: String,
+    pub(super) endpoint: Arc<dyn Endpoint>,
+}
+
+/// The latest connection that was opened to find a better gateway.
+struct Spare {
+    number: usize,
+    opened_at: Instant,
+    addr: String,
+    endpoint: Weak<dyn Endpoint>,
+}
 
 /// The endpoints of one client.
 pub(crate) struct Peers {
@@ -42,12 +62,57 @@ pub(crate) struct Peers {
     is_outside: AtomicBool,
     /// When each node's own address was last checked.
     checked: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The seed addresses that are not in the map.
+    gateway_addrs: Mutex<Vec<String>>,
+    reconnect: Option<Reconnect>,
+    spare: Mutex<Option<Spare>>,
 }
 
 impl Peers {
     pub(crate) fn new(local: Option<(NodeId, Arc<dyn Endpoint>)>, seeds: Vec<String>, connect: Connect) -> Self {
         let (by_addr, is_outside, checked) = (Mutex::default(), AtomicBool::new(false), Mutex::default());
-        Self { local, seeds, connect, by_addr, is_outside, checked }
+        let gateway_addrs = Mutex::new(seeds.clone());
+        Self { local, seeds, connect, by_addr, is_outside, checked, gateway_addrs, reconnect: None, spare: Mutex::default() }
+    }
+
+    /// Allows further connections to the seed addresses.
+    pub(crate) fn with_spares(self, reconnect: Reconnect) -> Self {
+        Self { reconnect: Some(reconnect), ..self }
+    }
+
+    /// Whether there is a seed address outside the map, and no node responds at its own address.
+    pub(super) fn needs_gateway(&self) -> bool {
+        let addrs = self.gateway_addrs.lock();
+        !addrs.is_empty()
+            && self.by_addr.lock().iter().all(|(addr, endpoint)| addrs.contains(addr) || endpoint.contact() != Contact::Answers)
+    }
+
+    /// Returns the gateways that are in use.
+    pub(super) fn gateways(&self) -> Vec<Gateway> {
+        let (addrs, by_addr) = (self.gateway_addrs.lock(), self.by_addr.lock());
+        let known = addrs.iter().filter_map(|addr| Some(Gateway { addr: addr.clone(), endpoint: by_addr.get(addr)?.clone() }));
+        known.filter(|gateway| gateway.endpoint.contact() == Contact::Answers).collect()
+    }
+
+    /// Returns a connection that may reach another node: it takes the seeds in turn, and then each name's next address. Callers
+    /// within [`SPARE_EVERY`] share one.
+    pub(super) fn spare(&self) -> Option<Gateway> {
+        let (addrs, mut spare) = (self.gateway_addrs.lock(), self.spare.lock());
+        if let Some(last) = spare.as_ref().filter(|last| last.opened_at.elapsed() < SPARE_EVERY) {
+            return Some(Gateway { addr: last.addr.clone(), endpoint: last.endpoint.upgrade()? });
+        }
+        let number = spare.as_ref().map_or(1, |last| last.number.wrapping_add(1));
+        let addr = addrs[number.checked_rem(addrs.len())?].clone();
+        let endpoint = self.reconnect.as_ref()?(&addr, number / addrs.len());
+        *spare = Some(Spare { number, opened_at: Instant::now(), addr: addr.clone(), endpoint: Arc::downgrade(&endpoint) });
+        Some(Gateway { addr, endpoint })
+    }
+
+    /// Makes this the only gateway in use. The connections of the others close when their last calls end.
+    pub(super) fn adopt(&self, gateway: Gateway) {
+        let (addrs, mut by_addr) = (self.gateway_addrs.lock(), self.by_addr.lock());
+        by_addr.retain(|addr, endpoint| !addrs.contains(addr) || endpoint.contact() != Contact::Answers);
+        by_addr.insert(gateway.addr, gateway.endpoint);
     }
 
     /// The node inside this process, if there is one.
@@ -150,6 +215,7 @@ impl Peers {
     pub(crate) fn keep_only(&self, map: &PartitionMap) {
         let is_on_map = |addr: &String| map.nodes.iter().any(|node| node.addr == *addr);
         self.is_outside.store(!self.seeds.is_empty() && !self.seeds.iter().any(is_on_map), Ordering::Relaxed);
+        *self.gateway_addrs.lock() = self.seeds.iter().filter(|addr| !is_on_map(addr)).cloned().collect();
         self.by_addr.lock().retain(|addr, _| self.seeds.contains(addr) || is_on_map(addr));
         self.checked.lock().retain(|node, _| map.node(*node).is_some());
     }

@@ -2,11 +2,15 @@
 //! one refresh.
 
 use std::cmp::Reverse;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{Either, select};
 use kontiki_types::{CallError, Denial, PartitionMap, Reject};
+use tokio::time::timeout;
 
+use super::gateway::SLOW_AFTER;
 use super::{Call, REDIRECTS_MAX, Router, limited};
 use crate::endpoint::{Contact, Endpoint};
 
@@ -33,7 +37,15 @@ impl Router {
         let (mut wrong, mut is_being_created) = (Vec::new(), false);
         for endpoint in everyone {
             let (time, endpoint) = (self.attempt_time(call)?, call.extensible(endpoint));
-            match limited(call, endpoint.as_ref(), time, endpoint.map(time), false).await {
+            // A new client that has several seeds first tries each of them once.
+            let may_hedge =
+                (count == 1 || view.generation > 0 || endpoint.contact() != Contact::Untried) && self.peers.needs_gateway();
+            let fetched = if may_hedge {
+                Box::pin(self.hedged_map(call, endpoint.as_ref(), time)).await
+            } else {
+                limited(call, endpoint.as_ref(), time, endpoint.map(time), false).await
+            };
+            match fetched {
                 Ok(map) if map.partitions.is_empty() => {
                     is_being_created = true;
                     last = CallError::unavailable("the cluster has no partitions yet: it is being created");
@@ -66,6 +78,32 @@ impl Router {
             Some(denied) if matches!(last, CallError::Retry(_)) => CallError::unavailable(denied.message.clone()),
             _ => last,
         })
+    }
+
+    /// Asks an endpoint for the map. If it is silent or has none, also asks through a new connection to a seed, which may
+    /// reach another node. If both fail, the result is that of the endpoint.
+    async fn hedged_map(&self, call: &Call, endpoint: &dyn Endpoint, time: Duration) -> Result<PartitionMap, CallError> {
+        let is_final = |result: &Result<PartitionMap, CallError>| match result {
+            Ok(map) => !map.partitions.is_empty(),
+            Err(error) => matches!(error, CallError::Denied(_) | CallError::Reject(Reject::Invalid { .. })),
+        };
+        let mut own = pin!(limited(call, endpoint, time, endpoint.map(time), false));
+        let mut other = pin!(async {
+            let (spare, time) = (self.peers.spare()?, self.attempt_time(call).ok()?);
+            let map = spare.endpoint.map(time).await.ok().filter(|map| !map.partitions.is_empty())?;
+            self.peers.adopt(spare);
+            Some(map)
+        });
+        let result = match timeout(SLOW_AFTER, &mut own).await {
+            Ok(result) => result,
+            Err(_) if endpoint.last_transfer().is_some_and(|last| last.elapsed() < SLOW_AFTER) => own.await,
+            Err(_) => match select(&mut own, &mut other).await {
+                Either::Left((result, _)) => result,
+                Either::Right((Some(map), _)) => return Ok(map),
+                Either::Right((None, own)) => return own.await,
+            },
+        };
+        if is_final(&result) { result } else { other.await.map_or(result, Ok) }
     }
 
     /// Installs a map received from a node, unless it is empty.

@@ -19,7 +19,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// A replica counts as stale if the data that it delivers lags by more than this. A replica in contact with its leader reports a
 /// lag of at most about a second.
 const STALE_ABOVE: Duration = Duration::from_secs(2);
-/// How long a replica may be stale before another one is tried.
+/// How long a replica may be stale before another one is tried, if it may still be catching up.
 const STALE_FOR: Duration = Duration::from_millis(1500);
 /// A batch of events of at least this size shows that the watch is working through a backlog, so its lag is not blamed on the
 /// replica.
@@ -31,15 +31,17 @@ pub(crate) struct PartitionStream {
     asked: Subscription,
     open: Option<(Target, Answers<Delivery>)>,
     stale_since: Option<Instant>,
+    /// Whether the current replica's last delivery was not stale.
+    was_young: bool,
 }
 
 impl PartitionStream {
     pub(crate) fn new(asked: Subscription) -> Self {
-        Self { asked, open: None, stale_since: None }
+        Self { asked, open: None, stale_since: None, was_young: false }
     }
 
     /// Records a delivery, and returns whether the replica has been stale for too long.
-    fn note(&mut self, delivery: &Delivery) -> bool {
+    fn note(&mut self, delivery: &Delivery, is_embedded: bool) -> bool {
         let is_young = delivery.complete_at.is_some_and(|at| delivery.made_at.saturating_duration_since(at) <= STALE_ABOVE);
         let catches_up = || {
             let is_in_history = delivery.reached.as_even().is_none() && delivery.reached != self.asked.after;
@@ -47,7 +49,10 @@ impl PartitionStream {
         };
         self.stale_since = if is_young || catches_up() { None } else { self.stale_since.or(Some(delivery.made_at)) };
         self.asked.after = delivery.reached.clone();
-        self.stale_since.is_some_and(|since| delivery.made_at.saturating_duration_since(since) >= STALE_FOR)
+        // A replica that was current and now has nothing to deliver is cut off. An embedded client still waits, because it would
+        // not return to its local replica.
+        let is_cut_off = std::mem::replace(&mut self.was_young, is_young) && delivery.events.is_empty() && !is_embedded;
+        self.stale_since.is_some_and(|since| is_cut_off || delivery.made_at.saturating_duration_since(since) >= STALE_FOR)
     }
 }
 
@@ -69,7 +74,7 @@ impl Router {
                     let error = match next.flatten() {
                         Some(Ok(delivery)) => {
                             let partition = target.partition;
-                            if partition_stream.note(&delivery)
+                            if partition_stream.note(&delivery, self.peers.local().is_some())
                                 && let Some((_, deliveries)) = &mut partition_stream.open
                             {
                                 let old = CallError::unavailable("the replica has not heard from its leader for some seconds");
@@ -87,7 +92,7 @@ impl Router {
                     call
                 }
             };
-            partition_stream.stale_since = None;
+            (partition_stream.stale_since, partition_stream.was_young) = (None, false);
             partition_stream.open = Some(self.subscribe(&partition_stream.asked, &mut call).await?);
         }
     }

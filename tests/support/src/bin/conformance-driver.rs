@@ -23,7 +23,7 @@ type Failure = Box<dyn std::error::Error>;
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 enum Command {
-    Connect { proxies: BTreeMap<String, String>, timeout_ms: u64, tls: Option<Tls> },
+    Connect { proxies: BTreeMap<String, String>, timeout_ms: u64, tls: Option<Tls>, hosts: Option<Vec<String>> },
     Timeout { timeout_ms: u64 },
     Namespace { name: String },
     Get { key: String },
@@ -59,12 +59,23 @@ struct Write {
 }
 
 /// Dials each node through its proxy. The addresses in the partition map would bypass the proxies.
-struct Proxied(BTreeMap<String, String>);
+struct Proxied {
+    proxies: BTreeMap<String, String>,
+    /// The IP addresses to which the proxies' host name resolves, if they have one.
+    hosts: Option<Vec<String>>,
+}
 
 impl Dial for Proxied {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        match self.0.get(&addr) {
-            Some(proxy) => TcpDial.dial(proxy.clone()),
+        self.dial_from(addr, 0)
+    }
+
+    fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        match self.proxies.get(&addr) {
+            Some(proxy) => match (&self.hosts, proxy.rsplit_once(':')) {
+                (Some(hosts), Some((_, port))) => TcpDial.dial(format!("{}:{port}", hosts[first % hosts.len()])),
+                _ => TcpDial.dial(proxy.clone()),
+            },
             None => Box::pin(async move { Err(io::Error::other(format!("{addr} has no proxy"))) }),
         }
     }
@@ -82,7 +93,9 @@ impl Driver {
     async fn run(&mut self, command: Command) -> Result<Value, Failure> {
         let (client, ms) = (self.client.clone().ok_or("no client"), Duration::from_millis);
         match command {
-            Command::Connect { proxies, timeout_ms, tls } => self.client = Some(connect(proxies, ms(timeout_ms), tls).await?),
+            Command::Connect { proxies, timeout_ms, tls, hosts } => {
+                self.client = Some(connect(Proxied { proxies, hosts }, ms(timeout_ms), tls).await?)
+            }
             Command::Timeout { timeout_ms } => self.client = Some(client?.with_timeout(ms(timeout_ms))),
             Command::Namespace { name } => self.client = Some(client?.namespace(&name).await?),
             Command::Get { key } => return Ok(json!(client?.get(key).await?.map(|row| text(&row.value)))),
@@ -134,14 +147,15 @@ impl Driver {
     }
 }
 
-async fn connect(proxies: BTreeMap<String, String>, timeout: Duration, tls: Option<Tls>) -> Result<Client, Failure> {
+async fn connect(dial: Proxied, timeout: Duration, tls: Option<Tls>) -> Result<Client, Failure> {
     let mut options = ClientOptions { timeout, ..Default::default() };
     if let Some(Tls { ca, cert, key }) = tls {
         let read = |path: Option<String>| path.map(std::fs::read_to_string).transpose();
         let pem = Pem { certificate: read(cert)?, key: read(key)?, authorities: read(Some(ca))? };
         options.certificates = Some(Certificates::from_pem(&pem)?);
     }
-    Ok(Client::connect_by(Arc::new(Proxied(proxies.clone())), proxies.into_keys(), options).await?)
+    let addrs = Vec::from_iter(dial.proxies.keys().cloned());
+    Ok(Client::connect_by(Arc::new(dial), addrs, options).await?)
 }
 
 async fn transfer(client: &Client, source: &str, target: &str, amount: i64) -> Result<bool, Failure> {
