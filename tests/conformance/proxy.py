@@ -3,35 +3,38 @@
 import asyncio
 import math
 import os
-import re
+import socket
+import struct
 import threading
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 
 POISON = "<the reply to this request is lost>"
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST = 4, 20, 1
 
 
-def _find_socket(local_port, remote_port):
-    """Returns Linux's name for a socket. The table is slow to read, and may omit a row while other rows change."""
-    row = rf":{local_port:04X} \w+:{remote_port:04X}(?: +\S+){{6}} +(\d+)"
-    for _ in range(3):
-        if found := re.search(row, Path("/proc/net/tcp").read_text()):
-            return f"socket:[{found[1]}]"
-    return None
+def _find_socket(local, remote):
+    """Returns Linux's name for a socket, by sock_diag(7). Busy nodes reconnect faster than /proc/net/tcp can be read."""
+    request = struct.pack("=BB2xi", socket.AF_INET, socket.IPPROTO_TCP, -1)
+    request += struct.pack("!HH16s16s4xq", local[1], remote[1], socket.inet_aton(local[0]), socket.inet_aton(remote[0]), -1)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(struct.pack("=IHH8x", 16 + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST) + request)
+        kind, inode = struct.unpack_from("=4xH78xI", kernel.recv(4096).ljust(88))
+    return f"socket:[{inode}]" if kind == _SOCK_DIAG_BY_FAMILY else None
 
 
-def _has_socket(pid, socket):
+def _has_socket(pid, name):
     for link in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):
-            if os.readlink(link) == socket:
+            if os.readlink(link) == name:
                 return True
     return False
 
 
 class Proxy:
     def __init__(self, nodes, *, can_cut=False):
-        self._can_cut = can_cut
+        self._can_cut, self._finds_sockets = can_cut, False
         self.struck = None
         """The address of the node at which the current fault last dropped something."""
         self._loses_replies, self._budget, self._is_cut = False, math.inf, None
@@ -53,6 +56,7 @@ class Proxy:
 
     def cut_off(self, node, pid):
         """Drops everything on the connections to this node, and on those that its process has opened."""
+        assert self._finds_sockets, "the kernel lacks the module tcp_diag"
         self._is_cut = cache(lambda target, source: target == node or _has_socket(pid, source))
 
     def lose_replies(self):
@@ -94,7 +98,8 @@ class Proxy:
     async def _serve(self, choose, from_client, to_client):
         node, source = choose(), None
         if self._can_cut and (peer := to_client.get_extra_info("peername")):
-            source = await asyncio.to_thread(_find_socket, peer[1], to_client.get_extra_info("sockname")[1])
+            source = _find_socket(peer, to_client.get_extra_info("sockname"))
+            self._finds_sockets |= source is not None
         try:
             from_node, to_node = await asyncio.open_connection(*node.split(":"))
         except OSError:
