@@ -153,11 +153,23 @@ const ROCKSDB: [(&str, &str, &str); 5] = [
 
 /// The feature that lets backups use S3, as (crate, feature, what it enables): the object store's client, and the crates
 /// that its requests need.
-const S3: (&str, &str, [&str; 7]) = (
+const S3: (&str, &str, [&str; 8]) = (
     "kontiki-backup",
     "s3",
-    ["dep:async-trait", "dep:base64", "dep:kontiki-tls", "dep:md-5", "dep:object_store", "dep:quick-xml", "dep:reqwest"],
+    [
+        "dep:async-trait",
+        "dep:base64",
+        "dep:kontiki-tls",
+        "dep:md-5",
+        "dep:object_store",
+        "dep:quick-xml",
+        "dep:reqwest",
+        "kontiki-tls/system-roots",
+    ],
 );
+
+/// The feature with which an HTTPS client trusts the system's authorities. Only backups to S3 need it.
+const SYSTEM_ROOTS: (&str, &str, &str) = ("kontiki-tls", "system-roots", "dep:rustls-platform-verifier");
 
 /// What the feature `uuid` enables in each crate that has it.
 const UUID: [(&str, &[&str]); 2] =
@@ -318,10 +330,10 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
         if !is_s3
             && !is_uuid
             && !is_engine
-            && !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &(home, testing, content)]).any(is_this)
+            && !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &SYSTEM_ROOTS, &(home, testing, content)]).any(is_this)
         {
             violations.push(format!(
-                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `console`, `recipes`, `etcd`, `rocksdb`, `s3` and `uuid` exist, which only add dependencies",
+                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `console`, `recipes`, `etcd`, `rocksdb`, `s3`, `system-roots` and `uuid` exist, which only add dependencies",
                 manifest.name
             ));
         }

@@ -17,6 +17,7 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStor
 
 use crate::certificates;
 use crate::line::config;
+use crate::provider::provider;
 use crate::signature::has_signed;
 use crate::tls::Signed;
 use crate::verify::covers;
@@ -28,12 +29,30 @@ pub fn https_client(pem: &[u8]) -> Result<impl Any + use<>, Error> {
     client_config(&String::from_utf8_lossy(pem))
 }
 
+/// Like [`https_client`], but trusts the authorities of the operating system. Fails with `ErrorKind::Config` if it has none.
+#[cfg(feature = "system-roots")]
+pub fn https_client_of_system() -> Result<impl Any + use<>, Error> {
+    verified_by(Arc::new(rustls_platform_verifier::Verifier::new(provider()).map_err(|error| config(error.to_string()))?))
+}
+
+/// Like [`https_client`], but for a client that only uses plain HTTP, and so needs no authorities.
+#[cfg(feature = "system-roots")]
+pub fn https_client_trusting_nobody() -> Result<impl Any + use<>, Error> {
+    trusting(Vec::new())
+}
+
 pub(crate) fn client_config(pem: &str) -> Result<ClientConfig, Error> {
-    let (certificates, provider) = (certificates::authorities(pem)?, crypto::aws_lc_rs::default_provider());
+    trusting(certificates::authorities(pem)?)
+}
+
+fn trusting(certificates: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
-    let verifier = Arc::new(Listed { certificates, roots, algorithms: provider.signature_verification_algorithms });
-    let builder = ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions();
+    verified_by(Arc::new(Listed { certificates, roots, algorithms: provider().signature_verification_algorithms }))
+}
+
+fn verified_by(verifier: Arc<dyn ServerCertVerifier>) -> Result<ClientConfig, Error> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| config(format!("TLS cannot be set up: {error}")))?;
     let mut client = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     client.alpn_protocols = vec![b"http/1.1".to_vec()];

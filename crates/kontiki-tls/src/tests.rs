@@ -4,6 +4,7 @@ mod chains;
 mod forge;
 mod https;
 mod openssl;
+mod provider;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -50,16 +50,20 @@ impl S3 {
         // response.
         let builder = builder.no_gzip().no_brotli().no_zstd().no_deflate();
         let builder = builder.timeout(timeout).connect_timeout(CONNECT_TIMEOUT.min(timeout)).user_agent("kontiki");
+        // reqwest always gets a finished configuration, because it would need the host's default crypto provider to make one.
         let builder = match self.trusted()? {
-            Some(tls) => builder.tls_backend_preconfigured(tls),
+            Some(tls) => Ok(builder.tls_backend_preconfigured(tls)),
             // A machine without certificates can still reach a server that uses no TLS.
-            None if url.starts_with("http://") => builder.tls_certs_only(Vec::new()),
-            None => builder,
+            None if url.starts_with("http://") => {
+                kontiki_tls::https_client_trusting_nobody().map(|tls| builder.tls_backend_preconfigured(tls))
+            }
+            None => kontiki_tls::https_client_of_system().map(|tls| builder.tls_backend_preconfigured(tls)),
         };
-        let client = proxy.into_iter().fold(builder, reqwest::ClientBuilder::proxy).build().map_err(|error| {
-            let why = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
+        let builder = builder.map_err(|why| {
             format!("TLS cannot be set up ({why}); install the system's CA certificates, or name the authorities to trust")
         })?;
+        let client = proxy.into_iter().fold(builder, reqwest::ClientBuilder::proxy).build();
+        let client = client.map_err(|error| format!("the HTTP client cannot be set up: {error:?}"))?;
         Ok(HttpClient::new(Retrying::new(HttpClient::new(client), timeout)))
     }
 

@@ -1,0 +1,62 @@
+//! The signature schemes that peers may use.
+
+use rustls::SignatureScheme as Scheme;
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use webpki::aws_lc_rs as lc;
+
+/// The schemes of the ECDSA suites of TLS 1.2.
+pub(super) const OF_CURVES: &[Scheme] =
+    &[Scheme::ED25519, Scheme::ECDSA_NISTP521_SHA512, Scheme::ECDSA_NISTP384_SHA384, Scheme::ECDSA_NISTP256_SHA256];
+
+/// The schemes of the RSA suites of TLS 1.2.
+pub(super) const OF_RSA: &[Scheme] = &[
+    Scheme::RSA_PSS_SHA512,
+    Scheme::RSA_PSS_SHA384,
+    Scheme::RSA_PSS_SHA256,
+    Scheme::RSA_PKCS1_SHA512,
+    Scheme::RSA_PKCS1_SHA384,
+    Scheme::RSA_PKCS1_SHA256,
+];
+
+/// TLS 1.3 uses only the first algorithm of a scheme. In TLS 1.2, a scheme of ECDSA fixes the hash but not the curve.
+pub(super) static VERIFIED: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
+    all: &[
+        lc::ECDSA_P256_SHA256,
+        lc::ECDSA_P256_SHA384,
+        lc::ECDSA_P256_SHA512,
+        lc::ECDSA_P384_SHA256,
+        lc::ECDSA_P384_SHA384,
+        lc::ECDSA_P384_SHA512,
+        lc::ECDSA_P521_SHA256,
+        lc::ECDSA_P521_SHA384,
+        lc::ECDSA_P521_SHA512,
+        lc::ED25519,
+        lc::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
+        lc::RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
+        lc::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
+        lc::RSA_PKCS1_2048_8192_SHA256,
+        lc::RSA_PKCS1_2048_8192_SHA384,
+        lc::RSA_PKCS1_2048_8192_SHA512,
+        lc::RSA_PKCS1_2048_8192_SHA256_ABSENT_PARAMS,
+        lc::RSA_PKCS1_2048_8192_SHA384_ABSENT_PARAMS,
+        lc::RSA_PKCS1_2048_8192_SHA512_ABSENT_PARAMS,
+        lc::ML_DSA_44,
+        lc::ML_DSA_65,
+        lc::ML_DSA_87,
+    ],
+    mapping: &[
+        (Scheme::ECDSA_NISTP384_SHA384, &[lc::ECDSA_P384_SHA384, lc::ECDSA_P256_SHA384, lc::ECDSA_P521_SHA384]),
+        (Scheme::ECDSA_NISTP256_SHA256, &[lc::ECDSA_P256_SHA256, lc::ECDSA_P384_SHA256, lc::ECDSA_P521_SHA256]),
+        (Scheme::ECDSA_NISTP521_SHA512, &[lc::ECDSA_P521_SHA512, lc::ECDSA_P384_SHA512, lc::ECDSA_P256_SHA512]),
+        (Scheme::ED25519, &[lc::ED25519]),
+        (Scheme::RSA_PSS_SHA512, &[lc::RSA_PSS_2048_8192_SHA512_LEGACY_KEY]),
+        (Scheme::RSA_PSS_SHA384, &[lc::RSA_PSS_2048_8192_SHA384_LEGACY_KEY]),
+        (Scheme::RSA_PSS_SHA256, &[lc::RSA_PSS_2048_8192_SHA256_LEGACY_KEY]),
+        (Scheme::RSA_PKCS1_SHA512, &[lc::RSA_PKCS1_2048_8192_SHA512]),
+        (Scheme::RSA_PKCS1_SHA384, &[lc::RSA_PKCS1_2048_8192_SHA384]),
+        (Scheme::RSA_PKCS1_SHA256, &[lc::RSA_PKCS1_2048_8192_SHA256]),
+        (Scheme::ML_DSA_44, &[lc::ML_DSA_44]),
+        (Scheme::ML_DSA_65, &[lc::ML_DSA_65]),
+        (Scheme::ML_DSA_87, &[lc::ML_DSA_87]),
+    ],
+};
