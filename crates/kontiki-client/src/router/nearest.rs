@@ -125,7 +125,7 @@ impl Router {
         send: impl FnOnce(&dyn Endpoint, Duration) -> Answer<T>,
     ) -> Option<T> {
         let (since, time) = (Instant::now(), self.attempt_time(call).ok()?.min(call.left() / 2));
-        let answer = call.traced(target.partition, node, send(endpoint.as_ref(), time));
+        let answer = call.traced(self, target.partition, node, send(endpoint.as_ref(), time));
         let error = match limited(call, endpoint.as_ref(), time, answer, false).await {
             Ok(answer) => {
                 self.succeeded(call, target, Aim::Any);

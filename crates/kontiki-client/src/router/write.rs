@@ -12,6 +12,7 @@ use kontiki_types::{
 };
 use tokio::time::Instant;
 
+use super::gateway::HEAD_START;
 use super::session::Ticket;
 use super::{Aim, Call, Failure, Location, Next, Router, Target, limited};
 use crate::endpoint::Answer;
@@ -82,6 +83,9 @@ impl Router {
                         continue;
                     }
                 }
+                if target.is_relayed {
+                    continue; // The gateway may have been replaced during the wait.
+                }
             }
             txn.write.epoch = target.route.epoch;
             txn.write.request = request.or_else(|| ticket.as_ref().map(Ticket::request_id));
@@ -123,10 +127,16 @@ impl Router {
         if let Some(ticket) = self.sessions.try_begin((target.partition, namespace)) {
             return Ok(ticket);
         }
-        let open =
-            async || limited(call, target.endpoint.as_ref(), time, target.endpoint.open_session(target.route, time), false).await;
-        let (begin, since) = (self.sessions.begin((target.partition, namespace), open), Instant::now());
-        match Box::pin(tokio::time::timeout_at(call.deadline, begin)).await {
+        let since = Instant::now();
+        let open = async || {
+            // Callers take turns to open a session. Each would otherwise spend an attempt on a gateway that has been replaced.
+            if target.is_relayed && since.elapsed() >= HEAD_START {
+                return Err(CallError::unavailable(format!("no session could be opened at {}", target.node)));
+            }
+            limited(call, target.endpoint.as_ref(), time, target.endpoint.open_session(target.route, time), false).await
+        };
+        let begin = self.sessions.begin((target.partition, namespace), open);
+        match Box::pin(tokio::time::timeout_at(call.deadline, self.supervised(target, begin))).await {
             Ok(ticket) => {
                 // A session that is slow to open indicates congestion: opening takes one commit, so the write would take as long
                 // again. If opening was slow and failed, the leader may simply have died, so a slow failure counts as congestion

@@ -2,6 +2,7 @@
 
 mod chaos;
 mod fake;
+mod gateway;
 mod nearest;
 mod reads;
 mod reshapes;

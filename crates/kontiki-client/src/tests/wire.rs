@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use kontiki_proto::convert::{self, Answerer, Asked};
@@ -263,6 +263,8 @@ pub(super) struct Pipes {
     pub(super) tunnels: Mutex<BTreeMap<String, NodeId>>,
     /// The number of calls that a node has forwarded to another node.
     pub(super) passed_on: Arc<AtomicU32>,
+    /// A node that is cut off from the others. New calls that are forwarded from or to it are never answered.
+    pub(super) cut_off: Arc<Mutex<Option<NodeId>>>,
     pub(super) streams: Arc<Streams>,
     pub(super) dialed: AtomicU32,
     /// Notified on each connection attempt.
@@ -281,6 +283,7 @@ impl Pipes {
             lines: Mutex::default(),
             tunnels: Mutex::default(),
             passed_on: Arc::default(),
+            cut_off: Arc::default(),
             streams: Arc::default(),
             dialed: AtomicU32::new(0),
             dialing: tokio::sync::Notify::new(),
@@ -304,6 +307,7 @@ struct PassingOn<S> {
     own: NodeId,
     nodes: [S; NODES.len()],
     passed_on: Arc<AtomicU32>,
+    cut_off: Arc<Mutex<Option<NodeId>>>,
 }
 
 impl<S: NamedService> NamedService for PassingOn<S> {
@@ -313,18 +317,21 @@ impl<S: NamedService> NamedService for PassingOn<S> {
 impl<S: tower::Service<http::Request<Body>>> tower::Service<http::Request<Body>> for PassingOn<S> {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = S::Future;
+    type Future = Either<S::Future, std::future::Pending<Result<S::Response, S::Error>>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> S::Future {
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let meant = request.headers().get(NODE_METADATA).map(|node| node.to_str().expect("text").parse().expect("a number"));
         let to = meant.map_or(self.own, NodeId);
         self.passed_on.fetch_add(u32::from(to != self.own), Ordering::SeqCst);
         let at = NODES.iter().position(|node| *node == to).expect("a node of this cluster");
-        self.nodes[at].call(request)
+        if to != self.own && self.cut_off.lock().is_some_and(|node| node == to || node == self.own) {
+            return Either::Right(std::future::pending());
+        }
+        Either::Left(self.nodes[at].call(request))
     }
 }
 
@@ -360,8 +367,8 @@ impl Dial for Dialer {
             let (kvs, clusters) = (NODES.map(kv), NODES.map(|id| ClusterServer::new(service(id))));
             let passed_on = &pipes.passed_on;
             let server = tonic::transport::Server::builder()
-                .add_service(PassingOn { own, nodes: kvs, passed_on: passed_on.clone() })
-                .add_service(PassingOn { own, nodes: clusters, passed_on: passed_on.clone() });
+                .add_service(PassingOn { own, nodes: kvs, passed_on: passed_on.clone(), cut_off: pipes.cut_off.clone() })
+                .add_service(PassingOn { own, nodes: clusters, passed_on: passed_on.clone(), cut_off: pipes.cut_off.clone() });
             let incoming = stream::once(async move { Ok::<_, io::Error>(end) }).chain(stream::pending());
             tokio::spawn(async move { server.serve_with_incoming(incoming).await.expect("serves") });
             Ok(Box::new(near) as Box<dyn Io>)
