@@ -55,11 +55,8 @@ pub(crate) async fn serve<F: Future<Output = ()>>(
             }
         }
     }
-    // A connection that has found its socket full knows that its last output was not sent.
-    let was_promised = socket.lock().is_collecting;
-    if was_promised {
-        let _ = timeout(LINGER, poll_fn(|cx| socket.lock().poll_send(cx))).await;
-    }
+    // The connection may have been told that this output was flushed.
+    let _ = timeout(LINGER, poll_fn(|cx| socket.lock().poll_send(cx))).await;
 }
 
 /// Polls a connection once, and sends its output unless it has ended.

@@ -93,9 +93,6 @@ async fn a_peer_that_reads_nothing_blocks_writes_but_not_the_end_of_the_connecti
         assert!(io.flush().now_or_never().is_none() && io.write_all(b"more").now_or_never().is_none());
     };
     serve(near, || false, connection).await;
-    assert_eq!(start.elapsed(), Duration::ZERO);
-    let (near, _far) = duplex(4);
-    serve(near, || false, |mut io| async move { send(&mut io, b"last words").await }).await;
     assert_eq!(start.elapsed(), LINGER);
 }
 
