@@ -1,18 +1,13 @@
 //! Measures an import of large values in random key order, with the default settings, and compares two builds. Bytes are counted
 //! at the device, so nothing else should write to it.
 
-use std::time::Duration;
-
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::fill::fill;
 use super::{NODES, Run};
 use crate::disk::Device;
 use crate::figure::{Figure, Limit};
 use crate::{Failure, usage};
-
-/// A node begins the compactions that it has deferred within this time after an import.
-const COMPACTS_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let mut before = Vec::new();
@@ -41,7 +36,6 @@ async fn import(run: &Run<'_>) -> Result<Vec<(&'static str, f64, &'static str, L
     let (at_start, start) = (written(), Instant::now());
     let filled = fill(run, &cluster.library()[0], &run.large_rows(), 0).await?;
     let at_end = written();
-    sleep(COMPACTS_WITHIN).await;
     cluster.await_compactions(run).await?;
     let pids = cluster.servers.pids();
     let peaks: Vec<u64> = pids.iter().copied().map(usage::peak_resident_bytes).collect::<Result<_, _>>()?;

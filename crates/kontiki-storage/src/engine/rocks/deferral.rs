@@ -28,6 +28,8 @@ const GIB: u64 = 1 << 30;
 pub(super) const LARGE_VALUE_BYTES: RangeInclusive<usize> = 2 * 1024..=65 * 1024;
 /// The time over which writes and reads are compared.
 const WINDOW: Duration = Duration::from_secs(2);
+/// An import outlasts a pause of this length, as a split or a stalled disk causes.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The lowest rate of an import. A slower one would leave many tables in level 0 for a long time.
 const BYTES_PER_SECOND_MIN: u64 = 2 * MIB;
 /// The bytes of large values that an import writes at least: for each other byte, for each point read, and for each cursor.
@@ -96,15 +98,18 @@ impl Deferral {
     pub(super) fn portion(&self, room: impl FnOnce() -> Option<Room>) -> Option<Portion> {
         let mut decided = self.decided.lock();
         let (elapsed, before) = (decided.0.elapsed(), decided.1);
-        if elapsed >= WINDOW {
-            let required = self.required_bytes.swap(0, Relaxed).max(elapsed.as_secs() * BYTES_PER_SECOND_MIN);
+        let least = elapsed.as_secs() * BYTES_PER_SECOND_MIN;
+        let is_paused = before.is_some() && self.large_bytes.load(Relaxed).max(self.required_bytes.load(Relaxed)) < least;
+        let window = if is_paused { PAUSE_MAX } else { WINDOW };
+        if elapsed >= window {
+            let required = self.required_bytes.swap(0, Relaxed).max(least);
             let is_import = self.large_bytes.swap(0, Relaxed) >= required;
             *decided = (Instant::now(), is_import.then(room).flatten().and_then(|room| room.portion(before)));
         }
         decided.1
     }
 
-    /// Makes the next call of [`Deferral::portion`] decide.
+    /// Makes the next call of [`Deferral::portion`] decide, unless an import has paused.
     #[cfg(test)]
     pub(super) fn end_window(&self) {
         self.decided.lock().0 = Instant::now() - WINDOW;
@@ -145,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_small_values_and_a_pause_each_end_the_deferral() {
+    fn reads_small_values_and_a_long_pause_each_end_the_deferral() {
         let deferral = Deferral::new();
         let is_deferred = |large_mib: usize, other_mib: usize, reads, cursors| {
             deferral.note_write((large_mib + other_mib) << 20, large_mib << 20);
@@ -154,9 +159,13 @@ mod tests {
             deferral.end_window();
             deferral.portion(|| Some(room(100, 8, 32))).is_some()
         };
-        for (large_mib, other_mib, reads, cursors) in [(60, 1, 2000, 0), (60, 1, 0, 250), (60, 20, 0, 0), (1, 0, 0, 0)] {
+        for (large_mib, other_mib, reads, cursors) in [(60, 1, 2000, 0), (60, 1, 0, 250), (60, 20, 0, 0)] {
             assert!(is_deferred(60, 1, 100, 10));
             assert!(!is_deferred(large_mib, other_mib, reads, cursors));
         }
+        assert!(!is_deferred(1, 0, 0, 0), "a trickle is no import");
+        assert!(is_deferred(60, 0, 0, 0) && is_deferred(0, 0, 0, 0));
+        deferral.decided.lock().0 -= PAUSE_MAX;
+        assert_eq!(deferral.portion(|| Some(room(100, 8, 32))), None);
     }
 }
