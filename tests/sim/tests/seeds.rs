@@ -72,6 +72,13 @@ fn writes_resume_beside_a_disk_that_hangs() {
 }
 
 #[test]
+fn many_clients_on_slow_disks_widen_the_window_amid_faults() {
+    let faults = "kill,transfer,split,sync-hang";
+    let said = sweep(108, 1, &["--only", faults, "--extras", "none", "--partitions", "1", "--clients", "24", "--ms", "6000"]);
+    assert!(total(&said, " looks at a wide window of batches") > 0, "{said}");
+}
+
+#[test]
 fn on_small_machines_the_planner_splits_and_merges_with_its_defaults() {
     let seed = (0..).find(|seed| Plan::draw(*seed, &Cuts::default()).millicores().is_some()).expect("a quarter have them");
     let said = sweep(seed, 1, &["--only", "automatic", "--extras", "none", "--nodes", "3", "--ms", "14000"]);
