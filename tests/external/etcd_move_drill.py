@@ -35,17 +35,7 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from harness import (
-    ISOLATED,
-    NODES,
-    PROGRAM,
-    ROOT,
-    DrillError,
-    address,
-    require,
-    require_program,
-    until,
-)
+from harness import ISOLATED, NODES, PROGRAM, ROOT, DrillError, address, require, require_program, until
 
 SOURCES = ROOT / "tests/external/etcd_move"
 CLIENTS = {"node": ["node", f"{SOURCES}/client.js"], "rust": ["etcd-move-client"]}

@@ -22,7 +22,7 @@ const POLL_MS_MIN: u64 = 25;
 const POLL_MS_MAX: u64 = 1000;
 
 const REMEDY: &str = "enlarge the disk, or delete keys; deleted and overwritten values stay for the retention, so to drop them now, \
-                      restart the nodes with `--retention 10s`, or run `etcdctl compact` for etcd's keys";
+                      restart the nodes with `--retention 10s`, or run `etcdctl compact REVISION` for etcd's keys";
 
 /// Measures the disk until the node stops. If the operator has set a reserve, writes need no more than that.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: u64) {
