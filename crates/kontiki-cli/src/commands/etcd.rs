@@ -61,8 +61,9 @@ async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'sta
         "etcd's users, roles and passwords are not imported, and this cluster is open: every caller may read and write all \
          imported keys, with any password or none; close the cluster (`kontiki access close`) before you switch"
     } else {
-        "etcd's users, roles and passwords are not imported, so nodes with --etcd-open serve the keys to every caller until \
-         `etcdctl auth enable`; docs/etcd/security.md shows how to protect them as etcd did"
+        "etcd's users, roles and passwords are not imported. A node with --etcd-open serves the keys to every caller until \
+         `etcdctl auth enable`. Otherwise, give each client a certificate (`kontiki cert user`) and its rights \
+         (`kontiki user grant`) before you switch"
     })
 }
 
