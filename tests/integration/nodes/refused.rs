@@ -1,6 +1,7 @@
 //! Tests nodes that must not join, and data directories on which a node must not start. Clients of the other nodes notice only
 //! the loss of a node.
 
+use kontiki_launcher::{ensure, eventually};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, DEADLINE, Server};
 use kontiki_tests::program;
@@ -129,8 +130,14 @@ async fn a_node_may_move_to_another_address_but_not_to_that_of_another_node() {
     cluster.node(3).add("--advertise", &taken);
     cluster.node(3).start();
     cluster.node(3).says(&format!("{taken} is the address of n2"), "panicked").await;
-    let (code, body) = cluster.node(3).http_get("/readyz").await.expect("it answers");
-    assert!(code == 503 && body.contains("give n3 an address of its own"), "{code}: {body}");
+    // The refusal can be logged before the start has ended.
+    let node = &cluster.nodes()[2];
+    eventually("the probe names the remedy", || async {
+        let (code, body) = node.http_get("/readyz").await.expect("it answers");
+        assert_eq!(code, 503, "{body}");
+        ensure(body.contains("give n3 an address of its own"), body)
+    })
+    .await;
     load.serves().await;
     let map = client.refresh_map().await.expect("a map");
     assert_eq!((addr_of(&map, 2), addr_of(&map, 3)), (Some(taken.as_str()), Some(own.as_str())));
