@@ -10,9 +10,10 @@
 //! consults every level 0 table.
 //!
 //! A pooled iterator pins the memtables and table files that it has seen, even obsolete ones. [`IteratorPool::clear`] must
-//! therefore be called periodically.
+//! therefore be called periodically, and the pool is disabled while the disk has no room for such files.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -33,16 +34,26 @@ pub(super) struct IteratorPool {
     memtables: Mutex<Vec<PooledIterator>>,
     block_cache: Mutex<Vec<PooledIterator>>,
     everywhere: Mutex<Vec<PooledIterator>>,
+    is_disabled: AtomicBool,
 }
 
 impl IteratorPool {
     /// See `Engine::newest`. If `may_read_disk` is false, the read fails when it needs a block that is not cached.
     pub(super) fn newest(&self, db: &Arc<DB>, from: &[u8], may_read_disk: bool) -> Result<Option<(Bytes, Bytes)>, Error> {
-        match first(&self.memtables, db, ReadTier::Memtable, from)? {
+        let found = match first(&self.memtables, db, ReadTier::Memtable, from)? {
             None if may_read_disk => first(&self.everywhere, db, ReadTier::All, from),
             None => first(&self.block_cache, db, ReadTier::BlockCache, from),
             found => Ok(found),
+        };
+        if self.is_disabled.load(Ordering::Relaxed) {
+            self.clear();
         }
+        found
+    }
+
+    /// A disabled pool keeps no iterator after a read.
+    pub(super) fn set_disabled(&self, is_disabled: bool) {
+        self.is_disabled.store(is_disabled, Ordering::Relaxed);
     }
 
     /// Drops the idle iterators, releasing the data that they pin.

@@ -13,6 +13,7 @@
 mod deferral;
 mod errors;
 mod filter;
+mod headroom;
 mod health;
 mod info_log;
 mod iterator_pool;
@@ -24,6 +25,7 @@ mod reset;
 mod stage;
 mod throttle;
 mod throttled_deletion;
+mod tuning;
 mod view;
 
 use std::io;
@@ -37,8 +39,9 @@ use kontiki_types::Fault;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, ErrorKind, FlushOptions, WriteBatch, WriteOptions};
 
-use self::deferral::{Deferral, LARGE_VALUE_BYTES, Room};
+use self::deferral::{Deferral, LARGE_VALUE_BYTES};
 use self::errors::fault;
+use self::headroom::Headroom;
 use self::info_log::InfoLog;
 use self::iterator_pool::IteratorPool;
 use self::level0::Level0;
@@ -58,6 +61,8 @@ use super::{
 /// a running call may be a manual compaction, which takes seconds.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 const POLLS_MAX: u32 = 1000;
+/// How many times to poll for views and cursors to be dropped. While one exists, the database cannot be opened again.
+const VIEW_POLLS_MAX: u32 = 100;
 
 /// An `Engine` backed by RocksDB, with one column family and no write-ahead log.
 pub struct RocksEngine {
@@ -103,6 +108,7 @@ struct Store {
     level0: Level0,
     priority: Priority,
     deferral: Deferral,
+    headroom: Headroom,
 }
 
 impl std::fmt::Debug for RocksEngine {
@@ -152,6 +158,9 @@ impl RocksEngine {
             if let Some(mut store) = self.store.try_write() {
                 let before = std::mem::replace(&mut *store, by);
                 drop(store);
+                for _ in (0..VIEW_POLLS_MAX).take_while(|_| before.as_ref().is_ok_and(|old| Arc::strong_count(old) > 1)) {
+                    std::thread::sleep(POLL_EVERY);
+                }
                 // Close the old database after releasing the lock, because closing can take arbitrarily long on a slow disk.
                 drop(before);
                 return Ok(());
@@ -207,7 +216,9 @@ impl Store {
             level0,
             priority: Priority::default(),
             deferral: Deferral::new(),
+            headroom: Headroom::default(),
         });
+        store.measure_headroom();
         store.set_pace();
         Ok(store)
     }
@@ -236,40 +247,6 @@ impl Store {
     fn reach_medium(&self) -> Result<(), Fault> {
         let flushed = crate::disk::flush_drive_cache(&self.path);
         flushed.map_err(|error| Fault::io(format!("syncing {}", self.path.display()), error))
-    }
-
-    /// Adjusts the compaction throttle and the write throttle to the number of level 0 tables.
-    fn set_pace(&self) {
-        let tables = self.property("rocksdb.num-files-at-level0");
-        self.pace.set(tables);
-        if let Some(installed) = self.level0.extra() {
-            // A damaged database compacts nothing, so there is nothing for writes to wait for.
-            self.throttle.set(if self.damage.lock().is_some() { 0 } else { tables.saturating_sub(installed) });
-        }
-        let is_due = self.property("rocksdb.compaction-pending") > 0;
-        self.pace.set_queued(is_due && self.property("rocksdb.num-running-compactions") == 0);
-    }
-
-    /// Adjusts the sizes of level 0 at which it is compacted, and at which writes are slowed down.
-    fn set_thresholds(&self, room: impl FnOnce() -> Option<Room>) {
-        let portion = self.deferral.portion(room);
-        self.level0.adjust(&self.db, portion.map(|portion| portion.tables));
-        if let Some(extra) = self.level0.extra() {
-            self.priority.adjust(&self.db, self.property("rocksdb.num-files-at-level0").saturating_sub(extra), portion);
-        }
-    }
-
-    /// Returns the room for deferring compactions. There is none once half of the cache is pinned, as level 0's indexes are.
-    fn room(&self, options: &RocksOptions) -> Option<Room> {
-        if self.property("rocksdb.block-cache-pinned-usage") > options.block_cache_bytes as u64 / 2 {
-            return None;
-        }
-        let tables = self.db.live_files().ok()?;
-        Some(Room {
-            free_bytes: crate::disk::free_bytes(&self.path).ok()?,
-            open_tables_max: options.open_files_max.min(crate::open_files::tables_max()).into(),
-            table_sizes: tables.iter().filter(|table| table.level == 0).map(|table| table.size as u64).collect(),
-        })
     }
 
     /// Returns whether all writes are in table files. RocksDB makes even an empty flush wait until compaction has caught
@@ -409,6 +386,7 @@ impl Engine for RocksEngine {
     fn free_obsolete(&self) -> Result<bool, Fault> {
         self.cache_budget.free_discarded();
         self.with(|store| {
+            store.measure_headroom();
             // Update the throttles here too, because compactions also start and finish while nothing is being written.
             store.set_pace();
             store.info_log.write();
@@ -536,9 +514,9 @@ impl Engine for RocksEngine {
             return Err(damage);
         }
         let mut options = CompactOptions::default();
-        // Include the last level, which holds most of the overwritten data. Never block the automatic compactions that
-        // writers wait for.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        // Include the last level, which holds most of the overwritten data, except for the tables that this call has just
+        // written there. Never block the automatic compactions that writers wait for.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         options.set_exclusive_manual_compaction(false);
         let bound = |key: &[u8]| (!key.is_empty()).then(|| key.to_vec());
         self.flush()?;

@@ -91,6 +91,11 @@ impl Pace {
         before / WRITTEN_BYTES != (before + bytes as u64) / WRITTEN_BYTES
     }
 
+    /// Returns the bytes written since the database was opened.
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns how long to sleep after working for `worked`.
     fn rest(&self, worked: Duration) -> Duration {
         if self.waiting.load(Ordering::Relaxed) > 0 {

@@ -3,7 +3,7 @@
 //! RocksDB's own slowdown lets writes run at full speed up to a threshold, and then lowers their rate with every flush. A
 //! bulk load therefore alternates between bursts and near standstill, and calls time out although the average rate is fine.
 //! Here the rate depends only on the number of level 0 tables, and falls slowly. It settles near the rate that compaction
-//! sustains.
+//! sustains. A lack of disk space counts like more tables (see `headroom`).
 //!
 //! ```text
 //!   level 0 tables               below 12   12   18   24   30   36   48   64

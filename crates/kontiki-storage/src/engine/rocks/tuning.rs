@@ -1,0 +1,53 @@
+//! Feeds the state of an open database to its throttles and thresholds.
+
+use super::deferral::Room;
+use super::{RocksOptions, Store, headroom};
+
+impl Store {
+    /// Adjusts the compaction throttle and the write throttle to the number of level 0 tables, and to the free disk space.
+    pub(super) fn set_pace(&self) {
+        let (mut tables, extra) = (self.property("rocksdb.num-files-at-level0"), self.level0.extra());
+        let is_due = self.property("rocksdb.compaction-pending") > 0;
+        let is_running = self.property("rocksdb.num-running-compactions") > 0;
+        // Waiting helps only while compaction has work to do. Ingested and deferred tables have their own checks of the space.
+        if (is_due || is_running) && extra == Some(0) {
+            tables = tables.max(self.headroom.as_tables(self.pace.written_bytes()));
+        }
+        self.pace.set(tables);
+        if let Some(extra) = extra {
+            // A damaged database compacts nothing, so there is nothing for writes to wait for.
+            self.throttle.set(if self.damage.lock().is_some() { 0 } else { tables.saturating_sub(extra) });
+        }
+        self.pace.set_queued(is_due && !is_running);
+    }
+
+    /// Adjusts the sizes of level 0 at which it is compacted, and at which writes are slowed down.
+    pub(super) fn set_thresholds(&self, room: impl FnOnce() -> Option<Room>) {
+        let portion = self.deferral.portion(room);
+        self.level0.adjust(&self.db, portion.map(|portion| portion.tables));
+        if let Some(extra) = self.level0.extra() {
+            self.priority.adjust(&self.db, self.property("rocksdb.num-files-at-level0").saturating_sub(extra), portion);
+        }
+    }
+
+    /// Returns the room for deferring compactions. There is none once half of the cache is pinned, as level 0's indexes are.
+    pub(super) fn room(&self, options: &RocksOptions) -> Option<Room> {
+        if self.property("rocksdb.block-cache-pinned-usage") > options.block_cache_bytes as u64 / 2 {
+            return None;
+        }
+        let tables = self.db.live_files().ok()?;
+        Some(Room {
+            free_bytes: crate::disk::free_bytes(&self.path).ok()?,
+            open_tables_max: options.open_files_max.min(crate::open_files::tables_max()).into(),
+            table_sizes: tables.iter().filter(|table| table.level == 0).map(|table| table.size as u64).collect(),
+        })
+    }
+
+    /// Measures the space for compactions. Blocks. After an error, the previous measurement stays.
+    pub(super) fn measure_headroom(&self) {
+        let written_bytes = self.pace.written_bytes();
+        let (Ok(free), Some(input)) = (crate::disk::free_bytes(&self.path), headroom::input_bytes(&self.db)) else { return };
+        self.headroom.note(free, input + self.property("rocksdb.cur-size-all-mem-tables"), written_bytes);
+        self.iterators.set_disabled(!headroom::fits_obsolete_tables(free, self.property("rocksdb.live-sst-files-size")));
+    }
+}
