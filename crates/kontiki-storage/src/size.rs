@@ -14,7 +14,7 @@
 use bytes::Bytes;
 use kontiki_types::{Fault, KeyRange, Version};
 
-use crate::engine::{Cursor, Engine};
+use crate::engine::{Cursor, Engine, View};
 use crate::mvcc::{self, Kind};
 use crate::schema;
 
@@ -75,8 +75,8 @@ pub fn estimate(engine: &dyn Engine, range: &KeyRange) -> Result<Size, Fault> {
     for _ in 0..ATTEMPTS {
         let table_bytes = engine.table_bytes(&from, &to)?;
         let view = engine.view();
-        let (all, memory) = (view.cursor(&from, &to)?, engine.memory_cursor(&from, &to)?);
-        let mut survey = Survey { engine, all, memory, on_disk: Vec::new(), effort_bytes: size.effort_bytes };
+        let (all, bounds) = (view.cursor(&from, &to)?, (&from[..], &to[..]));
+        let mut survey = Survey { engine, view: &*view, bounds, all, on_disk: Vec::new(), effort_bytes: size.effort_bytes };
         let stretches = survey.stretches(&from, &to, table_bytes)?;
         let live_bytes = stretches.iter().map(|stretch| stretch.bytes).sum();
         let middle = middle_of(&stretches, live_bytes).map(|middle| survey.shortened(middle)).transpose()?;
@@ -168,17 +168,25 @@ impl Tally {
     }
 }
 
-/// The state of one size estimate: a cursor over all records, a cursor over the memtables only, and the read cost so far.
+/// The state of one size estimate: a cursor over all records of a view, and the read cost so far.
 struct Survey<'a> {
     engine: &'a dyn Engine,
+    view: &'a dyn View,
+    bounds: (&'a [u8], &'a [u8]),
     all: Box<dyn Cursor + 'a>,
-    memory: Box<dyn Cursor + 'a>,
     /// The distribution of the bytes in table files, if [`Survey::stretches`] has bisected the range.
     on_disk: Vec<Stretch>,
     effort_bytes: u64,
 }
 
 impl Survey<'_> {
+    /// Replaces the cursor, which keeps its table files on the disk even after they are compacted. With large values, an estimate
+    /// can take a second, and that is long enough for such files to fill a disk's reserve.
+    fn renew_cursor(&mut self) -> Result<(), Fault> {
+        self.all = self.view.cursor(self.bounds.0, self.bounds.1)?;
+        Ok(())
+    }
+
     /// Returns the distribution of the live bytes, as histogram buckets in key order.
     fn stretches(&mut self, from: &[u8], to: &[u8], table_bytes: u64) -> Result<Vec<Stretch>, Fault> {
         if table_bytes <= WHOLE_TABLE_BYTES_MAX {
@@ -210,9 +218,9 @@ impl Survey<'_> {
     }
 
     fn in_memory(&mut self, from: &[u8], to: &[u8]) -> Result<Tally, Fault> {
-        let mut tally = Tally::default();
-        self.memory.seek(from)?;
-        tally.walk(self.memory.as_mut(), to, u64::MAX)?;
+        let (mut tally, mut memory) = (Tally::default(), self.engine.memory_cursor(self.bounds.0, self.bounds.1)?);
+        memory.seek(from)?;
+        tally.walk(memory.as_mut(), to, u64::MAX)?;
         self.effort_bytes += tally.effort_bytes();
         Ok(tally)
     }
@@ -223,6 +231,7 @@ impl Survey<'_> {
         let table_bytes: u64 = slices.iter().map(|slice| slice.table_bytes).sum();
         let (Some(first), Some(last), 1..) = (slices.first(), slices.last(), table_bytes) else { return Ok(Vec::new()) };
         let mut run = Tally::default();
+        self.renew_cursor()?;
         self.all.seek(&first.from)?;
         let (end, run_table_bytes) = loop {
             if run.walk(self.all.as_mut(), &last.to, run.read_bytes + RUN_BYTES)? {
@@ -272,6 +281,7 @@ impl Survey<'_> {
     /// Returns the first key prefix at or after the midpoint between a slice's first and last key, judged by the first byte
     /// in which they differ. Returns `None` if the slice has only one key.
     fn between(&mut self, slice: &Slice) -> Result<Option<Vec<u8>>, Fault> {
+        self.renew_cursor()?;
         self.all.seek_for_prev(&slice.to)?;
         let last = key_part(self.all.as_ref())?;
         let Some(at) = slice.from.iter().zip(last).position(|(first, last)| first != last) else { return Ok(None) };
@@ -299,6 +309,7 @@ impl Survey<'_> {
         let version = |cursor: &dyn Cursor| schema::split_data(cursor.key()).map(|(_, version)| version);
         let (mut before, mut oldest) = (to.to_vec(), Some(Version(u64::MAX)));
         for _ in 0..END_KEYS {
+            self.renew_cursor()?;
             self.all.seek_for_prev(&before)?;
             if !self.all.valid() {
                 return Ok(None);
