@@ -1,6 +1,7 @@
 //! Operator calls: node status, leadership transfer, membership changes and replication factors.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_types::namespace::check_name;
@@ -18,8 +19,17 @@ impl Client {
     /// Returns the status of each member of the cluster, ordered by node id. All members are queried concurrently, each
     /// within the timeout of one attempt. Former members are not queried.
     pub async fn status(&self) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
+        self.status_within(|_| self.attempt_max).await
+    }
+
+    /// Like [`Client::status`], but with a shorter timeout for some members. The placement driver uses it.
+    #[doc(hidden)]
+    pub async fn status_within(
+        &self,
+        timeout: impl Fn(NodeId) -> Duration,
+    ) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
         let map = self.map_for_all().await?;
-        Ok(self.ask_members(&map, |node| self.router().status(&map, node, self.call())).await)
+        Ok(self.ask_members(&map, |node| self.router().status(&map, node, self.call().with_attempts_of(timeout(node)))).await)
     }
 
     /// Returns the last 128 slow calls of each member, the oldest first. The members are queried as by [`Client::status`].

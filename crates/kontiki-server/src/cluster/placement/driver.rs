@@ -48,6 +48,9 @@ const LAG_ENTRIES_MAX: u64 = 256;
 const UNAPPLIED_ENTRIES_MAX: u64 = 16;
 /// The timeout of one status request or one step of the placement plan.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of a status request to a dead node that answers no pings. Rebuilding its replicas takes many rounds, and each waits
+/// for this request.
+const DEAD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The placement driver's state while this node leads the system partition.
 struct Driver {
@@ -125,7 +128,10 @@ impl Driver {
             return POLL_SOON;
         }
         let Ok(poller) = self.this.poller(CALL_TIMEOUT) else { return POLL_EVERY };
-        let Ok(statuses) = poller.status().await else { return POLL_EVERY };
+        let (heard, fitness, dead_after) = (&self.heard, self.this.fitness(), self.dead_after);
+        let is_dead = |node| node != self.this.node() && heard.get(&node).is_some_and(|at| at.elapsed() > dead_after);
+        let timeout = |node| if is_dead(node) && fitness.of_peer(node).is_none() { DEAD_TIMEOUT } else { CALL_TIMEOUT };
+        let Ok(statuses) = poller.status_within(timeout).await else { return POLL_EVERY };
         let Ok(Held { map, partitioning, .. }) = self.this.held(system).await else { return POLL_EVERY };
         let statuses = of_the_right_nodes(&map, statuses);
         let all_known = record(&self.this, system, &map, &statuses).await;
