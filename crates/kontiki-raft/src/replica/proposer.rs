@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use kontiki_observe::replicating;
 use kontiki_types::txn::{Step, StepReply, TxnStep};
 use kontiki_types::{
@@ -181,16 +182,29 @@ impl Proposer {
 
     /// Proposes one operation, such as a write or a transaction step, and waits for its reply. The operation may be applied even
     /// if the caller stops waiting. Returns `Overloaded` if it cannot be proposed within `patience`.
-    pub(crate) async fn step(
+    ///
+    /// The step is queued by this call, before the future is polled, so that the future of every write need not hold copies of it.
+    pub(crate) fn step(
         &self,
         step: Step<Bytes>,
         after: Version,
         timestamp: Option<LeaseTimestamp>,
         patience: Option<Duration>,
-    ) -> Result<Stepped, CallError> {
-        self.level.check(step.level())?;
-        if let Some(reply) = self.load.unclaimed.claim(&step) {
-            return Ok((reply, None));
+    ) -> impl Future<Output = Result<Stepped, CallError>> + use<> {
+        let ((answer, reply), since) = (oneshot::channel(), Instant::now());
+        let stopped = |_| Err(CallError::ambiguous("the replica stopped while the write was under way"));
+        match self.enqueue(Queued { bytes: step.size_bytes(), step, after, timestamp, since, patience, answer }) {
+            Ok(()) => replicating(since, reply).map(move |reply| reply.unwrap_or_else(stopped)).left_future(),
+            Err(error) => std::future::ready(Err(error)).right_future(),
+        }
+    }
+
+    fn enqueue(&self, mut queued: Queued) -> Result<(), CallError> {
+        let Queued { bytes, patience, .. } = queued;
+        self.level.check(queued.step.level())?;
+        if let Some(reply) = self.load.unclaimed.claim(&queued.step) {
+            let _ = queued.answer.send(Ok((reply, None)));
+            return Ok(());
         }
         let stalled = Duration::from_millis(self.load.stalled_ms.load(Ordering::Relaxed));
         if let Some(patience) = patience.filter(|patience| stalled > *patience) {
@@ -200,24 +214,18 @@ impl Proposer {
         if held > 0 && self.sender.capacity() <= held {
             return Err(queue_full());
         }
-        let after = if self.level.allows(Level::TRANSACTIONS) { after } else { Version::ZERO };
-        let bytes = step.size_bytes();
+        if !self.level.allows(Level::TRANSACTIONS) {
+            queued.after = Version::ZERO;
+        }
         let before = self.load.bytes.fetch_add(bytes, Ordering::Relaxed);
         if before + bytes > limits::PROPOSAL_BYTES_QUEUED_MAX {
             self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(overloaded("bytes of writes that wait for the log", limits::PROPOSAL_BYTES_QUEUED_MAX));
         }
-        let (answer, reply) = oneshot::channel();
-        let since = Instant::now();
-        if let Err(error) =
-            self.sender.try_send(Proposal::Step(Queued { step, after, timestamp, bytes, since, patience, answer }))
-        {
+        self.sender.try_send(Proposal::Step(queued)).map_err(|error| {
             self.load.bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(self.not_queued(&error));
-        }
-        replicating(since, reply)
-            .await
-            .unwrap_or_else(|_| Err(CallError::ambiguous("the replica stopped while the write was under way")))
+            self.not_queued(&error)
+        })
     }
 
     /// Proposes an internal command and waits for its reply. If `only_as` is given, the command is refused unless this replica

@@ -23,29 +23,21 @@ const PREPARE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 impl Group {
     /// Replicates and applies one write, and returns its reply. Works only on the leader. The caller must check the limits.
     pub async fn write(&self, write: Write<Bytes>) -> Result<WriteReply, CallError> {
-        self.write_within(write, Version::ZERO, Duration::from_millis(limits::LOCK_PATIENCE_MS), None).await
+        self.shared().leads().await?;
+        let wait = Duration::from_millis(limits::LOCK_PATIENCE_MS);
+        self.written(self.propose_step(Step::Write(write), Version::ZERO, wait, None).await?)
     }
 
     /// Like [`Group::write`], but the write gets a version above `after`. Waits at most `wait` for locks. It also waits at
     /// most `wait` to be proposed, and is then refused with `Overloaded`.
     pub async fn write_after(&self, write: Write<Bytes>, after: Version, wait: Duration) -> Result<WriteReply, CallError> {
-        self.write_within(write, after, wait, Some(wait)).await
+        self.shared().leads().await?;
+        let after = if after > self.reader().clock() { self.check_not_far_ahead(after).map(|()| after)? } else { Version::ZERO };
+        self.written(self.propose_step(Step::Write(write), after, wait, Some(wait)).await?)
     }
 
-    async fn write_within(
-        &self,
-        write: Write<Bytes>,
-        mut after: Version,
-        wait: Duration,
-        patience: Option<Duration>,
-    ) -> Result<WriteReply, CallError> {
-        self.shared().leads().await?;
-        if after > self.reader().clock() {
-            self.check_not_far_ahead(after)?;
-        } else {
-            after = Version::ZERO;
-        }
-        match self.propose_step(Step::Write(write), after, wait, patience).await? {
+    fn written(&self, reply: StepReply) -> Result<WriteReply, CallError> {
+        match reply {
             StepReply::Written(reply) => Ok(reply),
             StepReply::Locked(_) => Err(self.inner.lock_waits.locked()),
             other => Err(unexpected(Reply::Steps(vec![other]))),
