@@ -9,6 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from harness import NODES, PATIENCE_SECONDS, DrillError
@@ -49,6 +50,7 @@ class Workload:
         self.rows: dict[bytes, bytes] = {}
         for first in range(0, ROWS, 200):
             self.write_rows(self.client(0), self.keys[first : first + 200])
+        self.fill_etcd_events()
         self.balances = dict.fromkeys(ACCOUNTS, 0)
         # This watch and this lease last for the whole run.
         self.queue_watch = self.client(1).watch("queue/").__enter__()
@@ -179,13 +181,20 @@ class Workload:
         for account, change in changes.items():
             self.balances[account] += change
 
+    def call_etcd(self, number: int, path: str, **body: object) -> Any:
+        address = self.nodes.etcd[NODES[number % len(NODES)]]
+        return HTTP.open(f"http://{address}/v3/{path}", json.dumps(body).encode(), timeout=PATIENCE_SECONDS)
+
+    def fill_etcd_events(self) -> None:
+        """Fills each node's buffer of the newest etcd events, which would otherwise grow for hours before it holds its 16 MiB."""
+        key, value = (base64.b64encode(data).decode() for data in (b"filler", bytes(16 * 1024)))
+        # An event also holds the previous value.
+        for number in range(520):
+            self.call_etcd(number, "kv/put", key=key, value=value).read()
+
     def etcd(self, number: int) -> None:
         """Watches, writes and reads a new leased key through etcd's JSON gateway, with a connection for each call."""
-
-        def call(path: str, **body: object) -> Any:
-            address = self.nodes.etcd[NODES[number % len(NODES)]]
-            return HTTP.open(f"http://{address}/v3/{path}", json.dumps(body).encode(), timeout=PATIENCE_SECONDS)
-
+        call = partial(self.call_etcd, number)
         key, value = (base64.b64encode(data).decode() for data in (b"pod/%012d" % number, random.randbytes(ROW_BYTES)))
         with self.timed("etcd"), call("watch", create_request={"key": key}) as watch:
             expect("an etcd watch is created", json.loads(watch.readline())["result"].get("created"), True)
