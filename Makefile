@@ -88,12 +88,15 @@ chaos: build ## Inject real faults into real processes for a minute (ARGS="--tim
 	@scripts/setup test
 	$(TARGET)/debug/kontiki-chaos run $(ARGS)
 
+# Naming the same packages for all benchmarks gives their libraries the same features, so that they are compiled once.
+BENCH_BUILD = $(CARGO) build --locked --profile dist --package kontiki-cli --package kontiki-bench --package kontiki-micro
+
 bench: setup ## Compare with etcd, or run the benchmark that ARGS names (ARGS=--help; ARGS="micro guard" counts instructions)
 ifeq ($(firstword $(ARGS)),micro)
-	$(CARGO) build --locked --profile dist --package kontiki-micro
+	$(BENCH_BUILD) --bin micro
 	$(TARGET)/dist/$(ARGS)
 else
-	$(CARGO) build --locked --profile dist --package kontiki-cli --package kontiki-bench --bins
+	$(BENCH_BUILD) --bin kontiki --bin bench
 	$(TARGET)/dist/bench $(or $(ARGS),compare)
 endif
 
