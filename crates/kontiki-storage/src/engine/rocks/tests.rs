@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 
 use kontiki_types::{Descriptor, KeyRange, NamespaceId, NodeId, PartitionId, ReplicaId};
 
+use super::deferral::Room;
 use super::errors::kind_of;
 use super::options::{has_key_part, key_part};
 use super::*;
