@@ -37,11 +37,12 @@ pub fn create_dir(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the free bytes on the file system that contains `path`, excluding blocks reserved for root.
+/// Returns the free bytes on the file system that contains `path`, excluding blocks reserved for root. Returns `None` if it
+/// reports no size, as ramfs and some FUSE file systems do.
 #[allow(clippy::useless_conversion, reason = "the count of blocks has 32 bits on macOS, and 64 on Linux")]
-pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
+pub(crate) fn free_bytes(path: &Path) -> io::Result<Option<u64>> {
     let about = statvfs(path)?;
-    Ok(u64::from(about.blocks_available()).saturating_mul(u64::from(about.fragment_size())))
+    Ok((about.blocks() > 0).then(|| u64::from(about.blocks_available()).saturating_mul(u64::from(about.fragment_size()))))
 }
 
 /// Returns the size of the file system that contains `path`.
@@ -113,7 +114,7 @@ impl Disk for FileDisk {
     }
 
     fn free_bytes(&self) -> io::Result<Option<u64>> {
-        free_bytes(&self.dir).map(Some)
+        free_bytes(&self.dir)
     }
 
     fn total_bytes(&self) -> io::Result<Option<u64>> {
@@ -157,6 +158,13 @@ impl DiskFile for OpenFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_file_system_without_a_size_is_not_full() {
+        assert_eq!(free_bytes(Path::new("/proc")).expect("answers"), None);
+        assert!(free_bytes(&std::env::temp_dir()).expect("answers").is_some());
+    }
 
     #[test]
     fn directories_are_created_with_those_above_them() {

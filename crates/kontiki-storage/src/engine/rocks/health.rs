@@ -57,8 +57,7 @@ impl Store {
 
     /// Checks that the disk has room to flush a memtable, and writes a test file similar to the database's own files.
     fn try_disk(&self) -> io::Result<()> {
-        let free_bytes = disk::free_bytes(&self.path)?;
-        if free_bytes < self.memtable_bytes {
+        if let Some(free_bytes) = disk::free_bytes(&self.path)?.filter(|free| *free < self.memtable_bytes) {
             let why = format!("{free_bytes} bytes are free, and {} are needed for what is in memory", self.memtable_bytes);
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
         }

@@ -65,7 +65,7 @@ impl ThrottledDeletion {
     }
 
     fn has_room(&self) -> io::Result<bool> {
-        Ok(crate::disk::free_bytes(&self.tables)? >= ROOM_BYTES_MIN)
+        Ok(crate::disk::free_bytes(&self.tables)?.is_none_or(|free| free >= ROOM_BYTES_MIN))
     }
 
     fn try_step(&self, names: &mut BTreeSet<OsString>, compacting: bool, has_room: bool) -> io::Result<bool> {

@@ -37,7 +37,7 @@ impl Store {
         }
         let tables = self.db.live_files().ok()?;
         Some(Room {
-            free_bytes: crate::disk::free_bytes(&self.path).ok()?,
+            free_bytes: crate::disk::free_bytes(&self.path).ok()??,
             open_tables_max: options.open_files_max.min(crate::open_files::tables_max()).into(),
             table_sizes: tables.iter().filter(|table| table.level == 0).map(|table| table.size as u64).collect(),
         })
@@ -46,7 +46,9 @@ impl Store {
     /// Measures the space for compactions. Blocks. After an error, the previous measurement stays.
     pub(super) fn measure_headroom(&self) {
         let written_bytes = self.pace.written_bytes();
-        let (Ok(free), Some(input)) = (crate::disk::free_bytes(&self.path), headroom::input_bytes(&self.db)) else { return };
+        let (Ok(Some(free)), Some(input)) = (crate::disk::free_bytes(&self.path), headroom::input_bytes(&self.db)) else {
+            return;
+        };
         self.headroom.note(free, input + self.property("rocksdb.cur-size-all-mem-tables"), written_bytes);
         self.iterators.set_disabled(!headroom::fits_obsolete_tables(free, self.property("rocksdb.live-sst-files-size")));
     }
