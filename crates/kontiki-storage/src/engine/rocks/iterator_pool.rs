@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rocksdb::{DB, DBRawIterator, Error, ReadOptions, ReadTier};
+use rocksdb::{DB, DBRawIterator, Error, ErrorKind, ReadOptions, ReadTier};
 use self_cell::self_cell;
 
 self_cell!(
@@ -28,12 +28,18 @@ self_cell!(
     }
 );
 
+struct Idle {
+    iterator: PooledIterator,
+    /// Whether its last read missed the block cache.
+    has_missed: bool,
+}
+
 /// The idle iterators. Their number is bounded by the peak number of concurrent readers.
 #[derive(Default)]
 pub(super) struct IteratorPool {
-    memtables: Mutex<Vec<PooledIterator>>,
-    block_cache: Mutex<Vec<PooledIterator>>,
-    everywhere: Mutex<Vec<PooledIterator>>,
+    memtables: Mutex<Vec<Idle>>,
+    block_cache: Mutex<Vec<Idle>>,
+    everywhere: Mutex<Vec<Idle>>,
     is_disabled: AtomicBool,
 }
 
@@ -67,11 +73,12 @@ impl IteratorPool {
 }
 
 /// Returns the first record at or after `from` with the same key prefix, in the current state.
-fn first(kept: &Mutex<Vec<PooledIterator>>, db: &Arc<DB>, tier: ReadTier, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
+fn first(kept: &Mutex<Vec<Idle>>, db: &Arc<DB>, tier: ReadTier, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
     let idle = kept.lock().pop();
+    let had_missed = idle.as_ref().is_some_and(|idle| idle.has_missed);
     let mut iterator = match idle {
         None => PooledIterator::new(Arc::clone(db), |db| db.raw_iterator_opt(options(tier))),
-        Some(mut iterator) => {
+        Some(Idle { mut iterator, .. }) => {
             iterator.with_dependent_mut(|_, rows| rows.refresh())?;
             iterator
         }
@@ -82,9 +89,12 @@ fn first(kept: &Mutex<Vec<PooledIterator>>, db: &Arc<DB>, tier: ReadTier, from: 
             Some((key, value)) => Ok(Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))),
             None => rows.status().map(|()| None),
         }
-    })?;
-    kept.lock().push(iterator);
-    Ok(found)
+    });
+    // An iterator outlives one cache miss, but not two in a row: after a miss of a table's index, it may go on reporting misses.
+    if found.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Incomplete && !had_missed) {
+        kept.lock().push(Idle { iterator, has_missed: found.is_err() });
+    }
+    found
 }
 
 fn options(tier: ReadTier) -> ReadOptions {

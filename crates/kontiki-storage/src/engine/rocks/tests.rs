@@ -222,6 +222,32 @@ fn numbered(number: u64, version: u64) -> Vec<u8> {
     schema::Key::Data { key: format!("\0\0\0\x01key{number:07}"), version: kontiki_types::Version(version) }.encode()
 }
 
+#[test]
+fn cache_misses_neither_change_later_results_nor_repeat() {
+    const KEYS: u64 = 60_000;
+    let folder = tempfile::tempdir().expect("a folder");
+    let engine = one_table(folder.path(), KEYS, 1 << 20);
+    let mut batch = Batch::new();
+    (0..2 * KEYS).step_by(3).for_each(|number| batch.put(&numbered(number, 7), b"newer"));
+    engine.write(&batch).and_then(|()| engine.flush()).expect("written");
+    let (cached, mut misses) = (engine.cached().expect("RocksDB can read without its disk"), 0);
+    for turn in 0..20_000_u64 {
+        let number = (turn * turn).wrapping_mul(0x9e37_79b9_7f4a_7c15) % (2 * KEYS - 1);
+        let read = |engine: &dyn Engine| engine.newest(&numbered(number, 9)).map(|found| found.map(|(key, _)| key.to_vec()));
+        let version = (number % 3 == 0).then_some(7).or((number % 2 == 0).then_some(5));
+        let mut found = read(cached);
+        if found.is_err() {
+            misses += 1;
+            found = read(&*engine);
+            if turn % 2 == 0 {
+                found = read(cached).or_else(|_| read(cached));
+            }
+        }
+        assert_eq!(found.expect("reads"), version.map(|version| numbered(number, version)), "turn {turn}");
+    }
+    assert!((1000..19_000).contains(&misses), "hits and misses must alternate, but there were {misses} misses");
+}
+
 /// An engine with one table in the last level, which holds the even numbers below `2 * keys`, each in two versions.
 fn one_table(folder: &Path, keys: u64, block_cache_bytes: usize) -> Arc<RocksEngine> {
     let options = RocksOptions { block_cache_bytes, background_jobs_max: 4, ..RocksOptions::default() };
