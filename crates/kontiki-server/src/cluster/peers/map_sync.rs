@@ -100,17 +100,14 @@ pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept
     }
 }
 
-/// Fetches the map from other members: from several if the map is `suspected` to be stale, otherwise until one responds. Each
-/// round starts with a different member. Without that, two nodes that were removed from the system partition while they were down
-/// could keep confirming each other's stale map forever.
+/// Fetches the map from other members: from several if the map is `suspected` to be stale, otherwise until one responds.
 async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
     let map = this.map_copy().current();
     let holders = map.get(PartitionId::SYSTEM).map(|system| system.replicas.clone()).unwrap_or_default();
-    let mut addrs: Vec<String> =
+    let of_holders: Vec<String> =
         holders.iter().filter(|r| r.node != this.node()).filter_map(|r| this.map_copy().addr(r.node)).collect();
-    let (of_holders, mut maps) = (addrs.clone(), 0);
-    addrs.extend(this.map_copy().others(this.node()).into_iter().filter(|addr| !addrs.contains(addr)).collect::<Vec<_>>());
-    for addr in in_turn(addrs, turn) {
+    let mut maps = 0;
+    for addr in order(&of_holders, this.map_copy().others(this.node()), this.node(), turn) {
         if maps >= MAPS_PER_SUSPICION && !of_holders.contains(&addr) {
             continue;
         }
@@ -125,6 +122,26 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
             Err(error) => tracing::debug!(addr, %error, "a member could not be asked for its map"),
         }
     }
+}
+
+/// Returns the order in which a node asks the members. Every second round starts with one of the `holders` of the system
+/// partition, so that news reaches each node within two rounds, however large the cluster is. The other rounds start with each
+/// member in turn. Without them, two nodes that were removed from the system partition while they were down could keep confirming
+/// each other's stale map forever.
+fn order(holders: &[String], members: Vec<String>, own: NodeId, turn: usize) -> Vec<String> {
+    // Nodes that started together must not all ask the same member.
+    let offset = turn / 2 + own.0 as usize;
+    let (mut addrs, rest) = if turn.is_multiple_of(2) {
+        (in_turn(holders.to_vec(), offset), members)
+    } else {
+        (Vec::new(), in_turn(members, offset))
+    };
+    for addr in rest {
+        if !addrs.contains(&addr) {
+            addrs.push(addr);
+        }
+    }
+    addrs
 }
 
 /// Rotates the members, so that each round starts with a different one.
@@ -187,12 +204,21 @@ mod tests {
     #[test]
     fn each_member_is_asked_first_in_its_turn() {
         let all = ["a", "b", "c"].map(str::to_owned).to_vec();
-        let first = |turn| in_turn(all.clone(), turn).swap_remove(0);
-        assert_eq!([0, 1, 2, 3].map(first), ["a", "b", "c", "a"]);
-        let mut asked = in_turn(all.clone(), 2);
-        asked.sort();
-        assert_eq!(asked, all, "nobody is left out: who is first may not answer");
-        assert!(in_turn(vec![], 7).is_empty());
+        let asked = |turn| order(&all[..1], all.clone(), NodeId(3), turn).concat();
+        assert_eq!([1, 3, 5, 7].map(asked), ["abc", "bca", "cab", "abc"]);
+        assert!(order(&[], vec![], NodeId(3), 7).is_empty());
+    }
+
+    #[test]
+    fn news_reaches_64_nodes_in_two_rounds_and_the_holders_share_the_work() {
+        let all: Vec<_> = (1..=64).map(|node| format!("node-{node}")).collect();
+        let holders = &all[20..23];
+        let first = |node, turn| order(holders, all.clone(), NodeId(node), turn).swap_remove(0);
+        for turn in 0..130 {
+            let asked: Vec<_> = (1..=64).map(|node| [first(node, turn), first(node, turn + 1)]).collect();
+            assert!(asked.iter().all(|both| both.iter().any(|addr| holders.contains(addr))), "round {turn}");
+            assert!(all.iter().all(|addr| asked.iter().filter(|both| both.contains(addr)).count() <= 23), "round {turn}");
+        }
     }
 
     /// Connections that deliver responses at 10 KB per second.
