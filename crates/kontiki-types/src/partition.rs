@@ -285,6 +285,15 @@ impl PartitionMap {
     pub fn learn(&mut self, newer: &[Descriptor]) -> bool {
         let mut changed = false;
         for descriptor in newer {
+            // A change of replicas keeps the range, and needs no linear search.
+            let known = self.index_of(&descriptor.range.start).map(|at| &mut self.partitions[at]);
+            if let Some(known) = known.filter(|known| known.id == descriptor.id && known.range == descriptor.range) {
+                if known.epoch < descriptor.epoch {
+                    known.clone_from(descriptor);
+                    changed = true;
+                }
+                continue;
+            }
             if !self.is_news(descriptor) {
                 continue;
             }
