@@ -293,7 +293,12 @@ impl Client {
 
     /// Fetches the partition map again, and waits until it is not empty.
     pub async fn refresh_map(&self) -> Result<Arc<PartitionMap>, Error> {
+        let (call, is_first) = (self.call(), self.map().partitions.is_empty());
         self.router().refresh_until_known(self.call()).await.map_err(|error| self.failed(error))?;
+        // A client that is connecting needs the map only for routing.
+        if !is_first {
+            self.router().refresh_from_source(&call).await;
+        }
         Ok(self.map())
     }
 }

@@ -98,7 +98,9 @@ impl Client {
         let router = self.router();
         let patient = self.with_timeout(CONFIRM_TIMEOUT.min(self.timeout / 2));
         // The change is already committed, so the cached map is good enough if the refresh fails.
-        let _ = router.refresh(&patient.call(), router.map.view().generation).await;
+        let refresh = patient.call();
+        let _ = router.refresh(&refresh, router.map.view().generation).await;
+        router.refresh_from_source(&refresh).await;
         let map = self.map();
         let confirmed = join_all(members(&map).map(|node| router.confirms(&map, node, version, patient.call()))).await;
         let unconfirmed = members(&map).zip(confirmed).filter(|(_, confirmed)| !confirmed).map(|(node, _)| node).collect();

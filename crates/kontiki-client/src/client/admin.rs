@@ -62,6 +62,7 @@ impl Client {
             // The status matters most while the cluster has a problem, so continue with the cached map.
             tracing::debug!(%error, "the map could not be refreshed");
         }
+        self.router().refresh_from_source(&refresh).await;
         Ok(self.map())
     }
 

@@ -52,13 +52,15 @@ impl MapCache {
     }
 
     /// Installs a map fetched from a node. Cached descriptors that came from replies and are newer than the fetched ones are
-    /// kept. A higher cached cluster level is kept too, because the level never falls, and a lagging node may not know the
-    /// current one.
+    /// kept. So are a higher cluster level and the latest nodes to join, which a lagging node may not know yet: the level never
+    /// falls, and a node's entry is never deleted.
     pub(crate) fn install(&self, mut fetched: PartitionMap) {
         let mut ids = self.change.lock();
         let ours = self.view.load_full();
         fetched.learn(&ours.map.partitions);
         fetched.level = fetched.level.max(ours.map.level);
+        let unlisted = fetched.next_node();
+        fetched.nodes.extend(ours.map.nodes.iter().filter(|node| node.id >= unlisted).cloned());
         self.set(fetched, &mut ids);
     }
 
@@ -109,7 +111,7 @@ impl MapCache {
 #[cfg(test)]
 mod tests {
     use kontiki_types::partition::initial_partitions;
-    use kontiki_types::{Bytes, KeyRange, NamespaceId, key};
+    use kontiki_types::{Bytes, KeyRange, NamespaceId, NodeInfo, key};
 
     use super::*;
 
@@ -153,6 +155,14 @@ mod tests {
         cache.install(PartitionMap { level: Level::NEWEST, ..whole() });
         cache.install(PartitionMap { level: Level::FIRST, ..whole() });
         assert_eq!(cache.view().map.level, Level::NEWEST);
+    }
+
+    #[test]
+    fn an_old_map_does_not_hide_the_nodes_that_have_joined() {
+        let (cache, nodes) = (MapCache::default(), NODES.map(|id| NodeInfo { id, ..NodeInfo::default() }));
+        cache.install(PartitionMap { nodes: nodes.to_vec(), ..whole() });
+        cache.install(PartitionMap { nodes: nodes[..1].to_vec(), ..whole() });
+        assert_eq!(cache.view().map.nodes, nodes);
     }
 
     #[test]

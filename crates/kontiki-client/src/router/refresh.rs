@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{Either, select};
-use kontiki_types::{CallError, Denial, PartitionMap, Reject};
+use kontiki_types::{CallError, Denial, PartitionId, PartitionMap, Reject, Replica};
 use tokio::time::timeout;
 
 use super::gateway::SLOW_AFTER;
@@ -78,6 +78,34 @@ impl Router {
             Some(denied) if matches!(last, CallError::Retry(_)) => CallError::unavailable(denied.message.clone()),
             _ => last,
         })
+    }
+
+    /// Follows a refresh with one from a replica of the system partition, if one responds soon. The other nodes only poll the map,
+    /// and lag by seconds. That is enough for routing, where nodes correct the caller, but not for listing the members or for
+    /// judging what the cluster supports.
+    pub(crate) async fn refresh_from_source(&self, call: &Call) {
+        let map = Arc::clone(&self.map.view().map);
+        let Some(system) = map.get(PartitionId::SYSTEM) else { return };
+        let members = || map.nodes.iter().filter(|node| node.state.is_member()).map(|node| node.id);
+        let mut holders: Vec<_> = members().filter(|node| system.replica_on(*node).is_some_and(Replica::votes)).collect();
+        if holders.is_empty() || holders.len() == members().count() {
+            return;
+        }
+        let own = holders.iter().position(|node| Some(*node) == self.peers.local());
+        let first = own.unwrap_or_else(|| self.pace.pick(holders.len()));
+        holders.rotate_left(first);
+        let asking = async {
+            for node in holders {
+                if let Some(endpoint) = self.peers.node(&map, node)
+                    && self.peers.is_open(endpoint.as_ref())
+                    && endpoint.is_reachable()
+                    && let Ok(fetched) = endpoint.map(call.left()).await
+                {
+                    return self.install_received(fetched);
+                }
+            }
+        };
+        let _ = timeout(call.left().min(SLOW_AFTER), asking).await;
     }
 
     /// Asks an endpoint for the map. If it is silent or has none, also asks through a new connection to a seed, which may

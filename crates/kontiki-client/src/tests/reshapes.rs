@@ -1,7 +1,7 @@
 //! Tests reads and scans with a partition map that predates a split or a merge, or does not cover all keys.
 
 use futures::{StreamExt, TryStreamExt};
-use kontiki_types::{PartitionId, ReadLevel, Row, Token, Version};
+use kontiki_types::{NodeId, PartitionId, ReadLevel, Row, Token, Version};
 
 use super::fake::{Asked, Cluster};
 use super::options;
@@ -81,4 +81,29 @@ async fn a_partition_that_the_client_has_seen_merged_away_leaves_its_reads_with_
     client.refresh_map().await.expect("a map");
     client.get_with("a", ReadLevel::AtLeast(client.token())).await.expect("reads");
     assert!(matches!(last_level(&cluster), ReadLevel::AtLeast(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_only_polls_the_map_hides_no_member_and_no_split() {
+    let cluster = Cluster::new(&[]);
+    let holder = NodeId(2);
+    cluster
+        .state()
+        .partitions
+        .get_mut(&PartitionId::SYSTEM)
+        .expect("exists")
+        .descriptor
+        .replicas
+        .retain(|one| one.node == holder);
+    let mut old = cluster.map();
+    old.nodes.pop();
+    cluster.state().old_maps.extend([(NodeId(1), old.clone()), (NodeId(3), old)]);
+    let client = cluster.embedded(1, options());
+    assert_eq!(client.status().await.expect("a map").len(), 3);
+    for (at, child) in ["y", "x", "w", "v", "u", "t"].into_iter().zip(3..) {
+        cluster.split(2, at, child);
+        assert!(client.refresh_map().await.expect("a map").get(PartitionId(child)).is_some());
+    }
+    cluster.state().down.insert(holder);
+    assert_eq!(client.status().await.expect("any map will do").len(), 3);
 }
