@@ -234,7 +234,7 @@ fn cache_misses_neither_change_later_results_nor_repeat() {
     for turn in 0..20_000_u64 {
         let number = (turn * turn).wrapping_mul(0x9e37_79b9_7f4a_7c15) % (2 * KEYS - 1);
         let read = |engine: &dyn Engine| engine.newest(&numbered(number, 9)).map(|found| found.map(|(key, _)| key.to_vec()));
-        let version = (number % 3 == 0).then_some(7).or((number % 2 == 0).then_some(5));
+        let version = number.is_multiple_of(3).then_some(7).or(number.is_multiple_of(2).then_some(5));
         let mut found = read(cached);
         if found.is_err() {
             misses += 1;
