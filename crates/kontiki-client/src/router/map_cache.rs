@@ -59,8 +59,8 @@ impl MapCache {
         let ours = self.view.load_full();
         fetched.learn(&ours.map.partitions);
         fetched.level = fetched.level.max(ours.map.level);
-        let unlisted = fetched.next_node();
-        fetched.nodes.extend(ours.map.nodes.iter().filter(|node| node.id >= unlisted).cloned());
+        let last = fetched.nodes.last().map(|node| node.id);
+        fetched.nodes.extend(ours.map.nodes.iter().filter(|node| Some(node.id) > last).cloned());
         self.set(fetched, &mut ids);
     }
 
@@ -163,6 +163,9 @@ mod tests {
         cache.install(PartitionMap { nodes: nodes.to_vec(), ..whole() });
         cache.install(PartitionMap { nodes: nodes[..1].to_vec(), ..whole() });
         assert_eq!(cache.view().map.nodes, nodes);
+        let highest = vec![NodeInfo { id: NodeId(u64::MAX), ..NodeInfo::default() }];
+        cache.install(PartitionMap { nodes: highest.clone(), ..whole() });
+        assert_eq!(cache.view().map.nodes, highest);
     }
 
     #[test]
