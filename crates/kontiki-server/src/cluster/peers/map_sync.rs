@@ -130,7 +130,7 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
 /// each other's stale map forever.
 fn order(holders: &[String], members: Vec<String>, own: NodeId, turn: usize) -> Vec<String> {
     // Nodes that started together must not all ask the same member.
-    let offset = turn / 2 + own.0 as usize;
+    let offset = (turn / 2).wrapping_add(own.0 as usize);
     let (mut addrs, rest) = if turn.is_multiple_of(2) {
         (in_turn(holders.to_vec(), offset), members)
     } else {
@@ -206,7 +206,7 @@ mod tests {
         let all = ["a", "b", "c"].map(str::to_owned).to_vec();
         let asked = |turn| order(&all[..1], all.clone(), NodeId(3), turn).concat();
         assert_eq!([1, 3, 5, 7].map(asked), ["abc", "bca", "cab", "abc"]);
-        assert!(order(&[], vec![], NodeId(3), 7).is_empty());
+        assert!(order(&[], vec![], NodeId(u64::MAX), 7).is_empty());
     }
 
     #[test]
