@@ -3,11 +3,12 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo cluster check fix generate doc build test drill upgrade sim chaos bench package
+.PHONY: help setup demo cluster check fix generate doc build test test-all drill upgrade sim chaos bench package
 
-# ccache stands in for the C++ compiler by coming first in PATH; where it is not installed the folder is not there and nothing
-# changes. CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
-export PATH := $(CURDIR)/scripts/cxx:/usr/lib/ccache:$(PATH)
+# scripts/cxx and ccache stand in for the build tools by coming first in PATH; where ccache is not installed, its folder is not there.
+# CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
+# Debian leaves /usr/sbin, which has the tools of the chaos tests, out of an ordinary user's PATH.
+export PATH := $(CURDIR)/scripts/cxx:/usr/lib/ccache:$(PATH):/usr/sbin:/sbin
 
 CARGO ?= cargo
 OPTIMISED := $(CARGO) --config .cargo/optimised.toml
@@ -19,12 +20,12 @@ SEED ?= 1
 ARGS ?=
 # Only the command line sets this, because some systems export a variable of the same name.
 NAME :=
-RELEASES ?= d5c9ecd 9cd973c
+RELEASES ?= d5c9ecd ba4aaac
 
 help: ## Print this list
-	@grep -hE '^[a-z]+:.*## ' Makefile | sed -E 's/:.*## /\t/' | while IFS=$$'\t' read -r name text; do printf '  make %-9s %s\n' "$$name" "$$text"; done
+	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/:.*## /:/' | while IFS=: read -r name text; do printf '  make %-9s %s\n' "$$name" "$$text"; done
 
-setup: ## Install the missing build tools with apt
+setup: ## Install the missing build tools with apt, and fetch a prebuilt RocksDB if a conda client is installed
 	@scripts/setup
 
 demo: setup ## Start three nodes, kill the leader during writes, and check that nothing was lost
@@ -32,7 +33,7 @@ demo: setup ## Start three nodes, kill the leader during writes, and check that 
 	sync
 	$(TARGET)/debug/demo
 
-cluster: setup ## Start three nodes on loopback (scripts/local-cluster stops them)
+cluster: ## Start three nodes on loopback, which scripts/local-cluster can break and stop
 	scripts/local-cluster up
 
 check: ## Check format, lints, types, API documentation, layers and the released API; changes no file
@@ -61,16 +62,21 @@ doc: setup ## Build the API documentation
 	@echo Open $(TARGET)/doc/kontiki/index.html
 
 # A build leaves gigabytes for the kernel to write out. Without `sync`, the fsyncs of the next program would wait behind them.
-build: setup ## Build the optimised programs and tests that the next five targets use
+build: setup ## Build the optimised programs and tests, for test-all, drill, upgrade, sim and chaos
 	$(OPTIMISED) build --locked --workspace --all-targets
 	sync
 
-test: ## Run the test suite (ARGS=backup:: selects tests; SEED=7 gives property tests other cases)
-	@scripts/setup test
-	@$(MAKE) --no-print-directory build
-	CARGO="$(OPTIMISED)" PROPTEST_RNG_SEED=$(SEED) scripts/run_tests.py $(ARGS)
+RUN_TESTS = CARGO=$(CARGO) PROPTEST_RNG_SEED=$(SEED) scripts/run_tests.py
 
-drill: ## Run all that `make test` leaves out, for hours, and say what was skipped (NAME=backup for one; NAME=--list)
+test: setup ## Run the core tests in the demo's build (ARGS=backup:: selects tests; SEED=7 gives property tests other cases)
+	$(RUN_TESTS) --tier first $(ARGS)
+
+# With ARGS, it selects from all tiers, and needs only the optimised build.
+test-all: $(if $(ARGS),,test) ## Run `make test`, and then the other tests in the optimised build (ARGS as for test)
+	@scripts/setup test
+	$(RUN_TESTS) $(or $(ARGS),--tier second)
+
+drill: ## Run all that `make test-all` leaves out, for hours, and say what was skipped (NAME=backup for one; NAME=--list)
 	@scripts/drill $(NAME)
 
 upgrade: build ## Upgrade a cluster from released programs under load, and roll it back (RELEASES=COMMIT for another)

@@ -1,22 +1,25 @@
 #!/usr/bin/env python3
 """Runs the tests of all test programs side by side, each in a process of its own.
 
-Most tests wait for timers, so several can share a processor. tests/schedule.txt names those that cannot. `make test` builds the
-workspace and then calls this script. nextest could do most of this, but Debian 12 does not package it, so every
+tests/tiers.txt divides the tests into tiers, and a call runs one of them. Most tests wait for timers, so several can share a
+processor; tests/schedule.txt names those that cannot. nextest could do most of this, but Debian 12 does not package it, so every
 newcomer would have to compile it first.
 """
+
+from __future__ import annotations
 
 import argparse
 import io
 import json
 import os
-import shlex
+import re
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections import deque
+from collections import Counter, deque
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -24,13 +27,27 @@ from typing import IO
 
 ROOT = Path(__file__).resolve().parent.parent
 SCHEDULE = ROOT / "tests/schedule.txt"
-CARGO = shlex.split(os.environ.pop("CARGO", "cargo --config .cargo/optimised.toml"))
+TIERS = ROOT / "tests/tiers.txt"
+# The variable is removed because a test that sees it builds the programs that it needs.
+CARGO = os.environ.pop("CARGO", "cargo")
+OPTIMISED = [CARGO, "--config", ".cargo/optimised.toml"]
 PROCESSORS = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 # The share of a processor, in thirds, that a test of each class is given. tests/schedule.txt explains the classes.
 THIRDS = {"alone": 3 * PROCESSORS, "timed": 3, "idle": 1, "heavy": 3, "waiting": 1, "background": 3}
 # A phase ends before the next begins. Each is a list of queues, and each queue is given all processors.
 PHASES = [[["heavy", "waiting"], ["background"]], [["idle", "timed"]], [["alone"]]]
+# No test of the first tier needs an idle machine.
+FIRST_TIER_PHASES = [[list(THIRDS)]]
+
+# What each tier leaves to the others.
+LEFT_OUT = {
+    "first": """\
+These were the core tests, in the unoptimised build. Left out, for `make test-all`: the unit tests above Raft, most cases of the
+API, the command line and backups, and all of the Python client, etcd's API, security, recipes, the manual's examples, the
+simulator's seeds and chaos. That includes every test that needs root or an idle machine.""",
+    "second": "Left out, for `make drill`: new seeds, upgrades, other programs, long runs, and repetitions of what has run here.",
+}
 
 POLL_S = 0.005
 REPORT_AFTER_S = 180
@@ -46,6 +63,8 @@ class Test:
     folder: Path = ROOT
     # What the output must contain. A test program also succeeds if it has no test of the given name.
     proof: str = ""
+    is_ignored: bool = False
+    tier: str = "second"
     kind: str = "waiting"
     rank: int = sys.maxsize
 
@@ -62,7 +81,9 @@ class Running:
 @dataclass
 class Result:
     test: Test
-    passed: bool
+    verdict: str  # "ok", "skipped" or "FAILED"
+    # How many cases a suite with its own runner has skipped.
+    skipped_cases: int
     wall_s: float
     cpu_s: float
 
@@ -86,47 +107,100 @@ def listed(program: str, *options: str) -> list[str]:
     return [line.removesuffix(": test") for line in lines if line.endswith(": test")]
 
 
-def discover() -> list[Test]:
-    """Returns every test that is not ignored. Its name begins with the name of its program."""
-    build = [*CARGO, "build", "--locked", "--workspace", "--all-targets", "--quiet", "--message-format=json-render-diagnostics"]
-    tests = [
-        Test("doc", [*CARGO, "test", "--locked", "--workspace", "--doc", "--no-fail-fast"]),
-        Test("python", [str(ROOT / "scripts/python"), "test"]),
-    ]
-    for message in map(json.loads, subprocess.check_output(build, cwd=ROOT).splitlines()):
+def program_name(target: dict[str, list[str] | str], folder: Path) -> str:
+    """Returns the name of a test program, which begins the names of its tests."""
+    if target["kind"] == ["test"]:
+        return str(target["name"])
+    return f"{folder.name.removeprefix('kontiki-')}-{target['kind'][0]}"
+
+
+def first_tier_build(programs: Collection[str]) -> list[str]:
+    """Returns the command that builds only these test programs, unoptimised.
+
+    `--lib` applies to every selected package, so the others are excluded. tests/Cargo.toml makes up for their features.
+    """
+    command = [CARGO, "test", "--no-run", "--workspace", "--lib"]
+    for program in sorted(programs):
+        command += [] if program.endswith("-lib") else ["--test", program]
+
+    metadata = json.loads(subprocess.check_output([CARGO, "metadata", "--no-deps", "--format-version=1"], cwd=ROOT))
+    for package in metadata["packages"]:
+        folder = Path(package["manifest_path"]).parent
+        is_needed = any(program_name(target, folder) in programs for target in package["targets"])
+        command += [] if is_needed else ["--exclude", package["name"]]
+    return command
+
+
+def discover(build: list[str]) -> list[Test]:
+    """Runs a build, and returns the tests of its test programs."""
+    messages = subprocess.check_output([*build, "--locked", "--message-format=json-render-diagnostics"], cwd=ROOT)
+    # A build leaves gigabytes for the kernel to write out, and the tests' fsyncs would wait behind them.
+    os.sync()
+
+    tests = []
+    for message in map(json.loads, messages.splitlines()):
         if message["reason"] != "compiler-artifact" or not message["profile"]["test"]:
             continue
-        program, target, folder = message["executable"], message["target"], Path(message["manifest_path"]).parent
-        prefix = target["name"] if target["kind"] == ["test"] else folder.name.removeprefix("kontiki-") + "-" + target["kind"][0]
+        program = message["executable"]
+        folder = Path(message["manifest_path"]).parent
+        prefix = program_name(message["target"], folder)
         ignored = set(listed(program, "--ignored"))
-        names = [name for name in listed(program) if name not in ignored]
-        tests += [Test(f"{prefix}::{name}", [program, "--exact", name], folder, " 1 passed;") for name in names]
-    return sorted(tests, key=lambda test: test.name)
+        for name in listed(program):
+            tests.append(Test(f"{prefix}::{name}", [program, "--exact", name], folder, " 1 passed;", name in ignored))
+    return tests
 
 
-def read_schedule() -> list[tuple[str, str]]:
+def read_rules(path: Path, sections: Collection[str]) -> list[tuple[str, str]]:
     """Returns the section and the pattern of each line."""
-    rules, section = [], ""
-    for line in SCHEDULE.read_text().splitlines():
+    rules = []
+    section = ""
+    for line in path.read_text().splitlines():
         line = line.partition("#")[0].strip()
         if line.startswith("["):
             section = line.strip("[]")
-        elif line and section not in THIRDS:
-            sys.exit(f"{SCHEDULE}: `{line}` is in the unknown section [{section}]")
+        elif line and section not in sections:
+            sys.exit(f"{path}: `{line}` is in the unknown section [{section}]")
         elif line:
             rules.append((section, line))
     return rules
 
 
-def classify(tests: list[Test], rules: list[tuple[str, str]]) -> None:
-    """Gives each test the class of the first pattern that matches it."""
-    for rank, (section, pattern) in reversed(list(enumerate(rules))):
-        matching = [test for test in tests if fnmatchcase(test.name, pattern)]
-        # Otherwise a renamed test would lose its class unnoticed.
-        if not matching:
-            sys.exit(f"{SCHEDULE}: `{pattern}` matches no test; correct or remove it")
-        for test in matching:
-            test.kind, test.rank = section, rank
+def check_rules(path: Path, rules: list[tuple[str, str]], tests: list[Test]) -> None:
+    """Fails if a pattern matches no test. A renamed test would otherwise lose its class or its tier unnoticed."""
+    for _, pattern in rules:
+        if not any(fnmatchcase(test.name, pattern) for test in tests):
+            sys.exit(f"{path}: `{pattern}` matches no test; correct or remove it")
+
+
+def first_match(test: Test, rules: list[tuple[str, str]], default: str) -> tuple[str, int]:
+    """Returns the section and the number of the first pattern that matches a test."""
+    matching = ((section, rank) for rank, (section, pattern) in enumerate(rules) if fnmatchcase(test.name, pattern))
+    return next(matching, (default, sys.maxsize))
+
+
+def tests_of(tier: str) -> list[Test]:
+    """Builds the tests of a tier and returns them. The tier `all` is every test, in the optimised build."""
+    tiers = read_rules(TIERS, ["first", "second", "check", "version"])
+    schedule = read_rules(SCHEDULE, THIRDS)
+
+    if tier == "first":
+        own_rules = [rule for rule in tiers if rule[0] == "first"]
+        tests = discover(first_tier_build({pattern.partition("::")[0] for _, pattern in own_rules}))
+        check_rules(TIERS, own_rules, tests)
+    else:
+        tests = discover([*OPTIMISED, "build", "--workspace", "--all-targets"])
+        tests.append(Test("doc", [*OPTIMISED, "test", "--locked", "--workspace", "--doc", "--no-fail-fast"]))
+        tests.append(Test("python", [str(ROOT / "scripts/python"), "test", "-rsfE"]))
+        check_rules(TIERS, tiers, tests)
+        check_rules(SCHEDULE, schedule, tests)
+
+    for test in tests:
+        test.tier, _ = first_match(test, tiers, "second")
+        test.kind, test.rank = first_match(test, schedule, "waiting")
+        # The second tier would leave such a test to the first, and it would run in neither.
+        if tier == test.tier == "first" and test.is_ignored:
+            sys.exit(f"{TIERS}: {test.name} is ignored in the unoptimised build; move it to the second tier")
+    return sorted((test for test in tests if tier in (test.tier, "all") and not test.is_ignored), key=lambda test: test.name)
 
 
 def yield_to_others() -> None:
@@ -145,7 +219,8 @@ def start(test: Test) -> Running:
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
-        preexec_fn=yield_to_others if test.kind == "background" else None,
+        # On a busy machine, a test at idle priority would never end. The first tier must pass there.
+        preexec_fn=yield_to_others if test.kind == "background" and test.tier != "first" else None,
     )
     return Running(test, process, output, time.monotonic())
 
@@ -165,15 +240,24 @@ def poll(running: Running, show: bool) -> Result | None:
     with running.output as output:
         output.seek(0)
         text = output.read().decode(errors="replace")
-    passed = code == 0 and test.proof in text
-    print(f"{'ok' if passed else 'FAILED':6} {wall_s:6.1f} s  {test.name}")
-    if not passed:
+
+    skips = [line for line in text.splitlines(keepends=True) if line.startswith("SKIPPED")]
+    skipped_cases = 0 if test.proof else sum(int(count) for count in re.findall(r"^SKIPPED \[(\d+)\]", text, re.MULTILINE))
+    if code != 0 or test.proof not in text:
+        verdict = "FAILED"
+    elif skips and test.proof:
+        verdict = "skipped"
+    else:
+        verdict = "ok"
+
+    print(f"{verdict:7} {wall_s:6.1f} s  {test.name}")
+    if verdict == "FAILED":
         print(f"{text}\n{test.name} {'did not end in time' if wall_s > KILL_AFTER_S else f'ended with status {code}'}\n")
     elif show:
         print(text)
     else:
-        sys.stdout.writelines(line for line in text.splitlines(keepends=True) if line.startswith("SKIPPED"))
-    return Result(test, passed, wall_s, usage.ru_utime + usage.ru_stime)
+        sys.stdout.writelines(skips)
+    return Result(test, verdict, skipped_cases, wall_s, usage.ru_utime + usage.ru_stime)
 
 
 def run(queues: list[Queue], show: bool) -> list[Result]:
@@ -195,43 +279,56 @@ def run(queues: list[Queue], show: bool) -> list[Result]:
     return results
 
 
-def summarise(results: list[Result], wall_s: float) -> bool:
-    """Records the times, lists the failures, and returns whether all tests passed."""
-    times = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "test-times.tsv"
+def summarise(tier: str, results: list[Result], wall_s: float) -> bool:
+    """Records the times, lists the failures, and returns whether no test failed."""
+    times = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / f"test-times-{tier}.tsv"
     slowest_first = sorted(results, key=lambda result: -result.wall_s)
     rows = [f"{result.wall_s:.2f}\t{result.cpu_s:.2f}\t{result.test.kind}\t{result.test.name}\n" for result in slowest_first]
     times.write_text("".join(["wall_s\tcpu_s\tclass\ttest\n", *rows]))
-    failed = [result.test.name for result in results if not result.passed]
-    print(f"\n{len(results) - len(failed)} passed and {len(failed)} failed in {wall_s:.0f} s. Their times are in {times}.")
-    for name in failed:
-        print(f"FAILED, to repeat it: make test ARGS={name}")
-    return not failed
+    print(f"\nThe tests took {wall_s:.0f} s. Their times are in {times}.")
+
+    for result in results:
+        if result.verdict == "FAILED":
+            print(f"FAILED, to repeat it: make {'test' if tier == 'first' else 'test-all'} ARGS={result.test.name}")
+
+    verdicts = Counter(result.verdict for result in results)
+    skipped = verdicts["skipped"] + sum(result.skipped_cases for result in results)
+    print(f"{verdicts['ok']} passed, {verdicts['FAILED']} failed, {skipped} skipped")
+    return verdicts["FAILED"] == 0
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("words", nargs="*", help="run only the tests whose names contain one of these")
+    parser.add_argument("--tier", choices=["first", "second", "version", "all"], default="all", help="see tests/tiers.txt")
     parser.add_argument("--show", action="store_true", help="also print the output of tests that pass")
-    parser.add_argument("--list", action="store_true", help="print each test with its class, and run none")
+    parser.add_argument("--list", action="store_true", help="print each test with its tier and class, and run none")
     args = parser.parse_args()
 
-    began, tests, rules = time.monotonic(), discover(), read_schedule()
-    classify(tests, rules)
-    tests = [test for test in tests if any(word in test.name for word in args.words or [""])]
+    tests = tests_of(args.tier)
+    if args.words:
+        tests = [test for test in tests if any(word in test.name for word in args.words)]
     if not tests:
-        sys.exit(f"no test has {' or '.join(args.words)} in its name; --list prints the names")
+        words = " or ".join(args.words)
+        others = "; `make test-all ARGS=...` selects from all tiers" if args.tier != "all" else ""
+        sys.exit(f"no test of this tier has {words} in its name; --list prints the names{others}")
     if args.list:
-        print("\n".join(f"{test.kind:10} {test.name}" for test in tests))
+        print("\n".join(f"{test.tier:8} {test.kind:10} {test.name}" for test in tests))
         return 0
     for test in tests if args.show else []:
         test.command += ["--nocapture"] if test.proof else []
 
+    began = time.monotonic()
     tests.sort(key=lambda test: test.rank)
     results = []
-    for phase in PHASES:
+    for phase in FIRST_TIER_PHASES if args.tier == "first" else PHASES:
         results += run([Queue(deque(test for test in tests if test.kind in kinds)) for kinds in phase], args.show)
     assert len(results) == len(tests), "every class belongs to a phase"
-    return 0 if summarise(results, time.monotonic() - began) else 1
+
+    has_passed = summarise(args.tier, results, time.monotonic() - began)
+    if args.tier in LEFT_OUT and not args.words:
+        print(f"\n{LEFT_OUT[args.tier]}")
+    return 0 if has_passed else 1
 
 
 if __name__ == "__main__":

@@ -75,7 +75,8 @@ impl Device {
     /// Returns the device that holds a directory, or `None` if it is in memory, on a network or spread over several disks.
     pub fn under(directory: &Path) -> Option<Self> {
         let number = std::fs::metadata(directory).ok()?.dev();
-        let (major, minor) = (nix::sys::stat::major(number), nix::sys::stat::minor(number));
+        let device = number as nix::libc::dev_t;
+        let (major, minor) = (nix::libc::major(device), nix::libc::minor(device));
         let device = Self { figures: format!("/sys/dev/block/{major}:{minor}/stat").into() };
         device.written_bytes().map(|_| device)
     }

@@ -283,6 +283,14 @@ tests:
         values: 1000000-60x20
       - series: kontiki_certificate_expires_seconds{job="kontiki", instance="c", source="file"}
         values: 1300000-60x20
+      # A new certificate that lasts a week.
+      - series: kontiki_certificate_expires_seconds{job="kontiki", instance="d", source="file"}
+        values: 604800-60x20
+      - series: kontiki_certificate_due_seconds{job="kontiki", instance="d", source="file"}
+        values: 453600-60x20
+      # Node a reports this only after an upgrade.
+      - series: kontiki_certificate_due_seconds{job="kontiki", instance="a", source="file"}
+        values: _x5 -1592000-60x14 27408000
     alert_rule_test:
       - { eval_time: 9m, alertname: KontikiCertificateExpiring, exp_alerts: [] }
       - eval_time: 11m
@@ -434,3 +442,73 @@ tests:
               runbook: docs/operate/monitoring.md#kontikizonerisk
       - { eval_time: 62m, alertname: KontikiZonesUnknown, exp_alerts: [] }
       - { eval_time: 62m, alertname: KontikiZoneRisk, exp_alerts: [] }
+
+  - name: a lasting critical problem raises one alert, however many nodes list it
+    interval: 1m
+    input_series:
+      - series: kontiki_problems{job="kontiki", instance="a", code="disk-full", severity="critical"}
+        values: 1x2 stale
+      - series: kontiki_problems{job="kontiki", instance="b", code="disk-full", severity="critical"}
+        values: 1x2 stale
+    alert_rule_test:
+      - { eval_time: 1m, alertname: KontikiProblemCritical, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: KontikiProblemCritical
+        exp_alerts:
+          - exp_labels: { severity: critical, job: kontiki, code: disk-full }
+            exp_annotations:
+              summary: kontiki doctor lists the critical problem disk-full.
+              runbook: docs/operate/monitoring.md#kontikiproblemcritical
+      - { eval_time: 3m, alertname: KontikiProblemCritical, exp_alerts: [] }
+
+  - name: a lasting warning raises one alert, however many nodes list it
+    interval: 1m
+    input_series:
+      - series: kontiki_problems{job="kontiki", instance="a", code="link-broken", severity="warning"}
+        values: 1x15 stale
+      - series: kontiki_problems{job="kontiki", instance="b", code="link-broken", severity="warning"}
+        values: 1x15 stale
+    alert_rule_test:
+      - { eval_time: 14m, alertname: KontikiProblemWarning, exp_alerts: [] }
+      - eval_time: 15m
+        alertname: KontikiProblemWarning
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kontiki, code: link-broken }
+            exp_annotations:
+              summary: kontiki doctor lists the warning link-broken.
+              runbook: docs/operate/monitoring.md#kontikiproblemwarning
+      - { eval_time: 16m, alertname: KontikiProblemWarning, exp_alerts: [] }
+
+  - name: a lasting note raises one alert, however many nodes list it
+    interval: 1m
+    input_series:
+      - series: kontiki_problems{job="kontiki", instance="a", code="mixed-versions", severity="note"}
+        values: 1x1440 stale
+      - series: kontiki_problems{job="kontiki", instance="b", code="mixed-versions", severity="note"}
+        values: 1x1440 stale
+    alert_rule_test:
+      - { eval_time: 1439m, alertname: KontikiProblemNote, exp_alerts: [] }
+      - eval_time: 1440m
+        alertname: KontikiProblemNote
+        exp_alerts:
+          - exp_labels: { severity: info, job: kontiki, code: mixed-versions }
+            exp_annotations:
+              summary: kontiki doctor lists the note mixed-versions.
+              runbook: docs/operate/monitoring.md#kontikiproblemnote
+      - { eval_time: 1441m, alertname: KontikiProblemNote, exp_alerts: [] }
+
+  - name: repeated elections raise an alert although they are listed only briefly
+    interval: 1m
+    input_series:
+      - series: kontiki_problems{job="kontiki", instance="a", code="elections-repeated", severity="warning"}
+        values: _ 1 stale
+    alert_rule_test:
+      - { eval_time: 0m, alertname: KontikiElectionsRepeated, exp_alerts: [] }
+      - eval_time: 5m
+        alertname: KontikiElectionsRepeated
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kontiki }
+            exp_annotations:
+              summary: A partition has lost its leader three times in ten minutes.
+              runbook: docs/operate/monitoring.md#kontikielectionsrepeated
+      - { eval_time: 12m, alertname: KontikiElectionsRepeated, exp_alerts: [] }

@@ -37,6 +37,43 @@ groups:
           summary: "{{ $labels.instance }} or one of its replicas has stopped with a fault."
           runbook: docs/operate/monitoring.md#kontikinodefault
 
+      # These three cover all that `kontiki doctor` lists, including the codes of later releases.
+      - alert: KontikiProblemCritical
+        expr: max by (job, code) (kontiki_problems{severity="critical"}) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "kontiki doctor lists the critical problem {{ $labels.code }}."
+          runbook: docs/operate/monitoring.md#kontikiproblemcritical
+
+      - alert: KontikiProblemWarning
+        expr: max by (job, code) (kontiki_problems{severity="warning"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "kontiki doctor lists the warning {{ $labels.code }}."
+          runbook: docs/operate/monitoring.md#kontikiproblemwarning
+
+      - alert: KontikiProblemNote
+        expr: max by (job, code) (kontiki_problems{severity="note"}) > 0
+        for: 24h
+        labels:
+          severity: info
+        annotations:
+          summary: "kontiki doctor lists the note {{ $labels.code }}."
+          runbook: docs/operate/monitoring.md#kontikiproblemnote
+
+      # The problem is listed for only a minute after each election, so this alert has no delay, and bridges the gaps.
+      - alert: KontikiElectionsRepeated
+        expr: max by (job) (max_over_time(kontiki_problems{code="elections-repeated"}[10m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A partition has lost its leader three times in ten minutes.
+          runbook: docs/operate/monitoring.md#kontikielectionsrepeated
+
       # The outcome `unavailable` is left out, because it includes ordinary redirects to the leader.
       - alert: KontikiCallsFailing
         expr: |
@@ -151,9 +188,9 @@ groups:
           summary: A replica check has found replicas that differ or are damaged.
           runbook: docs/operate/monitoring.md#kontikireplicacheckfailed
 
-      # A node renews a certificate that it derives from the secret.
+      # A node renews a certificate that it derives from the secret. A short-lived certificate is due only near its end.
       - alert: KontikiCertificateExpiring
-        expr: kontiki_certificate_expires_seconds{source="file"} < 14 * 86400
+        expr: kontiki_certificate_expires_seconds{source="file"} < 14 * 86400 unless kontiki_certificate_due_seconds > 0
         for: 10m
         labels:
           severity: warning

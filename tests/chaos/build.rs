@@ -9,6 +9,10 @@ use std::error::Error;
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn Error>> {
+    if std::env::var("CARGO_CFG_TARGET_OS")? != "linux" {
+        return Ok(());
+    }
+
     let source = "preload/faults.c";
     println!("cargo:rerun-if-changed={source}");
     let library = Path::new(&std::env::var("OUT_DIR")?).join("faults.so");

@@ -75,7 +75,7 @@ async fn there_and_back(old: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn an_open_cluster_is_closed_and_opened_under_load() {
     there_and_back(&program::kontiki()).await;
 }

@@ -31,6 +31,8 @@ RANGE = "10s"
 NODE_MISSING = {"KontikiNodeDown", "KontikiPeerUnreachable", "KontikiPartitionsUnderReplicated"}
 # These depend on the disk of the machine that runs the drill.
 IGNORED = {"KontikiDiskSlow", "KontikiDiskSpaceLow"}
+# All nodes share a host, and the drill kills one leader after another.
+IGNORED |= {"KontikiProblemNote", "KontikiProblemWarning", "KontikiElectionsRepeated"}
 
 
 class Drill(Processes):
@@ -196,7 +198,8 @@ def check_lost_nodes(drill: Drill) -> None:
     drill.kill(3)
     drill.expect("n3 is killed", NODE_MISSING)
     drill.kill(2)
-    drill.expect("n2 is killed too", NODE_MISSING | {"KontikiPartitionsWithoutLeader"}, possible=("KontikiCallsFailing",))
+    outage = {"KontikiPartitionsWithoutLeader", "KontikiProblemCritical"}
+    drill.expect("n2 is killed too", NODE_MISSING | outage, possible=("KontikiCallsFailing",))
     drill.kill(1)
     drill.expect("all are killed", {"KontikiNodeDown", "KontikiClusterDown"})
     for node in NODES:
@@ -213,7 +216,7 @@ def check_broken_disk(drill: Drill) -> None:
     drill.break_disk(3)
     drill.run("put", "key", "value")
     faulty = {"KontikiNodeFault", "KontikiNodeNotReady", "KontikiPartitionsUnderReplicated"}
-    drill.expect("the disk of n3 fails", faulty, possible=("KontikiCallsFailing",))
+    drill.expect("the disk of n3 fails", faulty, possible=("KontikiCallsFailing", "KontikiProblemCritical"))
     drill.kill(3)
     drill.start(3)
     drill.expect("n3 is restarted with a working disk", set())
@@ -232,10 +235,12 @@ def check_overload(drill: Drill) -> None:
 
 
 def check_settings(drill: Drill) -> None:
-    drill.run("cert", "node", "n3", "--host", "127.0.0.1", "--valid", "1d", "--dir", ".", "--force")
+    drill.run("cert", "node", "n3", "--host", "127.0.0.1", "--valid", "2m", "--dir", ".", "--force")
     drill.kill(3)
     drill.start(3, "--tls-cert", "n3.crt", "--tls-key", "n3.key", "--tls-ca", "ca.crt", zone=ZONES[1])
-    drill.expect("n3 has the zone of n1 and a certificate for one day", {"KontikiZoneRisk", "KontikiCertificateExpiring"})
+    drill.expect("n3 has the zone of n1 and a new certificate", {"KontikiZoneRisk"})
+    until("the certificate is half used", lambda: not drill.has_data("kontiki_certificate_expires_seconds < 70"))
+    drill.expect("the certificate nears its end", {"KontikiZoneRisk", "KontikiCertificateExpiring"})
     if f"zone {ZONES[1]} holds a majority" not in (warnings := drill.run("status").stderr):
         raise DrillError(f"`kontiki status` does not warn of the zone: {warnings}")
     drill.kill(3)

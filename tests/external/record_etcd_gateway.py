@@ -3,7 +3,7 @@
 
     tests/external/record_etcd_gateway.py PATH_OF_ETCD > tests/integration/etcd/golden/gateway.jsonl
 
-The script starts etcd itself, with an empty store on loopback ports. `make test ARGS=etcd::gateway` replays the recording.
+The script starts etcd itself, with an empty store on loopback ports. `make test-all ARGS=etcd::gateway` replays the recording.
 """
 
 import base64

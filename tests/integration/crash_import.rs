@@ -78,7 +78,7 @@ async fn check(client: &Client, lines: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn an_interrupted_import_goes_on() {
     let cluster = Cluster::start(3, Cuts::Even(4)).await;
     let addrs = cluster.addrs().join(",");

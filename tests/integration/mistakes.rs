@@ -1,21 +1,25 @@
-//! Simulates an operator who starts machines without their volume, with a copy of another's, or with yesterday's, and who
-//! lets disks rot and fill while changing the replicas (`neglect`).
+//! Simulates an operator who starts machines without their volume, with a clone of another's, or with a snapshot of any age
+//! (`snapshots`), who clones a staging cluster (`staging`), and who lets disks rot and fill while changing the replicas (`neglect`).
 //!
 //! 1. **No problem listed means that nothing is wrong.** Some seconds after all machines can talk, each node lists a problem, or
 //!    serves every acknowledged write.
-//! 2. **Following the remedies ends in a healthy cluster.**
+//! 2. **Following the remedies ends in a healthy cluster,** whose replicas are equal. Only a reverted majority that has split the
+//!    members into two clusters may end in the advice to recover, which needs real directories.
 //!
-//! One voter of the system partition always keeps its volume. No node can detect that all volumes were lost or reverted together.
+//! No node can detect that all volumes were lost or reverted together, so the writes that no volume holds are not asked for.
 
 mod neglect;
+mod snapshots;
+mod staging;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use kontiki::testing::dice::Dice;
 use kontiki::testing::host::Disks;
-use kontiki::testing::{Cluster, Outcome};
+use kontiki::testing::{Builder, Cluster, Outcome};
 use kontiki::{Client, ClusterId, NodeId, Problem, Severity};
 use kontiki_tests::progress::level_risen;
 use tokio::time::sleep;
@@ -29,24 +33,47 @@ const LATE: u32 = 24;
 const NOTICED_WITHIN: u32 = 8;
 /// How often the operator follows the remedies before they count as a dead end.
 const REMEDY_ROUNDS: u32 = 20;
+/// How often the operator follows the other remedies before recovering, or giving up a diverged node.
+const ROUNDS_BEFORE_RECOVERY: u32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Volume {
     Own,
     Missing,
-    Yesterdays,
-    CopyOf(NodeId),
+    /// The machine's snapshot of a moment in `Operator::snapshots`.
+    Snapshot(usize),
+    /// A clone of another machine's snapshot of a moment, or of its current volume.
+    CloneOf(NodeId, Option<usize>),
+}
+
+impl Volume {
+    /// Returns the moment to which the machine is reverted, if it is.
+    fn moment(&self) -> Option<usize> {
+        if let Self::Snapshot(moment) = self { Some(*moment) } else { None }
+    }
+}
+
+/// The volumes of all machines at one moment.
+struct Snapshots {
+    volumes: BTreeMap<NodeId, Disks>,
+    /// The number of writes that were acknowledged by then.
+    written: usize,
 }
 
 struct Operator {
     cluster: Cluster,
     /// The cluster that the operator wants to keep.
     meant: ClusterId,
-    yesterdays: BTreeMap<NodeId, Disks>,
+    /// The oldest first.
+    snapshots: Vec<Snapshots>,
     /// The right volumes of the machines that were started with others.
     unmounted: BTreeMap<NodeId, Disks>,
     /// Each acknowledged key, and the cluster that acknowledged it.
     written: Vec<(String, ClusterId)>,
+    /// The number of writes that every replica has stored as committed.
+    settled: usize,
+    may_recover: bool,
+    has_recovered: bool,
 }
 
 impl Operator {
@@ -55,52 +82,39 @@ impl Operator {
         level_risen(&client, 60 * SECOND).await?;
         client.set_replicas(replicas).await?;
         let meant = cluster.status(1)?.ok_or("it runs")?.cluster;
-        Ok(Self { cluster, meant, yesterdays: BTreeMap::new(), unmounted: BTreeMap::new(), written: Vec::new() })
+        Ok(Self {
+            cluster,
+            meant,
+            snapshots: Vec::new(),
+            unmounted: BTreeMap::new(),
+            written: Vec::new(),
+            settled: 0,
+            may_recover: false,
+            has_recovered: false,
+        })
     }
 
-    /// Waits until no problem is listed, and writes.
-    async fn work_for_a_day(&mut self) -> Outcome {
-        while !self.is_healthy().await {
-            sleep(SECOND).await;
-        }
-        self.write().await?;
-        assert!(!self.written.is_empty());
-        while !self.are_starts_known().await? {
-            sleep(SECOND / 4).await;
-        }
-        self.cluster.tell("each node knows the starts of the others");
-        // The nodes store what they know every two seconds.
-        self.supervise(3).await
-    }
-
-    /// Whether each node's map has the current start of every node. Until then, an older copy looks like the original.
-    async fn are_starts_known(&self) -> Outcome<bool> {
-        let mut are_known = true;
-        for node in self.cluster.nodes() {
-            let map = self.cluster.on(node, |node| node.endpoint().map(SECOND)).await??;
-            for listed in &map.nodes {
-                are_known &= listed.incarnation.nonce == self.cluster.host(listed.id)?.who().incarnation.nonce;
-            }
-        }
-        Ok(are_known)
-    }
-
-    /// Runs a cluster for two days, which end with a power cut each.
-    async fn after_two_days(cluster: Cluster, replicas: u32) -> Outcome<Self> {
+    /// Runs a cluster twice, each time until its first writes and a power cut. The snapshots are of the first run.
+    async fn after_two_runs(cluster: Cluster, replicas: u32) -> Outcome<Self> {
         let mut this = Self::new(cluster, replicas).await?;
-        for is_first in [true, false] {
-            this.work_for_a_day().await?;
-            this.cluster.blackout().await;
-            if is_first {
-                this.yesterdays = this.volumes()?;
-                this.cluster.restart_all().await;
-            }
-        }
+        this.write_once_healthy().await?;
+        this.cluster.blackout().await;
+        this.take_snapshots()?;
+
+        this.cluster.restart_all().await;
+        this.write_once_healthy().await?;
+        this.cluster.blackout().await;
         Ok(this)
     }
 
     fn volumes(&self) -> Outcome<BTreeMap<NodeId, Disks>> {
         self.cluster.nodes().into_iter().map(|node| Ok((node, self.cluster.host(node)?.disks()))).collect()
+    }
+
+    fn take_snapshots(&mut self) -> Outcome {
+        self.cluster.tell(format!("snapshot {} of each machine is taken", self.snapshots.len()));
+        self.snapshots.push(Snapshots { volumes: self.volumes()?, written: self.written.len() });
+        Ok(())
     }
 
     /// Gives each stopped machine a volume.
@@ -111,8 +125,9 @@ impl Operator {
             self.cluster.host(node)?.replace_disks(match choice {
                 Volume::Own => continue,
                 Volume::Missing => None,
-                Volume::Yesterdays => self.yesterdays.get(&node),
-                Volume::CopyOf(other) => self.unmounted.get(other),
+                Volume::Snapshot(moment) => self.snapshots[*moment].volumes.get(&node),
+                Volume::CloneOf(other, Some(moment)) => self.snapshots[*moment].volumes.get(other),
+                Volume::CloneOf(other, None) => self.unmounted.get(other),
             });
         }
         self.unmounted.retain(|node, _| choices[node.0 as usize - 1] != Volume::Own);
@@ -155,7 +170,13 @@ impl Operator {
     async fn problems(&self, node: NodeId) -> Option<Vec<Problem>> {
         let listed =
             self.cluster.on(node, |node| async move { node.client().with_timeout(SECOND).problems().await }).await.ok()?.ok()?;
-        Some(listed.into_iter().filter(|problem| problem.severity > Severity::Note).collect())
+        // The operator's own power cuts cause elections, which neither explain a mistake nor need a remedy.
+        Some(
+            listed
+                .into_iter()
+                .filter(|problem| problem.severity > Severity::Note && problem.code != "elections-repeated")
+                .collect(),
+        )
     }
 
     async fn lists(&self, node: u64, code: &str) -> bool {
@@ -167,15 +188,21 @@ impl Operator {
         listed.iter().all(|problems| problems.as_ref().is_some_and(Vec::is_empty))
     }
 
+    /// Returns whether a node serves all these writes, or `None` if it does not answer.
+    async fn serves(&self, node: NodeId, writes: &[(String, ClusterId)]) -> Outcome<Option<bool>> {
+        let keys: Vec<_> = writes.iter().map(|(key, _)| key.clone()).collect();
+        let read = |client: Client| async move { try_join_all(keys.into_iter().map(|key| client.get(key))).await };
+        let rows = self.cluster.on(node, |node| read(node.client().with_timeout(3 * SECOND))).await?;
+        Ok(rows.ok().map(|rows| rows.iter().all(Option::is_some)))
+    }
+
     /// The first invariant. A node that returns wrong data must list a critical problem, not merely that a peer is down.
     async fn check_that_nothing_is_hidden(&self) -> Outcome {
         let check = async |node| {
             let Some(problems) = self.problems(node).await else { return Ok(()) };
-            let keys: Vec<_> = self.written.iter().map(|(key, _)| key.clone()).collect();
-            let read = |client: Client| async move { try_join_all(keys.into_iter().map(|key| client.get(key))).await };
-            let is_fine = match self.cluster.on(node, |node| read(node.client().with_timeout(3 * SECOND))).await? {
-                Ok(rows) => rows.iter().all(Option::is_some) || problems.iter().any(|one| one.severity == Severity::Critical),
-                Err(_) => !problems.is_empty(),
+            let is_fine = match self.serves(node, &self.written).await? {
+                Some(serves_all) => serves_all || problems.iter().any(|one| one.severity == Severity::Critical),
+                None => !problems.is_empty(),
             };
             assert!(
                 is_fine,
@@ -190,11 +217,20 @@ impl Operator {
     /// The second invariant.
     async fn repair(&mut self) -> Outcome {
         self.written.retain(|(_, cluster)| *cluster == self.meant);
-        for _ in 0..REMEDY_ROUNDS {
+        for round in 0..REMEDY_ROUNDS {
             let listed = join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
             let listed: Vec<_> = listed.into_iter().flatten().flatten().collect();
+            if self.may_recover && round >= ROUNDS_BEFORE_RECOVERY && self.is_told_to_recover(&listed) {
+                self.has_recovered = true;
+                return Ok(());
+            }
+
             for node in self.cluster.nodes() {
                 self.follow_remedy(node, &listed).await?;
+            }
+            self.delete_marks(&listed)?;
+            if round == ROUNDS_BEFORE_RECOVERY {
+                self.replace_diverged_node(&listed).await?;
             }
             self.end_neglect(&listed).await?;
             self.supervise(4).await?;
@@ -202,7 +238,16 @@ impl Operator {
                 return self.check_that_nothing_is_hidden().await;
             }
         }
-        panic!("the remedies lead nowhere: {:?}\n{}", self.problems(NodeId(1)).await, self.cluster.situation().await)
+        let listed = join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
+        panic!("the remedies lead nowhere: {listed:?}\n{}", self.cluster.situation().await)
+    }
+
+    /// Whether a remedy, or the message of a node that cannot start, names `recover` or a recipe that runs it.
+    fn is_told_to_recover(&self, listed: &[Problem]) -> bool {
+        let refusals = self.cluster.nodes().into_iter().filter_map(|node| self.cluster.host(node).ok()?.refused());
+        let mut advice = listed.iter().map(|one| one.remedy.clone()).chain(refusals);
+        let signs = ["recover", "#restore-volume-snapshots", "#a-majority-is-lost"];
+        listed.iter().any(|one| one.code == "no-majority") || advice.any(|text| signs.iter().any(|sign| text.contains(sign)))
     }
 
     async fn follow_remedy(&mut self, node: NodeId, listed: &[Problem]) -> Outcome {
@@ -245,14 +290,21 @@ impl Operator {
     }
 }
 
-fn err_and_repair(seed: u64) {
-    let mut dice = Dice::of(seed, "mistakes");
-    let (nodes, replicas) = *dice.pick(&[(3, 3), (3, 3), (5, 3), (5, 5)]);
+fn builder(seed: u64, nodes: u64, replicas: u32) -> Builder {
     // With three partitions, one has most of its replicas on nodes that start without a map.
     let cuts = if nodes > u64::from(replicas) { vec!["n2", "n4"] } else { vec![] };
-    Cluster::builder().seed(seed).nodes(nodes).boundaries(cuts).within(600 * SECOND).run(move |cluster| async move {
+    Cluster::builder().seed(seed).nodes(nodes).boundaries(cuts).within(600 * SECOND)
+}
+
+/// Starts machines on the wrong volumes, while one voter of the system partition keeps its own. Returns whether the remedies led
+/// to a recovery.
+fn err_and_repair(seed: u64) -> bool {
+    let mut dice = Dice::of(seed, "mistakes");
+    let (nodes, replicas) = *dice.pick(&[(3, 3), (3, 3), (5, 3), (5, 5)]);
+    builder(seed, nodes, replicas).run(move |cluster| async move {
         let client = cluster.client().await?;
-        let mut operator = Operator::after_two_days(cluster, replicas).await?;
+        let mut history = Dice::of(seed, "history");
+        let mut operator = Operator::after_a_history(cluster, replicas, &mut history).await?;
         let kept = dice.pick(&client.map().partitions[0].replicas).node;
         let choices = [
             Volume::Own,
@@ -260,10 +312,17 @@ fn err_and_repair(seed: u64) {
             Volume::Missing,
             Volume::Missing,
             Volume::Missing,
-            Volume::Yesterdays,
-            Volume::CopyOf(kept),
+            Volume::Snapshot(0),
+            Volume::CloneOf(kept, None),
         ];
-        let volumes: Vec<_> = (1..=nodes).map(|node| if node == kept.0 { Volume::Own } else { *dice.pick(&choices) }).collect();
+        let volumes = (1..=nodes).map(|node| if node == kept.0 { Volume::Own } else { *dice.pick(&choices) });
+        let moments = operator.snapshots.len() as u64;
+        let of_any_age = |volume| match volume {
+            Volume::Snapshot(_) => Volume::Snapshot(history.below(moments) as usize),
+            Volume::CloneOf(other, _) if history.chance(2, 3) => Volume::CloneOf(other, Some(history.below(moments) as usize)),
+            other => other,
+        };
+        let volumes: Vec<_> = volumes.map(of_any_age).collect();
         operator.mount(&volumes)?;
         // A mistake does most harm while the machines that could reveal it are off.
         let lateness = |node: &u64| if volumes[*node as usize - 1] == Volume::Own { 3 } else { 1 };
@@ -274,37 +333,67 @@ fn err_and_repair(seed: u64) {
             operator.write().await?;
         }
         operator.start(late, NOTICED_WITHIN).await?;
-        operator.check_that_nothing_is_hidden().await?;
-        // A reverted majority is a second cluster with the same id, whose writes the operator gives up.
-        if volumes.iter().filter(|volume| **volume == Volume::Yesterdays).count() * 2 > replicas as usize {
-            operator.written.truncate(before);
-        }
-        operator.repair().await
-    });
+        operator.check_and_repair(&volumes, replicas, before).await?;
+        Ok(operator.has_recovered)
+    })
 }
 
 #[test]
 fn mistakes_with_volumes_are_listed_and_their_remedies_work() {
     // In 1040 an older copy acknowledges entries before it is found out, and in 1077 and 1097 a majority is reverted. In
     // 30356 empty members pass the existing cluster's id on to the first voter.
-    (0..2).chain([1040, 1077, 1097, 30356]).for_each(err_and_repair);
+    for seed in (0..2).chain([1040, 1077, 1097, 30356]) {
+        err_and_repair(seed);
+    }
 }
 
 #[test]
 #[ignore = "takes minutes: make drill NAME=mistakes"]
-#[allow(clippy::disallowed_methods, reason = "the drill chooses the seeds")]
+#[allow(clippy::disallowed_methods, reason = "the drill chooses the seeds, and uses all processors")]
 fn new_seeds_hide_no_mistake() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seeds = (number("FIRST_SEED").unwrap_or(0)..).take(number("SEEDS").unwrap_or(500) as usize);
-    let run = |seed: u64| if seed.is_multiple_of(3) { neglect::neglect_and_repair(seed) } else { err_and_repair(seed) };
-    let failed: Vec<_> = seeds.filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err()).collect();
+    let first = number("FIRST_SEED").unwrap_or(0);
+    let seeds = first..first + number("SEEDS").unwrap_or(500);
+    let run = |seed: u64| match seed % 6 {
+        0 => {
+            neglect::neglect_and_repair(seed);
+            false
+        }
+        1 => {
+            staging::clone_and_empty(seed);
+            false
+        }
+        2 | 3 => err_and_repair(seed),
+        _ => snapshots::restore_and_repair(seed),
+    };
+
+    let fails = |seed: &u64| {
+        let outcome = std::panic::catch_unwind(|| run(*seed));
+        match outcome {
+            Ok(true) => println!("seed {seed} ends in a recovery"),
+            Ok(false) => println!("seed {seed} ends healthy"),
+            Err(_) => println!("seed {seed} fails; repeat it with FIRST_SEED={seed} SEEDS=1"),
+        }
+        outcome.is_err()
+    };
+
+    let next = AtomicU64::new(first);
+    let work = || -> Vec<u64> {
+        let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        taken.take_while(|seed| seeds.contains(seed)).filter(fails).collect()
+    };
+    let failed: Vec<_> = std::thread::scope(|scope| {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let workers: Vec<_> = (0..processors).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().expect("it catches panics")).collect()
+    });
     assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
 }
 
 #[test]
 fn two_empty_members_of_five_create_no_cluster() {
     Cluster::builder().seed(1).nodes(5).run(|cluster| async move {
-        let mut operator = Operator::after_two_days(cluster, 5).await?;
+        let mut operator = Operator::after_two_runs(cluster, 5).await?;
         operator.mount(&[Volume::Missing, Volume::Missing, Volume::Own, Volume::Own, Volume::Own])?;
         operator.start([1, 2], LATE).await?;
         assert_eq!(operator.cluster.status(1)?.ok_or("it runs")?.partitions.len(), 0);
@@ -317,7 +406,7 @@ fn two_empty_members_of_five_create_no_cluster() {
 fn a_cluster_that_was_created_by_accident_yields_unless_it_was_written() {
     for is_written in [false, true] {
         Cluster::builder().seed(2).run(move |cluster| async move {
-            let mut operator = Operator::after_two_days(cluster, 3).await?;
+            let mut operator = Operator::after_two_runs(cluster, 3).await?;
             operator.mount(&[Volume::Missing, Volume::Missing, Volume::Own])?;
             operator.start([1, 2], LATE).await?;
             if is_written {
@@ -337,8 +426,8 @@ fn a_cluster_that_was_created_by_accident_yields_unless_it_was_written() {
 #[test]
 fn a_reverted_majority_whose_start_counts_have_overtaken_is_not_followed() {
     Cluster::builder().seed(6).nodes(4).options(|options| options.balance = false).run(|cluster| async move {
-        let mut operator = Operator::after_two_days(cluster, 3).await?;
-        operator.mount(&[Volume::Yesterdays, Volume::Yesterdays, Volume::Own, Volume::Own])?;
+        let mut operator = Operator::after_two_runs(cluster, 3).await?;
+        operator.mount(&[Volume::Snapshot(0), Volume::Snapshot(0), Volume::Own, Volume::Own])?;
         operator.start([1, 2], 40).await?;
         // The fourth node starts without a map.
         operator.start([3, 4], NOTICED_WITHIN).await?;
@@ -350,7 +439,7 @@ fn a_reverted_majority_whose_start_counts_have_overtaken_is_not_followed() {
 #[test]
 fn a_volume_that_is_mounted_after_its_machine_has_joined_without_it_is_readmitted() {
     Cluster::builder().seed(3).run(|cluster| async move {
-        let mut operator = Operator::after_two_days(cluster, 3).await?;
+        let mut operator = Operator::after_two_runs(cluster, 3).await?;
         operator.mount(&[Volume::Own, Volume::Own, Volume::Missing])?;
         operator.start(1..=3, LATE).await?;
         assert_eq!(operator.cluster.status(3)?.ok_or("it runs")?.node.id, NodeId(4));

@@ -33,7 +33,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki-backup", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes", "kontiki-tls", "kontiki-types"]),
     (
         "kontiki-cli",
-        &["kontiki", "kontiki-backup", "kontiki-client", "kontiki-etcd", "kontiki-launcher", "kontiki-recipes", "kontiki-tls"],
+        &[
+            "kontiki",
+            "kontiki-backup",
+            "kontiki-client",
+            "kontiki-etcd",
+            "kontiki-launcher",
+            "kontiki-recipes",
+            "kontiki-storage",
+            "kontiki-tls",
+        ],
     ),
     ("kontiki-etcd", &["kontiki-client", "kontiki-proto", "kontiki-types"]),
     (
@@ -170,6 +179,13 @@ const S3: (&str, &str, [&str; 8]) = (
 
 /// The feature with which an HTTPS client trusts the system's authorities. Only backups to S3 need it.
 const SYSTEM_ROOTS: (&str, &str, &str) = ("kontiki-tls", "system-roots", "dep:rustls-platform-verifier");
+
+/// The feature that selects rustls's own crypto provider.
+const PROVIDER: [(&str, &str, &str); 3] = [
+    ("kontiki", "aws-lc-rs", "kontiki-client/aws-lc-rs"),
+    ("kontiki-client", "aws-lc-rs", "kontiki-tls/aws-lc-rs"),
+    ("kontiki-tls", "aws-lc-rs", "rustls/aws_lc_rs"),
+];
 
 /// What the feature `uuid` enables in each crate that has it.
 const UUID: [(&str, &[&str]); 2] =
@@ -330,10 +346,11 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
         if !is_s3
             && !is_uuid
             && !is_engine
+            && !PROVIDER.iter().any(is_this)
             && !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &SYSTEM_ROOTS, &(home, testing, content)]).any(is_this)
         {
             violations.push(format!(
-                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `console`, `recipes`, `etcd`, `rocksdb`, `s3`, `system-roots` and `uuid` exist, which only add dependencies",
+                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `aws-lc-rs`, `console`, `recipes`, `etcd`, `rocksdb`, `s3`, `system-roots` and `uuid` exist, which only add dependencies",
                 manifest.name
             ));
         }

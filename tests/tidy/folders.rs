@@ -90,6 +90,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-storage",
         &[
+            "salvage",
             "system",
             "machine",
             "pinned",

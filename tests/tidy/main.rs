@@ -190,9 +190,13 @@ fn cargo(args: &str) -> String {
 
 /// Features are shared with the host, and rustls panics in the host's own code if two of them each select a crypto provider.
 #[test]
-fn no_crate_selects_a_crypto_provider_for_its_host() {
-    let features = cargo("tree --locked --workspace --all-features --edges normal --invert rustls --depth 0 --format {f}");
-    assert_eq!(features.trim(), "std,tls12");
+fn only_the_program_selects_a_crypto_provider() {
+    let features = |of: &str, selected: &str| {
+        cargo(&format!("tree --locked {selected} --edges normal --invert {of} --depth 0 --format {{f}}"))
+    };
+    let optional = "kontiki/console,kontiki/etcd,kontiki/recipes,kontiki/testing,kontiki/uuid,kontiki-backup/s3";
+    assert_eq!(features("rustls", &format!("-p kontiki -p kontiki-backup --features {optional}")).trim(), "std,tls12");
+    assert!(features("kontiki-tls", "-p kontiki-cli").contains("aws-lc-rs"));
 }
 
 /// Cargo compiles RocksDB again if a crate below bindgen has other features.

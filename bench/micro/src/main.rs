@@ -8,7 +8,7 @@
 //!     └── time       each under criterion                                              make bench ARGS='micro time'
 //! ```
 //!
-//! The program is not in `benches/`, where each benchmark would be another executable that `make test` links with RocksDB.
+//! The program is not in `benches/`, where each benchmark would be another executable that `make test-all` links with RocksDB.
 //!
 //! **Invariant:** counts are reproducible, because no real clock, thread or random number affects how much work is done.
 #![allow(

@@ -43,7 +43,9 @@ pub(super) fn check(directory: &Path, plan: &Plan) -> Result<(), Failure> {
 
 fn free(directory: &Path) -> Result<u64, Failure> {
     let about = statvfs(directory).map_err(Failure::doing(format!("asking for the free space of {}", directory.display())))?;
-    Ok(about.blocks_available().saturating_mul(about.fragment_size()))
+    #[allow(clippy::useless_conversion, reason = "the count has 32 bits on macOS")]
+    let blocks = u64::from(about.blocks_available());
+    Ok(blocks.saturating_mul(about.fragment_size()))
 }
 
 #[cfg(test)]

@@ -172,6 +172,41 @@ def test_write_outside_a_transaction_is_applied_once_and_named(db, swallows):
         assert [row[:2] for row in db.scan()] == left
 
 
+@pytest.mark.parametrize("way", ["if_absent", "if_version", "put", "delete"])
+def test_outside_writes_that_converge_do_not_fail_a_transaction(db: Client, way: str) -> None:
+    def settle(key: str) -> None:
+        if way == "delete":
+            db.delete(key)
+        else:
+            conditions = {"if_absent": Batch().if_absent(key), "if_version": Batch().if_version(key, None), "put": Batch()}
+            db.write(conditions[way].put(key, "0"))
+
+    def body(tx: kv.Transaction) -> None:
+        for key in keys:
+            if bool(tx.get(key)) == (way == "delete"):
+                settle(key)
+                break
+        tx.put("done", "")
+
+    keys = [f"account/{number}" for number in range(4)]
+    for key in keys if way == "delete" else []:
+        db.put(key, "")
+
+    db.transact(body)
+    assert [row.key.decode() for row in db.scan()] == (["done"] if way == "delete" else [*keys, "done"])
+
+
+def test_transaction_that_invents_a_key_in_every_run_is_stopped(db: Client) -> None:
+    def body(tx: kv.Transaction) -> None:
+        key = f"id/{len(list(db.scan('id/')))}"
+        tx.get(key)
+        tx.put("last", key)
+        db.write(Batch().if_absent(key).put(key, ""))
+
+    with pytest.raises(kv.InvalidError, match="has read the key b'id/9'"):
+        db.transact(body)
+
+
 def test_transaction_can_play_its_own_rival(db):
     def claim(tx):
         if is_free := not tx.get("name"):

@@ -7,12 +7,13 @@ import signal
 import sys
 import threading
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import anyio
 import pytest
 
 from kontiki_kv import Batch, Client, ConditionFailedError, LockBusyError, _scan, aio
+from kontiki_kv.testing import Node
 from waiting import HOUR, PATIENCE, until
 
 
@@ -24,10 +25,11 @@ class Interrupter:
     """Raises where CPython runs signal handlers: at a function's start and after a built-in function, in any library.
 
     A point is a call stack. Each run is interrupted at the first point that is new, so no point is missed if timing varies.
+    The points within the functions that `spared` names are left out.
     """
 
-    def __init__(self, kind):
-        self.kind, self.points = kind, set()
+    def __init__(self, kind, spared=()):
+        self.kind, self.spared, self.points = kind, spared, set()
 
     def interrupts(self, work):
         base, before = sys._getframe(), len(self.points)
@@ -37,6 +39,8 @@ class Interrupter:
                 return
             stack, caller = [event], frame
             while caller is not base:
+                if caller.f_code.co_name in self.spared:
+                    return
                 stack += [caller.f_code, caller.f_lasti]
                 caller = caller.f_back
             if tuple(stack) not in self.points:
@@ -100,7 +104,12 @@ def hold_lease(db):
 
 
 def release_lock(db):
-    db.lock(next(names), ttl=HOUR).release()
+    db.lock(next(names), ttl=HOUR, release_when_dropped=True).release()
+
+
+def hold_droppable_lock(db: Client) -> None:
+    with db.lock(next(names), ttl=HOUR, release_when_dropped=True):
+        pass
 
 
 def open_watch(db):
@@ -115,13 +124,15 @@ class TestException:
         [
             (transact, TimeLimitError),
             (hold_lock, TimeLimitError),
+            (hold_droppable_lock, TimeLimitError),
             (release_lock, KeyboardInterrupt),
             (hold_lease, SystemExit),
             (open_watch, TimeLimitError),
         ],
     )
     def test_in_a_call(self, db, work, kind):
-        interrupter = Interrupter(kind)
+        # Until `with` has been entered, a handle that the program has received is the program's to keep or to drop.
+        interrupter = Interrupter(kind, ("__get__", "__enter__", "_enter") if work in (hold_lock, hold_lease) else ())
         while interrupter.interrupts(lambda: work(db)):
             assert_usable(db)
 
@@ -190,18 +201,44 @@ def test_time_limit_ends_a_transaction_that_has_a_conflict(kontiki_client):
         signal.signal(signal.SIGUSR1, previous)
 
 
-def test_dropped_lock_is_released_but_a_dropped_lease_keeps_its_keys(kontiki_client, caplog):
-    def request():
-        lock = db.lock("job", ttl=HOUR)
+def test_dropped_lock_or_lease_is_renewed_with_one_warning(
+    kontiki_client: Client, kontiki_node: Node, kontiki_namespace: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        async with aio.Client(kontiki_node.address, timeout=PATIENCE) as client:
+            await (await client.namespace(kontiki_namespace)).lock("async", ttl=HOUR)
+            await asyncio.to_thread(until, lambda: caplog.text.count("nothing refers to") == 5)
+
+            # A revocation would have begun before this lock's, which takes a whole poll to be noticed.
+            db.lock("later", ttl=HOUR, release_when_dropped=True)
+            await asyncio.to_thread(lambda: db.lock("later", wait=PATIENCE).release())
+
+    db = kontiki_client
+    db.lock("plain", ttl=HOUR)
+    db.lock("entered", ttl=HOUR).__enter__()
+    ExitStack().enter_context(db.lock("stacked", ttl=HOUR))
+    db.lease("keyless", ttl=HOUR)
+    db.put("worker", "", lease=db.lease("worker", ttl=HOUR))
+    asyncio.run(main())
+
+    listed = kontiki_node.run("-n", kontiki_namespace, "lease", "list")
+    assert all(name in listed for name in ["plain", "entered", "stacked", "keyless", "worker", "async"]), listed
+    assert caplog.text.count("nothing refers to") == 5
+
+
+def test_dropped_lock_or_lease_is_released_on_request(kontiki_client: Client) -> None:
+    def request() -> None:
+        lock = db.lock("job", ttl=HOUR, release_when_dropped=True)
         db.write(Batch().if_exists("absent"))
         lock.release()
 
     db = kontiki_client
-    db.put("worker", "", lease=db.lease("worker", ttl=HOUR))
+    db.put("worker", "", lease=db.lease("worker", ttl=HOUR, release_when_dropped=True))
     with suppress(ConditionFailedError):
         request()
+
     db.lock("job", ttl=HOUR, wait=PATIENCE).release()
-    assert db.get("worker") and "nothing refers to" in caplog.text
+    until(lambda: not db.get("worker"))
 
 
 class Suspensions:

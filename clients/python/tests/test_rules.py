@@ -29,6 +29,16 @@ def test_every_reason_of_the_protocol_is_classified():
         assert named(reason).may_have_applied == (reason == "ambiguous" or reason.startswith("fault_")), reason
 
 
+def test_ambiguous_write_is_not_told_to_reuse_a_request_id() -> None:
+    detail = error_pb2.ErrorDetail(ambiguous={"reason": "no answer"}).SerializeToString()
+    status = kv_pb2.Failure(message="no answer; retry with the same request id")
+    status.details.add(type_url="type.googleapis.com/kontiki.v1.ErrorDetail", value=detail)
+
+    retries = Retries(nodes=1, is_write=True)
+    retries.note(from_status(status))
+    assert str(retries.timed_out()).endswith("no answer")
+
+
 def test_damaged_details_leave_the_outcome_open():
     rng = random.Random(1)
     for _ in range(2000):

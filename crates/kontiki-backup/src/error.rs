@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use kontiki_types::{Error, ErrorKind};
+use kontiki_types::{Error, ErrorKind, Fault};
 
 /// The reason for an error that did not come from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(crate) fn io_error(action: impl fmt::Display, error: &io::Error) -> Error {
 /// Creates the error for a failed I/O operation on a file of a backup. Adds advice if the disk is full.
 pub(crate) fn failed(action: &str, place: impl fmt::Display, error: &io::Error) -> Error {
     let failure = io_error(format!("{action} {place}"), error);
-    if error.kind() == io::ErrorKind::StorageFull {
+    if Fault::is_out_of_space(error) {
         return failure.with_advice("free space on that disk and run the same command again: it resumes where it stopped");
     }
     failure

@@ -5,7 +5,7 @@
 //!   election   elects the leader, with keys in a dedicated namespace
 //!   problems   what the node reports about the schedule
 //!   proving    compares a backup with the cluster, about once a day
-//!   pruning    removes one expired chain for each new one
+//!   pruning    removes expired chains, a few for each new one
 //!   shelf      the schedule's own backups in the location, and what to build on
 //!   policy     what the settings keep, and which of them are doubtful
 //!   name       the names by which the schedule recognises its backups
@@ -98,7 +98,8 @@ impl Schedule {
         Self { policy: Policy { full_every: Some(full_every), ..self.policy }, ..self }
     }
 
-    /// Keeps this many chains, each a full backup with its incremental ones. Each new full backup removes at most one chain.
+    /// Keeps this many chains, each a full backup with its incremental ones. If there are more, each new full backup removes
+    /// a quarter of the surplus.
     pub fn keep(self, chains: u32) -> Self {
         Self { policy: Policy { keep: Keep::chains(chains), ..self.policy }, ..self }
     }

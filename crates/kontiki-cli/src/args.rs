@@ -8,8 +8,10 @@ mod console;
 pub mod coordination;
 mod copies;
 mod counter;
+mod effect;
 pub mod etcd;
 pub mod high;
+pub mod local;
 pub mod low;
 pub mod namespace;
 mod node;
@@ -21,5 +23,6 @@ mod shared;
 pub mod typed;
 
 pub use copies::{BackupTo, Recover, Restore, RestoreInto};
+pub use effect::warnings;
 pub use high::{Condition, Expiry, Export, HighArgs, Import, KeySpan, Scan, Source, Target, Task};
 pub use low::{LowArgs, OutputFormat};

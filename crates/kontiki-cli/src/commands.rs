@@ -6,6 +6,7 @@ mod cert;
 mod check;
 mod cluster;
 mod console;
+mod conversion;
 mod doctor;
 mod etcd;
 mod explain;
@@ -16,6 +17,7 @@ mod import;
 mod keys;
 mod lease;
 mod lines;
+mod local;
 mod local_status;
 pub mod lock;
 mod machine;
@@ -61,6 +63,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
     let with_keys = async || Ok::<_, Stop>(connect().await?.namespace(namespace.unwrap_or(DEFAULT_NAME)).await?);
     match task {
         Task::Server(settings) => server::run(*settings).await,
+        Task::Local(asked) => local::run(asked, timeout, output).await,
         Task::Secret => cert::secret(output),
         Task::Cert(CertCommand::Ca) => cert::authority(output, credentials()?.secret),
         Task::Cert(CertCommand::Node { files, host }) => cert::node(output, credentials()?.secret, &files, &host),
@@ -93,7 +96,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Lease(command) => lease::run(&with_keys().await?, output, command).await,
         Task::Import(import) => {
             // Open the file before connecting, so that a problem with it is reported at once, even if no node responds.
-            let opened = import::open(import).await?;
+            let opened = import::open(import, encoding).await?;
             import::run(&with_keys().await?, output, opened).await
         }
         Task::Export(export) => export::run(&with_keys().await?, output, export).await,

@@ -100,9 +100,9 @@ impl Encoding {
 }
 
 /// Removes the field `name`, `name_hex` or `name_base64` from an object and decodes it. Exactly one of them must be present.
-pub fn take_field(object: &mut Map<String, Value>, name: &str) -> Result<Bytes, String> {
-    let forms =
-        [(name.to_owned(), Encoding::Text), (format!("{name}_hex"), Encoding::Hex), (format!("{name}_base64"), Encoding::Base64)];
+/// `plain` is the encoding of the field whose name gives none.
+pub fn take_field(object: &mut Map<String, Value>, name: &str, plain: Encoding) -> Result<Bytes, String> {
+    let forms = [(name.to_owned(), plain), (format!("{name}_hex"), Encoding::Hex), (format!("{name}_base64"), Encoding::Base64)];
     let mut found = None;
     for (field, encoding) in forms {
         let Some(value) = object.remove(&field) else { continue };
@@ -178,7 +178,7 @@ mod tests {
                 let mut object = Map::new();
                 encoding.add_field(&mut object, "key", bytes);
                 assert_eq!(object.len(), 1);
-                assert_eq!(take_field(&mut object, "key").expect("reads back"), bytes, "{encoding:?}");
+                assert_eq!(take_field(&mut object, "key", encoding).expect("reads back"), bytes, "{encoding:?}");
                 assert!(object.is_empty());
             }
         }
@@ -187,9 +187,15 @@ mod tests {
     #[test]
     fn a_missing_a_double_and_a_non_string_field_are_named() {
         let parse = |text: &str| serde_json::from_str::<Map<String, Value>>(text).expect("JSON");
-        assert!(take_field(&mut parse("{}"), "key").expect_err("missing").contains("no `key`"));
-        assert!(take_field(&mut parse(r#"{"key":"a","key_hex":"61"}"#), "key").expect_err("double").contains("give one"));
-        assert!(take_field(&mut parse(r#"{"value":{"a":1}}"#), "value").expect_err("object").contains("not a string"));
+        assert!(take_field(&mut parse("{}"), "key", Encoding::Text).expect_err("missing").contains("no `key`"));
+        assert!(
+            take_field(&mut parse(r#"{"key":"a","key_hex":"61"}"#), "key", Encoding::Text)
+                .expect_err("double")
+                .contains("give one")
+        );
+        assert!(
+            take_field(&mut parse(r#"{"value":{"a":1}}"#), "value", Encoding::Text).expect_err("object").contains("not a string")
+        );
     }
 
     #[test]

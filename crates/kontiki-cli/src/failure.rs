@@ -60,6 +60,11 @@ impl Failure {
         Self { exit: Exit::NotFound, kind: "not_found", message: message.into() }
     }
 
+    /// The request does not fit the state of the local cluster.
+    pub fn refused(message: impl Into<String>) -> Self {
+        Self { exit: Exit::NotFound, kind: "refused", message: message.into() }
+    }
+
     /// An I/O operation failed.
     pub fn file(action: impl fmt::Display, error: &std::io::Error) -> Self {
         Self { exit: Exit::Storage, kind: "io", message: format!("{action} failed: {error}") }

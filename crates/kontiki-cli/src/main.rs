@@ -73,12 +73,17 @@ fn run(args: HighArgs) -> Result<(), Stop> {
     signals::start(is_lock_supervisor).map_err(|error| Failure::file("listening for signals", &error))?;
     let server = if let Task::Server(settings) = &args.task { Some(&**settings) } else { None };
     log::start(&args.log, args.log_format, matches!(args.task, Task::Server(_) | Task::Lock(..)), server)?;
+    let mut warnings = args::warnings(&args);
+    // A script may parse all the standard error of a failed command as JSON, so in that format only a success warns.
+    if args.output == OutputFormat::Table || server.is_some() {
+        warnings.drain(..).for_each(|warning| tracing::warn!("{warning}"));
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::file("starting the runtime", &error))?;
     let result = runtime.block_on(commands::run(args));
     // Do not wait for blocking tasks. The only one that can remain is a read of standard input, which may hang.
     runtime.shutdown_background();
-    result
+    result.inspect(|()| warnings.iter().for_each(|warning| tracing::warn!("{warning}")))
 }
 
 /// Reports any failure, and returns the exit code.

@@ -78,6 +78,7 @@ pub use dial::{Dial, TcpDial};
 pub use dial::{
     activity::{Activity, unless_stalled},
     connector::Connector,
+    http2::Http2,
     monitor::{KeepAlive, Monitored},
     rotated,
 };

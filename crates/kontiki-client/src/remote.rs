@@ -59,16 +59,12 @@ pub(crate) use self::unusable::Unusable;
 use self::wrong_server::Greeting;
 use crate::dial::activity::{Activity, unless_stalled};
 use crate::dial::connector::Connector;
+use crate::dial::http2::Http2;
 use crate::dial::monitor::{KeepAlive, Monitored};
 use crate::dial::{Dial, secured};
 use crate::endpoint::Contact;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 use crate::options::ClientOptions;
-
-/// The flow-control window of one stream. A scan page or a large value fits without waiting for a window update.
-const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-/// The flow-control window of the connection, shared by all streams.
-const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
 /// How long after the caller's deadline gRPC's own timeout fires. The slack lets this client's timeout fire first, because this
 /// client's error names the cause.
@@ -251,13 +247,7 @@ impl Remote {
                 }
             }
         });
-        let channel = Channel::builder(uri)
-            .http2_keep_alive_interval(options.keep_alive_interval)
-            .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
-            .keep_alive_while_idle(true)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .connect_with_connector_lazy(connector);
+        let channel = Http2::CLIENT.channel(Channel::builder(uri), keep_alive).connect_with_connector_lazy(connector);
         let silence = Silence::new(activity, options.keep_alive_interval + options.keep_alive_timeout);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
         let node = Node { greeting, ..Node::new(addr.into(), None, channel, breaker, silence, RuntimeSentinel::here()) };

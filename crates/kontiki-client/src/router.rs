@@ -13,6 +13,7 @@ mod access;
 mod call;
 mod check;
 mod choose;
+mod elections;
 mod gateway;
 mod lease;
 mod level;
@@ -52,6 +53,7 @@ pub(crate) use read::Served;
 pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;
 
+use self::elections::Elections;
 use self::gateway::Searches;
 use self::map_cache::{MapCache, View};
 use self::nearest::Nearest;
@@ -84,6 +86,7 @@ pub(crate) struct Router {
     pub(crate) sessions: Sessions,
     nearest: Nearest,
     searches: Searches,
+    elections: Elections,
     pace: Pace,
     attempt_timeout: Duration,
     /// The highest version in any reply. A snapshot at this version or a lower one is known to exist.
@@ -174,6 +177,7 @@ impl Router {
             sessions: Sessions::default(),
             nearest: Nearest::default(),
             searches: Searches::default(),
+            elections: Elections::default(),
             pace: Pace::new(options.backoff_min, options.backoff_max, options.retry_budget, options.seed_or_random()),
             attempt_timeout: options.attempt_timeout,
             newest: AtomicU64::new(0),
@@ -291,7 +295,12 @@ impl Router {
         }
         call.attempts += 1;
         let answer = call.traced(self, target.partition, target.node, send(time));
-        let result = if target.is_relayed {
+        let result = if aim == Aim::Leader && self.sees_elections(target) {
+            let attempt = limited(call, target.endpoint.as_ref(), time, answer, applies);
+            let result = Box::pin(self.unless_deposed(target, since, attempt)).await;
+            call.may_be_applied |= applies && result.is_err();
+            result.flatten()
+        } else if target.is_relayed {
             Box::pin(self.supervised(target, limited(call, target.endpoint.as_ref(), time, answer, applies))).await
         } else {
             limited(call, target.endpoint.as_ref(), time, answer, applies).await

@@ -106,6 +106,14 @@ impl Front {
         self.client.pin_namespace(name).await
     }
 
+    /// Returns why all requests for keys are rejected, if they are.
+    pub fn refusal(&self) -> Option<String> {
+        match &*self.current.opened.borrow() {
+            Opened::NotYet(why) | Opened::Refused(why) => Some(why.clone()),
+            Opened::Yes(_) => None,
+        }
+    }
+
     /// Serves one HTTP/1 or HTTP/2 connection, until it closes or the node stops.
     pub fn serve(self, io: impl Io, caller: Arc<dyn Caller>) -> BoxFuture<'static, ()> {
         Box::pin(http::serve(io, self.current, caller))

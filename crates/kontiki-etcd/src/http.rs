@@ -20,9 +20,8 @@ use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
-use kontiki_client::{Io, KeepAlive, Monitored};
+use hyper_util::rt::TokioIo;
+use kontiki_client::{Http2, Io, KeepAlive, Monitored};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -31,15 +30,9 @@ use self::connection::{Connection, Target};
 use crate::host::Caller;
 use crate::services::Current;
 
-/// The maximum number of concurrent calls on one connection. A client may open a stream for each of its watchers.
-const STREAMS_MAX: u32 = 64 * 1024;
-/// The flow-control windows of one stream and of the whole connection.
-const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// The keep-alive ping interval and timeout. If a client disappears without closing its connection, its watchers and its places
 /// in lock queues remain for the interval plus the timeout.
-const PING_EVERY: Duration = Duration::from_secs(60);
-const PING_TIMEOUT: Duration = Duration::from_secs(60);
+const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_secs(60), Duration::from_secs(60));
 
 async fn answer(
     connection: Connection,
@@ -72,22 +65,14 @@ async fn answer(
 
 /// Serves a connection until it closes. When the node stops, the connection accepts no more calls.
 pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Caller>) {
-    let mut builder = Builder::new(TokioExecutor::new());
+    let mut builder = Http2::ETCD_PORT.server(KEEP_ALIVE);
     builder.http1().title_case_headers(true);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+
     let (stopping, connection) = (current.stopping.clone(), Connection { current, caller });
     let accepted = websocket::Accepted::default();
     let (own, slot) = (connection.clone(), accepted.clone());
     let service = service_fn(move |request| answer(own.clone(), request, slot.clone()));
-    let io = Monitored::server_without_reports(Box::new(io), KeepAlive::new(PING_EVERY, PING_TIMEOUT));
+    let io = Monitored::server_without_reports(Box::new(io), KEEP_ALIVE);
     let mut ended = {
         let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(AnyAuthority::new(io)), service));
         match stopping.run_until_cancelled(serving.as_mut()).await {

@@ -95,7 +95,11 @@ impl fmt::Display for Refusal {
                 if *replicas == 1 { "replica" } else { "replicas" },
                 if *left == 1 { "node" } else { "nodes" },
                 if *replicas == 1 { "it" } else { "them" },
-                if *replicas == 1 { "" } else { ", or keep fewer replicas with `kontiki replicas set`" },
+                if *replicas == 1 {
+                    ""
+                } else {
+                    ", or keep fewer replicas with `kontiki replicas set N`, and -n for a namespace that has its own number"
+                },
             ),
             Self::Alive { node } => write!(
                 f,

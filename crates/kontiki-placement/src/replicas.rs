@@ -164,7 +164,7 @@ struct Gain {
 /// Balancing is optional, so it waits until the cluster is healthy. While a node is unexpectedly unresponsive, or a partition is
 /// under-replicated, a move would only add risk. Moving a replica of weight `w` from a node with total weight `x` to a node with
 /// `y` lowers the sum of the nodes' squared weights if `x - y > w`. Partitions that are about to be merged stay where the merge
-/// needs them.
+/// needs them. So do partitions with a stopped replica, which may have diverged and hold the only copy of some writes.
 pub(crate) fn balance(view: &View) -> Option<Step> {
     if !is_calm(view) || view.awaits_figures() {
         return None;
@@ -175,7 +175,9 @@ pub(crate) fn balance(view: &View) -> Option<Step> {
     let complete = |descriptor: &&Descriptor| (1..=descriptor.replicas.len()).contains(&view.most(descriptor));
     let merging: BTreeSet<_> = merges::pairs(view).into_iter().flat_map(|(left, right)| [left.id, right.id]).collect();
     let is_free = |descriptor: &&Descriptor| !merging.contains(&descriptor.id) && !view.unsettled.contains(&descriptor.id);
-    for descriptor in settled_partitions(view).into_iter().filter(complete).filter(is_free) {
+    let with_stopped: BTreeSet<_> = view.stopped.iter().map(|(partition, _)| *partition).collect();
+    let all_run = |descriptor: &&Descriptor| !with_stopped.contains(&descriptor.id);
+    for descriptor in settled_partitions(view).into_iter().filter(complete).filter(is_free).filter(all_run) {
         let weight = view.weight(descriptor.id) as isize;
         let now = conflicts(view, nodes(descriptor)) as isize;
         for (replica, to) in moves(view, &holds, &takers, descriptor) {
@@ -258,7 +260,7 @@ fn best_node(
 ) -> Option<NodeId> {
     let others: Vec<_> = nodes(descriptor).filter(|node| Some(*node) != instead_of).chain(besides.iter().copied()).collect();
     let free = |node: &NodeId| view.may_take(*node) && !others.contains(node) && descriptor.replica_on(*node).is_none();
-    let candidates = view.map.nodes.iter().map(|node| node.id).filter(free);
+    let candidates = view.map.nodes.iter().map(|node| node.id).filter(free).filter(|node| view.works(descriptor.id, *node));
     candidates.min_by_key(|node| (conflicts(view, others.iter().copied().chain([*node])), load(holds, *node), *node))
 }
 
@@ -305,6 +307,19 @@ mod tests {
             alive: (1..=nodes).map(NodeId).collect(),
             ..View::default()
         }
+    }
+
+    #[test]
+    fn a_partition_with_a_stopped_replica_is_not_balanced() {
+        let mut crowded = view(&[1, 2, 3], 4);
+        for (node, zone) in crowded.map.nodes.iter_mut().zip(["a", "a", "b", "c"]) {
+            zone.clone_into(&mut node.zone);
+        }
+        crowded.leaders.insert(PartitionId(2), NodeId(1));
+        assert!(balance(&crowded).is_some());
+
+        crowded.stopped.insert((PartitionId(2), NodeId(2)));
+        assert!(balance(&crowded).is_none());
     }
 
     #[test]

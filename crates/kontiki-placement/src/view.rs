@@ -78,7 +78,8 @@ pub struct View {
     /// For each partition, the nodes whose replica has applied (nearly) the whole log. Only they may become leader, because
     /// a group cannot serve while its new leader catches up.
     pub caught_up: BTreeMap<PartitionId, BTreeSet<NodeId>>,
-    /// Voting replicas that are not working although their nodes respond. They count towards no quorum.
+    /// Voting replicas that are not working although their nodes respond. They count towards no quorum. It also lists removed
+    /// replicas that their nodes keep, which leave no room there for a new one.
     pub stopped: BTreeSet<(PartitionId, NodeId)>,
     /// The cluster's replication factor, which applies if there are enough nodes. An even number is rounded down to an odd
     /// number. 0 leaves replica counts unchanged.

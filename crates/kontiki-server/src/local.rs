@@ -70,17 +70,25 @@ pub(crate) struct Local {
     /// Whether this endpoint serves linearizable reads as a follower (`local/follower.rs`). If so, the endpoint receives no other
     /// calls.
     on_follower: bool,
+    /// Whether only the node's own loops call this endpoint. They get the map before the node is verified, because they are what
+    /// verifies a node that has moved.
+    is_internal: bool,
 }
 
 impl Local {
     /// An endpoint for this process.
     pub(crate) fn new(this: ThisNode) -> Self {
-        Self { this, origin: Origin::EMBEDDED, on_follower: false }
+        Self { this, origin: Origin::EMBEDDED, on_follower: false, is_internal: false }
+    }
+
+    /// An endpoint for the node's own loops.
+    pub(crate) fn internal(this: ThisNode) -> Self {
+        Self { is_internal: true, ..Self::new(this) }
     }
 
     /// Returns an endpoint for the same node and a different caller.
     pub(crate) fn called_from(&self, origin: Origin) -> Self {
-        Self { this: self.this.clone(), origin, on_follower: self.on_follower }
+        Self { this: self.this.clone(), origin, on_follower: self.on_follower, is_internal: self.is_internal }
     }
 
     /// The caller.
@@ -422,9 +430,13 @@ impl Endpoint for Local {
         })
     }
 
-    fn map(&self, _: Duration) -> Answer<PartitionMap> {
-        let map = self.this.advertised_map().as_ref().clone();
-        std::future::ready(Ok(map)).boxed()
+    fn map(&self, time: Duration) -> Answer<PartitionMap> {
+        let local = self.clone();
+        async move {
+            let map = if local.is_internal { local.this.advertised_map() } else { local.this.embedded_map(time).await? };
+            Ok(Arc::unwrap_or_clone(map))
+        }
+        .boxed()
     }
 
     fn status(&self, _: Duration) -> Answer<NodeStatus> {

@@ -24,7 +24,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
 use hyper_util::rt::TokioIo;
-use kontiki_client::{Activity, Connector, Dial, KeepAlive, Monitored, unless_stalled};
+use kontiki_client::{Activity, Connector, Dial, Http2, KeepAlive, Monitored, unless_stalled};
 use kontiki_proto::v1::peer_client::PeerClient;
 use kontiki_proto::{convert, v1};
 use kontiki_raft::{Envelope, Refusal, Transport, TransportError};
@@ -46,10 +46,12 @@ use crate::state::paused::PausedStreams;
 
 pub(crate) mod batching;
 mod connection;
+mod distance;
 pub(crate) mod handshake;
 pub(crate) mod incoming;
 mod line;
 
+use distance::Distance;
 use line::MultiplexedStream;
 
 /// The maximum number of calls or responses batched into one message between nodes. Each is a few hundred bytes long. Larger
@@ -58,16 +60,9 @@ pub(crate) const PACKED_MAX: usize = 1024;
 /// An HTTP/2 ping is sent twice a second, even on an idle connection, because nothing else detects a peer that has
 /// vanished. The timeout is longer than the interval, so that a busy machine is not mistaken for a dead one.
 pub(crate) const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_millis(500), Duration::from_millis(1500));
-/// The flow control window of one stream. It holds several of the largest appends.
-pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// The flow control window of one connection. It is large enough that one slow stream does not starve the others.
-pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
-/// The flow control window of one forwarded call. It is small, because the caller may stop reading, and unread data fills the
-/// window of the shared connection.
-const CALL_WINDOW_BYTES: u32 = 256 * 1024;
 /// The maximum number of forwarded calls whose callers have stopped reading. Together they fill at most half of a
 /// connection's window.
-const PAUSED_RELAYS_MAX: usize = (CONNECTION_WINDOW_BYTES / CALL_WINDOW_BYTES / 2) as usize;
+const PAUSED_RELAYS_MAX: usize = (Http2::RELAY.connection_window_bytes / Http2::RELAY.stream_window_bytes / 2) as usize;
 /// A peer that does not accept a connection within this time is treated as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The hard time limit for fetching the access rules. It is needed because any traffic on the connection, even that of other
@@ -93,6 +88,7 @@ pub(crate) struct Peers {
     /// Receives the peer's id whenever a connection closes.
     ended: Sender<NodeId>,
     traffic: Arc<Traffic>,
+    distance: Distance,
 }
 
 /// What a connection carries.
@@ -136,7 +132,19 @@ impl Peers {
         let (channels, lines, runtime) = (Mutex::default(), Mutex::default(), Handle::current());
         let (unreachable, paused_relays) = (Unreachable::default(), Arc::new(PausedStreams::new(PAUSED_RELAYS_MAX)));
         let (snapshots_from, traffic) = (Mutex::default(), Arc::default());
-        Self { map, dial, channels, snapshots_from, lines, runtime, unreachable, paused_relays, ended, traffic }
+        Self {
+            map,
+            dial,
+            channels,
+            snapshots_from,
+            lines,
+            runtime,
+            unreachable,
+            paused_relays,
+            ended,
+            traffic,
+            distance: Distance::default(),
+        }
     }
 
     /// The bytes of Raft traffic, on connections in both directions.
@@ -246,7 +254,11 @@ impl Peers {
                 refused();
             }
         });
-        answer(to, within, call).await
+
+        let sent_at = Instant::now();
+        let answered = answer(to, within, call).await;
+        self.distance.note(to, answered.is_ok().then(|| sent_at.elapsed()));
+        answered
     }
 
     /// Fetches a node's encoded access rules. The result is empty unless they are newer than `known_version`.
@@ -316,12 +328,8 @@ fn channel(
     (activity, traffic): (Arc<Activity>, Arc<Traffic>),
     (to, ended): (NodeId, Sender<NodeId>),
 ) -> Result<Channel, tonic::transport::Error> {
-    let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
-        .http2_keep_alive_interval(KEEP_ALIVE.interval)
-        .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(if lane == Lane::Calls { CALL_WINDOW_BYTES } else { STREAM_WINDOW_BYTES })
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+    let http2 = if lane == Lane::Calls { Http2::RELAY } else { Http2::NODE };
+    let endpoint = http2.channel(Endpoint::from_shared(format!("http://{addr}"))?, KEEP_ALIVE);
     let connector = Connector::new(dial, addr, CONNECT_TIMEOUT);
     let connector = tower::service_fn(move |_: http::Uri| {
         let (connector, activity, ended) = (connector.clone(), activity.clone(), ended.clone());
@@ -383,6 +391,10 @@ impl Transport for Peers {
             result
         }
         .boxed()
+    }
+
+    fn round_trip(&self) -> Duration {
+        self.distance.farthest()
     }
 
     fn last_snapshot_transfer(&self, peer: NodeId) -> Option<Instant> {

@@ -50,6 +50,7 @@ type Prepare = Box<dyn Fn(&Host) + Send>;
 pub struct Builder {
     seed: u64,
     nodes: u64,
+    has_staging: bool,
     partitions: u32,
     boundaries: Vec<Bytes>,
     latency_ms_max: u64,
@@ -65,6 +66,7 @@ impl Default for Builder {
         Self {
             seed: 1,
             nodes: 3,
+            has_staging: false,
             partitions: 1,
             boundaries: Vec::new(),
             latency_ms_max: 2,
@@ -162,6 +164,14 @@ impl Builder {
         self.prepare.push(Box::new(prepare));
         self
     }
+
+    /// Adds a second cluster of the same size to the network, on the machines `staging-1` and so on. Their numbers follow those of
+    /// the nodes, and [`Cluster::nodes`] omits them. For Kontiki's own tests.
+    #[doc(hidden)]
+    pub fn with_staging(mut self) -> Self {
+        self.has_staging = true;
+        self
+    }
 }
 
 /// Running the test.
@@ -257,13 +267,16 @@ impl Builder {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             return Err(format!("a cluster of {} nodes; give 1 to {NODES_MAX}", self.nodes));
         }
-        let hosts = (1..=self.nodes).map(|number| self.host(number, story)).collect();
-        let shared = Arc::new(Shared { seed: self.seed, hosts, story: Arc::clone(story), orders: Mutex::default() });
+        let machines = if self.has_staging { 2 * self.nodes } else { self.nodes };
+        let hosts = (1..=machines).map(|machine| self.host(machine, story)).collect();
+        let members = self.nodes as usize;
+        let shared = Arc::new(Shared { seed: self.seed, hosts, members, story: Arc::clone(story), orders: Mutex::default() });
         Ok((Stage::new(Arc::clone(&shared), self.latency_ms_max), shared))
     }
 
-    fn host(&self, number: u64, story: &Arc<Story>) -> Arc<Host> {
-        let name = |number| format!("node-{number}");
+    fn host(&self, machine: u64, story: &Arc<Story>) -> Arc<Host> {
+        let (prefix, number) = if machine > self.nodes { ("staging", machine - self.nodes) } else { ("node", machine) };
+        let name = |number| format!("{prefix}-{number}");
         let log = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() };
         let mut options = NodeOptions { log, ..NodeOptions::default() };
         self.tune.iter().for_each(|tune| tune(&mut options));
@@ -279,7 +292,10 @@ impl Builder {
             join: Vec::new(),
             ..options
         };
-        let host = Host::new(self.seed, name(number), options, self.pace, Arc::clone(story));
+        let mut host = Host::new(self.seed, name(number), options, self.pace, Arc::clone(story));
+        if let Some(host) = Arc::get_mut(&mut host) {
+            host.node = NodeId(machine);
+        }
         self.prepare.iter().for_each(|prepare| prepare(&host));
         if let Some(service) = &self.service {
             host.serve(Arc::clone(service));

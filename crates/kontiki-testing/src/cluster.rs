@@ -68,7 +68,7 @@ impl Cluster {
 
     /// The ids of all nodes, including those that are down.
     pub fn nodes(&self) -> Vec<NodeId> {
-        self.shared.hosts.iter().map(|host| host.node).collect()
+        self.shared.hosts[..self.shared.members].iter().map(|host| host.node).collect()
     }
 
     /// Returns all nodes except `node`.
@@ -111,7 +111,7 @@ impl Cluster {
 
     /// The addresses of all nodes in the simulated network, for your own clients over [`SimulatedDial`].
     pub fn addresses(&self) -> Vec<String> {
-        self.shared.hosts.iter().map(|host| format!("{}:{PORT}", host.name)).collect()
+        self.shared.hosts[..self.shared.members].iter().map(|host| format!("{}:{PORT}", host.name)).collect()
     }
 
     /// Runs `work` in a node's process and returns its result. Like a service that embeds the node, the work runs on the

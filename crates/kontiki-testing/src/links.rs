@@ -1,5 +1,8 @@
 //! Network links. This module combines the active faults for each link, and applies them in turmoil.
 
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 use turmoil::Sim;
 
 /// A set of machines, in which bit `n` stands for the machine with index `n`.
@@ -89,7 +92,7 @@ impl Links {
                 link.pass(sim, a, b);
             }
             if link.delay_ms_max != known.delay_ms_max {
-                let most = std::time::Duration::from_millis(*latency_ms_max + link.delay_ms_max);
+                let most = Duration::from_millis(*latency_ms_max + link.delay_ms_max);
                 sim.set_link_max_message_latency(a, b, most);
             }
             if link.loss_one_in != known.loss_one_in {
@@ -98,6 +101,14 @@ impl Links {
             }
             *known = link;
         }
+    }
+
+    /// Gives each message between two machines a latency in this range.
+    pub(crate) fn set_latency(&self, sim: &Sim<'_>, a: usize, b: usize, latency: &RangeInclusive<Duration>) {
+        let a = self.names[a].as_str();
+        let b = self.names[b].as_str();
+        sim.set_link_latency(a, b, *latency.start());
+        sim.set_link_max_message_latency(a, b, *latency.end());
     }
 
     /// Drops all messages from and to the machine, including those in flight.

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::FutureExt as _;
 use kontiki_raft::GroupStatus;
 use kontiki_storage::disk::SimulatedDisk;
 use kontiki_storage::engine::{Engine as _, MemoryEngine};
@@ -62,7 +60,7 @@ impl Seen {
                 log: groups.as_ref().map(|groups| groups.log_reader().clone()),
                 groups: groups.map(|groups| groups.all().iter().map(|group| group.status()).collect()).unwrap_or_default(),
                 first_contents: host.applies.first_contents(),
-                map: running.as_ref().and_then(|node| node.endpoint().map(Duration::ZERO).now_or_never()?.ok()),
+                map: running.as_ref().map(|node| node.held_map()),
                 engine: host.engine(),
                 disk: host.log.clone(),
                 replicas_max: host.options().replicas as usize,

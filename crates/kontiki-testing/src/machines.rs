@@ -126,6 +126,10 @@ impl Machines {
         self.links.settle(&mut self.sim, troubles);
     }
 
+    pub(crate) fn set_latency(&self, a: usize, b: usize, latency: &std::ops::RangeInclusive<Duration>) {
+        self.links.set_latency(&self.sim, a, b, latency);
+    }
+
     /// Kills a node's process, if it is running. With `silent`, its peers are not notified, not even by a closed
     /// connection.
     pub fn kill(&mut self, node: usize, death: Death, silent: bool) {

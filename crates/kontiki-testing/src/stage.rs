@@ -28,6 +28,8 @@ pub(crate) type Order = Box<dyn FnOnce(&mut Stage) + Send>;
 pub(crate) struct Shared {
     pub(crate) seed: u64,
     pub(crate) hosts: Vec<Arc<Host>>,
+    /// The number of hosts that form the cluster. Any others form a staging cluster.
+    pub(crate) members: usize,
     pub(crate) story: Arc<Story>,
     pub(crate) orders: Mutex<Vec<Order>>,
 }

@@ -117,6 +117,11 @@ pub trait Guard: Send + Sync + 'static {
     /// Returns the credential that the guard presents.
     fn own(&self) -> Own;
 
+    /// Returns the time from which that credential should be replaced, in ms since the Unix epoch.
+    fn due_ms(&self) -> Option<u64> {
+        None
+    }
+
     /// Lets this guard's later handshakes fall back to TLS 1.2, which is the newest version that some releases of etcd and of its
     /// clients speak. Never call it on a guard for Kontiki's own protocols.
     fn allow_tls12(&self) {}

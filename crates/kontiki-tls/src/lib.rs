@@ -16,7 +16,7 @@
 //!   line          the text format of secrets and tokens
 //!   issue         generates certificates
 //!   x509          parses certificates
-//!   provider      connects rustls to aws-lc-rs
+//!   provider      connects rustls to aws-lc-rs, with rustls's own provider or a fallback
 //! ```
 //!
 //! **Invariant:** no other crate uses rustls, aws-lc-rs or rcgen. Each configuration is given its crypto provider

@@ -266,6 +266,14 @@ fn replacements_that_do_not_fit_leave_the_former_certificate() {
 }
 
 #[test]
+fn a_certificate_is_due_in_its_last_quarter_and_at_most_30_days_ahead() {
+    for (issued, expires, is_due) in [(0, 7, false), (-5, 2, false), (-6, 1, true), (-300, 31, false), (-300, 29, true)] {
+        let files = pem(&secret(1).issue_node("n", &[], day(issued), day(expires)).unwrap());
+        assert_eq!(node(of_files(&files), 0).own().warning.is_some(), is_due, "from day {issued} to day {expires}");
+    }
+}
+
+#[test]
 fn files_are_taken_as_people_save_them() {
     let Issued { certificate, key } = secret(1).issue_node("n", &[], day(0), day(1)).unwrap();
     let all = [secret(1).authority_pem().unwrap().trim(), certificate.trim(), &key].concat();

@@ -28,7 +28,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificates::{self, Certificates, Loaded};
 use crate::guard::{Credentials, Guard, Handshake, Io, NodeCredentials, Own, READ_BUFFER_BYTES};
-use crate::issue::{DAY_MS, Holder, NODE_HOST, YEAR_MS};
+use crate::issue::{AUTHORITY_NAME, DAY_MS, Holder, NODE_HOST, YEAR_MS};
 use crate::line::config;
 use crate::path::Usage;
 use crate::signature::{check_key, has_signed};
@@ -75,6 +75,8 @@ struct Built {
     tls13: Configs,
     with_tls12: Configs,
     own: Own,
+    /// The time from which the credential should be replaced.
+    due_ms: Option<u64>,
     common_name: Option<String>,
     /// Whether the certificate's names identify a node to clients that connect to this node's own addresses.
     is_named: bool,
@@ -202,14 +204,19 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
     }
     let hosts: Vec<_> = credentials.node.iter().flat_map(|node| &node.addrs).map(|addr| host_of(addr)).collect();
     let is_named = credentials.node.is_some() && trust.is_named_for(chain, &hosts);
+    let usage = if credentials.node.is_some() { Usage::Server } else { Usage::Client };
     let own = Own {
         key: key.filter(|_| is_from_file),
         expires_ms: match &credentials.token {
             Some(token) => token.key()?.expires_ms,
-            None => trust.expires_ms(chain, if credentials.node.is_some() { Usage::Server } else { Usage::Client }),
+            None => trust.earliest(chain, usage, |one| one.expires_ms),
         },
         authority: trust.secret_authority().unwrap_or_default().to_vec(),
         warning: None,
+    };
+    let due_ms = match credentials.token {
+        Some(_) => own.expires_ms.map(|end| end.saturating_sub(EXPIRY_WARNING_MS)),
+        None => trust.earliest(chain, usage, due_ms),
     };
     let verifier = Arc::new(Verifier { trust, wall_ms: wall_ms.clone(), asks_clients });
     let shown = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)));
@@ -218,7 +225,15 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
             .map_err(|error| config(format!("TLS cannot be set up: {error}")))
     };
     let (tls13, with_tls12) = (configs(&[&TLS13])?, configs(&[&TLS13, &TLS12])?);
-    Ok(Built { verifier, tls13, with_tls12, own, common_name, is_named })
+    Ok(Built { verifier, tls13, with_tls12, own, due_ms, common_name, is_named })
+}
+
+/// Returns the time from which a certificate should be replaced. A short-lived one is due in the last quarter of its life, because
+/// tools such as cert-manager renew it when a third is left.
+fn due_ms(one: &Parsed) -> u64 {
+    let is_backdated = one.certificate.tbs_certificate.issuer.to_string().contains(AUTHORITY_NAME);
+    let issued_ms = one.begins_ms + if is_backdated { YEAR_MS } else { 0 };
+    one.expires_ms - EXPIRY_WARNING_MS.min(one.expires_ms.saturating_sub(issued_ms) / 4)
 }
 
 impl Configs {
@@ -293,12 +308,16 @@ impl Guard for Tls {
     fn own(&self) -> Own {
         let (own, now_ms) = (self.current().own.clone(), (self.wall_ms)());
         let what = if self.credentials.token.is_some() { "token" } else { "certificate" };
-        let ending = own.expires_ms.filter(|end| *end < now_ms.saturating_add(EXPIRY_WARNING_MS)).map(|end| {
+        let ending = own.expires_ms.filter(|_| self.due_ms() <= Some(now_ms)).map(|end| {
             let verb = if end > now_ms { "expires" } else { "expired" };
             format!("the {what} {verb} {}; replace it", relative_time(end, now_ms))
         });
         let failure = self.state.lock().failure.as_ref().map(|error| format!("the former certificates stay in use: {error}"));
         Own { warning: failure.or(ending), ..own }
+    }
+
+    fn due_ms(&self) -> Option<u64> {
+        self.current().due_ms
     }
 
     fn allow_tls12(&self) {

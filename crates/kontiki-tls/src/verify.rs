@@ -88,14 +88,14 @@ impl Trust {
         self.authorities.iter().find(|one| one.common_name == Some(authority_name(one.raw_key()))).map(Parsed::raw_key)
     }
 
-    /// Returns the earliest expiry in a chain, including its authorities.
-    pub(crate) fn expires_ms(&self, chain: &[CertificateDer<'_>], usage: Usage) -> Option<u64> {
+    /// Returns the earliest `date` of the certificates in a chain, including its authorities.
+    pub(crate) fn earliest(&self, chain: &[CertificateDer<'_>], usage: Usage, date: fn(&Parsed) -> u64) -> Option<u64> {
         let presented = Presented::read(chain).ok()?;
-        let path_expires_ms =
-            self.paths(&presented).and_then(|paths| first_valid(&paths, |path| path.check(usage).map(|()| path.expires_ms())));
+        let of_path = |path: &Path<'_>| path.check(usage).map(|()| path.certificates.iter().copied().map(date).min());
+        let found = self.paths(&presented).and_then(|paths| first_valid(&paths, of_path));
         // A client need not trust the authority of its own certificate, so there may be no valid path. In that case, use the
-        // earliest expiry in the chain as presented.
-        path_expires_ms.ok().or_else(|| presented.above.iter().chain([&presented.leaf]).map(|one| one.expires_ms).min())
+        // chain as presented.
+        found.unwrap_or_else(|_| presented.above.iter().chain([&presented.leaf]).map(date).min())
     }
 
     /// Checks that a chain identifies a node that was reached at one of `hosts`. The error text completes the sentence "the

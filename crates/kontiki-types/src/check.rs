@@ -118,12 +118,18 @@ pub struct PageRequest {
     pub bytes_max: u32,
     /// Whether the replica also saves the page's records in a file, for inspection.
     pub saves: bool,
+    /// Whether the replica stops as diverged, and keeps its data. It is sent beside the encoded request, where older nodes ignore it.
+    #[serde(skip)]
+    pub stops: bool,
+    /// Whether a diverged replica may be deleted once it is removed. It is sent like `stops`.
+    #[serde(skip)]
+    pub releases: bool,
 }
 
 impl PageRequest {
     /// Creates a request that does not save the page's records in a file.
     pub fn new(partition: PartitionId, replica: ReplicaId, begun: u64, (from, to): (Bytes, Bytes), bytes_max: u32) -> Self {
-        Self { partition, replica, begun, from, to, bytes_max, saves: false }
+        Self { partition, replica, begun, from, to, bytes_max, saves: false, stops: false, releases: false }
     }
 }
 

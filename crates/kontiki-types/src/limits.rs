@@ -154,7 +154,7 @@ pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 pub const ENTRY_WRITES_MAX: usize = 1024;
 /// The maximum number of full write batches in one Raft group that are proposed but not yet applied. While the group waits for its
 /// disks or the network, it may spread as many writes over more, smaller batches. A batch is one log entry, unless commands that
-/// need their own entries arrive between its writes.
+/// need their own entries arrive between its writes. Between distant nodes, only [`APPEND_BYTES_UNANSWERED_MAX`] limits their bytes.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 2;
 /// The maximum number of writes queued for one group's proposer. Further writes fail immediately with `Overloaded`.
 pub const PROPOSALS_QUEUED_MAX: usize = 8192;

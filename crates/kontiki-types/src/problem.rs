@@ -1,9 +1,10 @@
 //! Something that is wrong with a cluster, and what to do about it. `status`, `doctor`, the console and the metrics all show
 //! these values.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::NodeId;
+use crate::{NodeId, PartitionId};
 
 /// How urgently a [`Problem`] needs an operator. The more urgent severity compares greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,11 +85,30 @@ pub struct NodeProblems {
     pub backup_ms: u64,
     /// The time of the newest scheduled backup that was found equal to the cluster, or 0.
     pub backup_proven_ms: u64,
+    /// The links to the members that the node has pinged. Older releases report none.
+    pub links: BTreeMap<NodeId, PeerLink>,
+    /// The age in ms of the latest unplanned elections in which the node has taken part, by partition and term.
+    pub elections: BTreeMap<(PartitionId, u64), u64>,
+    /// The time from which the node's certificate should be replaced. Older releases report none.
+    pub certificate_due_ms: Option<u64>,
+}
+
+/// What a node's pings show about its link to another member.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PeerLink {
+    /// How long ago the last answered ping was sent, if any was answered.
+    pub answered_ago_ms: Option<u64>,
+    /// Whether all pings have failed for some seconds.
+    pub is_broken: bool,
+    /// The round-trip time that the election timeout allows, if most recent pings took longer.
+    pub slower_than_ms: Option<u64>,
 }
 
 impl NodeProblems {
     pub fn new(node: NodeId, problems: Vec<Problem>, wall_ms: u64, [backup_interval_ms, backup_ms]: [u64; 2]) -> Self {
-        Self { node, problems, wall_ms, backup_interval_ms, backup_ms, backup_proven_ms: 0 }
+        Self { node, problems, wall_ms, backup_interval_ms, backup_ms, ..Self::default() }
     }
 }
 
@@ -104,6 +124,7 @@ pub mod code {
     pub const ZONE_RISK: &str = "zone-risk";
     pub const ZONE_UNKNOWN: &str = "zone-unknown";
     pub const CHECK_FAILED: &str = "check-failed";
+    pub const REPLICA_DIVERGED: &str = "replica-diverged";
     pub const DATA_DAMAGED: &str = "data-damaged";
     pub const NODE_DOWN: &str = "node-down";
     pub const NODE_FAULT: &str = "node-fault";
@@ -123,6 +144,12 @@ pub mod code {
     pub const BACKUP_LEFTOVERS: &str = "backup-leftovers";
     pub const CLOCK_WRONG: &str = "clock-wrong";
     pub const BAD_SETTING: &str = "bad-setting";
+    pub const LINK_BROKEN: &str = "link-broken";
+    pub const LINK_SLOW: &str = "link-slow";
+    pub const ELECTIONS_REPEATED: &str = "elections-repeated";
+    pub const WRITES_STALLED: &str = "writes-stalled";
+    pub const QUOTA_REACHED: &str = "quota-reached";
+    pub const PORT_UNAVAILABLE: &str = "port-unavailable";
 
     /// Each code with its section in `docs/operate/repair.md`.
     pub const SECTIONS: &[(&str, &str)] = &[
@@ -135,6 +162,7 @@ pub mod code {
         (ZONE_RISK, "one-zone-holds-a-majority"),
         (ZONE_UNKNOWN, "one-zone-holds-a-majority"),
         (CHECK_FAILED, "replicas-differ"),
+        (REPLICA_DIVERGED, "a-replica-has-diverged"),
         (DATA_DAMAGED, "data-files-are-damaged"),
         (NODE_DOWN, "a-node-is-down"),
         (NODE_FAULT, "a-node-reports-a-fault"),
@@ -154,5 +182,11 @@ pub mod code {
         (BACKUP_LEFTOVERS, "old-backups-are-left-over"),
         (CLOCK_WRONG, "a-clock-is-wrong"),
         (BAD_SETTING, "a-setting-cannot-work"),
+        (LINK_BROKEN, "a-link-is-broken-or-slow"),
+        (LINK_SLOW, "a-link-is-broken-or-slow"),
+        (ELECTIONS_REPEATED, "elections-repeat"),
+        (WRITES_STALLED, "writes-are-stalled"),
+        (QUOTA_REACHED, "a-quota-is-reached"),
+        (PORT_UNAVAILABLE, "a-port-refuses-all-calls"),
     ];
 }

@@ -53,6 +53,9 @@
 //!
 //! The feature `etcd` lets a node serve etcd clients: see [`NodeBuilder::etcd`].
 //!
+//! The feature `aws-lc-rs` makes TLS use rustls's own crypto provider instead of Kontiki's fallback. Enable it unless your
+//! program uses rustls with `ring`.
+//!
 //! The feature `testing`, meant for `dev-dependencies`, adds the module `testing`. It has a node in memory for ordinary
 //! tests, and runs a whole cluster inside one test, with simulated time and fault injection.
 

@@ -20,6 +20,7 @@
 //!
 //! **Invariant:** the verdict depends only on what clients observed, on whether a process exited unexpectedly or panicked, and on
 //! the metric that counts follower reads. It never depends on a node's internal state or data files.
+#![cfg(target_os = "linux")]
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

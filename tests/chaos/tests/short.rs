@@ -40,7 +40,7 @@ fn left(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
     let folder = tempfile::tempdir().expect("a folder");
     let run = |nemeses| {
@@ -86,7 +86,7 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
 }
 
 #[test]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 fn without_a_room_networks_are_cut_all_the_same() {
     let folder = tempfile::tempdir().expect("a folder");
     // Clients that are cut off from the leader cannot write until they drop their connection to it, after which another node

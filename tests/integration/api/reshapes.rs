@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use futures::future::LocalBoxFuture;
+use futures::future::{LocalBoxFuture, select};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kontiki::{Bytes, ChangesOptions, Client, ErrorKind, ReadLevel, RequestId, Row, ScanOptions, WriteBatch, limits};
 use kontiki::{PartitionSettings, SettingsChange, SplitLimit};
@@ -202,6 +202,28 @@ async fn idempotent(client: &Client) {
     let split_again = client.split_at("i").await.expect("split");
     assert!(split_again.partitions.iter().any(|half| half.id > left.id.max(right.id)), "no id is used twice: {split_again:?}");
     assert!(client.refresh_map().await.expect("a map").tiles());
+}
+
+/// A split or merge writes its audit row afterwards, and competes for the row's number with every other change.
+#[test]
+fn a_split_or_merge_reports_its_change_beside_other_audited_changes() {
+    async fn reshape(client: &Client) {
+        for round in 0..10 {
+            assert!(client.split_at("r").await.expect("split").changed, "split {round}");
+            let merged = client.merge_at("r").await.expect("merge");
+            assert!(merged.changed && merged.gone.is_some(), "merge {round}");
+        }
+    }
+
+    async fn change_settings(client: &Client) {
+        for bytes in 1 << 30.. {
+            client.change_partition_settings(SettingsChange::default().split_size(SplitLimit::At(bytes))).await.expect("changed");
+        }
+    }
+
+    in_simulation(|client, _| {
+        select(reshape(client).boxed_local(), change_settings(client).boxed_local()).map(drop).boxed_local()
+    });
 }
 
 async fn bad_input(client: &Client) {

@@ -51,7 +51,7 @@ fn without(fill: &Rows, mut rows: Rows) -> Rows {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn what_a_backup_restores_is_one_cut_of_what_the_clients_saw() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let filled = fill(&cluster.client().await.with_timeout(DEADLINE), FILL).await;

@@ -4,6 +4,7 @@
 use std::fs;
 
 use kontiki_client::{Client, ClientOptions};
+use kontiki_launcher::{ensure, eventually};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::program;
 use kontiki_types::{NodeState, PartitionMap, Role};
@@ -93,10 +94,13 @@ async fn no_cluster_is_created_beside_a_restored_node_that_was_started_without_i
     alone.set("--listen", &addr);
     alone.start();
     alone.ready().await.expect("it serves");
-    cluster.node(3).start();
-    let (code, said) = cluster.node(1).refuses().await;
-    assert!(code == Some(2) && said.contains("start it with the same members"), "{code:?}: {said}");
-    assert_eq!(cluster.node(3).ended().await.code(), Some(2));
+    // Each of the others dies while it waits for a reserved id.
+    for id in [1, 3] {
+        cluster.node(id).start();
+        let seen = cluster.node(id).data().join("SAW_CLUSTER");
+        eventually("it has seen the restored node", || async { ensure(seen.exists(), "it has not") }).await;
+        cluster.node(id).kill().await;
+    }
 
     // A supervisor restarts nodes 1 and 3 while the restored node is down. They remember that the restored node already has a
     // cluster, so they wait for it.

@@ -4,11 +4,13 @@
 //! `cut` and `recover` check the result against the history of a cluster under load. `reshapes` adds splits and merges, and
 //! `ends` adds expiring keys. `chains` tests backup jobs, and `members` tests starting a restored cluster with its usual
 //! options.
-//! `restores` checks what a restore overwrites, and what it leaves behind. `schedule` tests scheduled backups.
+//! `restores` checks what a restore overwrites, and what it leaves behind. `schedule` tests scheduled backups. `damage` recovers a
+//! single node from damaged files.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test: it damages, copies and compares files")]
 
 mod chains;
 mod cut;
+mod damage;
 mod ends;
 mod loader;
 mod members;

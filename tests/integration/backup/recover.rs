@@ -78,9 +78,14 @@ async fn what_is_left_of_a_cluster_becomes_a_new_one() {
     // A directory without a log is reported by the path that was given, not by the path of its temporary copy.
     let log = Path::new(&dirs[1]).join("log");
     fs::rename(&log, cluster.folder().join("log-away")).expect("moves");
-    let said = program::run(["recover", "--from", &dirs[2], "--from", &dirs[1], "--to", &to]).await;
-    said.expect_failure(STORAGE, &[&dirs[1], "its segments are missing", "leave it out"]);
+    let said = program::run(["recover", "--from", &dirs[1], "--to", &to]).await;
+    said.expect_failure(STORAGE, &[&dirs[1], "its segments are missing", "-inf", "--accept-loss"]);
     assert!(!said.err.contains("restoring"), "{}", said.err);
+    // Beside a sound directory, it supplies nothing, and does not count towards a majority.
+    let both = ["-o", "json", "recover", "--from", &dirs[1], "--from", &dirs[2], "--to", &text(&home.join("both"))];
+    for partition in json(program::run(both).await)["partitions"].as_array().expect("partitions") {
+        assert!(partition["taken_from"] == 3 && partition["majority_seen"] == false, "{partition}");
+    }
     fs::rename(cluster.folder().join("log-away"), &log).expect("moves back");
 
     let before = contents(Path::new(&dirs[2]));

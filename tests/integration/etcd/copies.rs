@@ -166,8 +166,12 @@ async fn a_namespace_that_is_not_pinned_is_left_alone() {
     cluster.all_ready().await;
     let refused = etcd.call("KV.Range", json!({ "key": "a" })).await.unwrap_err();
     assert!(refused["code"] == 14 && refused.to_string().contains("not pinned"), "{refused}");
+    let is_listed = async || program::run_at(&cluster.addrs(), &["doctor"]).await.out.contains("critical port-unavailable");
+    until("the port is listed", &is_listed).await;
+
     program::run_at(&cluster.addrs(), &["namespace", "rename", "etcd", "other"]).await.expect_ok();
     healthy(&etcd).await;
+    until("the problem is gone", async || !is_listed().await).await;
 }
 
 /// Applies a watch's updates to the key set `copy` until that set contains `last`, and returns the set's keys.

@@ -145,6 +145,7 @@ async fn a_client_that_never_compacts_meets_nospace_and_gets_out_as_with_etcd() 
     for etcd in &fronts.at {
         until("each member has the alarm", async || has_alarm(etcd).await).await;
     }
+    until("it is listed", async || program::run_at(&addrs, &["doctor"]).await.out.contains("critical quota-reached")).await;
     assert_eq!(etcd.call("Lease.LeaseGrant", json!({ "TTL": 60 })).await.unwrap_err()["code"], 8);
     let last = revision(&etcd.ok("KV.DeleteRange", json!({ "key": "other" })).await);
 

@@ -23,7 +23,7 @@ async fn hosts(shell: &mut Shell, data: &[&str]) {
 }
 
 /// Kills all servers in the shell.
-async fn end_all(shell: &mut Shell) {
+pub(super) async fn end_all(shell: &mut Shell) {
     shell.line("kill -KILL $(pgrep -f 'kontiki server ')").await;
     shell.until("! pgrep -f 'kontiki server '", &[]).await;
 }
@@ -56,15 +56,15 @@ async fn a_backup_is_made_and_restored() {
 }
 
 /// Pastes a block on one of three machines, each of which has its own settings file.
-async fn paste_on(shell: &mut Shell, id: u64, block: Block) {
+pub(super) async fn paste_on(shell: &mut Shell, id: u64, block: Block) {
     let file = format!("./{id}.toml");
     shell.paste_with(block, &[("/etc/kontiki/server.toml", file.as_str())]).await;
 }
 
-#[tokio::test]
-async fn three_disks_are_lost() {
-    let Some(mut shell) = Shell::open().await else { return };
-    shell.add_hosts(3).await;
+/// Returns a shell with five machines. The first three run a cluster with the settings of the page, which holds a key.
+pub(super) async fn three_members() -> Option<Shell> {
+    let mut shell = Shell::open().await?;
+    shell.add_hosts(5).await;
     // The first machine uses the data directory from the page.
     for (id, disk) in [(1, "/var/lib/kontiki"), (2, "/var/lib/kontiki-2"), (3, "/var/lib/kontiki-3")] {
         let (node_id, listen) = (format!("node_id = {id}"), format!("listen = \"10.0.0.{id}"));
@@ -74,6 +74,12 @@ async fn three_disks_are_lost() {
     }
     shell.line("export KONTIKI_ENDPOINTS=10.0.0.1:7601").await;
     shell.write_a_key().await;
+    Some(shell)
+}
+
+#[tokio::test]
+async fn three_disks_are_lost() {
+    let Some(mut shell) = three_members().await else { return };
     shell.paste(blocks::BACK_UP).await;
     end_all(&mut shell).await;
     shell.line("rm -r ./var/lib").await;
@@ -101,5 +107,20 @@ async fn a_majority_is_lost_for_good() {
     end_all(&mut shell).await;
     shell.line("rm -rf ./h1 ./h4 ./h5").await;
     shell.paste(blocks::RECOVER).await;
+    shell.nothing_is_lost().await;
+}
+
+#[tokio::test]
+async fn the_only_copy_is_damaged() {
+    let Some(mut shell) = Shell::open().await else { return };
+    shell.line("kontiki server --data ./old &").await;
+    shell.write_a_key().await;
+    shell
+        .line("head -c 150000 /dev/urandom | base64 -w 1000 | sed 's/.*/{\"key\":\"k&\",\"value\":\"v\"}/' | kontiki import -")
+        .await;
+    shell.line("kill -TERM $(pgrep -f 'kontiki server ')").await;
+    shell.until("! pgrep -f 'kontiki server '", &[]).await;
+    shell.line("printf bad | dd of=$(ls -S old/data/*.sst | head -1) bs=1 seek=100000 conv=notrunc").await;
+    shell.paste(blocks::ONLY_COPY).await;
     shell.nothing_is_lost().await;
 }

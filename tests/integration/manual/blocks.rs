@@ -52,6 +52,9 @@ blocks! {
         LOST_DISKS_RESTORE = "Replace three lost disks", 2;
         LOST_DISKS_START = "Replace three lost disks", 3;
         LOST_DISKS_WAIT = "Replace three lost disks", 4;
+        RESTORE_SNAPSHOTS = "Restore volume snapshots", 1;
+        CLONE_SNAPSHOTS = "Clone volume snapshots", 1;
+        CLONE_JOIN = "Clone volume snapshots", 2;
         COPY_NAMESPACE = "One namespace", 1;
         REPLACE_NAMESPACE = "Replace a namespace", 1;
         REHEARSE = "Rehearse a restore", 1;
@@ -84,6 +87,7 @@ blocks! {
         DEAD_NODE = "Replace a dead node", 1;
         FULL_DISK = "A disk is full", 1;
         LOST_DISK = "A disk is lost", 1;
+        ONLY_COPY = "The only copy is damaged", 1;
     }
     "docs/operate/security.md" {
         CLOSED = "Start a closed cluster with a read-only user", 1;
@@ -101,6 +105,9 @@ blocks! {
     }
     "docs/reference/settings.md" {
         SETTINGS = "Flags, variables and the file", 1;
+    }
+    "docs/start/local-cluster.md" {
+        LOCAL_CLUSTER = "Start it, and break it", 1;
     }
     "docs/start/tutorial.md" {
         LINKS_START = "4. Serve it from three processes", 1;

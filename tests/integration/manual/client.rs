@@ -1,4 +1,4 @@
-//! Pastes the client commands that need only one node.
+//! Pastes the client commands that need only one node, or the local cluster.
 
 use super::blocks;
 use super::shell::Shell;
@@ -27,4 +27,11 @@ async fn the_node_of_the_readme_serves_the_commands_of_the_other_pages() {
     for namespace in ["orders", "orders-copy"] {
         shell.until(&format!("kontiki -n {namespace} get 4711"), &[&["open"]]).await;
     }
+}
+
+#[tokio::test]
+async fn the_local_cluster_is_broken_and_healed() {
+    let Some(mut shell) = Shell::open().await else { return };
+    shell.allow_a_slow_start().await;
+    shell.paste(blocks::LOCAL_CLUSTER).await;
 }

@@ -5,6 +5,9 @@ use super::document::{Fence, fences, path, read};
 
 /// The blocks that no test runs, as (page, text that the blocks contain, reason).
 const EXEMPT: &[(&str, &str, &str)] = &[
+    ("README.md", "scripts/local-cluster", "builds the workspace; the command line's tests run the script"),
+    ("README.md", "cargo run --example", "builds the workspace; `recipes::examples` runs the examples"),
+    ("README.md", "make chaos", "builds the workspace; the chaos tests run the program"),
     ("README.md", "make demo", "builds the workspace and runs these tests"),
     ("README.md", "cargo install", "compiles RocksDB; see `tests/external/install-test`"),
     ("README.md", "cargo add", "needs a package registry; see `tests/external/install-test`"),

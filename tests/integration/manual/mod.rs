@@ -6,6 +6,8 @@
 //!   client                           keys, leases, watches, partitions and namespaces, on one node
 //!   operations, backup               clusters that grow, shrink and lose disks
 //!   repair                           the commands within the sentences of the page for outages
+//!   remedies                         the commands that problems and `recover` print
+//!   snapshots                        volume snapshots: started as they are, cloned and restored
 //!   etcd, security, settings         etcdctl; certificates; settings files and options of a server
 //!   programs                         the Rust examples that need real files and ports, and the tutorial
 //!   grpc                             the requests of the grpcurl examples
@@ -23,10 +25,12 @@ mod etcd;
 mod grpc;
 mod operations;
 mod programs;
+mod remedies;
 mod repair;
 mod security;
 mod settings;
 mod shell;
+mod snapshots;
 mod statements;
 
 use shell::Shell;

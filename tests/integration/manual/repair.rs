@@ -5,10 +5,11 @@ use super::operations::grown;
 
 const PAGE: &str = "docs/operate/repair.md";
 /// The page's placeholders, and their values in this drill.
-const PLACEHOLDERS: [(&str, &str); 6] = [
+const PLACEHOLDERS: [(&str, &str); 7] = [
     ("NODE", "2"),
     ("PARTITION", "2"),
     ("LOCATION", "./backups"),
+    ("NAMESPACE", "invoices"),
     ("NAME", "orders"),
     ("PREFIX", "drill/"),
     ("VERSION", "$version"),
@@ -31,6 +32,7 @@ async fn the_commands_succeed_and_bring_back_what_was_deleted() {
     let Some(mut shell) = grown().await else { return };
     shell.line("version=$(kontiki put drill/last kept | awk '{ print $NF }')").await;
     shell.until("kontiki namespace create orders", &[]).await;
+    shell.until("kontiki namespace create invoices", &[]).await;
     shell.line("kontiki -n orders put 4711 open && kontiki backup --to ./backups/full").await;
     shell.line("kontiki delete --prefix drill/ && kontiki namespace delete orders").await;
 

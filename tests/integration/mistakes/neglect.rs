@@ -36,7 +36,7 @@ impl Operator {
     }
 
     /// Runs `kontiki check`, and returns whether every partition passes.
-    async fn check(&self) -> Outcome<bool> {
+    pub(super) async fn check(&self) -> Outcome<bool> {
         let (mut check, mut passes) = (self.cluster.client().await?.with_timeout(3 * SECOND).check_replicas(), true);
         while let Some(span) = check.next().await? {
             passes &= span.finding.is_none();
@@ -82,7 +82,7 @@ pub(super) fn neglect_and_repair(seed: u64) {
     builder(seed, nodes).run(move |cluster| async move {
         let client = cluster.client().await?.with_timeout(3 * SECOND);
         let mut operator = Operator::new(cluster, 3).await?;
-        operator.work_for_a_day().await?;
+        operator.write_once_healthy().await?;
         let (mut harmed, mut may_have_one_copy) = (BTreeSet::new(), false);
         for _ in 0..dice.between(2, 6) {
             let (cluster, node) = (&operator.cluster, NodeId(dice.between(1, nodes)));
@@ -132,7 +132,7 @@ fn two_damaged_nodes_that_each_have_given_up_a_replica_do_not_wait_for_each_othe
     builder(1, 3).options(|options| options.balance = false).run(|cluster| async move {
         let client = cluster.client().await?;
         let mut operator = Operator::new(cluster, 3).await?;
-        operator.work_for_a_day().await?;
+        operator.write_once_healthy().await?;
         let damaged = [NodeId(2), NodeId(3)];
         for (one, node) in client.refresh_map().await?.partitions[1..].iter().zip(damaged) {
             client.change_replicas(one.id, one.epoch.conf, vec![], vec![one.replica_on(node).ok_or("it has one")?.id]).await?;

@@ -16,7 +16,7 @@ const VALUES: u64 = 160;
 const SILENT: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn what_a_node_missed_is_trimmed_and_it_comes_back_by_a_snapshot() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let load = Load::start_light(&cluster).await;

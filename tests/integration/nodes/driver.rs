@@ -35,7 +35,7 @@ fn is_shared(map: &PartitionMap) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn killing_who_leads_the_changes_loses_none_and_repeats_none() {
     let mut cluster = Cluster::prepare(3, cuts());
     cluster.each_with("--snapshot-rate", RATE);

@@ -67,13 +67,9 @@ async fn a_wrong_address_leads_into_no_other_cluster() {
     let theirs = other.addrs();
     let list = format!("1={},2={},3={}", theirs[0], theirs[1], cluster.node(3).addr());
     cluster.node(3).set("--members", &list);
-    let (code, said) = cluster.node(3).refuses().await;
-    assert_eq!(code, Some(5), "{said}");
-    assert!(said.contains("is of the cluster") && said.contains("correct the address"), "{said}");
-    let ours = cluster.addrs();
-    cluster.node(3).set("--members", &format!("1={},2={},3={}", ours[0], ours[1], ours[2]));
     cluster.node(3).start();
     cluster.all_ready().await;
+    cluster.node(3).says_often("foreign-node", 1).await;
     other.all_ready().await;
     for (of, value) in [(&cluster, "ours"), (&other, "theirs")] {
         let row = of.client().await.get("whose").await.expect("read").expect("there");

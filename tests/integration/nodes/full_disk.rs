@@ -17,7 +17,7 @@ const RESERVE_MIB: u64 = 256;
 const SLACK_MIB: u64 = 96;
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn a_disk_that_fills_during_a_snapshot_costs_the_snapshot_and_not_the_node() {
     let Some(disk) = SmallDisk::mount(1024) else { return };
     let mut cluster = Cluster::prepare(3, cuts());

@@ -5,7 +5,7 @@ use kontiki_tests::processes::{Cluster, DEADLINE, Server};
 use super::{Load, cuts, holders, is_redundant, until, until_spread, until_tidy};
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn one_node_grows_to_three_and_to_five_while_clients_write() {
     let mut cluster = Cluster::of(|folder| vec![Server::alone_with(folder, &cuts()).with("--replicas", "5")]);
     cluster.start_all();

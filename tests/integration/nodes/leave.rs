@@ -31,7 +31,7 @@ async fn until_status_warns(addrs: &[String], is_expected: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn a_node_is_emptied_while_clients_write_and_zones_are_respected() {
     let mut cluster = Cluster::prepare(3, cuts());
     let mut zones = ["a", "b", "a"].into_iter();

@@ -1,6 +1,6 @@
 //! Tests membership changes with real processes, while clients write throughout, and checks every history at the end. No
 //! acknowledged write is lost, nothing is applied twice, and redundancy is restored. The stalls are printed and checked
-//! against a limit (`make test ARGS='--show nodes::'`).
+//! against a limit (`make test-all ARGS='--show nodes::'`).
 #![allow(clippy::disallowed_methods, reason = "a test that plays operator: it wipes directories")]
 
 mod away;

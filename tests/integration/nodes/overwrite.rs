@@ -14,7 +14,7 @@ const ROUNDS: u64 = 16;
 const DATA_BYTES_MAX: u64 = VALUES * ROUNDS * VALUE_BYTES / 3;
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn what_was_overwritten_goes_from_all_disks_while_clients_write() {
     let mut cluster = Cluster::prepare(3, cuts());
     cluster.each_with("--retention", "1s");

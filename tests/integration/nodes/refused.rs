@@ -93,7 +93,7 @@ async fn an_older_copy_that_is_put_in_the_place_of_a_running_nodes_directory_is_
 /// The cluster detects an old copy of a data directory by its start count. This copy begins with the same count as the original,
 /// and falls behind only because the original's count also rises while it runs.
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn a_copy_that_was_taken_while_the_node_ran_is_refused_too() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let client = cluster.client().await;

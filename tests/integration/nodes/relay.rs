@@ -172,7 +172,7 @@ impl<const IS_KV: bool> Service<http::Request<Body>> for Through<IS_KV> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn chunks_that_are_changed_exchanged_cut_off_or_repeated_on_the_way_do_no_harm() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let load = Load::start(&cluster).await;

@@ -75,7 +75,7 @@ async fn a_directory_that_is_deleted_under_a_running_node_is_noticed_and_redunda
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn a_node_that_stays_away_is_replaced_and_one_that_is_lost_can_be_given_up() {
     let mut cluster = Cluster::prepare(3, cuts());
     cluster.each_with("--dead-after", "2s");

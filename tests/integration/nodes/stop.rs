@@ -15,7 +15,7 @@ const STOP_WITHIN: Duration = Duration::from_secs(2);
 const STALL_MS_MAX: u128 = 700;
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn a_node_that_is_stopped_hands_over_first() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let load = Load::start(&cluster).await;

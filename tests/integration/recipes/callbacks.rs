@@ -125,6 +125,75 @@ fn other_writes_outside_a_transaction_are_named_too() {
 }
 
 #[test]
+fn outside_writes_that_converge_do_not_fail_a_transaction() {
+    on_one_node(|client| async move {
+        for way in ["if-absent", "update", "put", "delete"] {
+            let keys: Vec<_> = (0..12).map(|number| format!("{way}/{number}")).collect();
+            let is_delete = way == "delete";
+            for key in keys.iter().filter(|_| is_delete) {
+                client.put(key.clone(), "").await?;
+            }
+
+            let transfer = client.transact(async |tx| {
+                for key in keys.clone() {
+                    if tx.get(key.clone()).await?.is_some() != is_delete {
+                        continue;
+                    }
+                    let batch = WriteBatch::new();
+                    match way {
+                        "if-absent" => client.write(batch.if_absent(key.clone()).put(key, "0")).await.map(drop)?,
+                        "update" => client.update(key, |_| Ok(Some("0"))).await.map(drop)?,
+                        "put" => client.write(batch.put(key, "0")).await.map(drop)?,
+                        _ => client.write(batch.delete(key)).await.map(drop)?,
+                    }
+                    // This read reflects the write, so the run ends here with a conflict.
+                    tx.scan(ScanOptions::prefix(way)).await?;
+                }
+                tx.put(format!("done/{way}"), "");
+                Ok(())
+            });
+            transfer.await?;
+            assert_eq!(rows(&client, way).await?.len(), if is_delete { 0 } else { keys.len() }, "{way}");
+        }
+        assert_eq!(rows(&client, "done/").await?.len(), 4);
+        Ok(())
+    });
+}
+
+#[test]
+fn creations_outside_a_transaction_that_never_converge_are_named() {
+    on_one_node(|client| async move {
+        let create = async |key: String| client.write(WriteBatch::new().if_absent(key.clone()).put(key, "")).await;
+
+        let runs = Cell::new(0);
+        let fresh_keys = client.transact(async |tx| {
+            let key = format!("id/{}", runs.replace(runs.get() + 1));
+            tx.get(key.clone()).await?;
+            tx.put("last", key.clone());
+            create(key).await
+        });
+        assert_invalid(fresh_keys.await, "has read the key `id/9`");
+
+        let undone = client.transact(async |tx| {
+            tx.scan(ScanOptions::prefix("mutex")).await?;
+            tx.put("last", "");
+            create("mutex".to_owned()).await?;
+            client.delete("mutex").await
+        });
+        assert_invalid(undone.await, OUTSIDE);
+
+        let created_then_updated = client.transact(async |tx| {
+            tx.get("text").await?;
+            tx.put("last", "");
+            client.update("text", |old| Ok(Some([&old.unwrap_or_default()[..], b"x"].concat()))).await
+        });
+        assert_invalid(created_then_updated.await, OUTSIDE);
+        assert_eq!(rows(&client, "text").await?[0].value, "x");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_conflict_with_another_task_is_not_blamed_on_harmless_outside_writes() {
     on_one_node(|client| async move {
         let done = client.transact(async |tx| {

@@ -15,6 +15,11 @@ fn accounts() {
 }
 
 #[test]
+fn embedded() {
+    run("embedded", "20 jobs done");
+}
+
+#[test]
 fn failover() {
     run("failover", "20 deposits");
 }

@@ -24,6 +24,14 @@ issue() {
     openssl req -new -key $1.key -subj /O=Example/CN=${1%%_*} |
         openssl x509 -req -CA $2.crt -CAkey $2.key -days $3 ${4:+-extfile extensions} -out $1.crt 2>/dev/null
 }
+# Signs the last issued certificate again, as if that had happened long ago.
+age() {
+    printf '[ca]\ndatabase=index\nserial=serial\npolicy=any\n[any]\norganizationName=optional\ncommonName=optional\n' > ca.cnf
+    touch index
+    openssl x509 -x509toreq -in $1.crt -signkey $1.key -out request 2>/dev/null
+    openssl ca -batch -notext -config ca.cnf -name ca -create_serial -md sha256 -outdir . -cert $2.crt -keyfile $2.key \
+        -startdate 20200101000000Z -days $3 -extfile extensions -in request -out $1.crt 2>/dev/null
+}
 kontiki() { "$PROGRAM" "$@"; }
 as() { kontiki --tls-ca ca.crt --tls-cert $1.crt --tls-key $1.key "${@:2}"; }
 host=subjectAltName=IP:127.0.0.1
@@ -48,7 +56,7 @@ async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
     let mut cluster = Cluster::prepare(3, Cuts::Even(1));
     let (folder, http) = (cluster.folder().to_owned(), free_addr());
     let make =
-        "authority ca; authority other; issue n1 ca 10 $host; issue n2 ca 99 $host; issue n3 ca 99 $host; issue n4 other 99 $host
+        "authority ca; authority other; issue n1 ca 10 $host; age n1 ca 10; issue n2 ca 7 $host; issue n3 ca 99 $host; issue n4 other 99 $host
         issue root ca 99; issue ann ca 99 extendedKeyUsage=clientAuth; issue root_foreign other 99; issue root_expired ca 0";
     shell(&cluster, make).await.expect_ok();
     (1..=3).for_each(|id| give_files(cluster.node(id), &folder, &format!("n{id}")));
@@ -86,6 +94,8 @@ async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
     );
 
     shell(&cluster, "as root status").await.expect_failure(0, &["the certificate of n1 expires in 10 days"]);
+    let said = shell(&cluster, "as root status 2>&1; as root access 2>&1").await.expect_ok();
+    assert!(!said.contains("the certificate of n2"), "a new certificate for a week is no problem: {said}");
     cluster.nodes()[0].says_often("the certificate expires in 10 days", 1).await;
     shell(&cluster, "issue n1_new ca 99 $host; cp n1_new.crt n1.crt").await.expect_ok();
     cluster.nodes()[0].says_often("the former certificates stay in use: the private key does not belong", 1).await;

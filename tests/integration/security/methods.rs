@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use kontiki::access::Right;
+use futures::{StreamExt as _, stream};
+use kontiki::access::{AccessChange, Mode, Right};
 use kontiki::env::Env;
 use kontiki::{Certificates, Pem, StoreId};
 use kontiki_proto::v1::peer_client::PeerClient;
@@ -10,6 +11,7 @@ use kontiki_proto::{FILE_DESCRIPTOR_SET, v1};
 use kontiki_tls::{Credentials, NodeCredentials};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
+use tokio::sync::{oneshot, watch};
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
@@ -97,6 +99,58 @@ async fn every_method_of_the_descriptors_is_guarded() {
     assert_eq!(watches.len(), 16, "a stranger holds only so many buffers");
 }
 
+/// Makes a call that reports its start to `begun`, and whose request ends only when `release` changes.
+async fn held_call(channel: Channel, path: String, begun: oneshot::Sender<()>, mut release: watch::Receiver<()>) -> Code {
+    let end = stream::once(async move {
+        begun.send(()).unwrap();
+        release.changed().await.unwrap();
+    });
+    let request = Request::new(stream::iter([()]).chain(end.skip(1)).boxed());
+
+    let mut grpc = Grpc::new(channel);
+    grpc.ready().await.unwrap();
+    let first = match grpc.streaming(request, path.parse().unwrap(), ProstCodec::<(), ()>::default()).await {
+        Ok(response) => response.into_inner().message().await,
+        Err(status) => Err(status),
+    };
+    first.map_or_else(|status| status.code(), |_| Code::Ok)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_call_that_began_before_the_cluster_was_closed_is_served_afterwards() {
+    let cluster = Closed::start(1, |node| node).await;
+    cluster.root.change_access(AccessChange::SetMode { mode: Mode::Open, force: false }).await.unwrap();
+    let stranger = channel(&cluster.nodes[0], &Credentials::default());
+    let release = watch::Sender::new(());
+
+    let mut calls = Vec::new();
+    for service in FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap().file.into_iter().flat_map(|file| file.service) {
+        for method in service.method.iter().filter(|method| !method.client_streaming()) {
+            let path = format!("/kontiki.v1.{}/{}", service.name(), method.name());
+            let (begun, has_begun) = oneshot::channel();
+            let mut call = Box::pin(held_call(stranger.clone(), path.clone(), begun, release.subscribe()));
+            tokio::select! {
+                code = &mut call => panic!("{path} has not waited for its request: {code}"),
+                _ = has_begun => calls.push((path, call)),
+            }
+        }
+    }
+    // This call follows the others on their connection.
+    assert_eq!(call(&stranger, "/kontiki.v1.Cluster/Status").await, Code::Ok);
+
+    cluster.root.change_access(AccessChange::SetMode { mode: Mode::Closed, force: true }).await.unwrap();
+    release.send(()).unwrap();
+    let mut served = Vec::new();
+    for (path, call) in calls {
+        // An empty request for keys may be rejected as invalid before it is authorized.
+        let code = call.await;
+        if !matches!(code, Code::Unauthenticated | Code::InvalidArgument) {
+            served.push((path, code));
+        }
+    }
+    assert_eq!(served, []);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_speaks_only_for_its_own_disk_and_only_until_it_is_removed() {
     let cluster = Closed::start(3, |node| node).await;
@@ -108,7 +162,7 @@ async fn a_node_speaks_only_for_its_own_disk_and_only_until_it_is_removed() {
         from_store_id: second.0.to_vec().into(),
         ..Default::default()
     };
-    let mut answers = PeerClient::new(connection.clone()).append(futures::stream::iter([forged])).await.unwrap().into_inner();
+    let mut answers = PeerClient::new(connection.clone()).append(stream::iter([forged])).await.unwrap().into_inner();
     let refusal = answers.message().await.unwrap_err();
     assert_eq!(refusal.message(), "a message from n2 came with the certificate of another node: give each node its own");
 

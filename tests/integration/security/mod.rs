@@ -3,6 +3,7 @@
 //! ```text
 //!   matrix       each operation on keys x each kind of caller x each path to a replica
 //!   methods      each method of the proto files x each kind of caller
+//!   http2        the limit on malformed requests
 //!   rules        when changes take effect; audit rows; nodes that are cut off
 //!   watches      watches and leases: which keys they show, and what a revocation ends
 //!   namespaces   what a team may do and see in other namespaces
@@ -23,6 +24,7 @@ mod etcd;
 mod etcd_front;
 mod explanations;
 mod files;
+mod http2;
 mod matrix;
 mod methods;
 mod namespaces;

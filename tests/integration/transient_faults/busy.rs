@@ -1,5 +1,5 @@
 //! Health probes are still answered promptly during an import that saturates the disk. The import's size can be set for
-//! measurements: `KONTIKI_TEST_IMPORT_MIB=1024 make test ARGS='--show transient_faults::busy'`.
+//! measurements: `KONTIKI_TEST_IMPORT_MIB=1024 make test-all ARGS='--show transient_faults::busy'`.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -32,7 +32,7 @@ fn write_lines(path: &Path, mib: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn an_import_leaves_time_for_others() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("lines.jsonl");

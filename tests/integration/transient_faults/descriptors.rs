@@ -52,7 +52,7 @@ fn limited(folder: &Path) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn connections_leave_some_for_the_data() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut server = Server::alone(folder.path());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki::{Bytes, Client, ErrorKind, Severity, WriteBatch};
 use kontiki_launcher::{ensure, eventually};
-use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
+use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server, figure};
 use kontiki_tests::program;
 use kontiki_tests::small_disk::SmallDisk;
 use tokio::time::{Instant, sleep};
@@ -132,7 +132,7 @@ async fn fill_and_drain(mib: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn a_store_that_has_filled_200_mb_is_backed_up_and_emptied() {
     fill_and_drain(200).await;
 }
@@ -183,4 +183,31 @@ async fn one_full_node_of_three_stops_nothing_and_two_stop_only_growth() {
 
     fs::remove_file(disks[0].path().join("other")).expect("removed");
     eventually("puts are accepted", || client.put("b", "2")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_gives_way_when_little_of_a_large_disk_is_left() {
+    const LEFT_MIB: u32 = 60;
+    let Some(disk) = SmallDisk::mount(20 * 1024) else { return };
+    let mut cluster = Cluster::prepare(1, Cuts::Even(1));
+    cluster.node(1).set("--data", &disk.path().join("node").to_string_lossy());
+    cluster.start_all();
+    cluster.all_ready().await;
+    let client = cluster.client().await.with_timeout(DEADLINE);
+    disk.resize(LEFT_MIB);
+
+    // A node with gigabytes to spare measures its disk only once a second, and these writes take less.
+    eventually("the node has measured its disk", || async {
+        let (_, metrics) = cluster.nodes()[0].http_get("/metrics").await.expect("it lives");
+        let bytes = figure(&metrics, "kontiki_disk_size_bytes");
+        ensure(bytes == u64::from(LEFT_MIB) << 20, format!("it reports {bytes} bytes"))
+    })
+    .await;
+
+    // The values compress to almost nothing, so only the log can fill the disk. A burst may be refused until it is trimmed.
+    let value = Bytes::from(vec![0; 1 << 20]);
+    for _ in 0..LEFT_MIB {
+        eventually("the put is accepted", || client.put("key", value.clone())).await;
+    }
+    eventually("most of the disk is free", || async { ensure(disk.mib().1 > 30, format!("{:?}", disk.mib())) }).await;
 }

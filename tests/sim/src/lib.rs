@@ -25,6 +25,7 @@
 //! 3. At the *heal*, all faults end, and every partition must serve again within [`plan::SERVE_WITHIN_MS`].
 //! 4. The clients stop, and the operator *reads* every key.
 //! 5. The replicas must *converge* within [`plan::CONVERGE_WITHIN_MS`], and the checkers give the verdict.
+//! 6. The idle cluster may then suffer an [`outage`] that is never healed.
 //!
 //! # What makes it deterministic
 //!
@@ -54,6 +55,7 @@ pub mod faults;
 pub mod invariants;
 pub mod judge;
 pub mod large;
+pub mod outage;
 pub mod plan;
 pub mod run;
 pub mod shapes;

@@ -13,6 +13,7 @@ use crate::budgets::Budgets;
 use crate::dice::Dice;
 use crate::faults::{Fault, Kind, draw};
 use crate::host::Pace;
+use crate::outage::Outage;
 
 /// After all faults are healed, every partition must accept a write within this time. An election takes 1 to 2 s, detecting a
 /// silently dead connection 2 s, and restarting a node that the cluster has refused 1 to 2 s. The circuit breaker and client
@@ -34,6 +35,8 @@ pub const PERIODS: Periods =
 /// The first seed that may have very low resource limits or very little CPU per node. The fixed seeds of the test suite, and the
 /// seeds that search for planted bugs, are below it.
 const SMALL_BUDGETS_FROM: u64 = 1_000;
+/// The first seed that ends with an outage. The test suite scripts its outages instead.
+const OUTAGES_FROM: u64 = 111;
 
 /// In runs with very little CPU per node, the clients alternate between a busy and a quiet period. The quiet period is longer
 /// than the one over which peak load is measured.
@@ -135,6 +138,8 @@ pub struct Plan {
     pub kinds: BTreeSet<Kind>,
     /// The faults in time order, each with its index in the seed's full plan, before any shrinking.
     pub faults: Vec<(usize, Fault)>,
+    /// The lasting fault that follows the other checks.
+    pub outage: Option<Outage>,
 }
 
 /// Overrides that reduce or extend a seed's plan.
@@ -247,6 +252,7 @@ impl Plan {
             (plan.partitions, plan.think_ms_max) = (cuts.partitions.map_or(1, |_| plan.partitions), 60);
             plan.safety_ms = plan.safety_ms.max(BUSY_MS + QUIET_MS);
         }
+        plan.outage = (seed >= OUTAGES_FROM).then(|| Outage::draw(seed, plan.machines()));
         // Draw the faults before overriding the duration, so that a shortened run has the same faults until it ends.
         plan.faults = draw::faults(&plan).into_iter().enumerate().collect();
         plan.safety_ms = cuts.safety_ms.unwrap_or(plan.safety_ms);
@@ -369,6 +375,7 @@ impl Plan {
             check_period_ms: *Dice::of(seed, "replica checks").pick(&[None, Some(2_000), Some(4_000), Some(8_000)]),
             kinds: BTreeSet::new(),
             faults: Vec::new(),
+            outage: None,
         }
     }
 

@@ -10,7 +10,9 @@ use crate::clock;
 use crate::cluster::Cluster;
 use crate::converge::{are_purged, converged, situation};
 use crate::faults::Faults;
+use crate::host::Death;
 use crate::judge;
+use crate::outage::Outage;
 use crate::plan::{AFTER_HEAL_MS, Plan, SERVE_WITHIN_MS, START_WITHIN_MS};
 use crate::story::Story;
 use crate::watch::{Seen, Watch};
@@ -21,6 +23,8 @@ use crate::workload::{Phase, Shared};
 const STOP_WITHIN_MS: u64 = 60_000;
 /// The final read of all keys must finish within this time.
 const READ_WITHIN_MS: u64 = 60_000;
+/// The checks during an outage must finish within this time.
+const INQUIRE_WITHIN_MS: u64 = 90_000;
 
 /// The result of a run.
 #[derive(Debug)]
@@ -116,7 +120,15 @@ pub fn run(plan: &Plan, story: Arc<Story>, panics: fn() -> Vec<String>) -> Repor
         run.shared.story.tell(format!("FAILED {why}"));
         run.broken = Some(why);
     }
-    run.report(plan, served_after_ms)
+    let mut report = run.report(plan, served_after_ms);
+
+    if let Some(outage) = plan.outage.as_ref().filter(|_| report.failures.is_empty()) {
+        match run.suffer(outage) {
+            Ok(outcome) => report.judged.push(outcome.to_owned()),
+            Err(why) => report.failures.push(format!("{why}\n{}", situation(&run.cluster, &Seen::look(&run.cluster)))),
+        }
+    }
+    report
 }
 
 impl Run {
@@ -160,6 +172,32 @@ impl Run {
         })
     }
 
+    /// Injects the outage, and returns the outcome of the operator's checks. Nothing is repaired any more.
+    fn suffer(&mut self, outage: &Outage) -> Result<&'static str, String> {
+        (0..outage.rest_ms).try_for_each(|_| self.cluster.step())?;
+        outage.inject(&mut self.cluster);
+        (0..outage.idle_ms).try_for_each(|_| self.cluster.step())?;
+
+        let running = |machine: &usize| Some((*machine, self.cluster.hosts()[*machine].running()?.id()));
+        self.shared.inquiry.lock().candidates = outage.candidates.iter().filter_map(running).collect();
+        self.shared.enter(Phase::Outage);
+        for _ in 0..INQUIRE_WITHIN_MS {
+            self.cluster.step()?;
+            if let Some(failure) = (self.panics)().into_iter().chain(self.shared.violations()).next() {
+                return Err(failure);
+            }
+
+            let mut inquiry = self.shared.inquiry.lock();
+            if let Some(machine) = inquiry.stop.take() {
+                self.cluster.kill(machine, Death::Killed, false);
+            }
+            if let Some(outcome) = inquiry.outcome {
+                return Ok(outcome);
+            }
+        }
+        Err(format!("not within {INQUIRE_WITHIN_MS} ms: the operator has examined the outage"))
+    }
+
     fn step(&mut self) -> Result<(), String> {
         self.faults.step(&mut self.cluster);
         self.cluster.step()?;
@@ -192,7 +230,7 @@ impl Run {
         Err(format!("not within {within_ms} ms: {what}\n{}", situation(&self.cluster, &Seen::look(&self.cluster))))
     }
 
-    fn report(mut self, plan: &Plan, served_after_ms: Option<u64>) -> Report {
+    fn report(&mut self, plan: &Plan, served_after_ms: Option<u64>) -> Report {
         let history = self.shared.history();
         let mut judgement = judge::judge(&history, &self.shared.transactions());
         judgement.add_extras(&self.shared.ledger());

@@ -11,6 +11,7 @@
 //!   node    ── its own Client ── caller   stale, followers, watchers
 //!   operator ── transfers leadership; after all faults heal, writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
+//!            ── health   demands a listed problem while writes fail, and tries `can-stop`
 //!            ── ends     observes when keys expire
 //!            ── access   with authentication: grants and revokes rights, and tries forbidden calls
 //! ```
@@ -23,6 +24,7 @@ mod backups;
 mod ends;
 pub(crate) mod etcd;
 pub(crate) mod followers;
+mod health;
 mod heirs;
 pub mod ledger;
 mod loops;
@@ -83,6 +85,8 @@ pub enum Phase {
     Stopping,
     /// The operator reads every key.
     Reading,
+    /// The operator examines a lasting fault.
+    Outage,
 }
 
 /// An administrative call for the operator's machine to make.
@@ -160,6 +164,7 @@ pub struct Shared {
     pub(crate) replication: Mutex<Option<Replication>>,
     /// The number of calls that have asked to readmit the former member at each address.
     pub(crate) readmits: Mutex<BTreeMap<String, usize>>,
+    pub(crate) inquiry: Mutex<health::Inquiry>,
     violations: Mutex<Vec<String>>,
 }
 
@@ -185,6 +190,7 @@ impl Shared {
             asked: Mutex::default(),
             replication: Mutex::default(),
             readmits: Mutex::default(),
+            inquiry: Mutex::default(),
             violations: Mutex::default(),
         })
     }

@@ -1,6 +1,8 @@
 //! The tests of the simulator, as one program.
 
 mod budgets;
+mod distance;
+mod health;
 mod older_copy;
 mod overload;
 mod replica_checks;

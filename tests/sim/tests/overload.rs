@@ -21,7 +21,7 @@ async fn refusals(cluster: &Cluster, seconds: u64) -> Outcome<Vec<Retry>> {
         let write = Write { epoch: route.epoch, request: None, conditions: Vec::new(), ops };
         let writes = (0..10 * seconds).map(async |number| {
             sleep(Duration::from_millis(100 * number)).await;
-            node.endpoint().write(route, write.clone(), Duration::from_secs(2)).await
+            node.endpoint().write(route, write.clone(), DELAY_MAX).await
         });
         join_all(writes).await
     };

@@ -5,8 +5,8 @@ use std::io::Write as _;
 
 /// Reports that the current test, or a part of it, cannot run here. The caller then returns, or leaves that part out.
 ///
-/// Rust's test runner cannot skip a test once it has started, so this function prints a line that begins with `SKIPPED`, and the
-/// test counts as passed.
+/// Rust's test runner cannot skip a test once it has started, so this function prints a line that begins with `SKIPPED`.
+/// `scripts/run_tests.py` then counts the test as skipped, although plain `cargo test` counts it as passed.
 ///
 /// # Panics
 ///

@@ -46,7 +46,8 @@ impl SmallDisk {
     /// If they cannot be queried.
     pub fn mib(&self) -> (u64, u64) {
         let about = statvfs(self.path()).expect("it can be asked");
-        let mib = |blocks: u64| blocks * about.fragment_size() / (1024 * 1024);
+        #[allow(clippy::useless_conversion, reason = "the count has 32 bits on macOS")]
+        let mib = |blocks: nix::libc::fsblkcnt_t| u64::from(blocks) * about.fragment_size() / (1024 * 1024);
         (mib(about.blocks()), mib(about.blocks_available()))
     }
 

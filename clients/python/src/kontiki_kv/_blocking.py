@@ -3,7 +3,8 @@
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from types import MethodType
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from . import aio
 from ._lease import L, LeaseState
@@ -14,6 +15,7 @@ from ._values import Data, Row, Tls, Update, deadline_after, encode
 P = ParamSpec("P")
 T = TypeVar("T")
 U = TypeVar("U")
+F = TypeVar("F", bound=Callable[..., None])
 
 
 def _delegate(method: Callable[Concatenate[Any, P], T], convert: Callable[[T], U]) -> Callable[Concatenate[Any, P], U]:
@@ -32,6 +34,19 @@ def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> 
 
 def _plain(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     return _delegate(method, lambda result: result)
+
+
+def _noting_lookup(method: F) -> F:
+    """Makes `__exit__` record that it was looked up on a handle, which a `with` statement does before it enters."""
+
+    class Descriptor:
+        def __get__(self, handle: LeaseState | None, _owner: object = None) -> Callable[..., None]:
+            if handle is None:
+                return method
+            handle._is_exit_bound = True
+            return MethodType(method, handle)
+
+    return cast(F, Descriptor())
 
 
 class Scan:
@@ -96,13 +111,14 @@ class Lease(LeaseState):
     def __enter__(self: L) -> L:
         return self._enter()
 
+    @_noting_lookup
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self._renewal.is_abandoned = True
         finish(self._exit(error))
 
 
 class Lock(LockState, Lease):
-    """A held lock. Pass it to `guard` to make a write depend on it. Leaving `with`, or dropping it, releases it."""
+    """A held lock. Pass it to `guard` to make a write depend on it. Leaving `with` releases it."""
 
     def release(self) -> None:
         """Lets the next waiter acquire the lock. If this fails, the lock expires after its TTL."""
@@ -181,14 +197,22 @@ class Client:
 
         return finish(self._core.transact(run))
 
-    def lease(self, at: Data, *, ttl: float = 10.0) -> Lease:
-        """Grants a lease. Its home key `at` selects its partition and permissions, and is not read or written."""
+    def lease(self, at: Data, *, ttl: float = 10.0, release_when_dropped: bool = False) -> Lease:
+        """Grants a lease. Its home key `at` selects its partition and permissions, and is not read or written.
+
+        With `release_when_dropped`, the lease is revoked once nothing refers to it.
+        """
         lease = Lease(self._core._scope, encode(at), ttl)
         finish(lease._open())
+        lease._renewal.outlives_handle = not release_when_dropped  # No interruption can come between this and the return.
         return lease
 
-    def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None) -> Lock:
-        """Acquires a lock in FIFO order, or raises `LockBusyError` after `wait` seconds. It is not reentrant."""
+    def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None, release_when_dropped: bool = False) -> Lock:
+        """Acquires a lock in FIFO order, or raises `LockBusyError` after `wait` seconds. It is not reentrant.
+
+        With `release_when_dropped`, the lock is released once nothing refers to it.
+        """
         lock = Lock(self._core._scope, encode(name), ttl)
         finish(lock._acquire(wait))
+        lock._renewal.outlives_handle = not release_when_dropped  # No interruption can come between this and the return.
         return lock

@@ -169,6 +169,8 @@ def from_status(status: kv_pb2.Failure) -> Failure:
         if failed.index in _COUNTER_REASONS:
             return Failure(CounterError(message, _COUNTER_REASONS[failed.index], failed.key.key))
         return Failure(ConditionFailedError(message, failed.index, failed.key.key, failed.version or None))
+    if reason == "ambiguous":
+        message = detail.ambiguous.reason or message  # The node's own advice may be meant for callers with request ids.
     if reason in _NOT_APPLIED:
         return Failure(_NOT_APPLIED[reason](message), retry_after=detail.overloaded.retry_after_ms / 1000)
     return Failure(UnavailableError(message), may_have_applied=True)

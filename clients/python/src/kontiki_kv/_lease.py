@@ -1,4 +1,8 @@
-"""Leases, each of which is granted, renewed and revoked in the background, where an interruption cannot lose track of it."""
+"""Leases, each of which is granted, renewed and revoked in the background, where an interruption cannot lose track of it.
+
+A program may hold a lock for its lifetime without keeping the handle, so a lost handle alone ends nothing. It ends the lease only
+if the program has never received it, if a `with` statement has owned it, or if the program has asked for that.
+"""
 
 import logging
 import math
@@ -34,6 +38,7 @@ class _Renewal:
         self.valid_until = 0.0
         self.granting: Job[int] | None = None
         self.outlives_handle = False
+        self.warns_of_drop = True
         self.is_abandoned = False
         """Set as soon as the holder lets go. If it is interrupted before it revokes the lease, the renewal does so."""
 
@@ -60,10 +65,10 @@ class _Renewal:
                 # Unlike a thread, a greenlet continues in a forked child.
                 if await self.stopped.wait(min(due - monotonic(), POLL_INTERVAL)) or self.pid != os.getpid():
                     break
+
+                if self._handle() is None:
+                    self._note_drop()
                 if self.is_abandoned:
-                    await self.revoke_or_log()
-                elif self._handle() is None and not self.outlives_handle:
-                    _log.warning("nothing refers to the lock or lease at %r any more, so it is revoked", self._ref.at)
                     await self.revoke_or_log()
                 elif monotonic() >= due:
                     sent = monotonic()
@@ -72,9 +77,20 @@ class _Renewal:
         finally:
             self._process.on_close.discard(self.stopped)
 
+    def _note_drop(self) -> None:
+        if not self.outlives_handle:
+            self.is_abandoned = True
+        elif self.warns_of_drop and not self.is_abandoned:
+            self.warns_of_drop = False
+            _log.warning(
+                "nothing refers to the lock or lease at %r any more, so it is renewed until its client is closed; "
+                "keep a reference to it, use `with`, or pass release_when_dropped=True",
+                self._ref.at,
+            )
+
     async def _renew(self, sent: float) -> None:
         request = lease_pb2.RenewRequest(leases=[self._ref], namespace_id=self._scope.namespace_id)
-        attempt_timeout = min(max(self._ttl / 6, 0.5), ATTEMPT_TIMEOUT)
+        attempt_timeout = min(max(self._ttl / 6, 0.75), ATTEMPT_TIMEOUT)
         try:
             if (await self._scope.connection.call(RENEW, request, sent + max(self._ttl / 3, 3), attempt_timeout)).ttl_ms[0]:
                 self._confirm(sent)
@@ -105,8 +121,8 @@ class _Renewal:
 class LeaseState:
     """What the holder knows of a lease. The blocking and the asyncio handle share this part."""
 
-    _is_scoped = False
-    """Whether the lease ends with its handle even if it has keys, as a lock does, and a lease in a `with` block."""
+    _is_exit_bound = False
+    """Whether a `with` statement has looked up `__exit__`. An `ExitStack` or a plain call of `__enter__` does not."""
 
     def __init__(self, scope: Scope, at: bytes, ttl: float) -> None:
         self._scope, self._ref = scope, kv_pb2.LeaseRef(id=secrets.randbits(64), at=at)
@@ -115,7 +131,7 @@ class LeaseState:
     @property
     def id(self) -> int:
         """The id, which `kontiki lease list` shows in hexadecimal."""
-        return self._share().id
+        return self._ref.id
 
     @property
     def has_ended(self) -> bool:
@@ -129,11 +145,13 @@ class LeaseState:
 
     def _share(self) -> kv_pb2.LeaseRef:
         """Returns the reference with which keys are attached. `put(..., lease=client.lease(...))` keeps no handle."""
-        self._renewal.outlives_handle = not self._is_scoped
+        self._renewal.warns_of_drop = False
         return self._ref
 
     def _enter(self: L) -> L:
-        self._is_scoped, self._renewal.outlives_handle = True, False
+        # The statement keeps the handle until its block has ended, even if an interruption then prevents `__exit__`.
+        if self._is_exit_bound:
+            self._renewal.outlives_handle = False
         return self
 
     async def _grant(self, *ops: kv_pb2.Op) -> int:
@@ -205,4 +223,5 @@ class Lease(LeaseState):
         return self._enter()
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self._renewal.is_abandoned = True
         await self._exit(error)

@@ -32,8 +32,6 @@ _RETRY_DELAY = 0.2
 class LockState(LeaseState):
     """A lease that has one entry in a wait queue. The blocking and the asyncio handle share this part."""
 
-    _is_scoped = True
-
     def __init__(self, scope: Scope, name: bytes, ttl: float) -> None:
         if not 0 < len(name) <= _NAME_BYTES_MAX or b"/.lock" in name:
             raise InvalidError(f"{name[:64]!r} ({len(name)} bytes) cannot name a lock; give 1 to 1024 bytes without `/.lock`")
@@ -115,7 +113,7 @@ class LockState(LeaseState):
 
 
 class Lock(LockState, Lease):
-    """A held lock. Pass it to `guard` to make a write depend on it. Leaving `async with`, or dropping it, releases it."""
+    """A held lock. Pass it to `guard` to make a write depend on it. Leaving `async with` releases it."""
 
     async def release(self) -> None:
         """Lets the next waiter acquire the lock. If this fails, the lock expires after its TTL."""

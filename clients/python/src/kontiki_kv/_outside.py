@@ -1,11 +1,14 @@
 """Notices a transaction's body that writes through the client to a key that it has read, and so conflicts with itself.
 
-The body gets one more run, in which that write is refused before it is sent. A body that writes only in its first run succeeds.
+The body runs again, and a repetition of that write is refused before it is sent. A body whose runs converge succeeds, such as one
+that creates the keys that it finds missing.
 """
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from enum import Enum, auto
+from typing import NamedTuple
 
 from ._errors import InvalidError
 from ._proto import kv_pb2
@@ -14,6 +17,10 @@ Span = tuple[bytes, bytes]
 """The keys in `[start, end)`. An empty end means no upper bound."""
 
 RUNNING: ContextVar[tuple["Outside", ...]] = ContextVar("kontiki_transactions", default=())
+
+# How often a body may create other keys instead of reading the one that it created last. A concurrent write can cause such a
+# move, but a body that invents a key in every run would never end.
+_MOVES_MAX = 8
 
 
 def _span(op: kv_pb2.Op) -> Span | None:
@@ -31,14 +38,39 @@ def _is_delete(op: kv_pb2.Op) -> bool:
     return op.WhichOneof("op") in ("delete", "delete_range")
 
 
+class _Kind(Enum):
+    DELETE = auto()
+    CREATE = auto()
+    """Part of a write that requires a key to be absent and creates that key, so that it cannot be applied twice."""
+    UPDATE = auto()
+
+
+def _kind_of_puts(request: kv_pb2.WriteRequest) -> _Kind:
+    absent = {test.key for test in request.conditions if test.absent or (test.HasField("version_is") and not test.version_is)}
+    spans = (_span(op) for op in request.ops if not _is_delete(op))
+    return _Kind.CREATE if any(span and span[0] in absent for span in spans) else _Kind.UPDATE
+
+
+class _Overwrite(NamedTuple):
+    """An outside write to `span` that has invalidated `read`."""
+
+    read: Span
+    span: Span
+    kind: _Kind
+
+
 class Outside:
     """The writes that the body of one transaction makes outside of it, through the same connection."""
 
     def __init__(self, writer: object, namespace_id: int) -> None:
         self._target = writer, namespace_id or 1
-        self._written: list[tuple[Span, int]] = []
-        self._overwritten: list[Span] = []
-        self._is_running = self._has_refused = self._is_partial = False
+        self._written: list[tuple[Span, int, _Kind]] = []
+        self._puts: list[_Overwrite] = []
+        """The overwrites of earlier runs, without the deletes."""
+        self._moves = 0
+        self._refused: Span | None = None
+        self._partial: Span | None = None
+        self._is_running = False
 
     @contextmanager
     def run(self) -> Iterator[None]:
@@ -55,38 +87,62 @@ class Outside:
 
     def check_write(self, writer: object, request: kv_pb2.WriteRequest) -> None:
         """Refuses to repeat a write with which the transaction has conflicted, unless that write is idempotent."""
-        if self._overwritten and self._sees(writer, request):
-            absent = {condition.key for condition in request.conditions if condition.absent}
-            for span in (_span(op) for op in request.ops if not _is_delete(op)):
-                if span and span[0] not in absent and any(_overlap(span, read) for read in self._overwritten):
-                    self._has_refused = True
-                    raise self._mistake()
+        if not self._puts or not self._sees(writer, request) or _kind_of_puts(request) is _Kind.CREATE:
+            return
+
+        spans = [span for op in request.ops if not _is_delete(op) and (span := _span(op))]
+        for put in self._puts:
+            protected = put.read if put.kind is _Kind.UPDATE else put.span
+            if any(_overlap(span, protected) for span in spans):
+                self._refused = put.read
+                raise _mistake(put.read)
 
     def note_write(self, writer: object, request: kv_pb2.WriteRequest, response: kv_pb2.WriteResponse) -> None:
-        if self._sees(writer, request):
-            for op, result in zip(request.ops, response.results, strict=False):
-                if (span := _span(op)) and (not _is_delete(op) or result.delete.existed or result.delete_range.deleted):
-                    self._written.append((span, response.version))
+        if not self._sees(writer, request):
+            return
+
+        kind = _kind_of_puts(request)
+        for op, result in zip(request.ops, response.results, strict=False):
+            if (span := _span(op)) and (not _is_delete(op) or result.delete.existed or result.delete_range.deleted):
+                self._written.append((span, response.version, _Kind.DELETE if _is_delete(op) else kind))
 
     def check_commit(self, has_writes: bool) -> None:
         """Raises if the body has swallowed a refusal, or would report success with only its outside write applied."""
-        if self._has_refused or (self._is_partial and not has_writes):
-            raise self._mistake()
+        if self._refused:
+            raise _mistake(self._refused)
+        if self._partial and not has_writes:
+            raise _mistake(self._partial)
 
     def note_conflict(self, reads: dict[Span, int], buffered: Collection[bytes]) -> None:
-        """Takes the version at which each span was read, and raises if the body must not run again."""
-        own = [read for read, since in reads.items() if any(since < at and _overlap(read, span) for span, at in self._written)]
-        if own and self._overwritten:
-            raise self._mistake()
-        if own:
-            # An outside write to a key that the transaction writes too plays a rival. It is no misplaced part of the work.
-            is_rival = any(_overlap((key, key + b"\0"), read) for key in buffered for read in own)
-            self._overwritten, self._is_partial = own, bool(buffered) and not is_rival
+        """Takes the version at which each span was read, and raises if further runs would not converge."""
+        own = [
+            _Overwrite(read, span, kind)
+            for read, since in reads.items()
+            for span, version, kind in self._written
+            if since < version and _overlap(read, span)
+        ]
 
-    def _mistake(self) -> InvalidError:
-        start, end = self._overwritten[0]
-        what = "the key" if end == start + b"\0" else "the range that starts at"
-        return InvalidError(
-            f"the body of a transaction has read {what} {start[:64]!r}, and then written to it outside of the transaction; "
-            "that write was applied, but the transaction was not; use `tx.put` or `tx.delete` instead"
-        )
+        # An outside write to a key that the transaction writes too plays a rival. It is no misplaced part of the work.
+        if own and buffered and not any(_overlap((key, key + b"\0"), one.read) for key in buffered for one in own):
+            self._partial = own[0].read
+
+        puts = [one for one in own if one.kind is not _Kind.DELETE]
+        earlier = {put.span for put in self._puts}
+        for put in puts:
+            if put.span in earlier:
+                raise _mistake(put.read)
+
+        if puts and self._puts and not any(_overlap(read, self._puts[-1].read) for read in reads):
+            self._moves += 1
+            if self._moves > _MOVES_MAX or any(put.kind is _Kind.UPDATE for put in puts):
+                raise _mistake(puts[0].read)
+        self._puts += puts
+
+
+def _mistake(read: Span) -> InvalidError:
+    start, end = read
+    what = "the key" if end == start + b"\0" else "the range that starts at"
+    return InvalidError(
+        f"the body of a transaction has read {what} {start[:64]!r}, and then written to it outside of the transaction; "
+        "that write was applied, but the transaction was not; use `tx.put` or `tx.delete` instead"
+    )

@@ -8,7 +8,7 @@ a loop repeats. gRPC and the classes of `threading` may then keep a mutex locked
 
 - The application's threads never run those. They hand the work to a worker, and wait on a plain lock.
 - State that must change together is assigned without a call in between.
-- A job in the background owns each lease and stream, and ends it when its handle is gone.
+- A job in the background owns each lease and stream, and ends one that its holder has failed to end.
 """
 
 import _thread

@@ -213,14 +213,22 @@ class Client:
             create.after_version = integer("after", after)
         return Watch(self._scope, create)
 
-    async def lease(self, at: Data, *, ttl: float = 10.0) -> Lease:
-        """Grants a lease. Its home key `at` selects its partition and permissions, and is not read or written."""
+    async def lease(self, at: Data, *, ttl: float = 10.0, release_when_dropped: bool = False) -> Lease:
+        """Grants a lease. Its home key `at` selects its partition and permissions, and is not read or written.
+
+        With `release_when_dropped`, the lease is revoked once nothing refers to it.
+        """
         lease = Lease(self._scope, encode(at), ttl)
         await lease._open()
+        lease._renewal.outlives_handle = not release_when_dropped  # No interruption can come between this and the return.
         return lease
 
-    async def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None) -> Lock:
-        """Acquires a lock in FIFO order, or raises `LockBusyError` after `wait` seconds. It is not reentrant."""
+    async def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None, release_when_dropped: bool = False) -> Lock:
+        """Acquires a lock in FIFO order, or raises `LockBusyError` after `wait` seconds. It is not reentrant.
+
+        With `release_when_dropped`, the lock is released once nothing refers to it.
+        """
         lock = Lock(self._scope, encode(name), ttl)
         await lock._acquire(wait)
+        lock._renewal.outlives_handle = not release_when_dropped  # No interruption can come between this and the return.
         return lock

@@ -202,6 +202,8 @@ impl Job {
             }
             // File errors already include advice.
             ErrorKind::Storage => failure,
+            // A resumed backup would meet the same damage.
+            _ if failure.message().contains(kontiki_types::Fault::DAMAGE_ADVICE) => failure,
             _ if self.target.is_resumable => {
                 failure.with_advice(format!("the finished parts are in {}: the same command resumes from there", self.target.dir))
             }

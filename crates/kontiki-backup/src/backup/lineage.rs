@@ -47,7 +47,7 @@ pub(crate) struct Lineage {
     sequence_max: u64,
     /// When the base was begun, if the same worker has taken it.
     pub base_begun: Option<Instant>,
-    /// The chain that a full backup replaces.
+    /// The newest chain that a full backup replaces.
     pub replaces: Option<u32>,
     /// Whether the history begins here, because the cluster has left an earlier one.
     pub is_fork: bool,

@@ -20,7 +20,7 @@ pub(crate) struct Origin {
     /// The cluster's wall clock just after the backup's version was chosen.
     pub taken_ms: Option<u64>,
     pub position: Option<Position>,
-    /// The id of the one expired chain that may be removed because this full backup exists.
+    /// The id of the newest expired chain that may be removed because this full backup exists.
     pub replaces: Option<u32>,
     /// Whether this is the first backup after the cluster was found to be reverted.
     pub is_fork: bool,

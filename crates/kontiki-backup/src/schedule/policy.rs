@@ -81,7 +81,7 @@ impl Policy {
                 format!("give it a time of at least {every}, such as 7d"),
             ));
         }
-        if !period.is_zero() && self.keep != Keep::DEFAULT && period < self.every.max(self.full_every().min(HOUR)) {
+        if self.is_period_doubtful() {
             doubts.push((
                 format!("--backup-keep is only {kept}, less than the time between two full backups"),
                 "give a longer period such as 180d (the unit m means minutes), or a number of chains".to_owned(),
@@ -90,21 +90,26 @@ impl Policy {
         doubts
     }
 
-    /// Returns what is really kept. While a setting is doubtful, chains may be much shorter than the operator thinks, so their
-    /// number alone removes none.
+    fn is_period_doubtful(&self) -> bool {
+        let period = self.keep.period;
+        !period.is_zero() && self.keep != Keep::DEFAULT && period < self.every.max(self.chain().min(HOUR))
+    }
+
+    /// Returns the usual time between two full backups.
+    fn chain(&self) -> Duration {
+        let chain = if self.every >= self.retention { self.every } else { self.full_every().max(self.every) };
+        chain.min(self.every.saturating_mul(LINKS_MAX as u32 + 1))
+    }
+
+    /// Returns what is really kept: what the operator has asked for, unless that is a period such as `6m`, which may mean months.
     pub(super) fn kept(&self) -> Keep {
-        if self.all_doubts().is_empty() {
-            return self.keep;
-        }
-        let meant = self.full_every().saturating_mul(self.keep.chains);
-        Keep { period: self.keep.period.max(meant).max(WEEK), ..self.keep }
+        if self.is_period_doubtful() { Keep::period(self.keep.period.max(WEEK)) } else { self.keep }
     }
 
     /// Says what the schedule takes and keeps.
     pub(super) fn sentence(&self) -> String {
         let Keep { chains, period } = self.kept();
-        let chain = if self.every >= self.retention { self.every } else { self.full_every().max(self.every) };
-        let chain = chain.min(self.every.saturating_mul(LINKS_MAX as u32 + 1));
+        let chain = self.chain();
         let reach = period.max(chain.saturating_mul(chains.saturating_sub(1)));
         let fulls = reach.as_millis().div_ceil(chain.as_millis().max(1)) + 1;
         let kept = if reach.is_zero() {
@@ -130,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_and_every_doubtful_setting_keep_a_week() {
+    fn the_default_keeps_a_week_and_only_a_doubtful_period_is_overruled() {
         let (usual, seconds) = (|| Policy::new(HOUR), Duration::from_secs);
         for (policy, doubt, kept) in [
             (usual(), None, "every 30m and a full one every 1d, and keeps about 8 chains, which restore the last 7d"),
@@ -138,8 +143,9 @@ mod tests {
             (Policy { full_every: Some(HOUR), ..usual() }, None, "169 chains, which restore the last 7d"),
             (Policy { keep: Keep::chains(1), ..usual() }, None, "only the newest chain"),
             (Policy { every: 2 * HOUR, ..usual() }, Some("--retention 4h"), "85 chains, which restore the last 7d"),
-            (Policy { every: 2 * HOUR, keep: Keep::chains(30), ..usual() }, Some("a full one"), "the last 30d"),
-            (Policy { full_every: Some(seconds(7)), keep: Keep::chains(7), ..usual() }, Some("is 7s"), "the last 7d"),
+            (Policy { every: HOUR, keep: Keep::chains(3), ..usual() }, Some("a full one"), "3 chains, which restore the last 2h"),
+            (Policy { every: HOUR, keep: Keep::period(DAY), ..usual() }, Some("a full one"), "the last 1d"),
+            (Policy { full_every: Some(seconds(7)), keep: Keep::chains(7), ..usual() }, Some("is 7s"), "the last 3h"),
             (Policy { every: seconds(60), keep: Keep::period(seconds(360)), ..usual() }, Some("only 6m"), "the last 7d"),
         ] {
             let said = policy.problems().pop().map(|problem| problem.to_string());

@@ -90,9 +90,10 @@ impl Status {
             let remedy = "if this cluster lacks data, restore them; otherwise remove them once you no longer need them";
             self.listed.push(Problem::new(code::BACKUP_LEFTOVERS, Note, summary, remedy));
         }
-        if shelf.surplus(self.schedule.policy.kept()) > SURPLUS_MAX {
-            let summary = format!("{to} holds more chains than --backup-keep asks for, and each full backup removes only one");
-            let remedy = "if the setting and the clock are right, you may remove the oldest chains";
+        if shelf.surplus_at(self.schedule.policy.kept(), shelf.now_ms) > SURPLUS_MAX {
+            let summary = format!("{to} holds more chains than --backup-keep asks for");
+            let remedy =
+                "each full backup removes a quarter of the surplus; if you need those chains, correct the setting or the clock";
             self.listed.push(Problem::new(code::BACKUP_LEFTOVERS, Note, summary, remedy));
         }
         self.errors.remove(&Step::Listing);

@@ -1,7 +1,8 @@
 //! Removes the backups that a schedule no longer keeps.
 //!
-//! **Invariant:** each good full backup lets at most one chain go. The backup names that chain in its manifest, so the limit holds
-//! across restarts and leaders, whatever the clocks and the settings say.
+//! **Invariant:** only a good full backup lets chains go: one for itself, and a quarter of any surplus. It names the newest of
+//! them in its manifest, so the limit holds across restarts and leaders. A wrong clock or setting thus never empties the location
+//! at once.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -15,6 +16,9 @@ use crate::blocking::blocking;
 use crate::catalog::{DIFFERS, Found, PROVEN};
 use crate::report::millis;
 use crate::target::claimed::{remove_complete, remove_folders, remove_unfinished};
+
+/// Each full backup removes this fraction of the surplus chains, rounded up.
+const SURPLUS_DIVISOR: usize = 4;
 
 /// The backups that are removed together.
 struct Chain {
@@ -47,16 +51,16 @@ impl Shelf {
         chains
     }
 
-    /// Returns the chains that have expired, oldest first, supposing that `coming` more good chains begin now. A chain is kept as
-    /// long as a backup from outside the schedule builds on it.
-    fn expired(&self, keep: Keep, coming: u32) -> Vec<Chain> {
+    /// Returns the chains that have expired at `now_ms`, oldest first, supposing that `coming` more good chains begin then. A
+    /// chain is kept as long as a backup from outside the schedule builds on it.
+    fn expired(&self, keep: Keep, coming: u32, now_ms: u64) -> Vec<Chain> {
         let needed: BTreeSet<usize> =
             (0..self.found.len()).filter(|at| self.own[*at].is_none()).map(|at| self.root(at)).collect();
-        let is_old = |ms: u64| keep.period.is_zero() || ms.saturating_add(millis(keep.period)) <= self.now_ms;
-        let (mut expired, mut newer, mut succeeded_ms) = (Vec::new(), coming, self.now_ms);
+        let is_old = |ms: u64| keep.period.is_zero() || ms.saturating_add(millis(keep.period)) <= now_ms;
+        let (mut expired, mut newer, mut succeeded_ms) = (Vec::new(), coming, now_ms);
         for chain in self.chains().into_iter().rev() {
             // A chain from the future is at least as old as the one after it.
-            let started_ms = if chain.started_ms > self.now_ms { succeeded_ms } else { chain.started_ms };
+            let started_ms = if chain.started_ms > now_ms { succeeded_ms } else { chain.started_ms };
             let is_expired = newer >= keep.chains && is_old(started_ms) && is_old(succeeded_ms);
             if chain.is_good {
                 (newer, succeeded_ms) = (newer + 1, started_ms);
@@ -69,21 +73,28 @@ impl Shelf {
         expired
     }
 
-    /// Returns the ids of the chains that good full backups have replaced.
-    fn replaced(&self) -> BTreeSet<u32> {
-        self.fulls().filter_map(|(at, _)| self.found[at].backup.as_ref()?.manifest.origin().replaces).collect()
+    /// Returns how many of the oldest of these expired chains have been replaced. A good full backup replaces the chain that it
+    /// names, and all expired chains before that one.
+    fn replaced(&self, expired: &[Chain]) -> usize {
+        let named: BTreeSet<u32> =
+            self.fulls().filter_map(|(at, _)| self.found[at].backup.as_ref()?.manifest.origin().replaces).collect();
+        expired.iter().rposition(|chain| named.contains(&chain.id)).map_or(0, |at| at + 1)
     }
 
-    /// Returns the id of the chain that the next full backup replaces.
+    /// Returns the id of the newest chain that the next full backup replaces.
     pub(crate) fn replaceable(&self, keep: Keep) -> Option<u32> {
-        let replaced = self.replaced();
-        self.expired(keep, 1).iter().map(|chain| chain.id).find(|id| !replaced.contains(id))
+        // The surplus is counted at the time of the last full backup, so a clock that is briefly ahead does not add to it.
+        let last_ms = self.fulls().next().map_or(self.now_ms, |(_, started_ms)| started_ms.min(self.now_ms));
+        let extra = self.surplus_at(keep, last_ms).div_ceil(SURPLUS_DIVISOR);
+
+        let expired = self.expired(keep, 1, self.now_ms);
+        expired.iter().skip(self.replaced(&expired)).take(1 + extra).next_back().map(|chain| chain.id)
     }
 
-    /// Returns the number of expired chains that no full backup has replaced.
-    pub(super) fn surplus(&self, keep: Keep) -> usize {
-        let replaced = self.replaced();
-        self.expired(keep, 0).iter().filter(|chain| !replaced.contains(&chain.id)).count()
+    /// Returns the number of chains that have expired at `now_ms`, and that no full backup has replaced.
+    pub(super) fn surplus_at(&self, keep: Keep, now_ms: u64) -> usize {
+        let expired = self.expired(keep, 0, now_ms);
+        expired.len() - self.replaced(&expired)
     }
 
     /// Returns the unfinished backups that are older than the newest sound one, or were not written to for the time `idle`.
@@ -111,8 +122,9 @@ impl Shelf {
                 return Ok(());
             }
         }
-        let (replaced, mut chains) = (self.replaced(), self.expired(keep, 0));
-        chains.retain(|chain| replaced.contains(&chain.id));
+
+        let mut chains = self.expired(keep, 0, self.now_ms);
+        chains.truncate(self.replaced(&chains));
         for chain in chains {
             for at in chain.links.into_iter().rev() {
                 let removed = self.found[at].dir.clone();

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use kontiki_types::Error;
+use kontiki_types::{Error, Fault};
 
 use super::{Item, Opened, Sink, Store};
 use crate::error::{ErrorExt as _, failed, io_error};
@@ -227,7 +227,7 @@ pub(crate) fn spill(folder: Option<&Path>) -> Result<Spill, Error> {
 
 fn spill_failed(error: io::Error) -> Error {
     let failure = io_error("writing a temporary file", &error);
-    if error.kind() == io::ErrorKind::StorageFull { failure.with_advice("free space on that disk") } else { failure }
+    if Fault::is_out_of_space(&error) { failure.with_advice("free space on that disk") } else { failure }
 }
 
 struct Unnamed(File);

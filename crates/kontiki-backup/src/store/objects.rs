@@ -31,9 +31,12 @@ const REMOVED_AT_ONCE: usize = 20;
 /// The maximum number of characters of a server's error that a message quotes.
 const EXPLANATION_CHARS_MAX: usize = 600;
 /// Words in the errors that a setting can correct, each with its remedy.
-const REMEDIES: [(&str, &str); 6] = [
+const REMEDIES: [(&str, &str); 9] = [
     ("UnknownIssuer", "set AWS_CA_BUNDLE to a file with the server's certificate, or that of its authority"),
     ("CaUsedAsEndEntity", "set AWS_CA_BUNDLE to a file with the server's self-signed certificate"),
+    ("received corrupt message", "the server does not seem to speak TLS; if that is intended, begin its endpoint with http://"),
+    ("invalid HTTP version", "the server does not seem to speak plain HTTP; check the port, or begin its endpoint with https://"),
+    ("HTTP request to an HTTPS server", "begin the server's endpoint with https://"),
     ("redirect without LOCATION", "set AWS_REGION to the region of the bucket"),
     ("SecondLevelDomainForbidden", "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true"),
     ("PathStyleDomainForbidden", "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true"),

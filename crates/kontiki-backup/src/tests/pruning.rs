@@ -168,22 +168,29 @@ async fn a_period_keeps_the_chain_that_restores_its_start_and_other_files_stay()
 }
 
 #[tokio::test]
-async fn neither_a_clock_nor_a_setting_removes_more_than_one_chain_for_a_new_one() {
+async fn a_surplus_shrinks_by_a_quarter_with_each_new_chain_and_a_clock_jump_first_costs_one_chain() {
     const DAY_MS: u64 = 86_400_000;
     let week = Keep::period(Keep::DEFAULT.period);
-    for (keep, now_ms) in [(week, 400 * DAY_MS), (Keep::chains(1), 11 * DAY_MS)] {
+    for (keep, first_day, counts) in [
+        (week, 400, vec![8]),
+        (Keep::chains(1), 11, vec![6, 4, 3, 2, 1, 1]),
+        (Keep::period(Duration::from_millis(DAY_MS)), 11, vec![6, 5, 4, 3, 2, 2]),
+    ] {
         let root = Bucket::default().sound();
-        let pruned = async |keep: Keep, now_ms: u64| {
-            shelf(&root, now_ms).await.prune(keep, HOUR).await.expect("pruned");
+        let pruned = async |keep: Keep, day: u64| {
+            shelf(&root, day * DAY_MS).await.prune(keep, HOUR).await.expect("pruned");
             crate::list(&root).await.expect("listed").len()
         };
         for day in 1..=10 {
             keeping(week, &root, day * DAY_MS, None).await;
-            assert_eq!(pruned(week, day * DAY_MS).await, day.min(8) as usize);
+            assert_eq!(pruned(week, day).await, day.min(8) as usize);
         }
-        assert_eq!(pruned(keep, now_ms).await, 8);
-        keeping(keep, &root, now_ms, None).await;
-        assert_eq!([pruned(keep, now_ms).await, pruned(keep, now_ms).await], [8, 8]);
+        assert_eq!(pruned(keep, first_day).await, 8, "nothing goes without a new chain");
+
+        for (day, count) in (first_day..).zip(counts) {
+            keeping(keep, &root, day * DAY_MS, None).await;
+            assert_eq!([pruned(keep, day).await, pruned(keep, day).await], [count; 2], "{keep:?} on day {day}");
+        }
     }
 }
 

@@ -24,6 +24,24 @@ async fn a_server_that_never_answers_causes_an_error() {
 }
 
 #[tokio::test]
+async fn https_to_a_plain_server_names_the_scheme() {
+    let (listener, s3) = server().await;
+    let endpoint = format!("https://{}", listener.local_addr().expect("an address"));
+    let serving = tokio::spawn(async move {
+        loop {
+            let mut stream = listener.accept().await.expect("a connection").0;
+            let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        }
+    });
+
+    let location = s3.endpoint(endpoint).timeout(Duration::from_secs(1)).location("s3://bucket/a").expect("valid");
+    let error = list(location).await.expect_err("no TLS");
+    assert!(error.to_string().contains("begin its endpoint with http://"), "{error}");
+    serving.abort();
+}
+
+#[tokio::test]
 async fn a_refusal_that_repeats_the_request_shows_its_code_and_no_credential() {
     let (listener, s3) = server().await;
     let serving = tokio::spawn(async move {

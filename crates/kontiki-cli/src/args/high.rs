@@ -13,7 +13,7 @@ use super::backup::{BackupArgs, BackupCommand, VerifyArgs};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::copies::{BackupTo, Recover, Restore, RestoreInto, source};
 use super::low::{
-    Command, DeleteArgs, ExportArgs, ImportArgs, LowArgs, OutputFormat, PutArgs, RecoverArgs, RestoreArgs, TxnCommand,
+    Command, DeleteArgs, ExportArgs, ImportArgs, LowArgs, OutputFormat, PutArgs, RecoverArgs, RestoreArgs, TxnCommand, Typed,
 };
 use super::node::NodeCommand;
 use super::partition::PartitionTask;
@@ -51,6 +51,8 @@ pub struct HighArgs {
     pub log: String,
     /// The log format.
     pub log_format: LogFormat,
+    /// What the command line itself contains.
+    pub typed: Typed,
     /// What to do.
     pub task: Task,
 }
@@ -60,6 +62,8 @@ pub struct HighArgs {
 pub enum Task {
     /// Run a node.
     Server(Box<ServerSettings>),
+    /// Run or change a cluster on this machine.
+    Local(super::local::LocalArgs),
     /// Print a new secret.
     Secret,
     /// Show or change users.
@@ -330,6 +334,11 @@ impl HighArgs {
             ));
         }
         let task = task(command, global.namespace.as_deref(), encoding)?;
+        if matches!(task, Task::Access(AccessCommand::Open)) && global.typed.options.iter().any(|name| name == "namespace") {
+            return Err(Failure::usage(
+                "`access open` opens all namespaces; leave --namespace out if you mean that, or else use `kontiki user grant`",
+            ));
+        }
         let (log, log_format, default) = match &task {
             Task::Server(settings) => (settings.log.clone(), settings.log_format, SERVER_LOG),
             _ => (None, None, CLIENT_LOG),
@@ -345,6 +354,7 @@ impl HighArgs {
             explain: global.explain,
             log: global.log.filter(is_given).or(log.filter(is_given)).unwrap_or_else(|| default.to_owned()),
             log_format: global.log_format.or(log_format).unwrap_or(LogFormat::Text),
+            typed: global.typed,
             task,
         })
     }
@@ -353,6 +363,7 @@ impl HighArgs {
 fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
     Ok(match command {
         Command::Server(args) => Task::Server(Box::new(ServerSettings::load(*args, encoding)?)),
+        Command::Local(args) => Task::Local(args),
         Command::Get(args) => {
             if args.raw && encoding != Encoding::Text {
                 return Err(Failure::usage(format!(

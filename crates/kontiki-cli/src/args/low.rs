@@ -13,6 +13,7 @@ use super::console::ConsoleArgs;
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::counter::AddArgs;
 use super::etcd::EtcdCommand;
+use super::local::LocalArgs;
 use super::namespace::{self, NamespaceCommand};
 use super::node::NodeCommand;
 use super::partition::PartitionCommand;
@@ -49,7 +50,10 @@ Keys and values:
 Start one node on this machine and use it:
   kontiki server --data ./data
   kontiki put greeting hello
-  kontiki get greeting";
+  kontiki get greeting
+
+Start three nodes instead:
+  kontiki local";
 
 /// Kontiki: an ordered key-value store, cut into partitions, each replicated by Raft. This is its server and its client.
 #[derive(Debug, Parser)]
@@ -138,6 +142,18 @@ pub struct Global {
         value_name = "FORMAT"
     )]
     pub log_format: Option<LogFormat>,
+    /// What the command line itself contains.
+    #[arg(skip)]
+    pub typed: Typed,
+}
+
+/// The part of an invocation that comes from the command line, and not from a variable or a default.
+#[derive(Clone, Debug, Default)]
+pub struct Typed {
+    /// The command's name, such as `user add`.
+    pub command: String,
+    /// The long names of the options, without their dashes.
+    pub options: Vec<String>,
 }
 
 /// How results are printed.
@@ -153,6 +169,8 @@ pub enum OutputFormat {
 pub enum Command {
     /// Run a node until SIGINT or SIGTERM
     Server(Box<ServerArgs>),
+    /// Run a cluster of three nodes on this machine, and break it: kill, pause or cut off its nodes
+    Local(LocalArgs),
     /// Print the value of a key
     Get(GetArgs),
     /// Set a key to a value, or to the content of --value-file
@@ -357,7 +375,8 @@ pub struct ScanArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Each line is one row, such as {\"key\":\"a\",\"value\":\"b\"}. Bytes that are not text are given as key_hex, key_base64, \
-value_hex or value_base64; a row with ttl_ms expires after that time. Of two lines with one key, the later wins. Progress is \
+value_hex or value_base64; --encoding applies to the fields key and value. \
+A row with ttl_ms expires after that time. Of two lines with one key, the later wins. Progress is \
 kept in the checkpoint file: after an interruption the same command resumes from there, and removes the file once all rows are \
 written.")]
 pub struct ImportArgs {
@@ -445,7 +464,7 @@ pub struct RestoreArgs {
 /// Arguments of `recover`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-For a cluster that has permanently lost the majority of a partition's replicas. For each key, the replica with the newest bounds and log is used, \
+For a cluster that has permanently lost the majority of a partition's replicas, or whose only replica is damaged. For each key, the replica with the newest bounds and log is used, \
 up to the end of its log. Writes that only the lost nodes held are lost; the command prints what may be missing. The directories are locked \
 while they are copied, and are not changed. The new cluster has an id of its own: clients, tokens and nodes of the old one are refused.")]
 pub struct RecoverArgs {
@@ -458,7 +477,7 @@ pub struct RecoverArgs {
     /// Recover even if every partition still has a quorum in these directories, so that the old cluster could still serve
     #[arg(long)]
     pub force: bool,
-    /// Recover even if some keys have no replica left: they are lost
+    /// Recover even if some keys have no replica left, or are affected by damage. Without it, the command only lists them
     #[arg(long)]
     pub accept_loss: bool,
     /// Replicas per partition of the new cluster, once it has enough nodes

@@ -6,10 +6,10 @@ use std::ffi::{OsStr, OsString};
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _};
+use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
 
 use super::LowArgs;
-use super::low::Command as Task;
+use super::low::{Command as Task, Typed};
 use crate::values::{addresses, amounts};
 
 impl LowArgs {
@@ -43,8 +43,13 @@ impl LowArgs {
         low.credentials.ignores_token = (was_typed("secret_file") || was_typed("tls_cert")) && !was_typed("token_file");
         low.credentials.needs_tls =
             matches.get_raw("endpoints").into_iter().flatten().any(|typed| addresses::asks_for_tls(&typed.to_string_lossy()));
+        low.global.typed = typed_part(&command, &matches);
         if let Task::Status(args) = &mut low.command {
             args.has_endpoints = was_typed("endpoints");
+        }
+        if let (Task::Local(args), Some(local)) = (&mut low.command, matches.subcommand_matches("local")) {
+            let is_typed = |name| local.value_source(name) == Some(ValueSource::CommandLine);
+            args.has_early_options = ["nodes", "partitions", "base_port", "program", "write"].into_iter().any(is_typed);
         }
         if let (Task::Server(args), Some(server)) = (&mut low.command, server) {
             let own = command.find_subcommand("server").into_iter().flat_map(Command::get_arguments);
@@ -55,6 +60,20 @@ impl LowArgs {
         }
         Ok(low)
     }
+}
+
+/// Collects the names of the command, and of the options on the command line.
+fn typed_part(command: &Command, matches: &ArgMatches) -> Typed {
+    let inner = matches.subcommand().and_then(|(name, matches)| Some((command.find_subcommand(name)?, matches)));
+    let mut typed = inner.map_or_else(Typed::default, |(command, matches)| {
+        let typed = typed_part(command, matches);
+        Typed { command: format!("{} {}", command.get_name(), typed.command).trim_end().to_owned(), ..typed }
+    });
+
+    let given =
+        command.get_arguments().filter(|arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine));
+    typed.options.extend(given.filter_map(Arg::get_long).map(str::to_owned));
+    typed
 }
 
 /// Treats empty environment variables as unset, because Compose, systemd and CI systems pass absent settings that way.

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures::TryStreamExt as _;
 use kontiki::access::{AccessChange, AccessStatus, AuditRow, EXPIRY_WARNING_MS, Mode, Refusals, Right, relative_time};
 use kontiki::{Client, Error, ErrorKind, NodeId};
+use kontiki_client::health::{Health, Member};
 use serde_json::{Value, json};
 
 use super::user::apply;
@@ -52,10 +53,13 @@ pub fn unless_denied<N, T>(answers: ByNode<N, T>) -> Result<ByNode<N, T>, Error>
     }
 }
 
-/// Warns about problems of one node that need an operator's attention.
-pub fn warn(node: NodeId, status: &AccessStatus) {
+/// Warns about problems of one node that need an operator's attention. `due_ms` is when the node wants a new certificate,
+/// if its release reports that.
+pub fn warn(node: NodeId, status: &AccessStatus, due_ms: Option<u64>) {
     let now_ms = now_ms();
-    if let Some(end) = status.certificate_expires_ms.filter(|end| *end < now_ms + EXPIRY_WARNING_MS) {
+    if let Some(end) =
+        status.certificate_expires_ms.filter(|end| now_ms >= due_ms.unwrap_or(end.saturating_sub(EXPIRY_WARNING_MS)))
+    {
         let verb = if end > now_ms { "expires" } else { "expired" };
         say(&format!("kontiki: the certificate of {node} {verb} {}; replace it", relative_time(end, now_ms)));
     }
@@ -76,13 +80,14 @@ pub fn status_json(status: &AccessStatus) -> Value {
 }
 
 async fn status(client: &Client, output: Output) -> Result<(), Stop> {
-    let (statuses, now_ms) = (unless_denied(client.status().await?)?, now_ms());
+    let health = Health::survey(client, false).await?;
+    let now_ms = now_ms();
     let (mut rows, mut nodes) = (Vec::new(), Vec::new());
-    for (node, status) in &statuses {
+    for Member { info: node, status, own, .. } in &health.nodes {
         let (cells, mut json) = match status.as_ref().map(|status| &status.access) {
             Err(error) => (vec!["unreachable".to_owned()], json!({ "error": error.to_string() })),
             Ok(access) => {
-                warn(node.id, access);
+                warn(node.id, access, own.as_ref().and_then(|own| own.certificate_due_ms));
                 let tls = access.certificate_expires_ms.map(|end| format!("certificate ends {}", relative_time(end, now_ms)));
                 let age = access.rules_age_ms.map_or_else(|| "never".to_owned(), |age_ms| relative_time(0, age_ms));
                 (

@@ -6,7 +6,7 @@ use kontiki::{
     BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId,
     PartitionSettings, ReplicaReport, Role, SplitLimit, key,
 };
-use kontiki_client::health::Health;
+use kontiki_client::health::{Health, Partition};
 use kontiki_client::{Client, NodeStatus, PartitionStatus, Problem, Severity};
 use serde_json::{Map, Value, json};
 
@@ -32,7 +32,7 @@ fn state(status: &Result<NodeStatus, Error>) -> &'static str {
 
 /// Fails with exit code 3 unless every node is serving and every partition has a leader, so that scripts can wait for a healthy
 /// cluster.
-fn all_serve(statuses: &Statuses) -> Result<(), Stop> {
+fn all_serve(statuses: &Statuses, partitions: &[Partition]) -> Result<(), Stop> {
     let mut bad: Vec<String> = statuses
         .iter()
         .filter(|(_, status)| state(status) != "ready")
@@ -42,21 +42,17 @@ fn all_serve(statuses: &Statuses) -> Result<(), Stop> {
             Err(error) => format!("{} does not answer ({error})", node.id),
         })
         .collect();
-    let mut has_leader = BTreeMap::<_, bool>::new();
-    for replica in statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).flat_map(|status| &status.partitions) {
-        *has_leader.entry(replica.id).or_default() |= replica.leader.is_some();
-    }
-    bad.extend(has_leader.iter().find(|(_, has)| !**has).map(|(partition, _)| format!("{partition} has no leader")));
+    let leaderless = partitions.iter().find(|partition| partition.leader.is_none());
+    bad.extend(leaderless.map(|partition| format!("{} has no leader", partition.descriptor.id)));
     if bad.is_empty() {
         return Ok(());
     }
     Err(Failure { exit: crate::failure::Exit::Unavailable, kind: "unavailable", message: bad.join("; ") }.into())
 }
 
-/// Fails with exit code 3 for a critical problem of a cluster that serves. `all_serve` decides about elections, which a healthy
-/// cluster holds too.
+/// Fails with exit code 3 for a critical problem of a cluster that serves.
 fn none_is_critical(problems: &[Problem]) -> Result<(), Stop> {
-    let Some(problem) = problems.iter().find(|one| one.severity == Severity::Critical && one.code != "no-leader") else {
+    let Some(problem) = problems.iter().find(|one| one.severity == Severity::Critical) else {
         return Ok(());
     };
     let message = format!("the cluster has the critical problem {}", problem.code.escape_debug());
@@ -71,13 +67,13 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let (backup_line, backups) = backup::status(&health).unzip();
     if health.nodes.iter().all(|node| node.own.is_none()) {
         // Older releases report no clock, so only this machine's can show that their certificates expire.
-        health.statuses().for_each(|status| access::warn(status.node.id, &status.access));
+        health.statuses().for_each(|status| access::warn(status.node.id, &status.access, None));
     }
     let statuses: Statuses = health.nodes.into_iter().map(|node| (node.info, node.status)).collect();
     let rows = statuses.iter().map(|(node, status)| {
         let mut cells = vec![node.id.to_string(), node.addr.clone(), state(status).to_owned()];
         if let Ok(status) = status {
-            let leads = status.partitions.iter().filter(|p| p.leader == Some(node.id)).count();
+            let leads = health.partitions.iter().filter(|p| p.leader == Some(node.id)).count();
             cells.push(format!("{} of {}", leads, status.partitions.len()));
             cells.extend([
                 show_bytes(status.log_bytes),
@@ -100,7 +96,7 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     backup_line.iter().for_each(|line| backup::note(line));
     problems.iter().for_each(|problem| say(&doctor::line(problem)));
     // A closed pipe (`| head -1`) must not hide an unhealthy cluster.
-    all_serve(&statuses).and(none_is_critical(&problems)).and(printed)
+    all_serve(&statuses, &health.partitions).and(none_is_critical(&problems)).and(printed)
 }
 
 /// Formats the cluster level (feature version) that a node uses, and the highest level that its binary supports if that differs.

@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki::{ErrorKind, Lifetime, Row};
+use kontiki::{ErrorKind, Fault, Lifetime, Row};
 use kontiki_backup::shared::lifetimes;
 use kontiki_client::{Client, ScanOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
@@ -97,6 +97,10 @@ impl Sink {
         if failure.kind == ErrorKind::NoNamespace.name() && self.last.is_some() {
             return failure
                 .with_advice("the export is incomplete; if the namespace was replaced, export it again from the start");
+        }
+        // A resumed export would meet the same damage.
+        if failure.message.contains(Fault::DAMAGE_ADVICE) {
+            return failure.with_advice(format!("the export is incomplete, with {}", show_rows(self.rows)));
         }
         failure.with_advice(self.advice(encoding))
     }

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 use super::lines::{InputRow, Lines};
 use crate::args::Import;
 use crate::checkpoint::Checkpoint;
+use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{Output, Stop};
@@ -135,8 +136,8 @@ pub struct Opened {
 }
 
 /// Opens the input.
-pub async fn open(import: Import) -> Result<Opened, Failure> {
-    let mut lines = Lines::open(import.file.as_deref()).await?;
+pub async fn open(import: Import, encoding: Encoding) -> Result<Opened, Failure> {
+    let mut lines = Lines::open(import.file.as_deref()).await?.encoded_in(encoding);
     let earlier = match (&import.state, import.restart) {
         (Some(path), false) => Checkpoint::load(path)?,
         _ => None,
@@ -255,7 +256,7 @@ where
             }
             Some(flown) = pending_puts.next(), if !pending_puts.is_empty() => {
                 let (line, result, took) = flown.map_err(|error| Failure::internal(format!("a put did not complete: {error}")))?;
-                let key = || crate::encoding::Encoding::Text.show(&line.key);
+                let key = || Encoding::Text.show(&line.key);
                 result.map_err(|error| Failure { message: format!("line {} (key `{}`): {error}", line.after.lines, key()), ..Failure::from(error) })?;
                 keys.remove(&line.key);
                 bytes.acknowledge(&line, took);

@@ -8,8 +8,9 @@ use kontiki_backup::shared::SavedRow;
 use serde_json::{Map, Value};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 
+use super::conversion::{self, Foreign};
 use crate::checkpoint::{Checkpoint, Fingerprint};
-use crate::encoding::take_field;
+use crate::encoding::{Encoding, take_field};
 use crate::failure::Failure;
 use crate::text::utf16::{AsUtf8, Order};
 use crate::text::without_mark;
@@ -19,6 +20,8 @@ use crate::text::without_mark;
 const LINE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The size of the read buffer for files and pipes.
 const BUFFER_BYTES: usize = 256 * 1024;
+/// How much of the input's start is kept, to recognise the dump of another program.
+const HEAD_BYTES: usize = 32 * 1024;
 
 /// A row of the input, with the input position after it.
 #[derive(Debug)]
@@ -36,6 +39,12 @@ pub struct InputRow {
 /// The input.
 pub struct Lines {
     name: String,
+    /// The file as it was typed, unless the input is standard input.
+    file: Option<String>,
+    /// The encoding of the fields `key` and `value`.
+    encoding: Encoding,
+    /// The first bytes of the input.
+    head: Vec<u8>,
     reader: Box<dyn AsyncBufRead + Send + Unpin>,
     /// Whether the first bytes have been inspected for the encoding.
     begun: bool,
@@ -60,13 +69,26 @@ impl Lines {
             return Err(Failure::bad_file(format!("{} is a folder; give a file of JSON lines", path.display())));
         }
         let size = metadata.is_file().then_some(metadata.len());
-        Ok(Self::new(&path.display().to_string(), BufReader::with_capacity(BUFFER_BYTES, open), size))
+        let name = path.display().to_string();
+        Ok(Self { file: Some(name.clone()), ..Self::new(&name, BufReader::with_capacity(BUFFER_BYTES, open), size) })
+    }
+
+    /// Sets the encoding of the fields `key` and `value`. Must be called before anything is read.
+    pub fn encoded_in(mut self, encoding: Encoding) -> Self {
+        // The same lines are other rows in another encoding, so they must not match a checkpoint.
+        if encoding != Encoding::Text {
+            self.fingerprint.add(encoding.name().as_bytes());
+        }
+        Self { encoding, ..self }
     }
 
     fn new(name: &str, reader: impl AsyncBufRead + Send + Unpin + 'static, size_bytes: Option<u64>) -> Self {
         let fingerprint = Fingerprint::default();
         Self {
             name: name.to_owned(),
+            file: None,
+            encoding: Encoding::Text,
+            head: Vec::new(),
             reader: Box::new(reader),
             begun: false,
             partial: Vec::new(),
@@ -83,6 +105,7 @@ impl Lines {
             return Ok(());
         }
         let start = self.reader.fill_buf().await.map_err(|error| Failure::file(format!("reading {}", self.name), &error))?;
+        self.head = start[..start.len().min(HEAD_BYTES)].to_vec();
         if let Some(order) = Order::of(start) {
             let reader = std::mem::replace(&mut self.reader, Box::new(tokio::io::empty()));
             self.reader = Box::new(BufReader::with_capacity(BUFFER_BYTES, AsUtf8::new(reader, order)));
@@ -106,10 +129,10 @@ impl Lines {
             self.reader.consume(take);
             left -= take as u64;
         }
-        if left > 0 || self.fingerprint.0 != checkpoint.fingerprint {
+        if left > 0 || (checkpoint.offset_bytes > 0 && self.fingerprint.0 != checkpoint.fingerprint) {
             return Err(Failure::bad_file(format!(
-                "the checkpoint belongs to another input: the first {} bytes of {} are not those that were imported; use \
-                 --restart to import it from the start",
+                "the checkpoint belongs to another input: the first {} bytes of {} are not those that were imported, or \
+                 had another --encoding; use --restart to import it from the start",
                 checkpoint.offset_bytes, self.name
             )));
         }
@@ -129,49 +152,54 @@ impl Lines {
             }
             let number = self.place.lines + 1;
             if self.partial.len() as u64 > LINE_BYTES_MAX {
-                return Err(self.wrong(number, &format!("it is longer than {LINE_BYTES_MAX} bytes")));
+                return Err(self.wrong(number, &self.partial, &format!("it is longer than {LINE_BYTES_MAX} bytes")));
             }
             let line = std::mem::take(&mut self.partial);
             self.fingerprint.add(&line);
             self.place.offset_bytes += line.len() as u64;
             self.place.lines = number;
             self.place.fingerprint = self.fingerprint.0;
-            let text = without_mark(&line);
-            if text.trim_ascii().is_empty() {
+            let text = without_mark(&line).trim_ascii();
+            if text.is_empty() {
                 continue;
             }
+            let SavedRow { key, value, ttl_ms, .. } =
+                parse(text, self.encoding).map_err(|reason| self.wrong(number, text, &reason))?;
             self.place.rows += 1;
-            let SavedRow { key, value, ttl_ms, .. } = parse(text.trim_ascii()).map_err(|reason| self.wrong(number, &reason))?;
             return Ok(Some(InputRow { key, value, ttl_ms, after: self.place }));
         }
     }
 
-    fn wrong(&self, number: u64, reason: &str) -> Failure {
-        let message =
-            format!("line {number} of {} is not a row: {reason}; a row looks like {{\"key\":\"a\",\"value\":\"b\"}}", self.name);
-        Failure::usage(message)
+    fn wrong(&self, number: u64, line: &[u8], reason: &str) -> Failure {
+        let name = &self.name;
+        // A later line of a file with rows is no sign of another format.
+        let foreign = Foreign::recognise(line, &self.head).filter(|_| self.place.rows == 0);
+
+        Failure::usage(match foreign {
+            Some(foreign) => {
+                let typed = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+                let command = conversion::command(foreign, self.file.as_deref(), typed.collect());
+                format!("line {number} of {name} is not a row, because the input {}; import it with `{command}`", foreign.what())
+            }
+            None => format!("line {number} of {name} is not a row: {reason}; a row looks like {{\"key\":\"a\",\"value\":\"b\"}}"),
+        })
     }
 }
 
 /// Parses a row: a key, a value and an optional TTL. The only other field allowed is the version that `export` adds.
-fn parse(line: &[u8]) -> Result<SavedRow, String> {
+fn parse(line: &[u8], encoding: Encoding) -> Result<SavedRow, String> {
     let mut object: Map<String, Value> = serde_json::from_slice(line).map_err(|error| {
         if let Err(error) = std::str::from_utf8(line) {
             return format!("it is not UTF-8 text (at byte {}); save the file as UTF-8", error.valid_up_to() + 1);
         }
-        let advice = match line.first() {
-            Some(b'[') => ", but as an array: `jq -c '.[]' FILE | kontiki import -` imports what is in it",
-            Some(b'{') if error.is_eof() => ", which must be on one line: `jq -c . FILE | kontiki import -` reformats the file",
-            _ => "",
-        };
         let why = error.to_string().replace(" at line 1 column ", " at byte ");
-        format!("it does not parse as a JSON object{advice} ({why})")
+        format!("it does not parse as a JSON object ({why})")
     })?;
-    let key = take_field(&mut object, "key")?;
+    let key = take_field(&mut object, "key", encoding)?;
     if key.is_empty() {
         return Err("its key is empty".to_owned());
     }
-    let value = take_field(&mut object, "value")?;
+    let value = take_field(&mut object, "value", encoding)?;
     object.remove("version");
     let ttl_ms = object.remove("ttl_ms").filter(|given| !given.is_null()).map(|given| {
         let (least, most) = (kontiki::limits::TTL_MS_MIN, kontiki::limits::TTL_MS_MAX);
@@ -259,11 +287,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_encoding_applies_to_fields_that_name_none_and_to_the_checkpoint() {
+        let text = "{\"key\":\"6b\",\"value_base64\":\"aGk=\"}\n";
+        let row = all(lines(text).encoded_in(Encoding::Hex)).await.remove(0);
+        assert_eq!((row.key.as_ref(), row.value.as_ref()), (b"k".as_slice(), b"hi".as_slice()));
+
+        lines(text).encoded_in(Encoding::Hex).skip_to(&row.after).await.expect("the same encoding");
+        let error = lines(text).skip_to(&row.after).await.expect_err("another encoding");
+        assert!(error.message.contains("another --encoding"), "{error}");
+    }
+
+    #[tokio::test]
     async fn mistakes_name_the_line() {
         for (text, word) in [
             ("\n{\"key\":\"a\"", "line 2 of rows.jsonl is not a row: it does not parse"),
-            ("[1]", "JSON object, but as an array"),
-            ("{\n", "must be on one line"),
+            ("[1]", "is a JSON array"),
+            ("{\n", "on several lines"),
             ("key,value\n", "expected value at byte 1"),
             ("{\"key\":\"\u{1}\",\"value\":\"\"}", "control character"),
             ("{\"key\":\"a\"}", "no `value`"),

@@ -89,6 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(not(optimised), ignore = "an unoptimised build may have no jemalloc: make test-all")]
     fn only_a_small_budget_makes_the_allocator_return_memory_at_once() {
         let decay_ms = |bytes| -> [isize; 2] {
             fit_allocator_to(&Budget { bytes, source: String::new() });

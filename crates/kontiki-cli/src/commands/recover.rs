@@ -1,5 +1,6 @@
 //! `recover`: creates a new cluster from the surviving data directories of an old cluster in which a partition has lost its
-//! quorum. It works offline, on copies. The original directories are locked while they are copied, and stay unchanged.
+//! quorum, or its only replica is damaged. It works offline, on copies. The original directories are locked while they are copied,
+//! and stay unchanged.
 //!
 //! ```text
 //!   survivors ── copy ──> survey: logs replayed ── choice: per key, the newest range epoch and log ──> rows ──> a new cluster
@@ -10,16 +11,22 @@
 
 mod choice;
 mod copy;
+mod losses;
+mod source;
 mod survey;
+mod tables;
+
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kontiki::access::Mode;
+use kontiki::access::{Mode, Policy};
 use kontiki::offline::LogEnd;
 use kontiki::{NodeId, limits};
 use kontiki_backup::shared::{Plan, TargetDir};
 use serde_json::{Value, json};
 
-use self::choice::Piece;
+use self::choice::{Held, Piece};
+use self::losses::Loss;
 use self::survey::Survey;
 use super::backup::{note, shown_in};
 use super::cluster::{other_namespace, show_keys, user_bound};
@@ -31,15 +38,22 @@ use crate::failure::Failure;
 use crate::output::{self, Output, Stop};
 use crate::values::show_rows;
 
+/// What the directories hold, and what they have lost.
+struct Found {
+    survey: Survey,
+    policy: Policy,
+    losses: Vec<Loss>,
+}
+
 /// Runs `recover`.
 pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Result<(), Stop> {
     let place = TargetDir::claim(&asked.to, &asked.from)?;
     let sources = place.sources();
     let from = asked.from.clone();
-    let survey = tokio::task::spawn_blocking(move || Survey::new(&from, &sources)).await;
-    let survey = survey.map_err(|error| Failure::internal(format!("inspecting the directories: {error}")))?;
-    let survey = match survey.and_then(|survey| check(&survey, &asked).map(|()| survey)) {
-        Ok(survey) => survey,
+    let found = tokio::task::spawn_blocking(move || inspect(&from, &sources, has_credentials)).await;
+    let found = found.map_err(|error| Failure::internal(format!("inspecting the directories: {error}")))?;
+    let Found { survey, policy, losses } = match found.and_then(|found| check(&found, &asked, output.encoding).map(|()| found)) {
+        Ok(found) => found,
         Err(failure) => {
             // Ignore a failed cleanup: the original error matters more, and the next attempt removes any leftovers.
             let _ = place.give_up();
@@ -47,9 +61,11 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
         }
     };
     let report = report(&survey);
-    let lines = lines(&survey.pieces, output.encoding);
+    let damaged = losses::json(&losses, output.encoding);
+    let has_lost_replicas = has_stand_in(&survey);
+    let mut lines = lines(&survey, output.encoding);
+    lines.extend(damage(&survey, &losses, output.encoding).map(|damage| format!("\n{damage}")));
     let cluster_name = asked.cluster_name.unwrap_or_else(|| survey.cluster_name.clone());
-    let policy = survey.policy(has_credentials);
     let (table, mut plan) = (policy.namespaces(), Plan::new(cluster_name, survey.clock()));
     plan.namespaces = table.all().filter(|namespace| !namespace.is_reserved()).cloned().collect();
     (plan.rules, plan.pinned) = (policy.rules().clone(), survey.pinned());
@@ -75,18 +91,36 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
                 show_rows(rows)
             )
         },
-        || json!({ "rows": rows, "cluster": cluster.to_string(), "old_cluster": old.to_string(), "data": to, "partitions": report }),
+        || {
+            json!({
+                "rows": rows,
+                "cluster": cluster.to_string(),
+                "old_cluster": old.to_string(),
+                "data": to,
+                "partitions": report,
+                "damaged": damaged,
+                "replica_records_lost": has_lost_replicas,
+            })
+        },
     )
 }
 
-fn check(survey: &Survey, asked: &Recover) -> Result<(), Failure> {
+fn inspect(from: &[PathBuf], sources: &Path, has_credentials: bool) -> Result<Found, Failure> {
+    let survey = Survey::new(from, sources)?;
+    let policy = survey.policy(has_credentials);
+    let losses = losses::list(&survey, &policy)?;
+    Ok(Found { survey, policy, losses })
+}
+
+fn check(Found { survey, losses, .. }: &Found, asked: &Recover, encoding: Encoding) -> Result<(), Failure> {
     if survey.is_empty() {
         return Err(Failure::bad_file("the directories hold no replica at all: there is nothing to recover"));
     }
-    if survey.pieces.iter().all(Piece::has_quorum) && !asked.force {
+    if survey.salvaged.is_empty() && survey.pieces.iter().all(Piece::has_quorum) && !asked.force {
         return Err(Failure::usage(
             "every partition has a majority of its replicas in these directories: the cluster is healthy. Start these nodes and \
-             nothing is lost; then replace the others (`kontiki node remove`). To leave that cluster behind anyway, use --force",
+             nothing is lost; then replace the others (`kontiki node remove`). To leave that cluster behind anyway, or if these \
+             are volume snapshots, use --force (docs/operate/backup.md#restore-volume-snapshots)",
         ));
     }
     let missing = survey.pieces.iter().filter(|piece| !piece.is_system() && piece.source.is_none()).map(|piece| {
@@ -101,7 +135,27 @@ fn check(survey: &Survey, asked: &Recover) -> Result<(), Failure> {
             missing.join(", ")
         )));
     }
-    Ok(())
+    match damage(survey, losses, encoding) {
+        Some(damage) if !asked.accept_loss => Err(Failure::bad_file(format!(
+            "{damage}\nrestore a backup, give the directories of other nodes with --from, or add --accept-loss to continue"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether some rows come from a directory that has lost the records of its replicas.
+fn has_stand_in(survey: &Survey) -> bool {
+    survey.pieces.iter().any(|piece| !piece.is_system() && piece.source.as_ref().is_some_and(Held::is_stand_in))
+}
+
+/// Describes what damage has cost, or returns `None` if it has cost nothing.
+fn damage(survey: &Survey, losses: &[Loss], encoding: Encoding) -> Option<String> {
+    let stand_in = "the records of the replicas are lost: a transaction that was in progress may be partly applied, and keys that \
+                    only other nodes held cannot be listed";
+    let mut parts = Vec::new();
+    parts.extend(has_stand_in(survey).then(|| stand_in.to_owned()));
+    parts.extend((!losses.is_empty()).then(|| losses::table(losses, encoding)));
+    (!parts.is_empty()).then(|| parts.join("\n"))
 }
 
 /// Returns the split keys of the namespace `default`, from the newest known partitions. Their descriptors may date from different
@@ -115,16 +169,18 @@ fn boundaries(pieces: &[Piece]) -> Vec<Bytes> {
 
 fn report(survey: &Survey) -> Vec<Value> {
     let each = survey.pieces.iter().filter_map(|piece| {
-        let (id, source) = (piece.partition.as_ref()?.id, piece.source.as_ref());
+        let id = piece.partition_id()?;
+        let source = piece.source.as_ref();
+        let log = source.filter(|source| !source.is_stand_in());
         let end = |end: LogEnd| json!({ "term": end.term, "leader": end.leader.0, "index": end.index });
         Some(json!({
             "partition": id.0,
             "range": piece.keys.to_string(),
             "taken_from": source.map(|source| source.node.0),
-            "taken_from_partition": source.map(|source| source.now.id.0),
-            "applied": source.map(|source| end(source.found.applied)),
-            "committed": source.map(|source| end(source.found.committed)),
-            "last": source.map(|source| end(source.found.last)),
+            "taken_from_partition": log.map(|source| source.now.id.0),
+            "applied": log.map(|source| end(source.found.applied)),
+            "committed": log.map(|source| end(source.found.committed)),
+            "last": log.map(|source| end(source.found.last)),
             "majority_seen": piece.has_quorum(),
             "not_seen": piece.not_seen().iter().map(|node| node.0).collect::<Vec<_>>(),
             "broken": survey.broken.get(&id).into_iter().flat_map(|nodes| nodes.values()).collect::<Vec<_>>(),
@@ -133,16 +189,25 @@ fn report(survey: &Survey) -> Vec<Value> {
     each.collect()
 }
 
-fn lines(pieces: &[Piece], encoding: Encoding) -> String {
+fn lines(survey: &Survey, encoding: Encoding) -> String {
+    let pieces = &survey.pieces;
+    let affected = survey.affected();
     let rows = pieces.iter().filter(|piece| piece.partition.is_some() || !piece.is_system()).map(|piece| {
-        let (id, source) = (piece.partition.as_ref().map(|known| known.id), piece.source.as_ref());
+        let id = piece.partition_id();
+        let node = piece.source.as_ref().map(|source| source.node);
+        let source = piece.source.as_ref().filter(|source| !source.is_stand_in());
         let or_none = |cell: Option<String>| cell.unwrap_or_else(|| "none".to_owned());
         let end = |end: Option<LogEnd>| or_none(end.map(|end| format!("{} of term {}", end.index, end.term)));
         let other = source.map(|source| source.now.id).filter(|other| Some(*other) != id);
         let other = other.map(|other| format!(" of {other}")).unwrap_or_default();
         let nodes: Vec<String> = piece.not_seen().iter().map(NodeId::to_string).collect();
         let lost = match source.map(|source| source.found.last.index) {
-            None => "EVERYTHING: no replica is left".to_owned(),
+            None if node.is_none() => "EVERYTHING: no replica is left".to_owned(),
+            None if nodes.is_empty() => "what was damaged".to_owned(),
+            None => format!("what was damaged, and what only {} knew", nodes.join(", ")),
+            Some(_) if piece.has_quorum() && affected.iter().any(|keys| keys.overlaps(&piece.keys)) => {
+                "what was damaged".to_owned()
+            }
             Some(_) if piece.has_quorum() => "nothing: a majority was seen".to_owned(),
             Some(last) if nodes.is_empty() => format!("what was written after entry {last}{other}"),
             Some(last) => format!("what {} knew after entry {last}{other}", nodes.join(", ")),
@@ -150,7 +215,7 @@ fn lines(pieces: &[Piece], encoding: Encoding) -> String {
         vec![
             id.map_or_else(|| "unknown".to_owned(), |id| id.to_string()),
             if piece.is_system() { "(system)".to_owned() } else { show_keys(&piece.keys, encoding) },
-            or_none(source.map(|source| source.node.to_string())),
+            or_none(node.map(|node| node.to_string())),
             end(source.map(|source| source.found.applied)),
             end(source.map(|source| source.found.committed)),
             end(source.map(|source| source.found.last)),

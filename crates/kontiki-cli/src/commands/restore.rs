@@ -16,10 +16,14 @@ use crate::signals::Signals;
 use crate::text::for_shell;
 use crate::values::show_rows;
 
-/// Returns the command line that starts a node in a new data directory.
+/// How a new data directory takes the place of a cluster that has a member list.
+const WITH_MEMBERS: &str = "with --members, add that member's usual options; once it serves, start the other members as usual, with \
+                            empty directories (docs/operate/backup.md#replace-three-lost-disks)";
+
+/// Returns the command line that starts a node in a new data directory, and a line about the other members.
 pub fn start_with(data: &Path, is_closed: bool) -> String {
     let credentials = if is_closed { "  # closed: add its secret or certificates" } else { "" };
-    format!("kontiki server --data {}{credentials}", for_shell(&data.to_string_lossy()))
+    format!("kontiki server --data {}{credentials}\n{WITH_MEMBERS}", for_shell(&data.to_string_lossy()))
 }
 
 /// Adds the backup that `--at` has chosen to a JSON result.

@@ -7,8 +7,8 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, rlim_t, setrlimit};
 use nix::sys::signal::Signal;
 
 use super::ignored_settings::{self, Given};
-use super::machine;
 use super::systemd::Notifier;
+use super::{local, machine};
 use crate::failure::Failure;
 use crate::output::Stop;
 use crate::settings::{Credentials, Cut, Diagnostics, ServerSettings};
@@ -59,7 +59,7 @@ fn options(settings: ServerSettings) -> NodeOptions {
 /// Returns a node builder with the memory settings applied. Logs the memory budget and where it came from.
 fn budgeted(settings: &ServerSettings) -> NodeBuilder {
     // The program's runtime has no other work that could delay the node.
-    let mut builder = Node::builder(&settings.data).share_runtime();
+    let mut builder = Node::builder(&settings.data).share_runtime().dial_with(local::dial);
     if let Some(budget) = settings.memory.clone().or_else(machine::default_budget) {
         tracing::info!("the memory budget is {} MiB, {}", budget.bytes >> 20, budget.source);
         machine::fit_pages_to(&budget);
@@ -162,6 +162,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     raise_open_files();
     let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);
     tokio::spawn(survive(Signals::listen_for(&[Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2])));
+    local::stop_with_supervisor();
     let systemd = Notifier::from_environment();
     systemd.send("STATUS=opening the data directory, or waiting to join a cluster");
     settings.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));

@@ -209,8 +209,8 @@ server_settings! {
     /// Time within which the replicas of each partition are compared once in the background, at least 1s; off leaves only `kontiki check` [default: 7d]
     #[arg(long, env = "KONTIKI_CHECK_PERIOD", hide_env_values = true, value_name = "TIME")]
     pub check_period: Option<String> => SettingValue or "check-period",
-    /// OpenTelemetry collector to send traces to, by OTLP/gRPC without TLS, such as 127.0.0.1:4317 [default:
-    /// that of the OTEL_ variables, or no traces]
+    /// OpenTelemetry collector to send traces to, without TLS, such as 127.0.0.1:4317; by OTLP/gRPC, or by OTLP/HTTP to port 4318
+    /// [default: that of the OTEL_ variables, or no traces]
     #[arg(long, env = "KONTIKI_OTLP", hide_env_values = true, value_name = "URL")]
     pub otlp: Option<String> => SettingValue,
     /// Share of the calls without a traceparent that are traced, from 0 to 1 [default: that of the OTEL_ variables, or 0.01]

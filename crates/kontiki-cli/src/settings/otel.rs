@@ -19,6 +19,8 @@ pub(super) const OTLP_PORT: u16 = 4317;
 const RATIO: f64 = 0.01;
 /// The default port of OTLP over HTTP.
 const HTTP_PORT: u16 = 4318;
+/// The default path of OTLP over HTTP.
+const TRACES_PATH: &str = "/v1/traces";
 
 /// Where spans are sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,7 +120,8 @@ impl Variables<'_> {
         let destination = match (otlp, self.turned_off_by()) {
             (Some(address), off) => {
                 self.warnings.extend(off.map(|name| format!("{name} has no effect, because --otlp overrides it")));
-                Destination { address: address.to_owned(), http_path: None }
+                let is_http = addresses::port_of(address) == Some(HTTP_PORT) && !self.asks_for_grpc();
+                Destination { address: address.to_owned(), http_path: is_http.then(|| TRACES_PATH.to_owned()) }
             }
             (None, Some(_)) => return None,
             (None, None) => self.destination()?,
@@ -138,6 +141,10 @@ impl Variables<'_> {
             batch_spans_max: self.spans("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512),
             batch_delay: self.time("OTEL_BSP_SCHEDULE_DELAY", 1000),
         })
+    }
+
+    fn asks_for_grpc(&self) -> bool {
+        self.get("OTEL_EXPORTER_OTLP_PROTOCOL").is_some_and(|(_, protocol)| protocol.eq_ignore_ascii_case("grpc"))
     }
 
     fn turned_off_by(&mut self) -> Option<String> {
@@ -217,7 +224,7 @@ fn destination(url: &str, is_http: Option<bool>, has_whole_path: bool) -> Option
     let base = url.path().trim_end_matches('/');
     let is_http = is_http.unwrap_or_else(|| url.port_u16() == Some(HTTP_PORT) || !base.is_empty());
     let address = addresses::called(url.authority()?.as_str(), Some(if is_http { 80 } else { OTLP_PORT })).ok()?;
-    let path = if has_whole_path { url.path().to_owned() } else { format!("{base}/v1/traces") };
+    let path = if has_whole_path { url.path().to_owned() } else { format!("{base}{TRACES_PATH}") };
     let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
     Some(Destination { address, http_path: is_http.then(|| path + &query) })
 }

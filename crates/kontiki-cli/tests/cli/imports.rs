@@ -1,11 +1,14 @@
-//! Tests importing files as other systems save them, and imports for which no checkpoint can be stored.
+//! Tests importing files as other systems save them, the commands that convert their dumps, and imports for which no checkpoint
+//! can be stored.
 
 use std::process::Stdio;
 
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
+use serde_json::json;
 
 use crate::Server;
+use crate::shell::Shell;
 
 const ROWS: &str = "{\"key\":\"a\",\"value\":\"å\"}\n{\"key\":\"b\",\"value\":\"2\"}";
 
@@ -48,5 +51,71 @@ async fn an_import_goes_on_where_no_checkpoint_can_be_written() {
     assert!(code == Some(2) && words.iter().all(|word| err.contains(word)), "{err}");
     std::fs::write(&path, ROWS).expect("written");
     assert!(server.ok(&import).await.starts_with("imported 2 rows"));
+    assert!(server.stop().await.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_printed_command_imports_the_dump_of_another_program() {
+    if std::process::Command::new("jq").arg("--version").output().is_err() {
+        assert!(std::env::var("CI").as_deref() != Ok("true"), "jq is not installed");
+        eprintln!("SKIPPED: jq is not installed");
+        return;
+    }
+    let server = Server::start(&[], &[], Stdio::inherit()).await;
+    server.ok(&["namespace", "create", "app"]).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("a dump.json").to_string_lossy().into_owned();
+
+    let etcd = json!([
+        { "key": "ZGI=", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "aG9zdA==" },
+        { "key": "ZGlyLw==", "create_revision": 3, "mod_revision": 3, "version": 1 },
+        { "key": "bG9jaw==", "create_revision": 4, "mod_revision": 4, "version": 1, "lease": 7 },
+    ]);
+    let etcdctl = json!({ "header": { "revision": 4 }, "kvs": etcd, "count": 3 });
+    let consul = json!([{ "key": "db", "flags": 0, "value": "aG9zdA==" }, { "key": "dir/", "flags": 0, "value": "" }]);
+    let consul_api = json!([{ "Key": "db", "Flags": 0, "Value": "aG9zdA==" }, { "Key": "dir/", "Flags": 0, "Value": null }]);
+    let own = json!([{ "key": "db", "value": "host" }, { "key": "dir/", "value": "" }]);
+    for dump in [
+        format!("{etcdctl}"),
+        format!("{etcdctl:#}"),
+        format!("{}\n{}\n{}", etcd[0], etcd[1], etcd[2]),
+        format!("{consul:#}"),
+        format!("{}\n{}", consul[0], consul[1]),
+        format!("{consul_api}"),
+        format!("{own:#}"),
+        format!("{:#}\n{:#}", own[0], own[1]),
+    ] {
+        std::fs::write(&path, &dump).expect("written");
+        let (code, _, err) = server.run(&["import", &path, "-n", "app"]).await;
+        assert_eq!(code, Some(2), "{dump}: {err}");
+
+        let mut shell = Shell::start(&server.addr, err.split('`').nth(1).expect("a command"));
+        shell.until("imported 2 rows").await;
+        assert!(shell.end().await.success(), "{err}");
+        assert_eq!(server.ok(&["get", "db", "-n", "app"]).await, "host\n", "{err}");
+        assert_eq!(server.ok(&["get", "dir/", "-n", "app"]).await, "\n", "{err}");
+        server.ok(&["delete", "--all", "-n", "app"]).await;
+    }
+    assert!(server.stop().await.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_obeys_the_encoding_and_a_command_that_cannot_warns() {
+    let server = Server::start(&[], &[], Stdio::inherit()).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("rows.jsonl").to_string_lossy().into_owned();
+    std::fs::write(&path, r#"{"key":"ZGI=","value":"aG9zdA=="}"#).expect("written");
+
+    server.ok(&["import", &path, "--encoding", "base64"]).await;
+    assert_eq!(server.ok(&["get", "db"]).await, "host\n");
+
+    let (code, _, err) = server.run(&["node", "list", "--encoding", "base64"]).await;
+    assert!(code == Some(0) && err.contains("--encoding has no effect on `node list`"), "{err}");
+    let (_, _, err) = server.run(&["secret", "-n", "app", "-o", "json"]).await;
+    assert!(err.contains("--namespace has no effect on `secret`"), "{err}");
+    let (_, _, err) = server.run(&["cert", "ca", "-n", "app", "-o", "json"]).await;
+    assert!(serde_json::from_str::<serde_json::Value>(&err).is_ok(), "a failure is only JSON: {err}");
+    let (_, _, err) = server.run(&["secret"]).await;
+    assert_eq!(err, "", "KONTIKI_ENDPOINTS may be meant for other commands");
     assert!(server.stop().await.success());
 }

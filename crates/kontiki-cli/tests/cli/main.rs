@@ -8,6 +8,7 @@ mod coordination;
 mod counters;
 mod explanations;
 mod imports;
+mod local;
 mod locks;
 mod members;
 mod names;

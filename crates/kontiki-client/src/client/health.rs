@@ -2,21 +2,21 @@
 #![allow(missing_docs, reason = "public only for the console and the command line")]
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::time::Duration;
 
-use futures::future::{join_all, join3};
+use futures::future::join_all;
 use kontiki_types::check::Finding;
 use kontiki_types::partitioning::{BoundaryReason, Figures, Hot, ReplicaReport};
-use kontiki_types::problem::NodeProblems;
-use kontiki_types::{CallError, Descriptor, Error, ErrorKind, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Role};
-use tokio::time::Instant;
+use kontiki_types::{Descriptor, Error, ErrorKind, NodeId, PartitionId, Role};
+use tokio::time::{Instant, sleep};
 
 use super::Client;
-use crate::endpoint::status::{NodeStatus, PartitionStatus};
+pub use super::member::Member;
+use super::quorum::{Absence, Quorum};
+use crate::endpoint::status::NodeStatus;
 
-/// A replica is lagging if it has more than this many committed Raft entries left to apply. The nodes answer at slightly
-/// different times, so a small difference means nothing.
-const LAG_ENTRIES_MAX: u64 = 5000;
+/// The time within which a usual election ends.
+const ELECTION: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 #[non_exhaustive]
@@ -32,16 +32,6 @@ pub struct Health {
 }
 
 #[non_exhaustive]
-pub struct Member {
-    pub info: NodeInfo,
-    pub status: Result<NodeStatus, Error>,
-    /// What the node has found itself. `None` if it did not respond, or runs an older release.
-    pub own: Option<NodeProblems>,
-    /// The earliest and the latest that the node's wall clock can have shown when the survey began.
-    pub clock_ms: Option<RangeInclusive<u64>>,
-}
-
-#[non_exhaustive]
 pub struct Partition {
     pub descriptor: Descriptor,
     pub replicas: Vec<(NodeId, ReplicaState)>,
@@ -54,6 +44,8 @@ pub struct Partition {
     pub checked_ms: Option<u64>,
     /// What a replica check has found. If keys are hidden, the finding's `span` is empty and its `detail` is a placeholder.
     pub finding: Option<Finding>,
+    /// The voters that cannot take part in a write.
+    pub(super) absent: BTreeMap<NodeId, Absence>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +58,8 @@ pub enum ReplicaState {
     Leaving,
     Stopped,
     Unreachable,
+    /// Its node responds, but not to the other replicas.
+    CutOff,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +75,17 @@ pub enum PartitionState {
 impl Health {
     /// Queries all members concurrently. Fails if the caller lacks the `observe` permission.
     pub async fn survey(client: &Client, shows_keys: bool) -> Result<Self, Error> {
+        let health = Self::survey_once(client, shows_keys).await?;
+        if !health.partitions.iter().any(Partition::may_be_electing) {
+            return Ok(health);
+        }
+
+        // A healthy cluster holds elections too, at each split and leadership transfer.
+        sleep(ELECTION).await;
+        Self::survey_once(client, shows_keys).await
+    }
+
+    pub(super) async fn survey_once(client: &Client, shows_keys: bool) -> Result<Self, Error> {
         let (map, began) = (client.map_for_all().await?, Instant::now());
         let members = map.nodes.iter().filter(|node| node.state.is_member());
         let asked: Vec<_> = members.map(|node| Member::ask(client, &map, node, began)).collect();
@@ -122,65 +127,37 @@ impl Health {
     }
 }
 
-impl Member {
-    async fn ask(client: &Client, map: &PartitionMap, info: &NodeInfo, began: Instant) -> (Self, Vec<ReplicaReport>) {
-        let own = async { (client.router().problems(map, info.id, client.call()).await, began.elapsed().as_millis() as u64) };
-        let reports = async { if map.level >= Level::SPLITS { client.reports_of(info.id, None).await } else { Ok(Vec::new()) } };
-        let (status, (own, took_ms), reports) = join3(client.router().status(map, info.id, client.call()), own, reports).await;
-        let status = status.and_then(|status| match &own {
-            // A fault explains itself, even if it is that of another directory at the member's address.
-            _ if status.fault.is_some() => Ok(status),
-            _ if status.node.id != info.id => Err(CallError::unavailable(format!("{} answers at its address", status.node.id))),
-            // A node whose problems are unknown must not look healthy. An older release rejects the request instead.
-            Err(error @ CallError::Retry(_)) => Err(error.clone()),
-            _ => Ok(status),
-        });
-        let own = own.ok().filter(|own| own.node == info.id);
-        let clock_ms = own.as_ref().map(|own| own.wall_ms.saturating_sub(took_ms)..=own.wall_ms);
-        let status = status.map_err(|error| client.failed(error));
-        (Self { info: info.clone(), status, own, clock_ms }, reports.unwrap_or_default())
-    }
-}
-
 impl Partition {
     pub fn new(descriptor: &Descriptor, nodes: &[Member]) -> Self {
-        let status_of = |id: NodeId| nodes.iter().find(|node| node.info.id == id)?.status.as_ref().ok();
-        let replica_in = |id: NodeId| -> Option<&PartitionStatus> {
-            let replicas = &status_of(id)?.partitions;
-            replicas.get(replicas.binary_search_by_key(&descriptor.id, |replica| replica.id).ok()?)
-        };
-        let known: Vec<_> = descriptor.replicas.iter().filter_map(|replica| replica_in(replica.node)).collect();
-        let term = known.iter().map(|replica| replica.term).max();
-        let committed = known.iter().map(|replica| replica.committed_index).max().unwrap_or_default();
-        // Trust only the replicas in the highest term, because an isolated replica may still name the leader of an earlier term.
-        let named = known.iter().filter(|replica| Some(replica.term) == term).find_map(|replica| replica.leader);
-        let (mut replicas, mut voters, mut working) = (Vec::new(), 0, 0);
+        let quorum = Quorum::of(descriptor.id, nodes);
+        let voters: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
+        let absent = quorum.absent(&voters);
+        let has_majority = absent.values().filter(|why| why.is_failure()).count() * 2 < voters.len();
+        // A leader that has just lost its majority does not know that yet.
+        let leader = quorum.leader.map(|(node, _)| node).filter(|_| has_majority);
+
+        let mut replicas = Vec::new();
         for replica in &descriptor.replicas {
-            let state = match (status_of(replica.node), replica_in(replica.node)) {
-                (None, _) => ReplicaState::Unreachable,
-                (Some(node), own) if node.fault.is_some() || own.is_some_and(|own| own.fault.is_some()) => ReplicaState::Stopped,
-                _ if named == Some(replica.node) => ReplicaState::Leader,
+            let node = replica.node;
+            let state = match absent.get(&node).copied().or_else(|| quorum.absence(node, leader.unwrap_or(node))) {
+                Some(Absence::Silent) => ReplicaState::Unreachable,
+                Some(Absence::Faulty) => ReplicaState::Stopped,
+                Some(Absence::CutOff(_)) => ReplicaState::CutOff,
+                _ if leader == Some(node) => ReplicaState::Leader,
                 _ if replica.role == Role::Leaving => ReplicaState::Leaving,
-                (_, None) => ReplicaState::Joining,
                 _ if replica.role == Role::Joining => ReplicaState::Joining,
-                (_, Some(own)) if committed.saturating_sub(own.applied_index) > LAG_ENTRIES_MAX => ReplicaState::Lagging,
-                _ => ReplicaState::Follower,
+                Some(Absence::Detached) => ReplicaState::Joining,
+                Some(_) => ReplicaState::Lagging,
+                None => ReplicaState::Follower,
             };
-            voters += usize::from(replica.votes());
-            working += usize::from(replica.votes() && !matches!(state, ReplicaState::Unreachable | ReplicaState::Stopped));
-            replicas.push((replica.node, state));
-        }
-        let has_majority = working * 2 > voters;
-        for (_, state) in replicas.iter_mut().filter(|(_, state)| *state == ReplicaState::Leader && !has_majority) {
-            // A leader that has lost its majority may not know that yet, so show it as a follower.
-            *state = ReplicaState::Follower;
+            replicas.push((node, state));
         }
         replicas.sort_by_key(|(node, _)| *node);
-        let leader = replicas.iter().find(|(_, state)| *state == ReplicaState::Leader).map(|(node, _)| *node);
+
         let state = match leader {
             _ if !has_majority => PartitionState::NoMajority,
             None => PartitionState::NoLeader,
-            Some(_) if working < voters => PartitionState::UnderReplicated,
+            Some(_) if !absent.is_empty() => PartitionState::UnderReplicated,
             Some(_) if descriptor.is_changing() => PartitionState::Moving,
             Some(_) => PartitionState::Healthy,
         };
@@ -193,7 +170,12 @@ impl Partition {
             boundary: None,
             checked_ms: None,
             finding: None,
+            absent,
         }
+    }
+
+    fn may_be_electing(&self) -> bool {
+        self.state == PartitionState::NoLeader || self.absent.values().any(|why| *why == Absence::Detached)
     }
 
     /// Copies the results of replica checks from a replica's report.
@@ -229,6 +211,7 @@ impl ReplicaState {
             Self::Leaving => "leaving",
             Self::Stopped => "stopped",
             Self::Unreachable => "unreachable",
+            Self::CutOff => "cut-off",
         }
     }
 }

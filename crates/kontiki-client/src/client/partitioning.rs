@@ -74,4 +74,16 @@ impl Client {
             self.router().map.learn(descriptors);
         }
     }
+
+    /// Directs an embedded client's calls to a new leader. Its node calls this when one of its replicas learns of that leader.
+    #[doc(hidden)]
+    pub fn note_elected(&self, partition: PartitionId, leader: NodeId) {
+        self.router().note_elected(partition, leader);
+    }
+
+    /// Makes an embedded client forget the other nodes for good. Its node calls this when its cluster has rejected it.
+    #[doc(hidden)]
+    pub fn forget_map(&self) {
+        self.router().map.close();
+    }
 }

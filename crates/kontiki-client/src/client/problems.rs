@@ -1,8 +1,7 @@
 //! Computes the one list of what is wrong with a cluster, as a pure function of its [`Health`].
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_types::access::{EXPIRY_WARNING_MS, relative_time};
 use kontiki_types::check::Finding;
@@ -12,13 +11,16 @@ use kontiki_types::{Error, NodeState, PartitionId};
 
 use super::Client;
 use super::health::{Health, Member, Partition, PartitionState, ReplicaState};
+use super::quorum::Absence;
 
-/// The maximum number of partitions that one problem names.
+/// The maximum number of partitions or nodes that one problem names.
 const NAMED_MAX: usize = 8;
 /// The maximum number of failed replica checks that are described in full. A damaged disk can cause one in every partition.
 const FINDINGS_MAX: usize = 3;
-/// The time within which a usual election ends.
-const ELECTION: Duration = Duration::from_secs(1);
+/// This many unplanned elections in one partition, among those that the nodes remember, are more than a failover or two.
+const ELECTIONS_MIN: usize = 3;
+/// Elections have stopped repeating once a leader has lasted this long.
+const CALM_AFTER_MS: u64 = 60_000;
 /// Clocks that differ by more than this are not synchronised.
 const CLOCK_OFFSET_MS_MAX: u64 = 5000;
 /// A backup is overdue after two intervals and this time, which allows for electing the node that takes it.
@@ -29,12 +31,6 @@ impl Client {
     /// works without a quorum. Requires the permission `observe`.
     #[doc(alias = "doctor", alias = "health")]
     pub async fn problems(&self) -> Result<Vec<Problem>, Error> {
-        let problems = Health::survey(self, true).await?.problems();
-        if problems.iter().all(|problem| problem.code != code::NO_LEADER) {
-            return Ok(problems);
-        }
-        // A healthy cluster holds elections too, at each split and leadership transfer.
-        tokio::time::sleep(ELECTION).await;
         Ok(Health::survey(self, true).await?.problems())
     }
 }
@@ -52,8 +48,10 @@ impl Health {
         let now_ms = self.now_ms();
         problems.extend(self.of_partitions().into_iter().chain(self.of_findings(now_ms)));
         for node in &self.nodes {
-            problems.extend(self.of_node(node, now_ms).into_iter().chain(self.of_clock(node)).map(|one| one.on(node.info.id)));
+            let found = self.of_node(node, now_ms).into_iter().chain(self.of_links_to(node)).chain(self.of_clock(node));
+            problems.extend(found.map(|one| one.on(node.info.id)));
         }
+        problems.extend(self.of_elections());
         problems.extend(self.of_backups(now_ms));
         if self.statuses().map(|status| (&status.version, status.known_level)).collect::<BTreeSet<_>>().len() > 1 {
             let remedy = "upgrade the remaining nodes, because new features wait for them";
@@ -80,11 +78,16 @@ impl Health {
                 problems.push(Problem::new(code, severity, summary, remedy));
             }
         };
-        let remedy = "start the missing nodes with their data; if that is lost, `kontiki node remove` says what can be given up";
-        add(code::NO_MAJORITY, Critical, "no majority", remedy, |one| one.state == PartitionState::NoMajority);
+        let remedy = format!("start the missing nodes with their data; if that is lost, {}", self.way_past_lost_majority());
+        add(code::NO_MAJORITY, Critical, "no majority", &remedy, lacks_nodes);
+        let remedy = "repair the network between the nodes; the problem link-broken names them";
+        add(code::NO_MAJORITY, Critical, "no majority is connected", remedy, |one| {
+            one.state == PartitionState::NoMajority && !lacks_nodes(one)
+        });
         let remedy = "an election takes a few seconds; if this lasts, check that the nodes can reach each other";
         add(code::NO_LEADER, Critical, "no leader", remedy, |one| one.state == PartitionState::NoLeader);
-        let remedy = "bring the missing nodes back or replace them, because another failure may stop these partitions";
+        let remedy =
+            "bring the missing nodes back, reconnect them or replace them, because another failure may stop these partitions";
         add(code::UNDER_REPLICATED, Warning, "under-replicated", remedy, |one| one.state == PartitionState::UnderReplicated);
         let remedy = "if it does not catch up, check its disk and its network";
         add(code::REPLICA_LAGS, Warning, "a replica is far behind its leader", remedy, |one| {
@@ -105,6 +108,21 @@ impl Health {
             problems.push(Problem::new(code::ZONE_RISK, severity, summary, remedy));
         }
         problems
+    }
+
+    /// Removing a node needs the system partition, and can give up only partitions with a single replica.
+    fn way_past_lost_majority(&self) -> String {
+        let sole_holder = |one: &Partition| match one.replicas[..] {
+            [(node, _)] if one.descriptor.id != PartitionId::SYSTEM => Some(node),
+            _ => None,
+        };
+        let lost = self.partitions.iter().filter(|one| lacks_nodes(one));
+        let holders: Option<Vec<_>> = lost.map(sole_holder).collect();
+        match holders.as_deref() {
+            Some([node, ..]) => format!("`kontiki node remove {node}` says what can be given up"),
+            _ => "stop all nodes, and run `kontiki recover --from DIR --to NEW_DIR` with a --from for each remaining data directory"
+                .to_owned(),
+        }
     }
 
     fn of_findings(&self, now_ms: u64) -> Vec<Problem> {
@@ -128,7 +146,13 @@ impl Health {
             Ok(status) => status,
             Err(error) => {
                 let severity = if self.partitions.is_empty() { Critical } else { Warning };
-                let remedy = format!("start it, or run `kontiki node remove {id}` if it will not return");
+                let remedy = if self.partitions.is_empty() {
+                    "start it".to_owned()
+                } else if self.partitions.iter().any(|one| one.state == PartitionState::NoMajority) {
+                    "start it with its data; if that is lost, see the problem no-majority".to_owned()
+                } else {
+                    format!("start it, or run `kontiki node remove {id}` if it will not return")
+                };
                 add(code::NODE_DOWN, severity, format!("{id} does not respond: {error}"), &remedy);
                 return problems;
             }
@@ -146,10 +170,13 @@ impl Health {
         if let Some(why) = &status.access.distrusted {
             add(code::NODE_DISTRUSTED, Warning, format!("{id} is not recognized as a node by its peers"), why);
         }
-        if let Some(end_ms) = status.access.certificate_expires_ms.filter(|end| end.saturating_sub(now_ms) < EXPIRY_WARNING_MS) {
-            let verb = if end_ms > now_ms { "expires" } else { "expired" };
-            let summary = format!("the certificate of {id} {verb} {}", relative_time(end_ms, now_ms));
-            add(code::CERTIFICATE_EXPIRES, Warning, summary, "replace it");
+        if let Some(end_ms) = status.access.certificate_expires_ms {
+            let due_ms = node.own.as_ref().and_then(|own| own.certificate_due_ms);
+            if now_ms >= due_ms.unwrap_or(end_ms.saturating_sub(EXPIRY_WARNING_MS)) {
+                let (severity, verb) = if end_ms > now_ms { (Warning, "expires") } else { (Critical, "expired") };
+                let summary = format!("the certificate of {id} {verb} {}", relative_time(end_ms, now_ms));
+                add(code::CERTIFICATE_EXPIRES, severity, summary, "replace it");
+            }
         }
         if node.info.state == NodeState::Leaving {
             add(
@@ -160,6 +187,46 @@ impl Health {
             );
         }
         problems
+    }
+
+    /// Lists the working members that reach this one too slowly, or not at all.
+    fn of_links_to(&self, node: &Member) -> Vec<Problem> {
+        let id = node.info.id;
+        let peers = self.nodes.iter().filter(|peer| peer.info.id != id);
+        let links: Vec<_> = peers.map(|peer| (peer.info.id, peer.link_to(node))).collect();
+        let mut problems = Vec::new();
+
+        let broken: Vec<_> = links.iter().filter(|(_, link)| link.is_broken).map(|(peer, _)| peer).collect();
+        if !broken.is_empty() {
+            let summary = format!("{id} runs, but {} cannot reach it", named(&broken));
+            let remedy = format!("check the firewalls and routes between them, and that {} leads to {id}", node.info.addr);
+            problems.push(Problem::new(code::LINK_BROKEN, Warning, summary, remedy));
+        }
+
+        let (slow, limits): (Vec<_>, Vec<_>) =
+            links.iter().filter_map(|(peer, link)| Some((*peer, link.slower_than_ms?))).unzip();
+        if let Some(limit_ms) = limits.iter().min() {
+            let summary =
+                format!("round trips from {} to {id} take over {limit_ms} ms, too long for the election timeout", named(&slow));
+            let remedy = "relieve the network and the machines, or raise --heartbeat on all nodes";
+            problems.push(Problem::new(code::LINK_SLOW, Warning, summary, remedy));
+        }
+        problems
+    }
+
+    /// Joins the nodes' accounts, because only a majority takes part in each election.
+    fn of_elections(&self) -> Option<Problem> {
+        let mut ages = BTreeMap::<PartitionId, BTreeMap<u64, u64>>::new();
+        for ((partition, term), ago_ms) in self.nodes.iter().flat_map(|node| &node.own).flat_map(|own| &own.elections) {
+            ages.entry(*partition).or_default().insert(*term, *ago_ms);
+        }
+        ages.retain(|_, terms| terms.len() >= ELECTIONS_MIN && terms.values().any(|ago_ms| *ago_ms < CALM_AFTER_MS));
+
+        let ids: Vec<_> = ages.into_keys().collect();
+        let summary =
+            format!("leaders are lost again and again: {} of {} partitions ({})", ids.len(), self.partitions.len(), named(&ids));
+        let remedy = "search the logs for `unplanned election`, and check the lost leaders for crashes, pauses and packet loss";
+        (!ids.is_empty()).then(|| Problem::new(code::ELECTIONS_REPEATED, Warning, summary, remedy))
     }
 
     /// Blames a clock that agrees with no majority. The time that the responses took counts in its favour.
@@ -188,6 +255,12 @@ impl Health {
     }
 }
 
+/// Whether a partition would have no majority even with an intact network.
+fn lacks_nodes(partition: &Partition) -> bool {
+    let down = partition.absent.values().filter(|why| matches!(why, Absence::Silent | Absence::Faulty)).count();
+    down * 2 >= partition.descriptor.replicas.iter().filter(|replica| replica.votes()).count()
+}
+
 fn of_finding(id: PartitionId, finding: &Finding, now_ms: u64) -> Problem {
     let span = if finding.span.is_empty() { String::new() } else { format!(", in the span {}", finding.span) };
     let nodes = finding.replaced.iter().map(|replica| replica.node.to_string()).collect::<Vec<_>>().join(" and ");
@@ -200,7 +273,7 @@ fn of_finding(id: PartitionId, finding: &Finding, now_ms: u64) -> Problem {
     Problem::new(code::CHECK_FAILED, severity, summary, format!("{repair}, then run `kontiki check --partition {id}`"))
 }
 
-fn named(ids: &[PartitionId]) -> String {
-    let first = ids.iter().take(NAMED_MAX).map(PartitionId::to_string).collect::<Vec<_>>().join(", ");
+fn named(ids: &[impl ToString]) -> String {
+    let first = ids.iter().take(NAMED_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
     if ids.len() > NAMED_MAX { format!("{first} and {} more", ids.len() - NAMED_MAX) } else { first }
 }

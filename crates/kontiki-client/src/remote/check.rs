@@ -20,7 +20,9 @@ impl Remote {
                     Ok(CheckReply::Span(this.call(timeout, false, node.check_span(request)).await?.into_inner().into()))
                 }
                 CheckCall::Page(page) => {
-                    let request = this.request(v1::CheckPageRequest { page: encoding::encode(&page).into() }, timeout);
+                    let wire =
+                        v1::CheckPageRequest { page: encoding::encode(&page).into(), stops: page.stops, releases: page.releases };
+                    let request = this.request(wire, timeout);
                     let reply = encoding::decode(&this.call(timeout, false, node.check_page(request)).await?.into_inner().reply);
                     reply
                         .map(CheckReply::Page)

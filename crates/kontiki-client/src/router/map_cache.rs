@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use kontiki_types::{Descriptor, Level, NodeId, PartitionId, PartitionMap};
@@ -31,6 +32,8 @@ pub(crate) struct MapCache {
     /// Held during a refresh, so that concurrent callers share one refresh.
     pub(crate) refreshing: super::takeover::TakeoverLock,
     leaders: RwLock<BTreeMap<PartitionId, NodeId>>,
+    /// Whether the map stays empty. Accessed only while `change` is held.
+    is_closed: AtomicBool,
 }
 
 impl MapCache {
@@ -38,7 +41,17 @@ impl MapCache {
         self.view.load_full()
     }
 
+    /// Empties the map for good, so that a refresh that is under way cannot bring it back.
+    pub(crate) fn close(&self) {
+        let mut ids = self.change.lock();
+        self.set(PartitionMap::default(), &mut ids);
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
     fn set(&self, map: PartitionMap, known: &mut BTreeSet<PartitionId>) {
+        if self.is_closed.load(Ordering::Relaxed) {
+            return;
+        }
         let (before, now) = (self.view.load(), map.partitions.iter().map(|descriptor| descriptor.id).collect::<BTreeSet<_>>());
         let mut gone = before.gone.clone();
         if map.tiles() {

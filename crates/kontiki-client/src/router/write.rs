@@ -135,7 +135,8 @@ impl Router {
             }
             limited(call, target.endpoint.as_ref(), time, target.endpoint.open_session(target.route, time), false).await
         };
-        let begin = self.sessions.begin((target.partition, namespace), open);
+        let begin = Box::pin(self.sessions.begin((target.partition, namespace), open));
+        let begin = async { self.unless_deposed(target, since, begin).await.flatten() };
         match Box::pin(tokio::time::timeout_at(call.deadline, self.supervised(target, begin))).await {
             Ok(ticket) => {
                 // A session that is slow to open indicates congestion: opening takes one commit, so the write would take as long

@@ -25,7 +25,7 @@ const LABEL: usize = 36;
 /// full.
 const FULL_BYTES_MIN: u64 = 1024 * 1024;
 
-const LEGEND: [ReplicaState; 7] = [
+const LEGEND: [ReplicaState; 8] = [
     ReplicaState::Leader,
     ReplicaState::Follower,
     ReplicaState::Joining,
@@ -33,6 +33,7 @@ const LEGEND: [ReplicaState; 7] = [
     ReplicaState::Lagging,
     ReplicaState::Stopped,
     ReplicaState::Unreachable,
+    ReplicaState::CutOff,
 ];
 
 pub(super) fn draw(health: &Health) -> Markup {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
-use kontiki_client::{Activity, Certificates, Credentials, Dial, KeepAlive, Monitored, unless_stalled};
+use kontiki_client::{Activity, Certificates, Credentials, Dial, Http2, KeepAlive, Monitored, unless_stalled};
 use kontiki_types::{Error, ErrorKind};
 use prost::Message;
 use tokio::time::{Instant, sleep};
@@ -74,20 +74,17 @@ fn channel(
         _ => return Err(wrong("has an unknown scheme; give http or https")),
     };
     let (dial, addr) = (dial.clone(), addr.to_owned());
+    let keep_alive = KeepAlive::new(PING_EVERY, PING_TIMEOUT);
     let connector = tower::service_fn(move |_: Uri| {
         let (dialling, guard, addr) = (dial.dial(addr.clone()), guard.clone(), addr.clone());
-        let (activity, keep_alive) = (activity.clone(), KeepAlive::new(PING_EVERY, PING_TIMEOUT));
+        let activity = activity.clone();
         async move {
             let io = dialling.await?;
             let io = if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io };
             Ok::<_, std::io::Error>(TokioIo::new(Monitored::client(io, activity, keep_alive)))
         }
     });
-    let endpoint = Channel::builder(uri)
-        .connect_timeout(CALL_TIMEOUT)
-        .http2_keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
-        .http2_adaptive_window(true);
+    let endpoint = Http2::ETCD_IMPORT.channel(Channel::builder(uri), keep_alive).connect_timeout(CALL_TIMEOUT);
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 

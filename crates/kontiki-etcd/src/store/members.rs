@@ -76,6 +76,9 @@ impl Store {
     pub(crate) fn member(&self, Listed { record, node }: Listed) -> pb::Member {
         let scheme = if self.host.tuning().has_peer_tls { "https" } else { "http" };
         let is_learner = record.is_learner || node.as_ref().is_some_and(|node| self.lacks_vote(node.id));
+        // The stored URLs of this node may be those of the directory that it was copied from.
+        let is_own = node.as_ref().is_some_and(|node| node.id == self.host.identity().1);
+        let client_ur_ls = if is_own && !record.client_urls.is_empty() { self.client_urls() } else { record.client_urls };
         let (name, peer_ur_ls) = match node {
             Some(node) => {
                 let name = if self.host.map().nodes.len() == 1 { "default".to_owned() } else { node.id.to_string() };
@@ -83,7 +86,11 @@ impl Store {
             }
             None => (String::new(), record.peer_urls),
         };
-        pb::Member { id: record.id, name, peer_ur_ls, client_ur_ls: record.client_urls, is_learner }
+        pb::Member { id: record.id, name, peer_ur_ls, client_ur_ls, is_learner }
+    }
+
+    fn client_urls(&self) -> Vec<String> {
+        [&self.settings.url].into_iter().chain(&self.host.tuning().more_urls).cloned().collect()
     }
 
     /// Stores the client URL of this node's front end, and removes the records of nodes that have left.
@@ -97,8 +104,7 @@ impl Store {
         let listed = self.listed(records).into_iter().find(|listed| listed.node.as_ref().is_some_and(|node| node.id == own));
         let known = listed.ok_or_else(|| Status::unavailable("the map does not name this node yet"))?.record;
         self.member_id.store(known.id, Relaxed);
-        let client_urls = [&self.settings.url].into_iter().chain(&self.host.tuning().more_urls).cloned().collect();
-        let record = Member { node: Some(own), client_urls, ..known.clone() };
+        let record = Member { node: Some(own), client_urls: self.client_urls(), ..known.clone() };
         if record != known {
             self.change(&self.client, Change::SetMember(record)).await?;
         }

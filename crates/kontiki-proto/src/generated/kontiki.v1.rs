@@ -6687,6 +6687,44 @@ pub struct ProblemsResponse {
     /// The time of the newest scheduled backup that was found equal to the cluster, in ms since the Unix epoch, or 0.
     #[prost(uint64, tag = "6")]
     pub backup_proven_ms: u64,
+    /// The links to the other members that the node has pinged.
+    #[prost(message, repeated, tag = "7")]
+    pub links: ::prost::alloc::vec::Vec<PeerLink>,
+    /// The latest unplanned elections in which the node has taken part.
+    #[prost(message, repeated, tag = "8")]
+    pub elections: ::prost::alloc::vec::Vec<UnplannedElection>,
+    /// The time from which the node's certificate should be replaced, in ms since the Unix epoch.
+    #[prost(uint64, optional, tag = "9")]
+    pub certificate_due_ms: ::core::option::Option<u64>,
+}
+/// What a node's pings show about its link to another member.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerLink {
+    /// The other member.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// How long ago the last answered ping was sent. Absent if none was answered.
+    #[prost(uint64, optional, tag = "2")]
+    pub answered_ago_ms: ::core::option::Option<u64>,
+    /// Whether all pings have failed for some seconds.
+    #[prost(bool, tag = "3")]
+    pub is_broken: bool,
+    /// The round-trip time that the node's election timeout allows. Present only if most recent pings took longer.
+    #[prost(uint64, optional, tag = "4")]
+    pub slower_than_ms: ::core::option::Option<u64>,
+}
+/// An election that replaced a leader which had not handed over.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnplannedElection {
+    /// The partition.
+    #[prost(uint64, tag = "1")]
+    pub partition_id: u64,
+    /// The term of the new leader.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// How long ago the election ended.
+    #[prost(uint64, tag = "3")]
+    pub ago_ms: u64,
 }
 /// Something that is wrong with a cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6821,6 +6859,12 @@ pub struct CheckPageRequest {
     /// A `PageRequest` in the nodes' own encoding.
     #[prost(bytes = "bytes", tag = "1")]
     pub page: ::prost::bytes::Bytes,
+    /// Whether the replica stops as diverged, and keeps its data.
+    #[prost(bool, tag = "2")]
+    pub stops: bool,
+    /// Whether a diverged replica may be deleted once it is removed.
+    #[prost(bool, tag = "3")]
+    pub releases: bool,
 }
 /// The response to `CheckPage`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -47,7 +47,15 @@ struct Follower {
     /// Like `heard`, but only for replies from the follower's Raft core. A follower answers ReadIndex leadership checks from its
     /// stored vote, even after the core has stopped.
     lived: Option<Instant>,
+    /// When the reply to the message of `lived` arrived.
+    replied_at: Option<Instant>,
     reverted: Option<String>,
+}
+
+/// The timing of a follower's reply.
+pub(super) struct ReplyTiming {
+    pub(super) arrived_at: Instant,
+    pub(super) took: Duration,
 }
 
 impl Acknowledged {
@@ -114,8 +122,19 @@ impl Acknowledged {
         let mut followers = self.followers.lock();
         if let Some(follower) = entry(&mut followers, to, vote) {
             follower.heard = follower.heard.max(Some(sent_at));
-            follower.lived = follower.lived.max(Some(sent_at));
+            if follower.lived < Some(sent_at) {
+                follower.lived = Some(sent_at);
+                follower.replied_at = Some(Instant::now());
+            }
         }
+    }
+
+    /// Returns the timing of the newest reply that [`Self::heard`] has recorded for the leader with `vote`.
+    pub(super) fn last_reply(&self, replica: ReplicaId, vote: &Vote) -> Option<ReplyTiming> {
+        let followers = self.followers.lock();
+        let follower = followers.get(&replica.0).filter(|follower| follower.vote == *vote)?;
+        let arrived_at = follower.replied_at?;
+        Some(ReplyTiming { arrived_at, took: arrived_at - follower.lived? })
     }
 
     /// Like `heard`, for the reply to a leadership check, which does not involve the follower's Raft core.
@@ -180,7 +199,16 @@ impl Acknowledged {
 /// fresh record, because the leader probes each follower again.
 fn entry<'a>(followers: &'a mut BTreeMap<u64, Follower>, to: (ReplicaId, NodeId), vote: &Vote) -> Option<&'a mut Follower> {
     let (replica, node) = to;
-    let fresh = || Follower { node, vote: *vote, matched: None, matched_at: None, heard: None, lived: None, reverted: None };
+    let fresh = || Follower {
+        node,
+        vote: *vote,
+        matched: None,
+        matched_at: None,
+        heard: None,
+        lived: None,
+        replied_at: None,
+        reverted: None,
+    };
     let follower = followers.entry(replica.0).or_insert_with(fresh);
     if follower.vote < *vote {
         *follower = fresh();

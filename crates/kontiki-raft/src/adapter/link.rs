@@ -30,7 +30,7 @@ use crate::base::type_config::{AppendReply, AppendRequest, append_bytes};
 use crate::base::worker;
 
 /// The timeout for opening a link, including the connection.
-pub(super) const SETUP: Duration = Duration::from_secs(1);
+const SETUP: Duration = Duration::from_secs(2);
 
 pub(super) type AppendResult = Result<AppendReply, TransportError>;
 

@@ -38,11 +38,13 @@ struct Cached {
 #[derive(Default)]
 struct State {
     purged: Option<LogId>,
-    /// The index of the oldest entry. Meaningless while the log is empty.
+    /// The index of the oldest entry or, while the log is empty, the one after the purge point.
     first: u64,
     last: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
+    /// The position of the state machine when the replica was opened. The stored commit index may be older.
+    resumed_after: Option<LogId>,
     /// The commit index to be written with the next append or vote. If it is lost, the leader sends it again.
     unsaved_committed: Option<Bytes>,
     /// Contiguous entries that end at `last`. The cache may start later than the log does.
@@ -50,6 +52,15 @@ struct State {
     cache_bytes: usize,
     /// The first error that a log read returned to openraft. openraft stops the replica after such an error.
     failed_read: Option<Fault>,
+}
+
+/// The vote and the positions of a log at one moment.
+pub(crate) struct Bounds {
+    pub(crate) vote: Option<Vote>,
+    pub(crate) purged: Option<LogId>,
+    /// The newest entry that is known to be committed, also through a snapshot or an earlier run.
+    pub(crate) committed: Option<LogId>,
+    pub(crate) last: Option<LogId>,
 }
 
 /// One group's log. Cheap to clone; all clones share one state.
@@ -80,6 +91,7 @@ impl GroupLog {
                 state.purged = Some(codec::decode_log_id(stored, "the stored purge point")?);
             }
             state.last = state.purged;
+            state.first = state.purged.map_or(0, |purged| purged.index + 1);
             if let Some(last) = found.last_index {
                 let entries = reader.read(group, last..last + 1, 0)?;
                 let (index, bytes) = entries.into_iter().next().ok_or_else(|| hole(group, last))?;
@@ -111,7 +123,19 @@ impl GroupLog {
     /// Empties a log that ends before `applied`, as after a crash between installing a snapshot and purging the log. openraft
     /// does this itself only if the log's last id also compares lower than `applied`. That is not enough, because an entry that
     /// was never committed can have a newer term than the snapshot.
+    ///
+    /// Fails if the log has another entry at the applied position. openraft would continue one history with the other.
     pub(crate) async fn resume_after(&self, applied: LogId) -> Result<(), Fault> {
+        let stored = self.read_all(applied.index, applied.index + 1).await?;
+        if let Some(other) = stored.first().map(|entry| entry.log_id).filter(|stored| *stored != applied) {
+            let detail = format!(
+                "it has the entry {other}, but {applied} was applied here: the directories `log` and `data` come from different \
+                 copies; put back a matching pair, or replace this node by a new one (the other replicas have the data)"
+            );
+            return Err(Fault::corrupt(format!("the raft log of {}", self.group), detail));
+        }
+
+        self.state.lock().resumed_after = Some(applied);
         if self.last_index() < Some(applied.index) { self.purge_through(applied).await } else { Ok(()) }
     }
 
@@ -143,6 +167,12 @@ impl GroupLog {
     /// Returns the newest entry that is known to be committed. The Raft core records it before the entry is applied.
     pub(crate) fn committed(&self) -> Option<LogId> {
         self.state.lock().committed
+    }
+
+    pub(crate) fn bounds(&self) -> Bounds {
+        let state = self.state.lock();
+        let committed = state.committed.max(state.purged).max(state.resumed_after);
+        Bounds { vote: state.vote, purged: state.purged, committed, last: state.last }
     }
 
     /// Returns the index of the last purged entry, or `None` if nothing has been purged.
@@ -226,7 +256,7 @@ impl GroupLog {
     }
 
     /// Reads all entries of `[from, to)`, regardless of their size.
-    async fn read_all(&self, mut from: u64, to: u64) -> Result<Vec<Entry>, Fault> {
+    pub(crate) async fn read_all(&self, mut from: u64, to: u64) -> Result<Vec<Entry>, Fault> {
         let mut entries = Vec::new();
         loop {
             let more = self.read(from, to, usize::MAX).await?;

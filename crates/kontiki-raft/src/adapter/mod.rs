@@ -6,6 +6,7 @@
 
 pub(crate) mod acknowledged;
 pub(crate) mod applier;
+mod heartbeat;
 pub(crate) mod link;
 pub(crate) mod log_store;
 pub(crate) mod network;

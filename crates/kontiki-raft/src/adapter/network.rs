@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -14,10 +13,9 @@ use openraft::network::RPCOption;
 use openraft::raft::SnapshotResponse;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 
-use tokio::time::Instant;
-
 use crate::adapter::acknowledged::Acknowledged;
-use crate::adapter::link::{Links, SETUP};
+use crate::adapter::heartbeat::Heartbeats;
+use crate::adapter::link::Links;
 use crate::adapter::log_store::GroupLog;
 use crate::adapter::peer::{Peer, SnapshotSending};
 use crate::adapter::pipeline::Pipeline;
@@ -25,6 +23,7 @@ use crate::adapter::snapshot_sender;
 use crate::adapter::state_machine::SnapshotData;
 use crate::base::codec::{self, TransferReply, TransferRequest, kind};
 use crate::base::identity::ReplicaIdentity;
+use crate::base::options::RaftOptions;
 use crate::base::transport::{Transport, TransportError};
 use crate::base::type_config::{AppendReply, AppendRequest, ReplicaNode, TypeConfig, Vote, VoteReply, VoteRequest};
 
@@ -36,6 +35,7 @@ pub(crate) struct Factory {
     snapshots: SnapshotSending,
     log: GroupLog,
     links: Arc<Links>,
+    options: RaftOptions,
     /// Lets connections detect that the replica has stopped. The Raft core owns the factory, so this `Arc` is dropped at that
     /// point.
     running: Arc<()>,
@@ -52,8 +52,9 @@ impl Factory {
         snapshots: SnapshotSending,
         log: GroupLog,
         links: Arc<Links>,
+        options: RaftOptions,
     ) -> Self {
-        Self { from, transport, acknowledged: Arc::default(), snapshots, log, links, running: Arc::default() }
+        Self { from, transport, acknowledged: Arc::default(), snapshots, log, links, options, running: Arc::default() }
     }
 
     /// Returns what the followers have acknowledged, for the group's status.
@@ -72,50 +73,48 @@ impl Factory {
             snapshots: self.snapshots.clone(),
             log: self.log.clone(),
             links: self.links.clone(),
-            for_heartbeats: false,
             running: Arc::downgrade(&self.running),
         }
     }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Factory {
-    type Network = Peer;
+    type Network = Client;
 
-    async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> Peer {
-        self.peer(target, node)
+    async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> Client {
+        Client { peer: self.peer(target, node), within: self.options.reply_timeout(), heartbeats: None }
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &ReplicaNode) -> Peer {
-        Peer { for_heartbeats: true, ..self.peer(target, node) }
+    async fn new_heartbeat_client(&mut self, target: u64, node: &ReplicaNode) -> Client {
+        let heartbeats = Heartbeats::new(self.peer(target, node), self.options.clone());
+        Client { heartbeats: Some(heartbeats), ..self.new_client(target, node).await }
     }
 }
 
-impl Peer {
-    /// Sends an append as a unary call.
-    async fn append(&self, request: AppendRequest, within: Duration) -> Result<AppendReply, RPCError<TypeConfig>> {
-        self.acknowledged.note_commit_sent(request.leader_commit);
-        let (sent_at, (payload, attachments)) = (Instant::now(), codec::encode_append(&request));
-        let answer = self.call(kind::APPEND, payload, attachments, within).await;
-        let reply = answer.and_then(|payload| self.believable(&request.vote, sent_at, codec::decode_append_reply(&payload)?));
-        reply.map_err(|error| self.rpc_error(RPCTypes::AppendEntries, within, error))
-    }
+/// openraft's client of one replica.
+pub(crate) struct Client {
+    peer: Peer,
+    /// The timeout of a unary call. openraft suggests shorter ones, but still uses a reply that comes later.
+    within: Duration,
+    /// Set if openraft uses this client for heartbeats.
+    heartbeats: Option<Heartbeats>,
+}
 
-    async fn call(&self, kind: u32, payload: Bytes, attachments: Vec<Bytes>, within: Duration) -> Result<Bytes, TransportError> {
-        let answer = self.transport.call(self.to_node, self.envelope(kind, payload, attachments), within).await;
-        Ok(self.checked(answer)?.payload)
-    }
-
-    async fn ask_vote(&self, kind: u32, rpc: &VoteRequest, within: Duration) -> Result<VoteReply, RPCError<TypeConfig>> {
-        let answer = self.call(kind, codec::encode_vote_request(rpc), Vec::new(), within).await;
+impl Client {
+    async fn ask_vote(&self, kind: u32, rpc: &VoteRequest) -> Result<VoteReply, RPCError<TypeConfig>> {
+        let answer = self.peer.call(kind, codec::encode_vote_request(rpc), Vec::new(), self.within).await;
         let reply = answer.and_then(|payload| codec::decode_vote_reply(&payload));
-        reply.map_err(|error| self.rpc_error(RPCTypes::Vote, within, error))
+        reply.map_err(|error| self.rpc_error(RPCTypes::Vote, error))
     }
 
-    fn rpc_error(&self, action: RPCTypes, within: Duration, error: TransportError) -> RPCError<TypeConfig> {
+    fn rpc_error(&self, action: RPCTypes, error: TransportError) -> RPCError<TypeConfig> {
         match error {
-            TransportError::Timeout(_) => {
-                RPCError::Timeout(Timeout { action, id: self.from.replica.0, target: self.to_replica.0, timeout: within })
-            }
+            TransportError::Timeout(_) => RPCError::Timeout(Timeout {
+                action,
+                id: self.peer.from.replica.0,
+                target: self.peer.to_replica.0,
+                timeout: self.within,
+            }),
             // A refusal rarely clears immediately (the group may not be open on the peer yet), so back off as if the peer
             // were down.
             TransportError::Unreachable(_) | TransportError::Rejected { .. } => RPCError::Unreachable(Unreachable::new(&error)),
@@ -123,35 +122,36 @@ impl Peer {
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Peer {
+impl RaftNetworkV2<TypeConfig> for Client {
     type SnapshotData = SnapshotData;
 
-    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Result<AppendReply, RPCError<TypeConfig>> {
-        self.append(rpc, option.hard_ttl()).await
+    async fn append_entries(&mut self, rpc: AppendRequest, _option: RPCOption) -> Result<AppendReply, RPCError<TypeConfig>> {
+        self.peer.append(rpc, self.within).await.map_err(|error| self.rpc_error(RPCTypes::AppendEntries, error))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Result<AppendReplies<'s>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
-        let (peer, within) = (&*self, option.hard_ttl());
-        let replies = match self.for_heartbeats {
-            true => input.then(move |request| peer.append(request, within)).boxed(),
-            false => Pipeline::new(peer, input).map_err(|error| peer.rpc_error(RPCTypes::AppendEntries, SETUP, error)).boxed(),
+        let client = &*self;
+        let to_rpc_error = move |error| client.rpc_error(RPCTypes::AppendEntries, error);
+        let replies = match &client.heartbeats {
+            Some(heartbeats) => input.then(move |request| heartbeats.send(request)).map_err(to_rpc_error).boxed(),
+            None => Pipeline::new(&client.peer, input).map_err(to_rpc_error).boxed(),
         };
         Box::pin(std::future::ready(Ok(replies)))
     }
 
-    async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteReply, RPCError<TypeConfig>> {
-        self.ask_vote(kind::VOTE, &rpc, option.hard_ttl()).await
+    async fn vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteReply, RPCError<TypeConfig>> {
+        self.ask_vote(kind::VOTE, &rpc).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteReply, RPCError<TypeConfig>> {
-        self.ask_vote(kind::PRE_VOTE, &rpc, option.hard_ttl()).await
+    async fn pre_vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteReply, RPCError<TypeConfig>> {
+        self.ask_vote(kind::PRE_VOTE, &rpc).await
     }
 
     async fn full_snapshot(
@@ -165,12 +165,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let why = TransportError::Unreachable("there is no snapshot that could be sent".to_owned());
             return Err(StreamingError::Unreachable(Unreachable::new(&why)));
         };
-        snapshot_sender::send(self, vote, pin, cancel).await
+        snapshot_sender::send(&self.peer, vote, pin, cancel).await
     }
 
-    async fn transfer_leader(&mut self, req: TransferRequest, option: RPCOption) -> Result<TransferReply, RPCError<TypeConfig>> {
-        let within = option.hard_ttl();
-        let answer = self.call(kind::TRANSFER_LEADER, codec::encode_transfer(&req), Vec::new(), within).await;
+    async fn transfer_leader(&mut self, req: TransferRequest, _option: RPCOption) -> Result<TransferReply, RPCError<TypeConfig>> {
+        let answer = self.peer.call(kind::TRANSFER_LEADER, codec::encode_transfer(&req), Vec::new(), self.within).await;
         let reply = answer.and_then(|payload| codec::decode_transfer_reply(&payload));
         reply.map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }

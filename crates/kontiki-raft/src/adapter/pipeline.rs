@@ -16,9 +16,9 @@ use tokio::time::{Duration, Instant, Sleep, sleep};
 
 use crate::adapter::acknowledged::SILENT_AFTER;
 use crate::adapter::link::{AppendResult, Lane, Link};
-use crate::adapter::peer::Peer;
+use crate::adapter::peer::{Expected, Peer};
 use crate::base::transport::TransportError;
-use crate::base::type_config::{AppendRequest, Vote, append_bytes};
+use crate::base::type_config::{AppendRequest, append_bytes};
 
 /// An append that carries only the commit index is delayed by this many round-trip times, in case an append with entries follows
 /// and carries the index instead. Otherwise every second append would be empty during continuous writes. Writers are not
@@ -54,7 +54,7 @@ pub(super) struct Pipeline<'p, S> {
 }
 
 struct Sent {
-    vote: Vote,
+    expected: Expected,
     at: Instant,
     bytes: usize,
     /// The index of the append's first entry.
@@ -128,7 +128,8 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
 
     /// Returns the link for an append of this size, or `None` while the append must wait for replies or for the connection.
     fn link_for(&mut self, bytes: usize, context: &Context<'_>) -> Option<&Link> {
-        let (peer, lane) = (self.peer, self.lane_for(bytes));
+        let peer = self.peer;
+        let lane = self.lane_for(bytes);
         let link = if lane == Lane::Shared { &mut self.shared } else { &mut self.single };
         if self.unanswered.is_empty() {
             self.lane = Some(lane);
@@ -149,15 +150,18 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
         while self.poll_due(context)?
             && let Some(request) = self.next.take()
         {
-            let (peer, vote, bytes) = (self.peer, request.vote, append_bytes(&request));
+            let peer = self.peer;
+            let expected = Expected::of(&request);
+            let bytes = append_bytes(&request);
             let Some(link) = self.link_for(bytes, context) else {
                 self.next = Some(request);
                 break;
             };
             peer.acknowledged.note_commit_sent(request.leader_commit);
             let first = request.prev_log_id.map_or(0, |previous| previous.index + 1);
-            let (at, answer) = (Instant::now(), link.send(peer.address(), request)?);
-            self.unanswered.push_back(Sent { vote, at, bytes, first, answer });
+            let at = Instant::now();
+            let answer = link.send(peer.address(), request)?;
+            self.unanswered.push_back(Sent { expected, at, bytes, first, answer });
             self.unanswered_bytes += bytes;
         }
         Ok(())
@@ -165,10 +169,10 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
 
     /// Polls for the reply to the oldest append. Returns `None` if no append is unanswered.
     fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<Option<AppendResult>> {
-        let Some(Sent { vote, at, bytes, answer, .. }) = self.unanswered.front_mut() else { return Poll::Ready(None) };
+        let Some(Sent { expected, at, bytes, answer, .. }) = self.unanswered.front_mut() else { return Poll::Ready(None) };
         let answer = ready!(answer.poll_unpin(context));
         let answer = answer.unwrap_or_else(|_| Err(TransportError::Unreachable("the link was dropped".to_owned())));
-        let answer = answer.and_then(|reply| self.peer.believable(vote, *at, reply));
+        let answer = answer.and_then(|reply| self.peer.believable(expected, *at, reply));
         self.answered_at = Instant::now();
         self.round_trip = self.answered_at - *at;
         self.unanswered_bytes -= *bytes;

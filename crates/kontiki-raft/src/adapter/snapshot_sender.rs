@@ -13,7 +13,7 @@ use openraft::errors::{ReplicationClosed, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
 
-use crate::adapter::peer::{Peer, SnapshotSending};
+use crate::adapter::peer::{Peer, SnapshotSending, harmless_vote};
 use crate::base::codec::kind;
 use crate::base::transport::{Envelope, TransportError};
 use crate::base::type_config::{TypeConfig, Vote};
@@ -23,7 +23,7 @@ use crate::snapshot::wire::{Down, Up, chunk_crc};
 use crate::snapshot::{WINDOW_CHUNKS, count, while_progressing};
 
 /// The timeout for opening the stream, including the connection.
-const SETUP: Duration = Duration::from_secs(1);
+const SETUP: Duration = Duration::from_secs(2);
 
 /// Sends an engine snapshot to a replica as a Raft snapshot. Returns that replica's vote once it has installed the snapshot, or
 /// has refused it because it knows of a newer leader.
@@ -47,7 +47,7 @@ pub(crate) async fn send(
             if theirs.leader_id <= vote.leader_id {
                 peer.acknowledged.matched((peer.to_replica, peer.to_node), &vote, Some(attempt.pin.last));
             }
-            Ok(SnapshotResponse::new(theirs))
+            Ok(SnapshotResponse::new(harmless_vote(&vote, theirs)))
         }
         Err(error) => {
             transfer.may_resume = true;

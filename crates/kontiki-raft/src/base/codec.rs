@@ -207,7 +207,8 @@ pub(crate) fn decode_stored_membership(stored: &[u8]) -> Result<StoredMembership
     parse().map_err(|error| corrupt("the stored membership", &error))
 }
 
-fn entry_parts(entry: &Entry) -> (u8, Bytes) {
+/// Returns an entry's kind and body.
+pub(crate) fn entry_parts(entry: &Entry) -> (u8, Bytes) {
     match &entry.payload {
         EntryPayload::Blank => (0, Bytes::new()),
         EntryPayload::Normal(payload) => (1, payload.0.clone()),

@@ -1,4 +1,4 @@
-//! Options for a node's groups: Raft timers, log retention and history retention. The defaults suit a single data centre.
+//! Options for a node's groups: Raft timers, log retention and history retention. The defaults suit round trips of up to 300 ms.
 //! All nodes of a cluster must use the same timers, because leader leases and elections depend on matching timeouts.
 
 use std::time::Duration;
@@ -19,8 +19,7 @@ pub struct RaftOptions {
     /// The maximum of the random part of an election timeout, and also the length of the leader lease. A follower starts an
     /// election after this time plus a random time between `election_min_ms` and `election_max_ms`.
     pub election_max_ms: u64,
-    /// A group quiesces after this long without writes. A quiescent group uses almost no resources, but its next write
-    /// takes one extra round trip.
+    /// A group quiesces after this long without writes. A quiescent group uses almost no resources.
     pub rest_after_ms: u64,
 }
 
@@ -90,6 +89,11 @@ impl RaftOptions {
     /// Returns how long a node must be unresponsive before groups may quiesce without waiting for their replicas on that node.
     pub(crate) fn gone_after(&self) -> Duration {
         Duration::from_millis(self.rest_after_ms) + 2 * self.silent_after()
+    }
+
+    /// Returns how long a replica waits for the reply to a heartbeat or a vote request. After that, an election has begun anyway.
+    pub(crate) fn reply_timeout(&self) -> Duration {
+        self.lease() + Duration::from_millis(self.election_min_ms)
     }
 
     /// Returns the leader lease. A replica that received a message from its leader within this time votes for no other

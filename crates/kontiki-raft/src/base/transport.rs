@@ -178,4 +178,9 @@ pub trait Transport: Send + Sync + 'static {
     fn last_snapshot_transfer(&self, _peer: NodeId) -> Option<tokio::time::Instant> {
         None
     }
+
+    /// Returns the recent round-trip time to the farthest peer that responds. It is called for each entry, so it must be cheap.
+    fn round_trip(&self) -> Duration {
+        Duration::ZERO
+    }
 }

@@ -1,6 +1,7 @@
 //! Short aliases for the types that openraft is instantiated with. None of them is stored or sent directly. `codec` defines
 //! their encodings.
 
+use std::cmp::Ordering;
 use std::fmt;
 
 use bytes::Bytes;
@@ -54,6 +55,15 @@ pub(crate) type VoteReply = openraft::raft::VoteResponse<TypeConfig>;
 /// id 0, so no leader can write another entry with this log id.
 pub(crate) fn birth_position() -> LogId {
     LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: 0 }
+}
+
+/// Returns whether no log can hold both entries. A log has one entry at each index, and its leader ids never fall.
+pub(crate) fn conflicts(one: LogId, other: LogId) -> bool {
+    match one.index.cmp(&other.index) {
+        Ordering::Less => one.leader_id > other.leader_id,
+        Ordering::Equal => one.leader_id != other.leader_id,
+        Ordering::Greater => one.leader_id < other.leader_id,
+    }
 }
 
 /// An upper bound for the size of an entry without its command, in memory or in a message.

@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kontiki_storage::log::{Log, LogReader, Record};
+use kontiki_storage::log::{Log, LogReader, Preallocation, Record};
 use kontiki_types::{Fault, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -48,6 +48,8 @@ pub(crate) struct LogQueue {
     exec: Arc<dyn Exec>,
     /// The total size of the entries that the groups of this log cache in memory.
     pub(crate) cached: Arc<CacheTotal>,
+    /// The log's spare segments.
+    pub(crate) preallocation: Preallocation,
 }
 
 /// Creates a queue, the writer that drains it, and the task that preallocates spare segments.
@@ -56,9 +58,18 @@ pub(crate) fn log_queue(log: Log, exec: Arc<dyn Exec>) -> (LogQueue, LogWriter, 
     let (progress, watched) = watch::channel(Progress::default());
     let fsyncs = Fsyncs::default();
     let (next_ticket, backlog, cached) = (Arc::default(), Arc::default(), Arc::default());
-    let queue_end = LogQueue { sender, next_ticket, progress: watched, disk: fsyncs.speed(), backlog, exec, cached };
-    let (spare_wanted, wanted) = mpsc::channel(1);
     let preallocation = log.preallocation();
+    let queue_end = LogQueue {
+        sender,
+        next_ticket,
+        progress: watched,
+        disk: fsyncs.speed(),
+        backlog,
+        exec,
+        cached,
+        preallocation: preallocation.clone(),
+    };
+    let (spare_wanted, wanted) = mpsc::channel(1);
     let preallocator = Preallocator::new(preallocation.clone(), wanted);
     let writer = LogWriter { log, queue, progress, fsyncs, preallocation, spare_wanted, turns: Arc::default() };
     writer.ask_for_spare();

@@ -137,6 +137,7 @@ impl LogWriter {
                 if progress.fault.is_none() {
                     tracing::error!(%fault, "the raft log failed: this node stops accepting writes");
                     progress.fault = Some(fault.clone());
+                    self.preallocation.note_fault(fault);
                 }
                 progress.has_ended = !self.log.is_alive();
             }),

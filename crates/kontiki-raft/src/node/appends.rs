@@ -22,9 +22,10 @@ use tokio::sync::{mpsc, oneshot};
 use crate::base::codec::batched::{self, Append, NumberedReply};
 use crate::base::codec::{self, kind};
 use crate::base::transport::{Address, Envelope, Refusal, TransportError};
-use crate::base::type_config::{AppendReply, AppendRequest, append_bytes, birth_position};
+use crate::base::type_config::{AppendReply, AppendRequest, LogId, append_bytes, birth_position};
 use crate::base::worker;
 use crate::node::groups::Groups;
+use crate::replica::divergence::Contradiction;
 use crate::replica::group::Group;
 
 type Answers = BoxStream<'static, Result<Envelope, TransportError>>;
@@ -128,8 +129,9 @@ impl Groups {
         if append.request.prev_log_id == Some(birth_position()) {
             Box::pin(self.await_birth(append.address.partition)).await;
         }
+        check_well_formed(&append.request, append.address.from.0)?;
         let (group, committed_next) = (self.replica_at(from, append.address)?, committed_next(&append.request));
-        let reply = deliver(&group, append.request).await?;
+        let reply = self.deliver(&group, append.request).await?;
         self.pace(&group, committed_next, &reply).await;
         Ok(reply)
     }
@@ -137,10 +139,43 @@ impl Groups {
     /// Handles an append that arrived in its own message.
     pub(super) async fn append_single(&self, group: &Group, message: &Envelope) -> Result<Bytes, TransportError> {
         let request = codec::decode_append(message)?;
+        check_well_formed(&request, message.from_replica.0)?;
         let committed_next = committed_next(&request);
-        let reply = deliver(group, request).await?;
+        let reply = self.deliver(group, request).await?;
         self.pace(group, committed_next, &reply).await;
         Ok(codec::encode_append_reply(&reply))
+    }
+
+    /// Passes an append to the Raft core of its replica.
+    async fn deliver(&self, group: &Group, request: AppendRequest) -> Result<AppendReply, TransportError> {
+        if let Some(hang) = group.shared().disk.refusal_of_appends() {
+            return Err(TransportError::Unreachable(hang.to_string()));
+        }
+        // openraft would log an error for every heartbeat that it cannot pass to a stopped core.
+        if group.has_ended() {
+            return Err(super::inbound::stopped(&group.fault().unwrap_or_else(|| "it was shut down".to_owned())));
+        }
+        check_may_replay(group, &request)?;
+        match group.divergence().check_append(&request).await {
+            Ok(()) => {}
+            Err(Contradiction::Undecided(why)) => return Err(TransportError::Unreachable(why)),
+            Err(Contradiction::Diverged(why)) => {
+                self.stop_diverged(group, &why);
+                return Err(super::inbound::stopped(&why));
+            }
+        }
+
+        let is_empty = request.entries.is_empty();
+        let reply = group.raft().append_entries(request).await.map_err(|error| super::inbound::stopped(&error))?;
+        if reply.is_ok() {
+            group.note_accepted();
+            // openraft answers a heartbeat while earlier entries are still being written. Wait for those writes, because the
+            // leader takes the reply as a sign that this disk works (`replica/step_down.rs`).
+            if is_empty && let Some(last) = group.log().last_index() {
+                group.log().wait_durable(last).await.map_err(|fault| super::inbound::stopped(&fault))?;
+            }
+        }
+        Ok(reply)
     }
 
     /// Applies backpressure: delays the reply to an accepted append while the apply backlog is too long, at most until the
@@ -173,27 +208,28 @@ fn committed_next(request: &AppendRequest) -> u64 {
     last.min(request.leader_commit.map(|committed| committed.index)).map_or(0, |index| index + 1)
 }
 
-/// Passes an append to the Raft core of its replica.
-async fn deliver(group: &Group, request: AppendRequest) -> Result<AppendReply, TransportError> {
-    if let Some(hang) = group.shared().disk.refusal_of_appends() {
-        return Err(TransportError::Unreachable(hang.to_string()));
+/// Checks that the replica `sender` can have sent this append as a leader. openraft checks that only in debug assertions, and
+/// would otherwise store a log that is out of order.
+pub(crate) fn check_well_formed(request: &AppendRequest, sender: u64) -> Result<(), TransportError> {
+    let malformed = |why: String| Err(TransportError::refused(Refusal::Malformed, format!("an append is malformed: {why}")));
+    let vote = &request.vote;
+    if !vote.committed || vote.leader_id.node_id != sender {
+        return malformed(format!("replica {sender} does not lead with the vote {vote}"));
     }
-    // openraft would log an error for every heartbeat that it cannot pass to a stopped core.
-    if group.has_ended() {
-        return Err(super::inbound::stopped(&group.fault().unwrap_or_else(|| "it was shut down".to_owned())));
-    }
-    check_may_replay(group, &request)?;
-    let is_empty = request.entries.is_empty();
-    let reply = group.raft().append_entries(request).await.map_err(|error| super::inbound::stopped(&error))?;
-    if reply.is_ok() {
-        group.note_accepted();
-        // openraft answers a heartbeat while earlier entries are still being written. Wait for those writes, because the
-        // leader takes the reply as a sign that this disk works (`replica/step_down.rs`).
-        if is_empty && let Some(last) = group.log().last_index() {
-            group.log().wait_durable(last).await.map_err(|fault| super::inbound::stopped(&fault))?;
+
+    let is_possible = |id: LogId| id.leader_id <= vote.leader_id && id.index < u64::MAX;
+    let mut previous = request.prev_log_id;
+    for id in request.entries.iter().map(|entry| entry.log_id) {
+        let follows = |previous: LogId| previous.leader_id <= id.leader_id && previous.index.checked_add(1) == Some(id.index);
+        if !previous.map_or(id.index == 0, follows) {
+            return malformed(format!("the entry {id} does not follow its predecessor"));
         }
+        previous = Some(id);
     }
-    Ok(reply)
+    match previous.filter(|last| !is_possible(*last)) {
+        Some(last) => malformed(format!("the leader with the vote {vote} cannot have the entry {last}")),
+        None => Ok(()),
+    }
 }
 
 /// Checks whether an empty replica may replay the log from the group's first entry. That is allowed only if the replica is a

@@ -4,6 +4,8 @@
 mod births;
 mod creating;
 mod damage;
+mod diverged;
+mod log_size;
 mod reopen;
 mod replicas;
 
@@ -37,7 +39,9 @@ use crate::log::queue::{LogQueue, log_queue};
 use crate::log::read_queue::ReadKind;
 use crate::node::heartbeat_state::Heartbeats;
 use crate::node::laggards::Laggards;
+use crate::node::log_room::LogRoom;
 use crate::replica::group::Group;
+use crate::replica::leadership::Elected;
 use crate::replica::proposer::WallMs;
 use crate::replica::range_memory::RangeMemory;
 use crate::replica::read_index::rounds::Rounds;
@@ -119,6 +123,7 @@ pub struct Groups {
     worker: Worker,
     links: Arc<Links>,
     rounds: Rounds,
+    elected: Elected,
     range_memory: Arc<OnceLock<RangeMemory>>,
     /// Watches the version of the access rules that this node enforces.
     rules_version: OnceLock<tokio::sync::watch::Receiver<u64>>,
@@ -138,6 +143,7 @@ pub struct Groups {
     broken: Mutex<BTreeMap<PartitionId, Fault>>,
     heartbeats: Heartbeats,
     laggards: Mutex<Laggards>,
+    log_room: Mutex<LogRoom>,
     creating: Creating,
     births: Births,
     disk: Arc<DiskWatch>,
@@ -151,6 +157,8 @@ pub struct Groups {
     damage: Mutex<Option<Fault>>,
     /// Whether a reset has shown that the engine implements `Engine::damage`, which tells a stale fault from a new one.
     engine_tracks_damage: AtomicBool,
+    /// The files that mark diverged replicas, by name.
+    diverged_marks: Arc<Mutex<BTreeMap<String, diverged::Mark>>>,
 }
 
 impl Groups {
@@ -165,9 +173,10 @@ impl Groups {
         let engine = config.engine.clone();
         let opened = try_blocking(config.exec.as_ref(), "opening the raft log", move || {
             let held = Machine::list(engine.as_ref())?;
-            open_log(disk, store, options, had_log, &held).map(|log| (held, log, engine.stats()))
+            let log = open_log(disk.clone(), store, options, had_log, &held)?;
+            Ok((held, log, diverged::read_marks(disk.as_ref())?, engine.stats()))
         });
-        let (held, (log, recovered), engine_stats): (_, (Log, Recovered), _) = opened.await?;
+        let (held, (log, recovered), diverged_marks, engine_stats): (_, (Log, Recovered), _, _) = opened.await?;
         let reader = log.reader();
         let (queue, writer, preallocator) = log_queue(log, config.exec.clone());
         tokio::spawn(preallocator.run(config.exec.clone()));
@@ -190,6 +199,7 @@ impl Groups {
             worker: Worker::start(config.options.tick()),
             links: Arc::new(Links::new(identity.clone(), config.transport.clone())),
             rounds: Rounds::start(identity.clone(), config.transport.clone()),
+            elected: Elected::new(kontiki_types::limits::PARTITIONS_MAX as usize),
             range_memory: Arc::default(),
             rules_version: OnceLock::new(),
             applier: Arc::new(Applier::new(watch.clone())),
@@ -208,6 +218,7 @@ impl Groups {
             broken: Mutex::default(),
             heartbeats: Heartbeats::default(),
             laggards: Mutex::default(),
+            log_room: Mutex::default(),
             creating: Creating::default(),
             births: Births::new(),
             disk: watch,
@@ -216,6 +227,7 @@ impl Groups {
             closed: Mutex::default(),
             damage: Mutex::default(),
             engine_tracks_damage: AtomicBool::new(false),
+            diverged_marks: Arc::new(Mutex::new(diverged_marks)),
             config,
         });
         // Make all recovered state durable, including anything that the previous process had not flushed.
@@ -261,6 +273,16 @@ impl Groups {
     /// Returns all open replicas, ordered by partition.
     pub fn all(&self) -> Vec<Group> {
         self.open.read().values().cloned().collect()
+    }
+
+    /// Delivers each new leader that a replica on this node learns of from now on.
+    pub fn new_leaders(&self) -> tokio::sync::broadcast::Receiver<(PartitionId, NodeId)> {
+        self.elected.subscribe()
+    }
+
+    /// Returns the recent round-trip time to the farthest peer that responds.
+    pub fn round_trip(&self) -> std::time::Duration {
+        self.config.transport.round_trip()
     }
 
     /// Returns the cluster's id.

@@ -1,63 +1,47 @@
-//! The heartbeat of quiescent groups: its request and reply messages, and how a follower's node replies.
+//! How a follower's node replies to the heartbeat of quiescent groups.
 //! `upkeep/heartbeat.rs` sends the heartbeats and describes the protocol.
 
-use kontiki_types::{NodeId, PartitionId, ReplicaId, encoding};
+use kontiki_types::{NodeId, encoding};
 use openraft::async_runtime::watch::WatchReceiver;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 
-use crate::base::codec::{WireLogId, WireVote};
 use crate::base::transport::{Envelope, Refusal, TransportError};
 use crate::base::type_config::{LogId, Vote};
 use crate::node::groups::Groups;
+use crate::node::heartbeat_wire::{HEARTBEAT, HEARTBEAT_REPLY, Heartbeat, HeartbeatReply, IdleGroup, ListId, Repeat};
 use crate::replica::group::Group;
-
-/// The message kinds of the request and the reply. Other kinds are defined in `codec` and `freshness`.
-pub(crate) const HEARTBEAT: u32 = 22;
-pub(crate) const HEARTBEAT_REPLY: u32 = 23;
-
-/// A heartbeat from one node to another. It covers all idle groups that have their leader on the sender and a follower on the
-/// receiver.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Heartbeat {
-    /// The sequence number of the destination's last reply that the sender had received when it built this heartbeat, or 0 if
-    /// there was none.
-    pub(crate) after: u64,
-    pub(crate) idle: Vec<IdleGroup>,
-}
-
-/// A group with no operations in progress.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct IdleGroup {
-    pub(crate) partition: PartitionId,
-    pub(crate) leader: ReplicaId,
-    pub(crate) follower: ReplicaId,
-    pub(crate) vote: WireVote,
-    pub(crate) last: WireLogId,
-    /// How long ago a majority confirmed the leader, in us.
-    pub(crate) confirmed_us: u64,
-}
-
-/// The reply to a heartbeat.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct HeartbeatReply {
-    pub(crate) number: u64,
-    /// The positions in `Heartbeat::idle` of the groups whose replicas on this node are not quiescent.
-    pub(crate) awake: Vec<u32>,
-}
 
 impl Groups {
     /// Replies to a heartbeat, and quiesces the replicas that are up to date with their leaders.
     pub(crate) fn answer_heartbeat(&self, message: &Envelope) -> Result<Envelope, TransportError> {
         self.identity().check(message)?;
-        let heartbeat: Heartbeat = encoding::decode(&message.payload).map_err(|error| malformed(&error))?;
+        let heartbeat = self.read_heartbeat(message)?;
+
         let answered_at = self.heartbeats().answered_at(message.from_node, heartbeat.after);
         let quiesces = |idle: &IdleGroup| {
             self.get(idle.partition).is_some_and(|group| try_quiesce(&group, message.from_node, idle, answered_at))
         };
         let awake = heartbeat.idle.iter().zip(0..).filter(|(idle, _)| !quiesces(idle)).map(|(_, at)| at).collect();
+
         let number = self.heartbeats().next_answer(message.from_node, self.identity().incarnation.starts << 32);
-        Ok(self.answer(message, HEARTBEAT_REPLY, encoding::encode(&HeartbeatReply { number, awake }).into()))
+        let new_id = ListId { nonce: self.identity().incarnation.nonce, number };
+        let id = self.heartbeats().keep_list(message.from_node, new_id, heartbeat.idle);
+        let mut reply = self.answer(message, HEARTBEAT_REPLY, encoding::encode(&HeartbeatReply { number, awake }).into());
+        reply.attachments.push(encoding::encode(&id).into());
+        Ok(reply)
+    }
+
+    /// Decodes a heartbeat, and fills in the list of one that repeats it.
+    fn read_heartbeat(&self, message: &Envelope) -> Result<Heartbeat, TransportError> {
+        if message.kind == HEARTBEAT {
+            return encoding::decode(&message.payload).map_err(|error| malformed(&error));
+        }
+
+        let Repeat { after, list, confirmed_us } = encoding::decode(&message.payload).map_err(|error| malformed(&error))?;
+        let kept =
+            self.heartbeats().kept_list(message.from_node, list).ok_or_else(|| malformed(&"its list is not known here"))?;
+        let idle = kept.iter().map(|idle| IdleGroup { confirmed_us, ..idle.clone() }).collect();
+        Ok(Heartbeat { after, idle })
     }
 }
 

@@ -10,7 +10,7 @@ use crate::base::codec::{self, batched, kind};
 use crate::base::identity::Suspicion;
 use crate::base::transport::{Address, Envelope, Refusal, TransportError};
 use crate::node::groups::Groups;
-use crate::node::heartbeat;
+use crate::node::heartbeat_wire::{HEARTBEAT, HEARTBEAT_REPEAT};
 use crate::replica::freshness;
 use crate::replica::group::Group;
 
@@ -18,7 +18,7 @@ impl Groups {
     /// Handles one message and returns the reply.
     pub async fn receive(&self, message: Envelope) -> Result<Envelope, TransportError> {
         let group = match message.kind {
-            heartbeat::HEARTBEAT => return self.answer_heartbeat(&message),
+            HEARTBEAT | HEARTBEAT_REPEAT => return self.answer_heartbeat(&message),
             kind::VOTES => return self.answer_votes(&message),
             kind::READ_INDEXES => return self.answer_read_indexes(&message).await,
             kind::VOTE | kind::PRE_VOTE => {
@@ -48,6 +48,7 @@ impl Groups {
             }
             kind::TRANSFER_LEADER => {
                 let request = codec::decode_transfer(&message.payload)?;
+                group.elections().note_transfer(request.from_leader().leader_id.term);
                 let reply = group
                     .shared()
                     .logs
@@ -116,6 +117,10 @@ impl Groups {
         if group.replica() != address.to {
             let why = format!("the message is meant for replica {}, {} holds {}", address.to, self.node(), group.replica());
             return Err(TransportError::refused(Refusal::UnknownReplica, why));
+        }
+        // A stopped Raft core is not enough, because leadership checks are answered from the stored vote.
+        if group.has_diverged() {
+            return Err(stopped(&"it has diverged from the majority"));
         }
         match group.descriptor().node_of(address.from) {
             Some(node) if node != from => {

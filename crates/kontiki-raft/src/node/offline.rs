@@ -15,6 +15,8 @@
 //!
 //! **Invariant:** nothing here votes, sends messages or takes part in a group.
 
+mod salvage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use kontiki_types::txn::{Decision, Step, TxnId, TxnStep};
 use kontiki_types::{CallError, Command, Descriptor, Fault, NodeId, PartitionId, Reject, ReplicaId, StoreId, Version, encoding};
 use openraft::EntryPayload;
 
+pub use self::salvage::Salvaged;
 use crate::adapter::applier::Prepared;
 use crate::base::codec;
 use crate::base::type_config::{Entry, LogId, Membership};

@@ -138,6 +138,9 @@ impl Session {
         if let Some(vote) = self.newer_vote(&offer.vote) {
             return Ok(Some(Down::HigherVote { vote }));
         }
+        if let Err(why) = self.group.divergence().check_snapshot(&offer.vote, offer.last).await {
+            return Ok(Some(Down::Refused { why }));
+        }
         if self.group.progress().applied().0 >= Some(offer.last) {
             return Ok(Some(Down::Have { vote: self.own_vote() }));
         }

@@ -31,10 +31,17 @@ impl Elections {
             // the previous term, and a delayed request must not depose a later leader.
             let own = self.shared.raft.with_raft_state(|state| *state.vote_ref()).await?;
             request.leadership_transfer_from = (own.leader_id.term < request.vote.leader_id.term).then_some(own);
+        } else {
+            self.shared.leadership.unplanned.lock().note_campaign(request.vote.leader_id.term);
         }
         let reply = self.shared.logs.around(self.shared.raft.vote(request)).await;
         self.shared.quiescence.note_heard();
         reply
+    }
+
+    /// Records that the leader of `term` has asked for a successor.
+    pub(crate) fn note_transfer(&self, term: u64) {
+        self.shared.leadership.unplanned.lock().note_transfer(term);
     }
 
     /// Returns a vote rejection if this replica knows that its leader is alive but openraft does not. openraft lacks that

@@ -115,7 +115,7 @@ impl Freshness {
     /// Brings this replica as up to date as possible, provided that the leader replies quickly. The caller checks the
     /// staleness afterwards.
     pub(crate) async fn renew(&self, leader: (ReplicaId, NodeId), wait: Duration) {
-        let _ = timeout(wait.min(REFRESH_TIMEOUT), self.learn(leader)).await;
+        let _ = timeout(wait.min(REFRESH_TIMEOUT + self.transport.round_trip()), self.learn(leader)).await;
     }
 
     /// Probes the leader, and waits until everything that it has acknowledged is applied here.
@@ -152,7 +152,7 @@ impl Freshness {
     async fn ask(&self, (to_replica, to_node): (ReplicaId, NodeId)) -> Probed {
         let at = Instant::now();
         let question = self.from.envelope(to_node, to_replica, PROBE, Bytes::new(), Vec::new());
-        let answer = self.transport.call(to_node, question, REFRESH_TIMEOUT).await;
+        let answer = self.transport.call(to_node, question, REFRESH_TIMEOUT + self.transport.round_trip()).await;
         let known = answer.and_then(|answer| self.known(to_replica, &answer)).unwrap_or_else(|error| {
             tracing::debug!(to = %to_node, partition = %self.from.partition, %error, "the leader was not asked for the age of this replica");
             None

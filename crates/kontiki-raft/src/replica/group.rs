@@ -32,15 +32,17 @@ use tokio::time::Duration;
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 use crate::adapter::raft::Raft;
+use crate::base::latency::Latency;
 use crate::base::log_filter::LogFilter;
 use crate::base::type_config::{ReplicaNode, TypeConfig};
 use crate::log::disk_watch::DiskWatch;
 use crate::log::flush::{FlushBarrier, ReplicaProgress};
 use crate::replica::bypass::Bypass;
+use crate::replica::divergence::Divergence;
 use crate::replica::election::Elections;
 use crate::replica::freshness::Freshness;
 use crate::replica::hand_over::HandOver;
-use crate::replica::leadership::Leadership;
+use crate::replica::leadership::{Elected, Leadership};
 use crate::replica::lease_time::LeaseTime;
 use crate::replica::lock_waits::LockWaits;
 use crate::replica::membership::MembershipChanges;
@@ -75,6 +77,7 @@ pub struct Group {
 
 struct Inner {
     shared: Arc<Shared>,
+    divergence: Divergence,
     elections: Elections,
     hand_over: HandOver,
     changes: MembershipChanges,
@@ -112,6 +115,8 @@ pub(crate) struct Parts {
     pub(crate) wall_ms: WallMs,
     pub(crate) level: ClusterLevel,
     pub(crate) freshness: Freshness,
+    pub(crate) latency: Latency,
+    pub(crate) elected: Elected,
     pub(crate) quiescence: Arc<Quiescence>,
 }
 
@@ -122,8 +127,16 @@ impl Group {
         let bypass = Bypass::default();
         let timeline = Arc::new(Timeline::new(acknowledged.clone(), log.clone()));
         let (level, wall) = (parts.level, wall_ms.clone());
-        let proposer =
-            Proposer::start(partition, raft.clone(), quiescence.clone(), wall, level, bypass.clone(), timeline.clone());
+        let proposer = Proposer::start(
+            partition,
+            raft.clone(),
+            quiescence.clone(),
+            wall,
+            level,
+            bypass.clone(),
+            timeline.clone(),
+            parts.latency.clone(),
+        );
         let read_index = Arc::new(ReadIndex {
             partition,
             replica,
@@ -132,12 +145,14 @@ impl Group {
             log: log.clone(),
             applied: applied.clone(),
             rounds: parts.rounds,
+            latency: parts.latency.clone(),
             bypass: bypass.clone(),
             places: Semaphore::new(limits::READS_QUEUED_MAX),
             relayed_next: AtomicU64::new(0),
             voted_alone: false.into(),
         });
-        let leadership = Leadership::follow(&raft, replica);
+        let announce = move |leader| _ = parts.elected.send((partition, leader));
+        let leadership = Leadership::follow(&raft, replica, parts.latency.clone(), announce);
         let shared = Arc::new(Shared {
             node,
             partition,
@@ -152,10 +167,12 @@ impl Group {
             acknowledged,
             quiescence,
             leadership,
+            latency: parts.latency,
             proposer,
             read_index,
         });
         let inner = Inner {
+            divergence: Divergence::new(shared.log.clone()),
             elections: Elections::new(shared.clone()),
             hand_over: HandOver::new(shared.clone()),
             changes: MembershipChanges::new(shared.clone()),
@@ -220,6 +237,11 @@ impl Group {
         self.shared().leadership.watch()
     }
 
+    /// Returns the term of the latest unplanned election in which this replica has taken part, and the leader before it.
+    pub fn unplanned_election(&self) -> Option<(u64, NodeId)> {
+        self.shared().leadership.unplanned.lock().latest()
+    }
+
     /// Returns a watch of the next index to apply.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.shared().applied.clone()
@@ -227,6 +249,10 @@ impl Group {
 
     pub(crate) fn shared(&self) -> &Shared {
         &self.inner.shared
+    }
+
+    pub(crate) fn divergence(&self) -> &Divergence {
+        &self.inner.divergence
     }
 
     pub(crate) fn elections(&self) -> &Elections {

@@ -17,9 +17,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_types::{CallError, NodeId, Retry, limits};
+use kontiki_types::{CallError, NodeId, ReplicaId, Retry, limits};
+use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Instant as _, RaftMetrics};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -104,9 +104,9 @@ impl HandOver {
         limit * heartbeat_ms.max(HEARTBEAT_MS) / HEARTBEAT_MS
     }
 
-    /// Runs one step of a transfer, and fails with the reason `late` if the step exceeds its time limit.
+    /// Runs one step of a transfer, and fails with the reason `late` if the step exceeds its time limit by two round trips.
     async fn within<T>(&self, limit: Duration, late: &str, step: impl Future<Output = T>) -> Result<T, CallError> {
-        let limit = self.stretched(limit);
+        let limit = self.shared.latency.allow(self.stretched(limit), 2);
         timeout(limit, step).await.map_err(|_| self.shared.late(late, limit))
     }
 
@@ -117,7 +117,7 @@ impl HandOver {
         loop {
             let at_start = committed(&self.shared.raft.metrics().borrow_watched());
             let close = self.target(choice, asked, move |now| at_start.min(committed(now).saturating_sub(CLOSE_ENTRIES)));
-            if let Ok(found) = timeout(self.stretched(LAST_ENTRY_TIMEOUT), close).await {
+            if let Ok(found) = timeout(self.shared.latency.allow(self.stretched(LAST_ENTRY_TIMEOUT), 1), close).await {
                 return found;
             }
         }
@@ -137,7 +137,8 @@ impl HandOver {
             if now.current_leader != Some(self.shared.replica.0) {
                 return Err(Retry::NotLeader { partition: self.shared.partition, leader: self.shared.leader() }.into());
             }
-            let able = able(&now, choice.0, asked.elapsed() + self.stretched(HEARD_BEFORE), needed(&now));
+            let heard = self.shared.acknowledged.alive_since(now.current_term, asked.checked_sub(self.stretched(HEARD_BEFORE)));
+            let able = able(&now, choice.0, &heard, needed(&now));
             if let Some(to) = able.get(choice.1 % able.len().max(1)) {
                 return Ok((*to, now.current_term));
             }
@@ -171,15 +172,12 @@ fn length(last_index: Option<u64>) -> u64 {
 }
 
 /// Returns the voters that can take over, ordered by id.
-fn able(now: &RaftMetrics<TypeConfig>, fit: impl Fn(NodeId) -> bool, heard_within: Duration, needed: u64) -> Vec<u64> {
+fn able(now: &RaftMetrics<TypeConfig>, fit: impl Fn(NodeId) -> bool, heard: &[ReplicaId], needed: u64) -> Vec<u64> {
     let is_close = |id: &u64| {
         let matched = now.replication.iter().flatten().find(|(known, _)| *known == id).and_then(|(_, matched)| *matched);
         length(matched.map(|matched| matched.index)) >= needed
     };
-    let is_heard = |id: &u64| {
-        let answered = now.heartbeat.iter().flatten().find(|(known, _)| *known == id).and_then(|(_, sent)| *sent);
-        answered.is_some_and(|sent| sent.elapsed() <= heard_within)
-    };
+    let is_heard = |id: &u64| heard.contains(&ReplicaId(*id));
     let is_fit = |id: &u64| now.membership_config.membership().get_node(id).is_some_and(|node| fit(NodeId(node.node)));
     let voters = now.membership_config.voter_ids().filter(|id| *id != now.id);
     voters.filter(|id| is_fit(id) && is_close(id) && is_heard(id)).collect()

@@ -14,19 +14,26 @@
 //! **Invariant:** correctness never depends on this information. A majority confirms every write and every linearizable
 //! read.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_types::{NodeId, ReplicaId};
+use kontiki_types::{NodeId, PartitionId, ReplicaId};
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 
 use crate::adapter::raft::Raft;
+use crate::base::latency::Latency;
 use crate::base::worker;
+use crate::replica::unplanned::Unplanned;
 
 /// How long a call waits for a leader. This is long enough for a leadership transfer on a busy machine. It is far shorter
 /// than the election after a leader fails, during which the caller may try another node.
 pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// Carries the new leaders of all of a node's groups.
+pub(crate) type Elected = broadcast::Sender<(PartitionId, NodeId)>;
 
 /// The leader of a group.
 pub(crate) struct Leadership {
@@ -34,16 +41,19 @@ pub(crate) struct Leadership {
     /// The term in which this replica has begun to transfer its leadership. Once a transfer has begun, openraft never lets the
     /// replica resume leading in that term.
     handed_over: watch::Sender<Option<u64>>,
+    pub(super) unplanned: Arc<Mutex<Unplanned>>,
+    latency: Latency,
 }
 
 impl Leadership {
-    /// Tracks the leader until the replica stops. `own` is this replica's id.
-    pub(crate) fn follow(raft: &Raft, own: ReplicaId) -> Self {
+    /// Tracks the leader until the replica stops, and calls `announce` with each new one. `own` is this replica's id.
+    pub(crate) fn follow(raft: &Raft, own: ReplicaId, latency: Latency, announce: impl Fn(NodeId) + Send + 'static) -> Self {
         let ((sender, known), (handed_over, hands_over)) = (watch::channel(None), watch::channel(None));
+        let unplanned = Arc::<Mutex<Unplanned>>::default();
         // On a follower, openraft's server metrics change with every append and wake this task. It runs on the Raft worker, where
         // that wake-up is cheapest.
-        worker::spawn(follow(raft.clone(), own, sender, hands_over));
-        Self { known, handed_over }
+        worker::spawn(follow(raft.clone(), own, sender, hands_over, unplanned.clone(), announce));
+        Self { known, handed_over, unplanned, latency }
     }
 
     /// Returns the leader's node, as currently known.
@@ -73,7 +83,7 @@ impl Leadership {
 
     async fn until(&self, holds: impl FnMut(&Option<NodeId>) -> bool) -> Option<NodeId> {
         let mut known = self.known.clone();
-        match timeout(SETTLE_TIMEOUT, known.wait_for(holds)).await {
+        match timeout(self.latency.allow(SETTLE_TIMEOUT, 2), known.wait_for(holds)).await {
             Ok(Ok(leader)) => *leader,
             // The wait timed out, or the replica has stopped.
             Ok(Err(_)) | Err(_) => self.leader(),
@@ -87,14 +97,22 @@ impl Leadership {
 }
 
 /// Publishes each change of the leader.
-async fn follow(raft: Raft, own: ReplicaId, sender: watch::Sender<Option<NodeId>>, mut hands_over: watch::Receiver<Option<u64>>) {
+async fn follow(
+    raft: Raft,
+    own: ReplicaId,
+    sender: watch::Sender<Option<NodeId>>,
+    mut hands_over: watch::Receiver<Option<u64>>,
+    unplanned: Arc<Mutex<Unplanned>>,
+    announce: impl Fn(NodeId),
+) {
     let (mut server, mut metrics) = (raft.server_metrics(), raft.metrics());
     drop(raft);
     loop {
-        let (leader, leads_in) = {
+        let (leader, term, leads_in) = {
             let now = server.borrow_watched();
             let node = |id: u64| now.membership_config.get_node(&id).map(|node| NodeId(node.node));
-            (now.current_leader.and_then(node), (now.current_leader == Some(own.0)).then_some(now.vote.leader_id.term))
+            let term = now.vote.leader_id.term;
+            (now.current_leader.and_then(node), term, (now.current_leader == Some(own.0)).then_some(term))
         };
         let confirmed = leads_in.is_none_or(|term| {
             let now = metrics.borrow_watched();
@@ -102,7 +120,14 @@ async fn follow(raft: Raft, own: ReplicaId, sender: watch::Sender<Option<NodeId>
         });
         let handed_over = leads_in.is_some() && leads_in == *hands_over.borrow_and_update();
         let serves = if confirmed && !handed_over { leader } else { None };
-        sender.send_if_modified(|known| std::mem::replace(known, serves) != serves);
+        if let Some(leader) = serves {
+            unplanned.lock().note_leader(term, leader, leads_in.is_some());
+        }
+        let has_changed = sender.send_if_modified(|known| std::mem::replace(known, serves) != serves);
+        if has_changed && let Some(leader) = serves {
+            announce(leader);
+        }
+
         tokio::select! {
             biased;
             // The Raft core has exited, so its last state is no longer valid.

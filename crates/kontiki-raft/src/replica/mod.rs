@@ -4,6 +4,7 @@
 
 pub(crate) mod bypass;
 pub(crate) mod claims;
+pub(crate) mod divergence;
 pub(crate) mod election;
 pub(crate) mod freshness;
 pub(crate) mod group;
@@ -26,3 +27,4 @@ mod survey;
 mod timeline;
 pub(crate) mod trimming;
 mod unclaimed;
+mod unplanned;

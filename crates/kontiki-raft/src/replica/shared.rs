@@ -18,6 +18,7 @@ use tokio::time::{Duration, Instant, timeout};
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 use crate::adapter::raft::Raft;
+use crate::base::latency::Latency;
 use crate::base::log_filter::LogFilter;
 use crate::base::type_config::{LeaderId, TypeConfig};
 use crate::log::disk_watch::DiskWatch;
@@ -48,6 +49,7 @@ pub(crate) struct Shared {
     pub(super) applied: watch::Receiver<u64>,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) bypass: Bypass,
+    pub(crate) latency: Latency,
     pub(super) acknowledged: Arc<Acknowledged>,
     pub(super) quiescence: Arc<Quiescence>,
     pub(super) leadership: Leadership,
@@ -164,7 +166,7 @@ impl Shared {
         // distinguishes a slow majority from a lost one. Its result is ignored, because the check records the followers' replies,
         // which `outage` then examines.
         if self.disk.hang().is_none() && self.has_working_majority() && !self.is_confirmed() {
-            let _ = timeout(CHECK_TIMEOUT, self.read_index.wait()).await;
+            let _ = timeout(self.latency.allow(CHECK_TIMEOUT, 1), self.read_index.wait()).await;
         }
         self.outage().unwrap_or(overloaded)
     }
@@ -185,7 +187,8 @@ impl Shared {
 
     /// Returns whether a majority has confirmed this leader within its lease.
     fn is_confirmed(&self) -> bool {
-        self.led_ago(&self.raft.metrics().borrow_watched()).is_some_and(|ago| ago <= self.quiescence.lease())
+        self.led_ago(&self.raft.metrics().borrow_watched())
+            .is_some_and(|ago| ago <= self.latency.allow(self.quiescence.lease(), 1))
     }
 
     /// Returns whether this replica is the leader, and a majority has answered its appends or heartbeats lately.

@@ -2,6 +2,8 @@
 //! its last probe of the leader (`freshness.rs`).
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use kontiki_observe::waiting;
 use kontiki_types::CallError;
@@ -19,11 +21,13 @@ const FOLLOWING_STALENESS_MAX: Duration = Duration::from_millis(2500);
 pub(crate) struct Staleness {
     shared: Arc<Shared>,
     freshness: Freshness,
+    /// Whether this replica has accepted an append since it was opened.
+    has_accepted: AtomicBool,
 }
 
 impl Staleness {
     pub(super) fn new(shared: Arc<Shared>, freshness: Freshness) -> Self {
-        Self { shared, freshness }
+        Self { shared, freshness, has_accepted: AtomicBool::new(false) }
     }
 
     /// Returns the staleness, or `None` if it is unknown.
@@ -35,11 +39,14 @@ impl Staleness {
     pub(super) async fn within(&self, age_ms_max: u64, wait: Duration) -> Result<u64, CallError> {
         if self.age_ms().is_none_or(|age_ms| age_ms > age_ms_max) {
             match self.shared.followed() {
+                // A probe's reply has only an index, which a replica of another history may have passed. An append would show that.
+                Some(_) if self.age().is_none() && !self.has_accepted.load(Relaxed) => {}
                 Some(leader) => waiting(Stage::Confirm, self.freshness.renew(leader, wait)).await,
                 // The leader refreshes its staleness by confirming its leadership with a quorum. The staleness check
                 // below shows whether that succeeded.
                 None if self.shared.is_leader() => {
-                    drop(waiting(Stage::Confirm, timeout(wait.min(REFRESH_TIMEOUT), self.shared.read_index.wait())).await)
+                    let wait = wait.min(self.shared.latency.allow(REFRESH_TIMEOUT, 1));
+                    drop(waiting(Stage::Confirm, timeout(wait, self.shared.read_index.wait())).await)
                 }
                 None => {}
             }
@@ -71,6 +78,7 @@ impl Staleness {
 
     /// Records that this replica has accepted an append from its leader.
     pub(super) fn note_heard(&self) {
+        self.has_accepted.store(true, Relaxed);
         self.freshness.led_by(|| self.shared.followed());
     }
 

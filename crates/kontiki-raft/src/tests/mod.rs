@@ -4,6 +4,7 @@
 mod catch_up;
 mod cluster;
 mod compaction;
+mod divergence;
 mod flow_control;
 mod follower_reads;
 mod hand_over;

@@ -5,6 +5,7 @@ use kontiki_types::{Read, ReadLevel};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant, timeout};
 
+use crate::node::heartbeat_wire::HEARTBEAT_REPEAT;
 use crate::testing::cluster::{Cluster, PARTITION, eventually, get, put};
 use crate::{Group, LogRetention};
 
@@ -53,6 +54,21 @@ async fn an_idle_group_rests_and_answers_as_ever() {
     assert_eq!(term(&leader), before, "there was no election meanwhile");
     all_rest(&cluster).await;
     assert!(leader.membership().answers.len() == 3, "all count as present while they rest");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unchanged_list_of_idle_groups_is_only_named() {
+    let cluster = Cluster::start().await;
+    cluster.wires.keep();
+    cluster.write("k", "v").await;
+    let last_repeat = || cluster.wires.kept().into_iter().rfind(|(_, message)| message.kind == HEARTBEAT_REPEAT);
+    eventually("a list is named", async || last_repeat().is_some()).await;
+    let (to, repeat) = last_repeat().expect("just seen");
+
+    cluster.write("k", "w").await;
+    let receiver = cluster.groups.iter().flatten().find(|groups| groups.node() == to).expect("it runs");
+    eventually("the former list is refused", async || receiver.receive(repeat.clone()).await.is_err()).await;
+    all_rest(&cluster).await;
 }
 
 /// A Raft core publishes its metrics each time it runs, so unchanged metrics show that nothing has woken it.

@@ -20,6 +20,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant};
 
 use crate::adapter::acknowledged::SILENT_AFTER;
+use crate::base::options::LogRetention;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
@@ -88,7 +89,7 @@ struct Need {
 
 impl CatchUp {
     /// Decides which of the entries that `trims` would remove should be kept. Returns `None` if none should.
-    pub(super) async fn holds(&mut self, groups: &Groups, trims: &[Trim]) -> Option<Holds> {
+    pub(super) async fn holds(&mut self, groups: &Groups, retention: &LogRetention, trims: &[Trim]) -> Option<Holds> {
         let away_max = groups.laggards().lock().away_max?;
         let needs = self.needs(groups, trims, away_max);
         if needs.is_empty() || groups.log_stats().entries > limits::CATCH_UP_LOG_ENTRIES_MAX {
@@ -110,7 +111,7 @@ impl CatchUp {
         self.snapshot_bytes.extend(estimates.into_iter().map(|(partition, bytes)| (partition, (bytes, Instant::now()))));
 
         let (config, log) = (groups.config(), groups.log_reader());
-        let (retention, size) = (&config.retention, log.size_bytes());
+        let size = log.size_bytes();
         let budget = free.map_or(retention.node_bytes, |free| budget(free, size, config.snapshots.disk_reserve_bytes));
         if log.needed_bytes() > budget {
             return None;

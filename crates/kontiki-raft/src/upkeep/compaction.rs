@@ -7,7 +7,7 @@
 //!             ONE engine flush for all groups ──> openraft registers a snapshot ──> openraft purges up to `upto`
 //! ```
 //!
-//! `catch_up.rs` may keep entries beyond these limits for a lagging replica.
+//! `catch_up.rs` may keep entries beyond these limits for a lagging replica, and a lack of disk space lowers them (`log_room.rs`).
 //!
 //! **Invariant:** an entry is purged only if it is both applied and flushed here (`purged <= durable <= applied`), so a
 //! restart can replay from the log whatever the engine has lost.
@@ -73,7 +73,7 @@ struct Kept {
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     let (mut ages, mut catch_up) = (Ages::default(), CatchUp::default());
     loop {
-        let Some(every) = groups.upgrade().map(|groups| Duration::from_millis(groups.config().retention.every_ms)) else {
+        let Some(every) = groups.upgrade().map(|groups| groups.trim_interval()) else {
             return;
         };
         tokio::select! {
@@ -89,7 +89,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 }
 
 async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
-    let retention = &groups.config().retention;
+    let retention = &groups.fit_log().await;
     let look = |group: Group| {
         let footprint = groups.log_reader().footprint(group.partition())?;
         let next = footprint.first + footprint.entries;
@@ -98,7 +98,7 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
     };
     let logs: Vec<Kept> = groups.all().into_iter().filter_map(look).collect();
     let mut trims = plan(groups, &logs, retention, &BTreeMap::new());
-    let holds = catch_up.holds(groups, &trims).await;
+    let holds = catch_up.holds(groups, retention, &trims).await;
     groups.laggards().lock().raised_bytes = holds.as_ref().map(|holds| holds.node_bytes);
     if let Some(Holds { floors, node_bytes }) = holds {
         // Plan again with the raised size limit, so that the segments kept for one group do not make all other groups trim at

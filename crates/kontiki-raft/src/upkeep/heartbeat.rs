@@ -9,7 +9,7 @@
 //!                                       (silence for an election timeout) ───> timers on: openraft holds an election
 //! ```
 //!
-//! Each heartbeat repeats the whole state, so neither side has to remember an agreement. If a follower's state differs or
+//! Each heartbeat stands for the whole state, in full or by naming an earlier list. If a follower's state differs or
 //! it does not reply, its leader wakes or stays active, and openraft proceeds as usual. A leader treats the reply like a
 //! reply to openraft's own heartbeat, so reads do not wake a group.
 //!
@@ -32,8 +32,11 @@ use crate::base::options::RaftOptions;
 use crate::base::transport::{Refusal, TransportError};
 use crate::base::type_config::Vote;
 use crate::node::groups::Groups;
-use crate::node::heartbeat::{HEARTBEAT, HEARTBEAT_REPLY, Heartbeat, HeartbeatReply, IdleGroup, malformed};
+use crate::node::heartbeat::malformed;
 use crate::node::heartbeat_state::FollowerNode;
+use crate::node::heartbeat_wire::{
+    HEARTBEAT, HEARTBEAT_REPEAT, HEARTBEAT_REPLY, Heartbeat, HeartbeatReply, IdleGroup, ListId, Repeat, is_same_list,
+};
 use crate::replica::group::Group;
 
 /// Sends heartbeats until the groups shut down.
@@ -85,9 +88,8 @@ impl Groups {
         // A node that is sent no heartbeat in this round does not count as unresponsive.
         nodes.iter_mut().filter(|(node, _)| !idle_on.contains_key(node)).for_each(|(_, node)| node.silent_since = None);
         for (node, idle) in idle_on {
-            if !std::mem::replace(&mut nodes.entry(node).or_default().is_asked, true) {
-                tokio::spawn(self.clone().send_heartbeat(node, known.get(&node).map_or(0, |known| known.last_answer), idle));
-            }
+            nodes.entry(node).or_default();
+            tokio::spawn(self.clone().send_heartbeat(node, known.get(&node).map_or(0, |known| known.last_answer), idle));
         }
     }
 
@@ -101,8 +103,9 @@ impl Groups {
             () = self.stopping().cancelled() => return,
         };
         if let Some(node) = self.heartbeats().followers.lock().get_mut(&to) {
-            node.is_asked = false;
-            node.last_answer = answer.as_ref().map_or(node.last_answer, |answer| answer.number);
+            node.last_answer = answer.as_ref().map_or(node.last_answer, |(reply, _)| reply.number);
+            // After any error, the next heartbeat has the whole list.
+            node.list = answer.as_ref().ok().and_then(|(_, id)| Some(((*id)?, heartbeat.idle.as_slice().into())));
             node.silent_since = match answer {
                 // A refusal also proves that the node is responsive.
                 Ok(_) | Err(TransportError::Rejected { .. }) => None,
@@ -110,7 +113,7 @@ impl Groups {
             };
         }
         match answer {
-            Ok(HeartbeatReply { awake, .. }) => {
+            Ok((HeartbeatReply { awake, .. }, _)) => {
                 let awake: BTreeSet<u32> = awake.into_iter().collect();
                 for ((group, idle), _) in groups.iter().zip(&heartbeat.idle).zip(0..).filter(|(_, at)| !awake.contains(at)) {
                     group.acknowledged().heard((idle.follower, to), &Vote::from(idle.vote), sent_at);
@@ -121,22 +124,42 @@ impl Groups {
         }
     }
 
-    async fn call_heartbeat(&self, to: NodeId, heartbeat: &Heartbeat) -> Result<HeartbeatReply, TransportError> {
+    /// Returns the kind and the payload of the shortest message for a heartbeat.
+    fn encode_heartbeat(&self, to: NodeId, heartbeat: &Heartbeat) -> (u32, Vec<u8>) {
+        let kept = self.heartbeats().followers.lock().get(&to).and_then(|node| node.list.clone());
+        let Some((list, _)) = kept.filter(|(_, kept)| is_same_list(kept, &heartbeat.idle)) else {
+            return (HEARTBEAT, encoding::encode(heartbeat));
+        };
+
+        let confirmed_us = heartbeat.idle.iter().map(|idle| idle.confirmed_us).max().unwrap_or_default();
+        (HEARTBEAT_REPEAT, encoding::encode(&Repeat { after: heartbeat.after, list, confirmed_us }))
+    }
+
+    /// Returns the reply to a heartbeat, and the id under which the receiver keeps its list.
+    async fn call_heartbeat(
+        &self,
+        to: NodeId,
+        heartbeat: &Heartbeat,
+    ) -> Result<(HeartbeatReply, Option<ListId>), TransportError> {
         // An envelope names two replicas of one group. This message covers many groups, and uses the address of the first.
         let Some(IdleGroup { partition, leader, follower, .. }) = heartbeat.idle.first() else {
             return Err(malformed(&"it names no group"));
         };
         let from = ReplicaIdentity { identity: self.identity().clone(), partition: *partition, replica: *leader };
-        let message = from.envelope(to, *follower, HEARTBEAT, encoding::encode(heartbeat).into(), Vec::new());
-        // Time out before the next heartbeat is due.
-        let answer = self.config().transport.call(to, message, self.config().options.quiescent_heartbeat() * 3 / 4).await;
+        let (kind, payload) = self.encode_heartbeat(to, heartbeat);
+        let message = from.envelope(to, *follower, kind, payload.into(), Vec::new());
+
+        let answer = self.config().transport.call(to, message, self.config().options.reply_timeout()).await;
         let answer = answer.inspect_err(|error| self.identity().note_refused(to, error))?;
         self.identity().check(&answer)?;
         if (answer.from_node, answer.kind) != (to, HEARTBEAT_REPLY) {
             let why = format!("{to} was sent a heartbeat, and {} has answered something else", answer.from_node);
             return Err(TransportError::refused(Refusal::Misdelivered, why));
         }
-        encoding::decode(&answer.payload).map_err(|error| malformed(&error))
+
+        let reply = encoding::decode(&answer.payload).map_err(|error| malformed(&error))?;
+        let list = answer.attachments.first().and_then(|id| encoding::decode(id).ok());
+        Ok((reply, list))
     }
 }
 
@@ -200,7 +223,8 @@ fn give_way(group: &Group, options: &RaftOptions, is_confirmed: bool) {
     let is_alone = !is_confirmed && group.shared().disk.hang().is_none() && {
         let watched = group.raft().metrics();
         let now = watched.borrow_watched();
-        now.state.is_leader() && group.shared().led_ago(&now).is_none_or(|ago| ago > options.lease())
+        now.state.is_leader()
+            && group.shared().led_ago(&now).is_none_or(|ago| ago > group.shared().latency.allow(options.lease(), 1))
     };
     // Add one lease duration, because the leader had already been without a majority for that long when `alone_for` began
     // counting.

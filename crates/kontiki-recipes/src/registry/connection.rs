@@ -10,9 +10,9 @@ use futures::FutureExt as _;
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, Uri};
 use hyper::body::Incoming;
-use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use kontiki_client::{Dial, KeepAlive, Monitored, backoff};
+use hyper::client::conn::http2::SendRequest;
+use hyper_util::rt::TokioIo;
+use kontiki_client::{Dial, Http2, KeepAlive, Monitored, backoff};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::io::InspectReader;
@@ -23,8 +23,9 @@ use super::instance::Instance;
 use crate::panics;
 
 /// An instance is disconnected within a second after it stops sending data. While other data arrives, the acknowledgement of a
-/// ping may take longer, because on a slow link it is queued behind that data.
-const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_millis(500), Duration::from_millis(400));
+/// ping may take longer, because on a slow link it is queued behind that data. The timeout allows a round trip of 300 ms
+/// and a queue.
+const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_millis(375), Duration::from_millis(500));
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay between connection attempts doubles from `PAUSE_FIRST` up to `PAUSE_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
@@ -107,9 +108,7 @@ async fn serve(instance: &Instance, dial: &dyn Dial, pool: &Pool) -> Result<(), 
             heard.notify_one();
         }
     });
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder.timer(TokioTimer::new()).keep_alive_interval(KEEP_ALIVE.interval).keep_alive_while_idle(true);
-    builder.keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT);
+    let builder = Http2::CLIENT.connection(KEEP_ALIVE);
     let (sender, mut driver) = timeout(CONNECT_TIMEOUT, builder.handshake(TokioIo::new(io))).await??;
     tokio::select! {
         biased;

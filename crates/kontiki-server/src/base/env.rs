@@ -267,7 +267,7 @@ fn refused(path: &Path, what: &str, error: io::Error) -> Error {
     let advice = match error.kind() {
         io::ErrorKind::PermissionDenied => "give this process the right to read and write it, or choose another directory",
         io::ErrorKind::NotADirectory => "a part of the path is a file; correct the path",
-        io::ErrorKind::StorageFull => "free space on that disk",
+        _ if Fault::is_out_of_space(&error) => Fault::DISK_FULL_ADVICE,
         io::ErrorKind::ReadOnlyFilesystem => "that file system is read-only; choose another directory",
         _ => "check that disk and path",
     };

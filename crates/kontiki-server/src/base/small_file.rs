@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 use kontiki_storage::disk::Disk;
-use kontiki_types::{Error, ErrorKind, Level, encoding};
+use kontiki_types::{Error, ErrorKind, Fault, Level, encoding};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -141,6 +141,6 @@ fn damaged(path: &Path, why: &str, advice: &str) -> Error {
 
 /// Wraps an I/O error with the directory's path and advice.
 pub(crate) fn io_error(path: &Path, what: &str, error: io::Error) -> Error {
-    let advice = if error.kind() == io::ErrorKind::StorageFull { "free space on that disk" } else { "check that disk" };
+    let advice = if Fault::is_out_of_space(&error) { Fault::DISK_FULL_ADVICE } else { "check that disk" };
     Error::with_source(ErrorKind::Storage, format!("data directory {} {what}: {error}; {advice}", path.display()), error)
 }

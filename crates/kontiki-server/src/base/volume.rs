@@ -7,6 +7,8 @@ const MIB: u64 = 1 << 20;
 const RESERVE_BYTES_MIN: u64 = 128 * MIB;
 /// The reserve of a large store, which holds the output of a large compaction.
 const RESERVE_BYTES_MAX: u64 = 2048 * MIB;
+/// The room above the reserve that even a small store should have, if its volume is large enough.
+const WARNING_BYTES_SMALL: u64 = 5120 * MIB;
 
 /// Lowers the sizes that a volume of `bytes` cannot afford. The log's sizes stay if they differ from their defaults. A
 /// memtable is always capped, because its flush must fit into the reserve.
@@ -29,4 +31,10 @@ pub(crate) fn fit(options: &mut NodeOptions, bytes: u64) {
 /// compaction needs more than the data, so a small store keeps running on a large disk that others have nearly filled.
 pub(crate) fn reserve_bytes(volume_bytes: u64, data_bytes: u64) -> u64 {
     (RESERVE_BYTES_MIN + data_bytes).min(RESERVE_BYTES_MAX).min(volume_bytes / 4)
+}
+
+/// Returns the room above the reserve below which the disk is reported, so that an operator has time to enlarge it: 15 % of the
+/// volume. On a large disk that others have filled, it is enough that the store can still double.
+pub(crate) fn warning_bytes(volume_bytes: u64, data_bytes: u64) -> u64 {
+    (volume_bytes / 100 * 15).min(data_bytes.max(WARNING_BYTES_SMALL))
 }

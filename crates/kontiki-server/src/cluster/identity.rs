@@ -3,5 +3,6 @@
 pub(crate) mod belonging;
 pub(crate) mod bootstrap;
 pub(crate) mod founding;
+pub(crate) mod own_address;
 pub(crate) mod restored;
 pub(crate) mod rivals;

@@ -4,6 +4,7 @@
 //!   sizes    each leader estimates the size of each namespace in its partitions
 //!   total    each replica of a pinned namespace with the quota `total_bytes` counts its size with history
 //!   usage    each node polls all others for the usage of limited namespaces, and derives its share of each rate limit
+//!   reached  each node lists the quotas that refuse all writes of a namespace
 //!   purge    each leader deletes the keys and leases of namespaces that are gone
 //!   upkeep   the leader of the system partition removes deleted namespaces
 //! ```
@@ -15,6 +16,7 @@
 pub(crate) mod full;
 pub(crate) mod pinning;
 mod purge;
+mod reached;
 mod sizes;
 pub(crate) mod total;
 mod upkeep;
@@ -34,6 +36,7 @@ pub(crate) async fn run(this: ThisNode, periods: Periods, cuts: bool) {
             sizes::follow(&this, periods.tick),
             total::follow(&this, periods.tick),
             usage::exchange(&this, periods.tick),
+            reached::run(&this, periods.tick),
             purge::run(&this, periods.tick),
             succession::run(&this, periods.tick),
             upkeep::run(&this, periods, cuts)

@@ -2,6 +2,7 @@
 
 pub(crate) mod driver;
 pub(crate) mod failed_merges;
+mod lull;
 pub(crate) mod measure;
 pub(crate) mod readiness;
 pub(crate) mod slowness;

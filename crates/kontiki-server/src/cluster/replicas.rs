@@ -3,7 +3,9 @@
 pub(crate) mod checks;
 pub(crate) mod disk_recovery;
 pub(crate) mod disk_space;
+mod diverged;
 pub(crate) mod membership;
+pub(crate) mod progress;
 pub(crate) mod reconcile;
 pub(crate) mod replica;
 pub(crate) mod unfit;

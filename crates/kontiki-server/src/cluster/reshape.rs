@@ -47,7 +47,7 @@ pub(crate) struct Reshaper<'a> {
 impl<'a> Reshaper<'a> {
     /// `system` is this node's replica of the system partition.
     pub(crate) fn new(this: &'a ThisNode, system: &'a Group) -> Result<Self, CallError> {
-        Ok(Self { this, system, client: this.client(STEP_TIMEOUT)? })
+        Ok(Self { this, system, client: this.client(this.allow(STEP_TIMEOUT, 5))? })
     }
 
     /// Waits for any split or merge in progress, and checks that the map still contains the descriptors in `seen`.

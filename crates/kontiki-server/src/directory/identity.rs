@@ -29,7 +29,8 @@ use crate::base::small_file::io_error;
 use crate::directory::cluster_ids::cluster_id;
 
 /// The advice for a damaged identity file.
-const DAMAGED: &str = "restore it from a backup, or empty the directory and start again: it joins as a new node";
+const DAMAGED: &str = "restore it from a backup, or empty the directory and start again: it joins as a new node; if no other \
+                       node has this data, save it with `kontiki recover --from DATA_DIR --to NEW_DIR`";
 
 /// The cluster and node that a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +99,14 @@ impl Identity {
     /// Reads the identity of an existing directory.
     pub(crate) fn load(dir: &dyn DataDir) -> Result<Self, Error> {
         small_file::read(dir, IDENTITY_FILE, DAMAGED)
+    }
+
+    /// Like [`Identity::load`], but returns `None` if the file is damaged. The file of a newer version is still an error.
+    pub(crate) fn load_if_intact(dir: &dyn DataDir) -> Result<Option<Self>, Error> {
+        match Self::load(dir) {
+            Err(error) if error.message().contains(DAMAGED) => Ok(None),
+            loaded => loaded.map(Some),
+        }
     }
 
     /// Returns the identity of a founding member of a new cluster. With a list of members, the cluster's id is provisional

@@ -7,14 +7,17 @@
 mod load;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 
 use kontiki_raft::Offline;
-pub use kontiki_raft::{FoundReplica, LogEnd, Looked, VoterSets};
-use kontiki_storage::engine::RocksOptions;
-use kontiki_storage::log::LogOptions;
-use kontiki_storage::machine::MachineReader;
+pub use kontiki_raft::{FoundReplica, LogEnd, Looked, Salvaged, VoterSets};
+use kontiki_storage::disk::Disk;
+use kontiki_storage::engine::{Engine, RocksOptions};
+use kontiki_storage::log::{LogOptions, SalvagedLog};
+use kontiki_storage::machine::{Machine, MachineReader};
 use kontiki_storage::system;
 pub use kontiki_storage::system::partitioning::Partitioning;
 use kontiki_types::access::{Policy, Rules};
@@ -25,12 +28,13 @@ use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::reshape::Seal;
 pub use kontiki_types::txn::{Decision, TxnId};
 use kontiki_types::{
-    Bytes, CallError, Descriptor, Error, ErrorKind, Fault, KeyRange, NamespaceId, PartitionId, PartitionMap, Read, Row, Version,
-    key,
+    Bytes, CallError, ClusterId, Descriptor, Error, ErrorKind, Fault, KeyRange, NamespaceId, PartitionId, PartitionMap, Read,
+    Row, Version, key,
 };
 
 pub use self::load::Loader;
 use crate::base::env::{DataDir, Env};
+use crate::base::options::NodeOptions;
 use crate::directory::identity::Identity;
 
 /// The data directory of a stopped node.
@@ -50,6 +54,45 @@ impl Survivor {
         let log = dir.log().map_err(|error| Fault::io(format!("opening the raft log in {}", path.display()), error))?;
         let offline = Offline::open(log, identity.store, LogOptions::default(), engine)?;
         Ok(Self { identity, offline, dir })
+    }
+
+    /// Reads all data, and fails if the directory is damaged. Blocking.
+    pub fn verify(&self) -> Result<(), Error> {
+        Ok(self.offline.verify()?)
+    }
+
+    /// Fills a directory that has only the top-level files of a damaged one, and opens it. The engine gets the `records`, which
+    /// are in key order and may be incomplete within the `gaps`. The log gets what is readable of the log of the directory
+    /// `damaged`. If IDENTITY is damaged, the cluster id is zero. No node may start on the result. Blocking.
+    #[doc(hidden)]
+    pub fn salvage(
+        env: &Env,
+        path: &Path,
+        damaged: &Path,
+        records: &mut dyn Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>,
+        gaps: &[RangeInclusive<Vec<u8>>],
+    ) -> Result<(Self, Salvaged), Error> {
+        let dir = env.data_dirs.open(path)?;
+        let identity = Identity::load_if_intact(dir.as_ref())?;
+        let engine = dir.engine(&RocksOptions::default())?;
+
+        let mut records = records.peekable();
+        if records.peek().is_some() {
+            let mut stage = engine.stage_for_load()?;
+            stage.replace(&[u8::MIN], &[u8::MAX])?;
+            for record in records {
+                let (key, value) = record.map_err(|error| Fault::io("reading a table", error))?;
+                stage.put(&key, &value)?;
+            }
+            stage.install()?;
+        }
+
+        let failed = |error| Fault::io(format!("opening the raft log in {}", path.display()), error);
+        let damaged = env.data_dirs.open(damaged)?.log().map_err(failed)?;
+        let log = dir.log().map_err(failed)?;
+        let identity = identity.map_or_else(|| infer_identity(damaged.as_ref(), &engine), Ok)?;
+        let (offline, salvaged) = Offline::salvage(damaged.as_ref(), log, (identity.store, identity.node), engine, gaps)?;
+        Ok((Self { identity, offline, dir }, salvaged))
     }
 
     /// The cluster and node that the directory belongs to.
@@ -105,6 +148,18 @@ impl Survivor {
     pub fn resolve(&self, partition: PartitionId, decisions: &BTreeMap<TxnId, Decision>) -> Result<Replayed, Error> {
         Ok(Replayed { reader: self.offline.resolve(partition, decisions)? })
     }
+}
+
+/// Takes the store from the log and the node from a replica, for a directory whose IDENTITY is damaged.
+fn infer_identity(log: &dyn Disk, engine: &Arc<dyn Engine>) -> Result<Identity, Fault> {
+    let node_of = |partition| {
+        let machine = Machine::open(engine.clone(), partition).ok()??;
+        machine.reader().descriptor().node_of(machine.replica())
+    };
+    let defaults = NodeOptions::default();
+    let node = Machine::list(engine.as_ref())?.into_iter().find_map(node_of).unwrap_or(defaults.node_id);
+    let store = SalvagedLog::store(log)?.unwrap_or_default();
+    Ok(Identity { cluster: ClusterId::default(), node, ..Identity::founder(&defaults, store, 0) })
 }
 
 /// A replica after its log has been replayed.

@@ -202,7 +202,7 @@ impl Local {
             self.this.check_namespace(key::namespace_of(op.key()))?;
             self.this.tenants().note_written(key::namespace_of(op.key()));
         }
-        let wait = if waits { PREPARE_WAITS.min(within / 2) } else { Duration::ZERO };
+        let wait = if waits { self.this.allow(PREPARE_WAITS, 3).min(within / 2) } else { Duration::ZERO };
         let group = self.group(route).await?;
         self.with_successors(&group, route, group.step(route.epoch, step, wait).await)
     }

@@ -70,7 +70,8 @@ impl Local {
                 return Err(CallError::unavailable(format!("{} is stopping; ask another node", local.this.node())));
             }
             local.authorize("Watch/Partitions", Need::Map)?;
-            let map = PartitionMap::clone(&maps.borrow_and_update());
+            maps.mark_unchanged();
+            let map = std::sync::Arc::unwrap_or_clone(local.this.verified_map().await?);
             Ok(Some((map, (local, maps))))
         };
         stream::try_unfold((self.called_from(Origin { is_counted: true, ..self.origin.clone() }), maps), next).boxed()

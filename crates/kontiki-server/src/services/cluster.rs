@@ -100,6 +100,8 @@ impl ClusterService {
         if addr.is_empty() {
             return Err(failed(Reject::invalid("addr is not set; give the address that the node will serve at, as host:port")));
         }
+        // A member that has moved may be needed for the quorum that records its address.
+        self.local.this().map_copy().note_announced(store, &addr);
         let join = Join { addr, store, zone, cluster_name, former: former_node_id.map(NodeId), level: known_level.into() };
         let joined = self.change(local, ClusterChange::Join(join), local_only, time).await?;
         let joined = joined.ok_or_else(|| Status::internal("the response to a join has no node id"))?;
@@ -117,14 +119,16 @@ implement!(
         }
 
         async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
-            let map = self.local.this().map_copy().current();
-            let result = Ok(Response::new(v1::NodesResponse { nodes: map.nodes.iter().map(convert::node_info_to).collect() }));
-            self.metrics.grpc("Cluster/Nodes", &result);
-            result
+            let map = self.local.this().verified_map().await.map_err(failed);
+            let response = map.map(|map| v1::NodesResponse { nodes: map.nodes.iter().map(convert::node_info_to).collect() });
+            counted(&self.local, "Cluster/Nodes", response)
         }
 
         async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
-            let map = self.local.this().map_for(&origin(request.extensions()), self.local.this().advertised_map());
+            let map = match self.local.this().verified_map().await {
+                Ok(map) => self.local.this().map_for(&origin(request.extensions()), map),
+                Err(error) => return counted(&self.local, "Cluster/Partitions", Err(failed(error))),
+            };
             let mut response = Response::new(convert::partitions_response(&map, &self.local.this().leaders()));
             // Omit the cluster id while it is provisional, because a client keeps the first id that it receives.
             if !self.local.this().is_id_provisional()

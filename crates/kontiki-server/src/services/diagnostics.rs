@@ -8,7 +8,7 @@ use http::HeaderMap;
 use kontiki_client::Endpoint as _;
 use kontiki_proto::v1::diagnostics_server::Diagnostics;
 use kontiki_proto::{TRACEPARENT_METADATA, convert, v1};
-use kontiki_types::check::{CheckCall, CheckReply};
+use kontiki_types::check::{CheckCall, CheckReply, PageRequest};
 use kontiki_types::{CallError, Fault, Reject, encoding};
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
@@ -62,10 +62,12 @@ implement!(
         }
 
         async fn check_page(&self, request: Request<v1::CheckPageRequest>) -> Result<Response<v1::CheckPageResponse>, Status> {
-            let call = |v1::CheckPageRequest { page }| {
-                encoding::decode(&page)
-                    .map(CheckCall::Page)
-                    .map_err(|error| Reject::invalid(format!("the page does not parse: {error}")))
+            let call = |wire: v1::CheckPageRequest| {
+                let mut page: PageRequest =
+                    encoding::decode(&wire.page).map_err(|error| Reject::invalid(format!("the page does not parse: {error}")))?;
+                page.stops = wire.stops;
+                page.releases = wire.releases;
+                Ok(CheckCall::Page(page))
             };
             let response = |reply| match reply {
                 CheckReply::Page(page) => Some(v1::CheckPageResponse { reply: encoding::encode(&page).into() }),

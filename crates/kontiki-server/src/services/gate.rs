@@ -3,6 +3,8 @@
 //!
 //! **Invariant:** a method without a row in [`METHODS`] is not served.
 
+mod reauthorized;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -19,6 +21,7 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
 
+use self::reauthorized::Reauthorized;
 use super::diagnostics::{self, Explain};
 use super::routes::Routes;
 use crate::state::origin::Origin;
@@ -126,7 +129,12 @@ impl Gate {
         }
     }
 
-    fn pass(&mut self, mut request: Request<Body>, mut origin: Origin, (method, need): (&'static str, Need<'_>)) -> GateFuture {
+    fn pass(
+        &mut self,
+        mut request: Request<Body>,
+        mut origin: Origin,
+        (method, need): (&'static str, Need<'static>),
+    ) -> GateFuture {
         let (this, link) = (&self.this, origin.link.as_deref());
         if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access().guard.is_some()) {
             link.keyless.get_or_init(|| this.access().refusals.lock().note_keyless(&link.host, this.now_ms()));
@@ -151,6 +159,11 @@ impl Gate {
         };
         let span =
             kontiki_observe::may_trace().then(|| diagnostics::span_of(method, diagnostics::traceparent(request.headers())));
+        // The frequent calls are spared this cost, because `local` authorizes each of them when it runs.
+        if !matches!(method, "Kv/Get" | "Kv/Put" | "Kv/Write" | "Kv/Stream" | "Pinned/Call") {
+            let origin = Some(origin.clone());
+            request = request.map(|body| Body::new(Reauthorized { body, this: this.clone(), origin, method, need }));
+        }
         if origin.is_counted || origin.on_behalf.is_some() {
             request.extensions_mut().insert(origin);
         }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use http::{HeaderName, Request, Response};
-use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use kontiki_client::{Client, Io, KeepAlive, Monitored};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto::Builder;
+use kontiki_client::{Client, Http2, Io, KeepAlive, Monitored};
 use kontiki_proto::FILE_DESCRIPTOR_SET;
 use kontiki_proto::v1::access_server::AccessServer;
 use kontiki_proto::v1::cluster_server::ClusterServer;
@@ -46,20 +46,11 @@ use crate::state::metrics::Metrics;
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
-use crate::transport::{CONNECTION_WINDOW_BYTES, KEEP_ALIVE, Peers, STREAM_WINDOW_BYTES, batching};
+use crate::transport::{KEEP_ALIVE, Peers, batching};
 
-/// The maximum number of concurrent calls on one connection. A peer has one append stream for each group that it leads, and
-/// an embedded client makes many small calls.
-const STREAMS_PER_CONNECTION_MAX: u32 = 16 * 1024;
-/// The maximum number of calls that a client may cancel before the server has accepted them. After a pause there may be many such
-/// calls, which is not an attack.
-const RESET_STREAMS_MAX: usize = 16 * 1024;
 /// The maximum size of a health or reflection request, which holds just one name. Unauthenticated callers may send them,
 /// and each is buffered whole.
 const PUBLIC_REQUEST_BYTES_MAX: usize = 4096;
-/// The minimum HTTP/2 flow control window of a connection, which gives each stream 1 MiB. Nodes with the smallest memory budgets
-/// use it.
-const WINDOW_BYTES_MIN: u32 = 8 * 1024 * 1024;
 /// The services that report their health by name; the empty name is the node as a whole.
 const NAMED: [&str; 3] = ["", "kontiki.v1.Kv", "kontiki.v1.Cluster"];
 /// The keep-alive settings of a new connection. For connections from other nodes, `Gate` shortens the timeout.
@@ -70,8 +61,7 @@ static TIMEOUT_HEADER: HeaderName = HeaderName::from_static("grpc-timeout");
 pub(crate) struct Services {
     gate: Gate,
     health: HealthReporter,
-    /// The flow control window of each connection.
-    window_bytes: u32,
+    http2: Http2,
 }
 
 impl Services {
@@ -131,9 +121,8 @@ impl Services {
             .with(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
             .with(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
             .with(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()));
-        let share = this.buffers().and_then(|buffers| u32::try_from(buffers.window_bytes).ok());
-        let window_bytes = share.map_or(CONNECTION_WINDOW_BYTES, |share| share.clamp(WINDOW_BYTES_MIN, CONNECTION_WINDOW_BYTES));
-        Ok(Self { gate: Gate::new(this, routes), health, window_bytes })
+        let http2 = this.buffers().map_or(Http2::NODE, |buffers| Http2::NODE.within(buffers.window_bytes));
+        Ok(Self { gate: Gate::new(this, routes), health, http2 })
     }
 
     /// Returns the handle for reporting the services' health.
@@ -143,17 +132,7 @@ impl Services {
 
     /// Serves until `stopped` is cancelled, and then until the calls in flight have finished or the connections are closed.
     pub(crate) async fn serve(self, incoming: Incoming, stopped: CancellationToken) {
-        let mut http2 = Builder::new(TokioExecutor::new());
-        http2
-            .timer(TokioTimer::new())
-            .auto_date_header(false)
-            .keep_alive_interval(CLIENT_KEEP_ALIVE.interval)
-            .keep_alive_timeout(KeepAlive::LIBRARY_TIMEOUT)
-            .initial_stream_window_size(self.window_bytes / (CONNECTION_WINDOW_BYTES / STREAM_WINDOW_BYTES))
-            .initial_connection_window_size(self.window_bytes)
-            .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-            .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-            .max_local_error_reset_streams(None);
+        let http2 = self.http2.server(CLIENT_KEEP_ALIVE).http2_only();
         let (tasks, mut connections) = (TaskTracker::new(), incoming.into_stream().boxed());
         while let Some(Some(Ok(connection))) = stopped.run_until_cancelled(connections.next()).await {
             let link = connection.link();

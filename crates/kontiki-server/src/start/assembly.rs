@@ -95,7 +95,7 @@ pub(super) async fn assemble(
 async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender<NodeId>) -> Result<(Links, Ground), Error> {
     let Settings { env, options, shares, .. } = settings;
     let Member { dir, identity, addr, last_members, level, lineage, had_log, .. } = member;
-    let map = Arc::new(MapCopy::new(identity.members_now(addr, options)).with(last_members));
+    let map = Arc::new(MapCopy::new(identity.members_now(addr, options)).with(last_members).with(&identity.members));
     let (changed, changes) = watch::channel(0);
     let peers = Arc::new(Peers::new(map.clone(), env.dial.clone(), ended));
     let ground = Ground::open(env, options, (identity, lineage, *had_log), level, dir.clone(), (&map, &peers), changed).await?;
@@ -124,6 +124,8 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         identity: member.identity.clone(),
         dir: Arc::downgrade(&member.dir),
         addr: member.addr.clone(),
+        listening: ports.sockets.addr.clone(),
+        is_new: !member.had_log,
         zone: options.zone.clone(),
         version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
         lineage: member.lineage.clone(),
@@ -153,7 +155,9 @@ fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
         Client::embedded(this.node(), endpoint.clone(), env.dial.clone(), options)
     };
     let local: Arc<dyn Endpoint> = Arc::new(Local::new(this.clone()));
-    let (services, steps) = (embedded(1, &local), embedded(2, &local));
+    let internal: Arc<dyn Endpoint> = Arc::new(Local::internal(this.clone()));
+    let services = embedded(1, &local);
+    let steps = embedded(2, &internal);
     this.transactions().client.store(Some(Arc::new(steps.clone())));
     let Some(own) = own else { return Clients { host: services.clone(), endpoint: local, services, steps } };
     let endpoint: Arc<dyn Endpoint> = Arc::new(Handoff { local, runtime: own.handle.clone() });
@@ -166,8 +170,13 @@ fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
 /// Checks that the options fit the stored cluster, and prompts the replicas to elect leaders. Returns whether the node still has
 /// to open its first replica of the system partition.
 async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, Error> {
-    this.identity().check_members(options, &this.map_copy().current())?;
-    if !options.network && !this.map_copy().others(this.node()).is_empty() {
+    let has_peers = !this.map_copy().others(this.node()).is_empty();
+    match this.identity().check_members(options, &this.map_copy().current()) {
+        // The node finds its cluster without the list.
+        Err(error) if has_peers => tracing::warn!("{error}"),
+        checked => checked?,
+    }
+    if !options.network && has_peers {
         return Err(Error::new(
             ErrorKind::Config,
             "the node has no network, but its cluster has other members; give it one with `Node::builder` and `listen`",

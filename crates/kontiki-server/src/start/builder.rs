@@ -1,9 +1,11 @@
 //! The builder for applications that embed a node: one method per option, each with a default that suits a single node.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
+use kontiki_client::Dial;
 use kontiki_raft::RaftOptions;
 use kontiki_storage::engine::RocksOptions;
 use kontiki_tls::{Certificates, Secret};
@@ -267,6 +269,14 @@ impl NodeBuilder {
     #[doc(hidden)]
     pub fn version(mut self, version: &'static str) -> Self {
         self.more.version = Some(version);
+        self
+    }
+
+    /// Names the function that makes the node's [`Dial`], for its connections to other nodes. `kontiki local` uses it to cut and
+    /// delay links.
+    #[doc(hidden)]
+    pub fn dial_with(mut self, make: fn() -> Arc<dyn Dial>) -> Self {
+        self.more.dial = Some(make);
         self
     }
 

@@ -9,7 +9,9 @@ use kontiki_client::Client;
 use kontiki_etcd::{Front, Settings, Tuning};
 use kontiki_tls::{Guard, NodeCredentials, Tls};
 use kontiki_types::Error;
+use kontiki_types::access::relative_time;
 use kontiki_types::limits::{PINNED_RAISED_BYTES_MAX, PINNED_RAISED_OPS_MAX};
+use kontiki_types::problem::{Problem, Severity, code};
 use tokio::task::JoinSet;
 use tonic::transport::server::Connected as _;
 
@@ -25,8 +27,10 @@ use crate::transport::incoming::Incoming;
 
 /// The addresses for metrics together get the port's limit on connections divided by this.
 const MONITORING_SHARE: u64 = 16;
-/// The interval at which the port's own certificate is checked for problems.
-const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(60);
+/// The interval at which the port is checked for problems.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A refusal is a problem once it has lasted this many checks. A new cluster needs a moment to create the namespace.
+const REFUSALS_MIN: u32 = 4;
 
 /// A `host:port` and its scheme.
 type Url = (String, Scheme);
@@ -68,17 +72,36 @@ fn guard(env: &Env, options: &NodeOptions, this: &ThisNode, addrs: Vec<String>) 
     Ok(guard)
 }
 
-/// Logs when the port's own certificate is about to expire, or its replacement is rejected.
-async fn watch_certificate(guard: Arc<dyn Guard>) {
+/// Lists the port's problems: that it refuses all calls, and that its own certificate, if it has one, needs an operator.
+async fn watch_port(this: ThisNode, front: Front, own_guard: Option<Arc<dyn Guard>>) {
+    let node = this.node();
+    let mut refusals = 0;
     let mut logged = None;
     loop {
-        let warning = guard.own().warning;
+        let refusal = front.refusal().filter(|_| this.is_ready());
+        refusals = if refusal.is_some() { refusals + 1 } else { 0 };
+        let refused = refusal.filter(|_| refusals >= REFUSALS_MIN).map(|why| {
+            let summary = format!("the etcd port of {node} refuses all calls, because it has no namespace to serve");
+            Problem::new(code::PORT_UNAVAILABLE, Severity::Critical, summary, why)
+        });
+        let expiring = own_guard.as_deref().and_then(|guard| expiry(&this, guard));
+        this.note_problems("etcd port", refused.into_iter().chain(expiring).map(|problem| problem.on(node)));
+
+        let warning = own_guard.as_ref().and_then(|guard| guard.own().warning);
         if let Some(new) = warning.as_ref().filter(|_| warning != logged) {
             tracing::warn!("on the etcd port, {new}");
         }
         logged = warning;
-        tokio::time::sleep(CERTIFICATE_CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_EVERY).await;
     }
+}
+
+fn expiry(this: &ThisNode, guard: &dyn Guard) -> Option<Problem> {
+    let now_ms = this.wall_ms();
+    let end_ms = guard.own().expires_ms?;
+    let (severity, verb) = if end_ms > now_ms { (Severity::Warning, "expires") } else { (Severity::Critical, "expired") };
+    let summary = format!("the certificate of the etcd port of {} {verb} {}", this.node(), relative_time(end_ms, now_ms));
+    (now_ms >= guard.due_ms()?).then(|| Problem::new(code::CERTIFICATE_EXPIRES, severity, summary, "replace it"))
 }
 
 /// Logs who gets more permissions than the operator may expect.
@@ -156,10 +179,8 @@ pub(super) fn start(
     Ok(async move {
         let mut tasks = JoinSet::new();
         tasks.spawn(front.clone().run());
-        if let Some(guard) = own_guard {
-            let watching = this.stopping().clone().run_until_cancelled_owned(watch_certificate(guard));
-            tasks.spawn(async move { watching.await.unwrap_or_default() });
-        }
+        let watching = this.stopping().clone().run_until_cancelled_owned(watch_port(this.clone(), front.clone(), own_guard));
+        tasks.spawn(async move { watching.await.unwrap_or_default() });
         let mut incoming = std::pin::pin!(incoming.take_until(this.stopping().cancelled()));
         while let Some(Ok((connection, served))) = incoming.next().await {
             let caller = Arc::new(EtcdCaller::new(this.clone(), connection.connect_info(), port.clone(), served));

@@ -46,6 +46,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(3);
 /// How long to wait for other members to report whether they know this node. They may be busy or briefly paused. A member
 /// that is down or about to start refuses the connection immediately, and one whose machine is off costs this delay once.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a restored node that was given the member list may take to reserve the other members' ids.
+const RESERVED_WITHIN: Duration = Duration::from_secs(5);
 /// The shorter timeout that applies when a node with an existing data directory only verifies its cluster.
 const MOMENT: Duration = Duration::from_secs(1);
 
@@ -206,11 +208,16 @@ impl Newcomer<'_> {
         })
     }
 
-    /// Waits until the restored cluster lists this node's address. Returns where to send the join request.
+    /// Waits until the restored cluster lists this node's address. A restored node that was started without the list reserves no
+    /// ids, and is joined after a short wait. Returns where to send the join request.
     async fn until_expected(&self, own: &Applicant, advertised: &str, mut found: Answer) -> Result<Vec<String>, Error> {
         let addrs = [advertised, restored::addr_of(&own.members, own.id)].map(address::canonical);
         let (mut others, until) = (restored::others(&own.members, own.id), Instant::now() + JOIN_TIMEOUT);
+        let reserved_by = Instant::now() + RESERVED_WITHIN;
         while !addrs.iter().any(|addr| found.members.contains_key(addr) || found.former.contains(addr)) {
+            if Instant::now() > reserved_by && found.is_within(&own.cluster_name, &own.members) {
+                break;
+            }
             let at = &found.addr;
             self.probes.note(format!("it waits for the cluster at {at} to expect this node"));
             if Instant::now() > until {
@@ -232,11 +239,11 @@ impl Newcomer<'_> {
 }
 
 /// Checks, for a directory that already has an identity, that the addresses in `join` and `members` belong to its cluster.
-/// Otherwise the node would silently continue in its old cluster, or alone. A member that does not respond quickly is assumed to
+/// Otherwise a store that was meant to join them would silently serve alone. A member that does not respond quickly is assumed to
 /// belong to this cluster. `finds_itself` means that the node has no configured id, and that the addresses come from its list of
 /// members.
 ///
-/// Another cluster at the address of a known member says nothing against the options. The node starts, and `rivals` reports it.
+/// A directory that knows other members starts anyway, because addresses are reused. `rivals` reports the other cluster.
 pub(super) async fn check_cluster(
     env: &Env,
     options: &NodeOptions,
@@ -255,7 +262,7 @@ pub(super) async fn check_cluster(
         cluster: identity.cluster,
         store: identity.store,
         is_restored: identity.is_restored(),
-        known: last_members.iter().chain(&identity.members).map(|(_, addr)| address::canonical(addr)).collect(),
+        has_peers: last_members.iter().chain(&identity.members).any(|(id, _)| *id != identity.node),
         expects_applicants,
     };
     let addrs: Vec<_> = others.map(|(_, addr)| addr).chain(&options.join).cloned().collect();
@@ -303,7 +310,10 @@ async fn ask(env: &Env, addrs: &[String], join: Join, patience: Patience, probes
             let (asked, within, last) = (addrs.join(", "), JOIN_TIMEOUT.as_secs(), requests.last);
             return Err(Error::new(
                 ErrorKind::Unavailable,
-                format!("this node could not join within {within} s; it asked {asked}: {last}; is the cluster running there?"),
+                format!(
+                    "this node could not join within {within} s; it asked {asked}: {last}; is the cluster running there? If it has lost \
+                         its majority, follow docs/operate/repair.md#a-majority-is-lost"
+                ),
             ));
         }
         sleep(requests.pause()).await;

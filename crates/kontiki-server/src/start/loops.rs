@@ -1,6 +1,7 @@
 //! The list of a node's background loops. Each runs until the node stops, or until its work is done.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_client::{Client, Endpoint};
 use kontiki_types::NodeId;
@@ -9,12 +10,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::cluster::access::rules;
-use crate::cluster::identity::{bootstrap, restored, rivals};
+use crate::cluster::identity::{bootstrap, own_address, restored, rivals};
 use crate::cluster::members::{level, readmission};
 use crate::cluster::namespaces;
 use crate::cluster::peers::{address_discovery, announce, failure_detector, map_sync, ping};
 use crate::cluster::placement::{driver, measure, readiness};
-use crate::cluster::replicas::{checks, disk_recovery, disk_space, membership, reconcile, unfit};
+use crate::cluster::replicas::{checks, disk_recovery, disk_space, membership, progress, reconcile, unfit};
 use crate::cluster::system::audit;
 use crate::leases::expiry_loop;
 use crate::local::Local;
@@ -45,7 +46,7 @@ pub(super) struct Clients {
     pub(super) endpoint: Arc<dyn Endpoint>,
     /// Routes the calls that arrive without a route, and the steps of placement.
     pub(super) services: Client,
-    /// Sends the steps of transactions.
+    /// Sends the steps of transactions, and polls the other nodes.
     pub(super) steps: Client,
 }
 
@@ -80,9 +81,14 @@ impl Loops<'_> {
             spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
             spawn(watchdog::run(this.clone(), dir.clone(), settings.finds_itself)),
             spawn(readmission::run(this.clone(), dir.clone())),
+            spawn(own_address::run(this.clone(), [clients.host.clone(), clients.services.clone()])),
             spawn(map_sync::run(this.clone())),
             spawn(map_sync::inform(this.clone(), [clients.host.clone(), clients.services.clone(), clients.steps.clone()])),
-            spawn(ping::run(this.clone(), peers.clone())),
+            spawn(ping::run(this.clone(), peers.clone(), Duration::from_millis(options.raft.election_max_ms))),
+            spawn(map_sync::inform_of_leaders(
+                this.clone(),
+                [clients.host.clone(), clients.services.clone(), clients.steps.clone()],
+            )),
             spawn(membership::run(this.clone(), peers.clone(), changes.clone())),
             spawn(checks::run(this.clone(), settings.check_period)),
         ]
@@ -109,6 +115,7 @@ impl Loops<'_> {
             spawn(rivals::watch(this.clone(), address_discovery::configured_addrs(options))),
             spawn(this.clone().survey_for_scrapes()),
             spawn(unfit::run(this.clone())),
+            spawn(progress::run(this.clone())),
             spawn(resolver::run(this.clone())),
             spawn(expiry_loop::run(this.clone())),
             spawn(address_discovery::run(this.clone(), address_discovery::configured_addrs(options))),

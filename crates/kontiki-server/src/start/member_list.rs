@@ -138,8 +138,8 @@ impl MemberList {
         }
         let is_its_list = !self.is_plain || (!known.joined && known.members == self.members);
         let stated = if known.joined { known.former } else { Some(known.node) };
-        // If the node's address belongs to another entry, directories were mixed up. The identity check reports that.
-        stated.filter(|id| is_its_list && is_listed(id)).map(|id| self.own.unwrap_or(id))
+        // If the node's address belongs to another entry, the volume has moved to that machine, and keeps its id.
+        stated.filter(|id| is_its_list && is_listed(id) && self.own.is_none_or(|own| own == *id))
     }
 
     /// Rewrites the options to those of the member `id`. If `id` is `None`, they become those of a node that joins the listed
@@ -293,6 +293,7 @@ mod tests {
         assert_eq!(list("b:1", &abc, PLAIN).id_of(&founder), Some(NodeId(2)));
         assert_eq!(list("b:1", &["a:1", "aa:1", "b:1", "c:1"], PLAIN).id_of(&founder), None, "the list has grown");
         assert_eq!(list("moved:1", &abc, NUMBERED).id_of(&founder), Some(NodeId(2)));
+        assert_eq!(list("c:1", &abc, NUMBERED).id_of(&founder), None, "it is on the machine of another member");
         assert_eq!(list("b:1", &abc, NUMBERED).id_of(&joined(Some(NodeId(2)))), Some(NodeId(2)), "it has lost a disk");
         assert_eq!(list("b:1", &abc, NUMBERED).id_of(&joined(None)), None);
     }

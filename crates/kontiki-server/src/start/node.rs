@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use kontiki_client::{Client, Endpoint, NodeStatus, Problem, StopCheck};
 use kontiki_raft::Groups;
 use kontiki_types::access::Fingerprint;
-use kontiki_types::{Error, ErrorKind, NodeId};
+use kontiki_types::{Error, ErrorKind, NodeId, PartitionMap};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
@@ -66,7 +66,13 @@ impl Node {
         ending::wait().await;
         // The program may change its working directory later.
         let data_dir = std::path::absolute(&options.data_dir).unwrap_or_else(|_| options.data_dir.clone());
-        let (env, options, threads) = (Env::production(), NodeOptions { data_dir, ..options }, more.threads);
+        let options = NodeOptions { data_dir, ..options };
+        let mut env = Env::production();
+        if let Some(make) = more.dial {
+            env.dial = make();
+        }
+
+        let threads = more.threads;
         let Some((own, starting)) = threads.start().await? else {
             return Ok(Self { parts: Self::boxed_start(env, options, more, None).await?, threads });
         };
@@ -236,6 +242,12 @@ impl Node {
     /// keeps the data directory open.
     pub fn groups(&self) -> Option<Arc<Groups>> {
         self.parts.this.groups()
+    }
+
+    /// The node's copy of the partition map, even if it withholds the map from callers. For the simulator's invariants.
+    #[doc(hidden)]
+    pub fn held_map(&self) -> PartitionMap {
+        Arc::unwrap_or_clone(self.parts.this.advertised_map())
     }
 
     /// Revokes the certificate keys of nodes that a former cluster had removed. For `restore` and `recover`, whose node is the

@@ -203,11 +203,16 @@ fn learn(engine: Arc<dyn Engine>, map: &MapCopy) {
 /// Converts a startup fault into an error with the directory's path and advice.
 fn in_dir(dir: &dyn DataDir, what: &str, fault: Fault) -> Error {
     let advice = match &fault {
-        _ if fault.is_disk_full() => Fault::DISK_FULL_ADVICE,
-        Fault::Io { .. } => "check that disk",
-        Fault::Corrupt { .. } => "do not start it again as it is: remove the directory and bring the node back under a new id",
-        Fault::Format { .. } => "start the version that wrote it, or a newer one",
-        Fault::Invariant(_) => "keep the directory for the report",
+        _ if fault.is_disk_full() => Fault::DISK_FULL_ADVICE.to_owned(),
+        Fault::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => "check that disk".to_owned(),
+        Fault::Io { .. } | Fault::Corrupt { .. } => {
+            let replace = "do not start it again as it is: move the directory away, and bring the node back under a new id";
+            // A fault of the open engine has this advice already.
+            let is_advised = fault.to_string().contains(Fault::DAMAGE_ADVICE);
+            if is_advised { format!("otherwise, {replace}") } else { format!("{replace}; {}", Fault::DAMAGE_ADVICE) }
+        }
+        Fault::Format { .. } => "start the version that wrote it, or a newer one".to_owned(),
+        Fault::Invariant(_) => "keep the directory for the report".to_owned(),
     };
     Error::with_source(ErrorKind::Storage, format!("data directory {}: {what}: {fault}; {advice}", dir.path().display()), fault)
 }
@@ -261,9 +266,9 @@ impl Running {
         let (runtime, leaving) = (self.runtime.clone(), ending::begin());
         let stopping = runtime.spawn(async move {
             let _until_it_has_ended = leaving;
-            let _ = timeout(HAND_OVER_TIMEOUT, self.hand_over()).await;
+            let _ = timeout(self.this.allow(HAND_OVER_TIMEOUT, 6), self.hand_over()).await;
             self.this.stopping().cancel();
-            let _ = timeout(FINISH_TIMEOUT, self.idle()).await;
+            let _ = timeout(self.this.allow(FINISH_TIMEOUT, 2), self.idle()).await;
             // Do not flush if the data directory was deleted, moved or replaced. Another directory with the same file names may
             // have taken its place.
             if !self.this.is_lost() {

@@ -37,6 +37,7 @@ pub(super) struct BuilderOptions {
     pub(super) check_period: Option<Duration>,
     pub(super) naming: Naming,
     pub(super) version: Option<&'static str>,
+    pub(super) dial: Option<fn() -> Arc<dyn kontiki_client::Dial>>,
     #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the port of etcd serves snapshots"))]
     pub(super) etcd_snapshots: Option<WriteSnapshot>,
 }

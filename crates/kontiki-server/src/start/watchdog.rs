@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   each second: does it exist, unchanged by others? ── no ──> the node stops participating, and reports why
-//!   every 30 seconds: STARTS is incremented ── the cluster learns of it from the node's next status
+//!   every 20 seconds: STARTS is incremented ── the cluster learns of it from the node's next status
 //!   the cluster has registered this incarnation: LINEAGE is removed
 //!   the cluster knows a newer incarnation: STARTS is reset at once ── every later start of this directory is refused
 //!   the cluster has this founding member with another store, and this one is new: a restart joins as a new node
@@ -30,9 +30,9 @@ use crate::state::this_node::ThisNode;
 
 /// The interval between checks.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// The interval at which the counter in STARTS is incremented. A copy of the directory that is more recent than this may be
-/// mistaken for the original.
-const COUNT_EVERY: Duration = Duration::from_secs(30);
+/// The interval at which the counter in STARTS is incremented. An idle cluster registers it within 10 s more. A copy of the
+/// directory that is more recent than both together may be mistaken for the original.
+const COUNT_EVERY: Duration = Duration::from_secs(20);
 
 /// Runs until the node stops, or has lost its directory. `finds_itself` means that the node was given no id. If such a node turns
 /// out to need a new id, it requests a restart instead of reporting a failure.

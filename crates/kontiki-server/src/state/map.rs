@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use kontiki_raft::{Member, Members, Suspicion};
-use kontiki_types::{Incarnation, NodeId, PartitionMap};
+use kontiki_types::{Incarnation, NodeId, PartitionMap, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -21,14 +21,25 @@ pub(crate) struct MapCopy {
     /// The members' addresses when the cluster was created, followed by their addresses when this node last ran.
     members: Vec<(NodeId, String)>,
     current: watch::Sender<Arc<PartitionMap>>,
-    /// Members that were found at a different address, each with its address in the map and its actual address.
-    found: Mutex<BTreeMap<NodeId, (String, String)>>,
+    /// Members that were found at a different address.
+    found: Mutex<BTreeMap<NodeId, Found>>,
+    /// The address that each member has last announced to this node. It is unverified.
+    announced: Mutex<BTreeMap<NodeId, String>>,
     /// The maps received from other members, merged into one.
     heard: watch::Sender<Arc<PartitionMap>>,
     /// The members as this node knew them before its start.
     remembered: OnceLock<Remembered>,
     /// The processes that were found to run on older copies, with their nonces.
     older_copies: Mutex<BTreeSet<(NodeId, u64)>>,
+}
+
+/// An override of a member's address.
+struct Found {
+    /// The member's address in the map.
+    listed: String,
+    /// The nonce of the member's start in the map. The cluster registers a later start together with its address.
+    nonce: u64,
+    actual: String,
 }
 
 /// Merges in whatever is newer in `other`. Descriptors are compared by epoch, and nodes by incarnation and by how far their
@@ -59,6 +70,7 @@ impl MapCopy {
             members,
             current: watch::Sender::new(Arc::default()),
             found: Mutex::default(),
+            announced: Mutex::default(),
             heard: watch::Sender::new(Arc::default()),
             remembered: OnceLock::new(),
             older_copies: Mutex::default(),
@@ -110,22 +122,42 @@ impl MapCopy {
         })
     }
 
-    /// Overrides a member's address in the map with `addr`, until a newer map lists yet another address for that member. Returns
+    /// Overrides a member's address in the map with `addr`, until a newer map lists another address or start of that member. Returns
     /// whether the override changed anything.
     pub(crate) fn note_found(&self, node: NodeId, addr: &str) -> bool {
         self.current.send_if_modified(|current| {
             let Some(known) = current.node(node).filter(|known| known.addr != addr) else { return false };
-            self.found.lock().insert(node, (known.addr.clone(), addr.to_owned()));
-            self.correct(Arc::make_mut(current));
+            let mut found = self.found.lock();
+            let listed = found.remove(&node).map_or_else(|| known.addr.clone(), |earlier| earlier.listed);
+            found.insert(node, Found { listed, nonce: known.incarnation.nonce, actual: addr.to_owned() });
+            drop(found);
+
+            let moved = Arc::make_mut(current).nodes.iter_mut().filter(|known| known.id == node);
+            moved.for_each(|known| addr.clone_into(&mut known.addr));
             true
         })
     }
 
-    /// Applies the address overrides to `map`. An override is dropped if the map has received a different address since.
+    /// Notes the address that a member has announced. Unknown stores are ignored.
+    pub(crate) fn note_announced(&self, store: StoreId, addr: &str) {
+        if let Some(member) = self.current().nodes.iter().find(|node| node.store == Some(store)) {
+            self.announced.lock().insert(member.id, addr.to_owned());
+        }
+    }
+
+    /// Returns where else a member may be: at the address that it has announced, or at the one that an override hides.
+    pub(crate) fn other_addrs(&self, node: NodeId) -> Vec<String> {
+        let announced = self.announced.lock().get(&node).cloned();
+        let hidden = self.found.lock().get(&node).map(|found| found.listed.clone());
+        announced.into_iter().chain(hidden).collect()
+    }
+
+    /// Applies the address overrides to `map`. An override is dropped if the map has received a different address or start since.
     fn correct(&self, map: &mut PartitionMap) {
-        self.found.lock().retain(|id, (was, now)| {
-            let known = map.nodes.iter_mut().find(|node| node.id == *id).filter(|node| node.addr == *was || node.addr == *now);
-            known.map(|node| node.addr.clone_from(now)).is_some()
+        self.found.lock().retain(|id, Found { listed, nonce, actual }| {
+            let known = map.nodes.iter_mut().find(|node| node.id == *id && node.incarnation.nonce == *nonce);
+            let known = known.filter(|node| node.addr == *listed || node.addr == *actual);
+            known.map(|node| node.addr.clone_from(actual)).is_some()
         });
     }
 
@@ -200,8 +232,6 @@ impl Members for MapCopy {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_types::StoreId;
-
     use kontiki_types::NodeInfo;
 
     use super::*;
@@ -235,5 +265,12 @@ mod tests {
         assert_eq!(addr(), "newer:1");
         assert!(copy.publish(at("old:1")), "it has moved back");
         assert_eq!(addr(), "old:1");
+
+        assert!(copy.note_found(NodeId(1), "new:1") && copy.note_found(NodeId(1), "newer:1"));
+        assert!(!copy.publish(at("old:1")), "the second override holds too");
+        let mut restarted = at("old:1");
+        restarted.nodes[0].incarnation.nonce = 7;
+        assert!(copy.publish(restarted));
+        assert_eq!(addr(), "old:1", "a later start was registered there");
     }
 }

@@ -305,7 +305,7 @@ impl Metrics {
     /// Renders all metrics for Prometheus.
     pub(crate) fn text(&self, health: HealthMetrics, groups: Option<&Groups>, now_ms: u64, form: Form) -> String {
         let status = &health.status;
-        self.inner.access.set(&status.access, status.uptime_ms, now_ms);
+        self.inner.access.set(&status.access, health.certificate_due_ms, status.uptime_ms, now_ms);
         self.inner.node.set(status);
         self.inner.partition.set(status);
         if let Some(groups) = groups {

@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod buffers;
 pub(crate) mod feeds;
 pub(crate) mod fitness;
+pub(crate) mod links;
 pub(crate) mod map;
 pub(crate) mod meters;
 pub(crate) mod metrics;

@@ -169,6 +169,11 @@ impl Tenants {
         self.with(id, |tenant| tenant.is_full().then_some((tenant.bytes, tenant.quotas.bytes)))?
     }
 
+    /// Returns for how many more seconds a large write has used up a namespace's rate quota.
+    pub(crate) fn blocked_s(&self, id: NamespaceId) -> u64 {
+        self.with(id, |tenant| tenant.writes.blocked_s()).unwrap_or(0)
+    }
+
     /// Returns all namespaces that have reached their byte quota.
     pub(crate) fn all_full(&self) -> Vec<NamespaceId> {
         self.state.lock().all.iter().filter(|(_, tenant)| tenant.is_full()).map(|(id, _)| *id).collect()

@@ -5,6 +5,7 @@ mod authorize;
 mod namespaces;
 mod problems;
 mod status;
+mod verification;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,14 +22,14 @@ use kontiki_storage::system::access::read_policy;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::partitioning::{Figures, PartitionSettings};
 use kontiki_types::{
-    CallError, ClusterId, ClusterLevel, Descriptor, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, PartitionMap, Reject,
-    Version,
+    CallError, ClusterId, ClusterLevel, Descriptor, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, Reject, Version,
 };
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::verification::SNAPSHOT_RECIPES;
 use crate::base::blocking::blocking;
 use crate::base::env::DataDir;
 use crate::base::remote::{QUESTION_TIME_MAX, remote};
@@ -89,6 +90,7 @@ struct Inner {
     usage: UsageBook,
     fitness: Fitness,
     problems: problems::Noted,
+    verification: watch::Sender<verification::Verification>,
     /// Held during a replica check that a caller has requested.
     requested_check: tokio::sync::Mutex<()>,
 }
@@ -107,6 +109,10 @@ pub(crate) struct Parts {
     pub dir: Weak<dyn DataDir>,
     /// The address at which others reach the node.
     pub addr: String,
+    /// The address to which its gRPC port is bound.
+    pub listening: String,
+    /// Whether the data directory had no log before this start, so that it cannot be a copy of a member's.
+    pub is_new: bool,
     /// The node's failure domain.
     pub zone: String,
     /// The program's version.
@@ -175,6 +181,7 @@ impl ThisNode {
             usage: UsageBook::default(),
             fitness: Fitness::default(),
             problems: problems::Noted::default(),
+            verification: watch::Sender::new(verification::Verification::default()),
             requested_check: tokio::sync::Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
@@ -303,10 +310,16 @@ impl ThisNode {
         remote(self.dial(), addr, Some(self.identity().cluster), &ClientOptions::default())
     }
 
+    /// Returns the timeout for a step that may take `base` without a network, and needs this many round trips between nodes. A
+    /// request on a new connection needs three.
+    pub(crate) fn allow(&self, base: Duration, round_trips: u32) -> Duration {
+        base + self.groups().map_or(Duration::ZERO, |groups| groups.round_trip()) * round_trips
+    }
+
     /// Returns a client for polling individual nodes once. A call times out after `silence`, unless its response is still
     /// arriving.
     pub(crate) fn poller(&self, silence: Duration) -> Result<Client, CallError> {
-        Ok(self.client(QUESTION_TIME_MAX)?.with_attempts_of(silence))
+        Ok(self.client(QUESTION_TIME_MAX)?.with_attempts_of(self.allow(silence, 3)))
     }
 
     /// The current incarnation of this node.
@@ -357,16 +370,6 @@ impl ThisNode {
     /// The replicas, until the node has stopped.
     pub(crate) fn groups(&self) -> Option<Arc<Groups>> {
         self.inner.serving.load().as_ref().map(|serving| serving.groups.clone())
-    }
-
-    /// Returns the map for callers, with at least the cluster level that this node has reached. After a power cut, the system
-    /// partition's state can show a lower level, and clients would then refuse calls that the cluster supports.
-    pub(crate) fn advertised_map(&self) -> Arc<PartitionMap> {
-        let (mut map, reached) = (self.map_copy().current(), self.level().now());
-        if map.level < reached {
-            Arc::make_mut(&mut map).level = reached;
-        }
-        map
     }
 
     /// This node's replica of a partition.

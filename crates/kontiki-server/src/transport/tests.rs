@@ -108,13 +108,13 @@ impl Peer for Slow {
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeats_do_not_wait_behind_entries_that_a_follower_does_not_read() {
     const LARGE: usize = 1024 * 1024;
-    const WINDOW: usize = CONNECTION_WINDOW_BYTES as usize / LARGE;
+    const WINDOW: usize = Http2::NODE.connection_window_bytes as usize / LARGE;
     let (to, cut) = (NodeId(2), CancellationToken::new());
     let listener = Env::production().listen.listen("127.0.0.1:0".to_owned()).await.expect("a port");
     let addr = listener.local_addr().expect("it has one");
     let serving = tonic::transport::Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(Http2::NODE.stream_window_bytes)
+        .initial_connection_window_size(Http2::NODE.connection_window_bytes)
         .add_service(PeerServer::new(Slow).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
         .serve_with_incoming(Incoming::new(listener, None, u64::MAX, cut.clone()).into_stream());
     let serving = tokio::spawn(serving);
@@ -123,7 +123,7 @@ async fn heartbeats_do_not_wait_behind_entries_that_a_follower_does_not_read() {
     let sent = Arc::new(AtomicUsize::new(0));
     let large = Envelope { attachments: vec![Bytes::from(vec![7; LARGE])], ..envelope() };
     let mut groups = Vec::new();
-    for _ in 0..2 * CONNECTION_WINDOW_BYTES / STREAM_WINDOW_BYTES {
+    for _ in 0..2 * Http2::NODE.connection_window_bytes / Http2::NODE.stream_window_bytes {
         let (large, sent) = (large.clone(), sent.clone());
         let entries = futures::stream::repeat_with(move || {
             sent.fetch_add(1, Ordering::Relaxed);

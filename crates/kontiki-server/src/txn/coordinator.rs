@@ -329,7 +329,7 @@ impl Coordinator {
         let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
         let is_large = self.txn.size_bytes() >= LARGE_BYTES_MIN;
         let _preparing = is_large.then(|| Preparing::begin(&self.this, self.id));
-        let patience = if is_large { Duration::MAX } else { LOCK_TIMEOUT };
+        let patience = if is_large { Duration::MAX } else { self.this.allow(LOCK_TIMEOUT, 2) };
         parts.sort_by_key(|(participant, _)| Some(participant.id) == self.contended);
         if (parts.len() == 1 || self.id.attempt > 0)
             && let Some((participant, step)) = parts.pop()
@@ -351,7 +351,7 @@ impl Coordinator {
 
     /// Resolves the attempt on its participants. Failures are left to the transaction resolvers.
     async fn resolve(&self, decision: Option<Decision>, ranges: &[KeyRange]) {
-        let Ok(steps) = Steps::of(&self.this, LOCK_TIMEOUT) else { return };
+        let Ok(steps) = Steps::of(&self.this, self.this.allow(LOCK_TIMEOUT, 2)) else { return };
         if steps.resolve(self.id, decision, ranges).await.is_ok() && decision.is_some() {
             self.this.transactions().resolved.lock().insert(self.id);
         }

@@ -273,6 +273,23 @@ async fn replicas_are_compared_before_only_one_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_remedy_for_damage_names_the_namespace_that_has_too_few_replicas() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = NodeOptions { data_dir: root.path().into(), listen: "127.0.0.1:0".into(), ..NodeOptions::default() };
+    let Damaged { nodes, .. } = with_flipped_bit(&[options]).await;
+    let client = nodes[0].client().with_timeout(PATIENCE);
+    client.set_replicas(1).await.expect("set");
+    client.set_namespace_replicas("default", Some(1)).await.expect("set");
+    first_finding(&client).await.expect("the damage is found");
+
+    let names = async |command: &str| client.problems().await.expect("listed").iter().any(|one| one.remedy.contains(command));
+    eventually("the cluster's number is to be raised", async || names("`kontiki replicas set 3`").await).await;
+    client.set_replicas(3).await.expect("set");
+    eventually("the namespace's is too", async || names("`kontiki replicas set 3 -n default`").await).await;
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_reports_a_flipped_bit_and_keeps_its_data() {
     let root = tempfile::tempdir().expect("a folder");
     let options = NodeOptions { data_dir: root.path().into(), listen: "127.0.0.1:0".into(), ..NodeOptions::default() };

@@ -6,8 +6,10 @@
     reason = "a test that plays operator: it opens sockets and wipes directories"
 )]
 
+mod addresses;
 mod alone;
 mod answers;
+mod copies;
 mod damage;
 mod disks;
 mod explanations;
@@ -74,6 +76,21 @@ async fn start_when_free(options: &NodeOptions) -> Node {
             Err(_) => sleep(Duration::from_millis(20)).await,
         }
     }
+}
+
+/// Starts nodes, and waits until they are ready and each one's map has this start of all of them.
+async fn start_registered(options: &[NodeOptions]) -> Vec<Node> {
+    let nodes = join_all(options.iter().map(start_when_free)).await;
+    for node in &nodes {
+        node.ready(PATIENCE).await.expect("ready");
+        eventually("all starts are registered", async || {
+            let map = node.endpoint().map(PATIENCE).await.expect("a map");
+            let nonce = |id| map.node(id).map(|listed| listed.incarnation.nonce);
+            nodes.iter().all(|other| nonce(other.id()) == Some(other.status().node.incarnation.nonce))
+        })
+        .await;
+    }
+    nodes
 }
 
 /// Stops nodes, all at the same time.

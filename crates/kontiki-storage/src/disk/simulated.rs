@@ -54,6 +54,8 @@ struct State {
     /// Whether reads come from an observer outside the simulation. Injected failures do not affect such reads.
     observed: bool,
     capacity_bytes: Option<u64>,
+    /// The error of a write beyond the capacity.
+    full_kind: io::ErrorKind,
     /// The free and the total bytes that the disk reports.
     volume: Option<(u64, u64)>,
 }
@@ -113,6 +115,7 @@ impl SimulatedDisk {
             read_failures: 0,
             observed: false,
             capacity_bytes: None,
+            full_kind: io::ErrorKind::StorageFull,
             volume: None,
         };
         Self { state: Arc::new(Mutex::new(state)) }
@@ -238,6 +241,13 @@ impl SimulatedDisk {
     /// no space. A write beyond the limit fails after writing the part that fits.
     pub fn full(&self, capacity_bytes: Option<u64>) {
         self.state.lock().capacity_bytes = capacity_bytes;
+    }
+
+    /// Like [`SimulatedDisk::full`], but writes fail as they do at a disk quota.
+    #[cfg(test)]
+    pub(crate) fn set_quota(&self, quota_bytes: Option<u64>) {
+        self.state.lock().full_kind = io::Error::from(nix::errno::Errno::EDQUOT).kind();
+        self.full(quota_bytes);
     }
 
     /// Bytes of all sectors that were written and still belong to a file.
@@ -520,7 +530,7 @@ impl DiskFile for OpenFile {
             state.operate()?;
             let offset = usize::try_from(offset).map_err(io::Error::other)?;
             let room = state.capacity_bytes.map(|capacity| capacity.saturating_sub(state.used_bytes()));
-            let State { files, random, write_failures, .. } = state;
+            let State { files, random, write_failures, full_kind, .. } = state;
             let file = file_of(files, self.number)?;
             let fits = room.map_or(buf.len(), |room| file.fits(offset, buf.len(), room / SECTOR_BYTES as u64));
             if *write_failures > 0 {
@@ -531,7 +541,7 @@ impl DiskFile for OpenFile {
             }
             file.write(offset, &buf[..fits]);
             if fits < buf.len() {
-                return Err(io::Error::new(io::ErrorKind::StorageFull, "the simulated disk is full"));
+                return Err(io::Error::new(*full_kind, "the simulated disk is full"));
             }
             Ok(())
         })

@@ -52,6 +52,7 @@ mod preallocation;
 mod reader;
 mod record;
 mod recovery;
+mod salvage;
 mod segment;
 
 pub use preallocation::Preallocation;
@@ -59,6 +60,7 @@ pub use preallocation::Preallocation;
 pub use preallocation::Preallocation as Spares;
 pub use reader::{Footprint, LogReader};
 pub use record::Record;
+pub use salvage::{SalvagedGroup, SalvagedLog};
 
 /// In a segment that was not preallocated, this many bytes of zeros are written at a time, ahead of the frames.
 const FILL_BYTES: u64 = 1024 * 1024;
@@ -190,7 +192,8 @@ impl Log {
     }
 
     /// Writes records, in one frame if they fit. They are readable at once, but durable only after `sync`. On failure, the
-    /// log is either unchanged or poisoned. After a crash, a prefix of the records may be present.
+    /// log is either unchanged or poisoned. After a crash, a prefix of the records may be present. Without records, only gives
+    /// back the disk space that a purge would.
     pub fn write(&mut self, records: &[Record]) -> Result<(), Fault> {
         self.check_alive()?;
         self.shared.state.read().index.check(records).map_err(Fault::Invariant)?;
@@ -203,15 +206,17 @@ impl Log {
                 Err(Failure::Before(fault) | Failure::Midway(fault)) => return Err(self.end(fault)),
             }
         }
-        if records.iter().any(|record| matches!(record, Record::Purge { .. } | Record::Forget { .. })) {
+        if records.is_empty() || records.iter().any(|record| matches!(record, Record::Purge { .. } | Record::Forget { .. })) {
             self.release_if_scarce()?;
         }
         Ok(())
     }
 
-    /// Rolls early if unneeded segments take much of a nearly full disk. Such a disk gets too few writes to fill the segment.
+    /// Rolls early if unneeded segments, or the active one, take much of a nearly full disk. Such a disk gets too few writes to
+    /// fill the segment.
     fn release_if_scarce(&mut self) -> Result<(), Fault> {
-        if self.spares.is_scarce(self.size_bytes() - self.reader().needed_bytes())
+        let unneeded = self.size_bytes() - self.reader().needed_bytes();
+        if (self.spares.is_scarce(unneeded) || self.spares.is_oversized(self.active.size))
             && let Err(Failure::Midway(fault)) = self.roll(0)
         {
             return Err(self.end(fault));

@@ -35,20 +35,32 @@ const PIECE_BYTES: u64 = 1024 * 1024;
 #[derive(Clone)]
 pub struct Preallocation {
     disk: Arc<dyn Disk>,
-    segment_bytes: u64,
+    /// The size of a segment while the disk has room.
+    usual_bytes: u64,
     keep: usize,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The file numbers of the spare files that are ready for use.
-    ready: Vec<u64>,
+    /// The size of new segments.
+    segment_bytes: u64,
+    /// The spare files that are ready for use.
+    ready: Vec<Spare>,
     next_number: u64,
     preparing: Preparing,
     /// How many bytes of zeros are due to be written to the next spare file. Each byte written to the log adds two bytes to this
     /// amount.
     due: u64,
+    /// Whether a write has met a disk quota since this was last asked.
+    has_met_quota: bool,
+}
+
+/// The number and the full size of a spare file.
+#[derive(Clone, Copy)]
+struct Spare {
+    number: u64,
+    size: u64,
 }
 
 /// The state of the spare being prepared. Only one is prepared at a time.
@@ -59,7 +71,7 @@ enum Preparing {
     /// A thread is writing a chunk of zeros to the spare file.
     Busy,
     /// The spare file is filled with zeros up to `offset`, and waits for the next chunk.
-    Begun { number: u64, file: Arc<dyn DiskFile>, offset: u64 },
+    Begun { spare: Spare, file: Arc<dyn DiskFile>, offset: u64 },
 }
 
 /// A file that is about to become a segment.
@@ -81,7 +93,44 @@ impl Preallocation {
             let name = FileKind::Spare(*number).name();
             disk.remove(&name).map_err(|error| Fault::io(format!("removing {}", disk.place(&name)), error))?;
         }
-        Ok(Self { disk, segment_bytes, keep, state: Arc::default() })
+        let state = State { segment_bytes, ..State::default() };
+        Ok(Self { disk, usual_bytes: segment_bytes, keep, state: Arc::new(Mutex::new(state)) })
+    }
+
+    /// Returns the size of new segments.
+    pub fn segment_bytes(&self) -> u64 {
+        self.state.lock().segment_bytes
+    }
+
+    /// Returns whether [`Preallocation::limit_segments`] would change the size of new segments.
+    pub fn would_resize(&self, bytes_max: u64) -> bool {
+        self.segment_bytes() != self.usual_bytes.min(bytes_max)
+    }
+
+    /// Limits the size of new segments, and removes the spare files, which have the former size. Blocks.
+    pub fn limit_segments(&self, bytes_max: u64) -> Result<(), Fault> {
+        let mut state = self.state.lock();
+        state.segment_bytes = self.usual_bytes.min(bytes_max);
+        let mut obsolete = std::mem::take(&mut state.ready);
+        if let Preparing::Begun { spare, .. } = state.preparing {
+            obsolete.push(spare);
+            state.preparing = Preparing::None;
+        }
+        drop(state);
+
+        obsolete.into_iter().try_for_each(|spare| self.remove(spare))
+    }
+
+    /// Records a failed write to the log's disk, if its cause is a disk quota.
+    pub fn note_fault(&self, fault: &Fault) {
+        if matches!(fault, Fault::Io { source, .. } if source.kind() == io::ErrorKind::QuotaExceeded) {
+            self.state.lock().has_met_quota = true;
+        }
+    }
+
+    /// Returns whether a write has met a disk quota since the last call.
+    pub fn take_met_quota(&self) -> bool {
+        std::mem::take(&mut self.state.lock().has_met_quota)
     }
 
     /// Returns whether it is time to call [`Preallocation::prepare`]. A spare is prepared gradually, two bytes for each
@@ -89,43 +138,48 @@ impl Preallocation {
     /// of a newly started cluster would cost an eighth of the write throughput in the first seconds (measured).
     pub fn wanted(&self) -> bool {
         let state = self.state.lock();
-        let is_due = state.due >= self.piece_bytes() && !matches!(state.preparing, Preparing::Busy);
+        let is_due = state.due >= piece_bytes(state.segment_bytes) && !matches!(state.preparing, Preparing::Busy);
         self.keep > 0 && (state.ready.len() > self.keep || state.ready.is_empty() && is_due)
     }
 
     /// Returns whether so many bytes of unneeded segments are a large part of the free disk space.
     pub(crate) fn is_scarce(&self, unneeded: u64) -> bool {
-        unneeded > 2 * self.segment_bytes && matches!(self.disk.free_bytes(), Ok(Some(free)) if free < 8 * unneeded)
+        let has_little_free = || matches!(self.disk.free_bytes(), Ok(Some(free)) if free < 8 * unneeded);
+        self.is_oversized(unneeded) || (unneeded > 2 * self.segment_bytes() && has_little_free())
+    }
+
+    /// Returns whether segments are limited for lack of room, and so many bytes are far more than a new one takes.
+    pub(crate) fn is_oversized(&self, bytes: u64) -> bool {
+        let segment_bytes = self.segment_bytes();
+        segment_bytes < self.usual_bytes && bytes > 2 * segment_bytes
     }
 
     /// Records that the log has grown by a frame.
     pub(crate) fn follow(&self, frame_bytes: u64) {
         let mut state = self.state.lock();
         if state.ready.is_empty() {
-            state.due = (state.due + 2 * frame_bytes).min(self.segment_bytes);
+            state.due = (state.due + 2 * frame_bytes).min(state.segment_bytes);
         }
     }
 
-    /// Returns how many bytes of zeros are written at a time. This is at most a quarter of a segment, so that small segments are
-    /// prepared in several steps like large ones.
-    fn piece_bytes(&self) -> u64 {
-        (self.segment_bytes / 4).clamp(1, PIECE_BYTES)
+    fn remove(&self, spare: Spare) -> Result<(), Fault> {
+        let name = FileKind::Spare(spare.number).name();
+        let removed = self.disk.remove(&name);
+        removed.map_err(|error| Fault::io(format!("removing the spare segment {}", self.disk.place(&name)), error))
     }
 
     /// Does one step of the work: removes a surplus spare file, or writes and syncs a MiB of zeros. Returns whether there is more
     /// to do. Any thread may call it while the log is being written. Pausing between calls disturbs the log's writes less. Fails
     /// if the disk is full or has no room for two more segments. Nothing is lost then, and the log continues without a spare.
     pub fn prepare(&self) -> Result<bool, Fault> {
-        let (number, begun) = {
+        let (spare, begun) = {
             let mut state = self.state.lock();
             if state.ready.len() > self.keep
                 && let Some(surplus) = state.ready.pop()
             {
                 let more = state.ready.len() > self.keep;
                 drop(state);
-                let name = FileKind::Spare(surplus).name();
-                let removed = self.disk.remove(&name);
-                removed.map_err(|error| Fault::io(format!("removing the spare segment {}", self.disk.place(&name)), error))?;
+                self.remove(surplus)?;
                 return Ok(more);
             }
             if self.keep == 0 || !state.ready.is_empty() {
@@ -133,43 +187,50 @@ impl Preallocation {
             }
             match std::mem::replace(&mut state.preparing, Preparing::Busy) {
                 Preparing::Busy => return Ok(false),
-                Preparing::None => (state.take_number(), None),
-                Preparing::Begun { number, file, offset } => (number, Some((file, offset))),
+                Preparing::None => (Spare { number: state.take_number(), size: state.segment_bytes }, None),
+                Preparing::Begun { spare, file, offset } => (spare, Some((file, offset))),
             }
         };
-        let name = FileKind::Spare(number).name();
+        let name = FileKind::Spare(spare.number).name();
         let made = begun.as_ref().map_or(0, |(_, offset)| *offset);
-        let begun = self.check_room(made).and_then(|()| begun.map_or_else(|| Ok((self.disk.open(&name, true)?, 0)), Ok));
+        let begun =
+            self.check_room(spare.size, made).and_then(|()| begun.map_or_else(|| Ok((self.disk.open(&name, true)?, 0)), Ok));
         let written = begun.and_then(|(file, offset)| {
-            let piece = self.piece_bytes().min(self.segment_bytes - offset);
+            let piece = piece_bytes(spare.size).min(spare.size - offset);
             file.write_at(offset, &vec![0; usize::try_from(piece).unwrap_or(usize::MAX)])?;
             file.sync_data()?;
             Ok((file, offset + piece))
         });
         let mut state = self.state.lock();
         state.preparing = Preparing::None;
-        state.due = state.due.saturating_sub(self.piece_bytes());
+        state.due = state.due.saturating_sub(piece_bytes(spare.size));
         match written {
-            Ok((file, offset)) if offset < self.segment_bytes => {
-                state.preparing = Preparing::Begun { number, file, offset };
+            Ok(_) if spare.size != state.segment_bytes => {
+                drop(state);
+                self.remove(spare).map(|()| true)
+            }
+            Ok((file, offset)) if offset < spare.size => {
+                state.preparing = Preparing::Begun { spare, file, offset };
                 Ok(true)
             }
             Ok(_) => {
-                state.ready.push(number);
+                state.ready.push(spare);
                 Ok(false)
             }
             Err(error) => {
                 drop(state);
                 let _ = self.disk.remove(&name);
-                Err(Fault::io(format!("writing the spare segment {}", self.disk.place(&name)), error))
+                let fault = Fault::io(format!("writing the spare segment {}", self.disk.place(&name)), error);
+                self.note_fault(&fault);
+                Err(fault)
             }
         }
     }
 
     /// Fails if finishing the spare file would leave less than one segment's worth of free disk space. `made` bytes of the file
     /// exist already.
-    fn check_room(&self, made: u64) -> io::Result<()> {
-        let (free, wanted) = (self.disk.free_bytes()?, self.segment_bytes.saturating_mul(2).saturating_sub(made));
+    fn check_room(&self, size: u64, made: u64) -> io::Result<()> {
+        let (free, wanted) = (self.disk.free_bytes()?, size.saturating_mul(2).saturating_sub(made));
         if let Some(free) = free.filter(|free| *free < wanted) {
             let why = format!("{free} bytes are free, and {wanted} should be, so that the log has room; free some disk space");
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
@@ -179,9 +240,13 @@ impl Preallocation {
 
     /// Returns a file of at least `size` bytes: a ready spare if possible, otherwise a new sparse file.
     pub(crate) fn take(&self, size: u64) -> Result<Draft, Fault> {
-        let ready = if size <= self.segment_bytes { self.state.lock().take_ready() } else { None };
-        let size = size.max(self.segment_bytes);
-        let name = FileKind::Spare(ready.unwrap_or_else(|| self.state.lock().take_number())).name();
+        let mut state = self.state.lock();
+        let ready = state.take_ready(size);
+        let Spare { number, size } =
+            ready.unwrap_or_else(|| Spare { number: state.take_number(), size: size.max(state.segment_bytes) });
+        drop(state);
+
+        let name = FileKind::Spare(number).name();
         let place = self.disk.place(&name);
         let opened = self.disk.open(&name, ready.is_none()).and_then(|file| {
             if ready.is_none() {
@@ -224,14 +289,14 @@ impl Preallocation {
             let name = FileKind::Segment(retired.id).name();
             let place = self.disk.place(&name);
             let is_wanted = self.keep > 0 && !(is_scarce && self.ready() + renamed.len() >= self.keep);
-            let reuse = is_wanted && retired.reuse && retired.size == self.segment_bytes;
+            let reuse = is_wanted && retired.reuse && retired.size == self.segment_bytes();
             let number = reuse.then(|| self.state.lock().take_number());
             let done = match number {
                 Some(number) => self.disk.rename(&name, &FileKind::Spare(number).name()),
                 None => self.disk.remove(&name),
             };
             done.map_err(|error| Fault::io(format!("recycling {place}"), error))?;
-            renamed.extend(number);
+            renamed.extend(number.map(|number| Spare { number, size: retired.size }));
         }
         self.state.lock().ready.extend(renamed);
         Ok(())
@@ -249,10 +314,10 @@ impl Preallocation {
 }
 
 impl State {
-    /// Removes a spare file from the ready list and returns its number. The next spare is then prepared gradually, as the log
+    /// Removes a spare file of at least `size` bytes from the ready list. The next spare is then prepared gradually, as the log
     /// grows.
-    fn take_ready(&mut self) -> Option<u64> {
-        let ready = self.ready.pop()?;
+    fn take_ready(&mut self, size: u64) -> Option<Spare> {
+        let ready = self.ready.pop_if(|spare| size <= spare.size)?;
         self.due = 0;
         Some(ready)
     }
@@ -264,6 +329,12 @@ impl State {
     }
 }
 
+/// Returns how many bytes of zeros are written at a time. This is at most a quarter of a segment, so that small segments are
+/// prepared in several steps like large ones.
+fn piece_bytes(segment_bytes: u64) -> u64 {
+    (segment_bytes / 4).clamp(1, PIECE_BYTES)
+}
+
 /// A segment that is not needed any more.
 pub(crate) struct Retired {
     pub(crate) id: u64,
@@ -271,3 +342,6 @@ pub(crate) struct Retired {
     /// Whether the file may be recycled, because no reader has it open.
     pub(crate) reuse: bool,
 }
+
+#[cfg(test)]
+mod tests;

@@ -19,6 +19,7 @@
 //!   frames.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use kontiki_types::{Fault, StoreId};
@@ -182,12 +183,12 @@ fn fresh(store: StoreId, spares: Preallocation) -> Result<Found, Fault> {
 }
 
 /// The result of looking for a frame at an offset.
-enum FrameAt<'w> {
+pub(super) enum FrameAt<'w> {
     Good(FrameHeader, &'w [u8]),
     Bad(String),
 }
 
-fn frame_at<'w>(window: &'w mut Window<'_>, offset: u64, end: u64) -> Result<FrameAt<'w>, Fault> {
+pub(super) fn frame_at<'w>(window: &'w mut Window<'_>, offset: u64, end: u64) -> Result<FrameAt<'w>, Fault> {
     let Some(header) = FrameHeader::parse(window.get(offset, FRAME_HEADER_BYTES)?) else {
         return Ok(FrameAt::Bad("the segment ends inside its header".to_owned()));
     };
@@ -205,6 +206,34 @@ fn frame_at<'w>(window: &'w mut Window<'_>, offset: u64, end: u64) -> Result<Fra
         return Ok(FrameAt::Bad(format!("its CRC-32 is {:08x}, its bytes give {sum:08x}", header.crc)));
     }
     Ok(FrameAt::Good(header, body))
+}
+
+/// Returns the next offset at which a frame with one of these sequence numbers could start. Stale frames in a recycled segment
+/// have lower numbers, so they are skipped without computing their checksums.
+pub(super) fn candidate(
+    window: &mut Window<'_>,
+    mut offset: u64,
+    sequences: Range<u64>,
+) -> Result<Option<(u64, FrameHeader)>, Fault> {
+    let zeros = vec![0_u8; SEARCH_BYTES];
+    loop {
+        let chunk = window.get(offset, SEARCH_BYTES)?;
+        // Every recovery searches a whole segment, most of which was never written. Skip all-zero chunks with one
+        // comparison.
+        let written = if zeros.starts_with(chunk) { 0 } else { chunk.len() };
+        for (at, place) in (offset..).step_by(STEP).zip((0..written).step_by(STEP)) {
+            let Some(found) = chunk.get(place..).and_then(FrameHeader::parse) else { break };
+            if sequences.contains(&found.sequence) && found.synced < found.sequence {
+                return Ok(Some((at, found)));
+            }
+        }
+        // The last header of a chunk may be incomplete, so the next chunk starts with it.
+        let whole = chunk.len().saturating_sub(FRAME_HEADER_BYTES - 1).next_multiple_of(STEP);
+        if whole == 0 {
+            return Ok(None);
+        }
+        offset += whole as u64;
+    }
 }
 
 /// The state of the log, as far as it has been replayed.
@@ -301,7 +330,7 @@ impl Replay {
         let Segment { size, ref place, .. } = *window.segment();
         let mut any = false;
         let mut offset = bad;
-        while let Some((at, found)) = self.candidate(window, offset)? {
+        while let Some((at, found)) = candidate(window, offset, self.sequence + 1..self.sequence.saturating_add(size))? {
             let good = matches!(frame_at(window, at, size)?, FrameAt::Good(..));
             if good && found.synced >= self.sequence {
                 let (frame, later) = (self.sequence, found.sequence);
@@ -315,30 +344,6 @@ impl Replay {
             offset = at + if good { found.total_bytes() } else { FRAME_ALIGN };
         }
         Ok(any)
-    }
-
-    /// Returns the next offset at which a later frame of this segment could start. Stale frames in a recycled segment have lower
-    /// sequence numbers, so they are skipped without computing their checksums.
-    fn candidate(&self, window: &mut Window<'_>, mut offset: u64) -> Result<Option<(u64, FrameHeader)>, Fault> {
-        let (size, zeros) = (window.segment().size, vec![0_u8; SEARCH_BYTES]);
-        loop {
-            let chunk = window.get(offset, SEARCH_BYTES)?;
-            // Every recovery searches a whole segment, most of which was never written. Skip all-zero chunks with one
-            // comparison.
-            let written = if zeros.starts_with(chunk) { 0 } else { chunk.len() };
-            for (at, place) in (offset..).step_by(STEP).zip((0..written).step_by(STEP)) {
-                let Some(found) = chunk.get(place..).and_then(FrameHeader::parse) else { break };
-                if found.sequence > self.sequence && found.sequence - self.sequence < size && found.synced < found.sequence {
-                    return Ok(Some((at, found)));
-                }
-            }
-            // The last header of a chunk may be incomplete, so the next chunk starts with it.
-            let whole = chunk.len().saturating_sub(FRAME_HEADER_BYTES - 1).next_multiple_of(STEP);
-            if whole == 0 {
-                return Ok(None);
-            }
-            offset += whole as u64;
-        }
     }
 
     /// Applies a valid frame, and returns the offset of the next one.

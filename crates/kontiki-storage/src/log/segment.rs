@@ -53,14 +53,9 @@ pub(crate) struct Segment {
 impl Segment {
     /// Opens an existing segment and reads its header.
     pub(crate) fn open(disk: &dyn Disk, id: u64) -> Result<(Self, Header), Fault> {
-        let name = FileKind::Segment(id).name();
-        let place = disk.place(&name);
-        let file = disk.open(&name, false).map_err(|error| Fault::io(format!("opening {place}"), error))?;
-        let length = file.len().map_err(|error| Fault::io(format!("reading the length of {place}"), error))?;
-        let mut segment = Self { id, size: length, file, place };
-        let mut window = Window::new(&segment);
-        let header_bytes = Header::length(&segment.place, window.get(0, PREFIX_BYTES)?)?;
-        let header = Header::decode(&segment.place, window.get(0, usize::try_from(header_bytes).unwrap_or(usize::MAX))?)?;
+        let mut segment = Self::open_unchecked(disk, id)?;
+        let length = segment.size;
+        let header = segment.header()?;
         if header.id != id {
             let detail = format!("it holds segment {}, so the file was renamed or copied; {}", header.id, super::ADVICE);
             return Err(Fault::corrupt(format!("{} at byte 16", segment.place), detail));
@@ -72,6 +67,22 @@ impl Segment {
         }
         segment.size = header.size;
         Ok((segment, header))
+    }
+
+    /// Opens an existing segment without reading it. Its size is that of the file.
+    pub(crate) fn open_unchecked(disk: &dyn Disk, id: u64) -> Result<Self, Fault> {
+        let name = FileKind::Segment(id).name();
+        let place = disk.place(&name);
+        let file = disk.open(&name, false).map_err(|error| Fault::io(format!("opening {place}"), error))?;
+        let size = file.len().map_err(|error| Fault::io(format!("reading the length of {place}"), error))?;
+        Ok(Self { id, size, file, place })
+    }
+
+    /// Reads the header.
+    pub(crate) fn header(&self) -> Result<Header, Fault> {
+        let mut window = Window::new(self);
+        let header_bytes = Header::length(&self.place, window.get(0, PREFIX_BYTES)?)?;
+        Header::decode(&self.place, window.get(0, usize::try_from(header_bytes).unwrap_or(usize::MAX))?)
     }
 }
 

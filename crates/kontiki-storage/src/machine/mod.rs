@@ -18,6 +18,7 @@
 //! - `read` reads at a version. New records are in the engine briefly before they are published, but no reader sees them,
 //!   because readers read at the published clock. So reads need neither an engine snapshot nor apply's lock.
 //! - `survey` pre-scans the ranges that an apply will read, so that the apply can skip their deleted keys.
+//! - `access` lists the keys of a command, and `adopt` creates a replica for orphaned data. Both serve damaged stores.
 //! - `event_buffer` keeps the newest rows for watchers.
 //!
 //! **Invariant:** nothing here reads the time, a random number or a setting. The limits that affect a reply are part of the
@@ -25,6 +26,8 @@
 //!
 //! **Invariant:** the data is never ahead of or behind the applied record, because both are written in one batch.
 
+mod access;
+mod adopt;
 mod apply;
 mod check;
 mod conditions;
@@ -65,6 +68,8 @@ pub use crate::pinned::Recount;
 use crate::pinned::{Head, version_of};
 use crate::schema::{self, Key};
 use crate::sessions::Sessions;
+pub use access::Access;
+pub(crate) use access::Outcome;
 pub use apply::Held;
 pub use digest::{describe_span, share_before};
 pub use export::{Chunk, Export, Rows};

@@ -86,6 +86,27 @@ impl Cluster {
         self.trouble(these, those, How::Delayed { ms_max }, &format!("are up to {ms_max} ms further apart")).await
     }
 
+    /// Gives each message between two nodes a latency in this range, for good. Do not use [`Cluster::delay`] on the same link.
+    ///
+    /// # Errors
+    /// There is no such node.
+    #[doc(hidden)]
+    pub async fn set_latency(
+        &self,
+        one: NodeId,
+        other: NodeId,
+        latency: std::ops::RangeInclusive<Duration>,
+    ) -> Result<(), Error> {
+        let a = self.index(one)?;
+        let b = self.index(other)?;
+        self.order(move |stage| {
+            stage.tell(format!("messages between {one} and {other} take {latency:?}"));
+            stage.machines.set_latency(a, b, &latency);
+        })
+        .await;
+        Ok(())
+    }
+
     /// Loses one in `one_in` messages between `these` and `those` machines. The simulated network does not retransmit,
     /// so a loss stalls its connection until keep-alives close it.
     ///

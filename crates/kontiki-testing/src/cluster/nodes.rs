@@ -67,9 +67,10 @@ impl Cluster {
 
     /// Starts every node that is down.
     pub async fn restart_all(&self) {
-        self.order(|stage| {
+        let members = self.shared.members;
+        self.order(move |stage| {
             stage.tell("every node that is down is started");
-            (0..stage.machines.hosts().len()).for_each(|index| stage.machines.revive(index));
+            (0..members).for_each(|index| stage.machines.revive(index));
         })
         .await;
     }

@@ -1,4 +1,4 @@
-//! Compares our crypto provider with the one that rustls ships, which only these tests enable.
+//! Compares the fallback provider with the one that rustls ships.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -111,6 +111,9 @@ fn records_equal_those_of_rustls_and_open_only_unchanged_and_in_order() {
             let message = || OutboundPlainMessage { typ, version, payload: text.as_slice().into() };
             let sent = encrypter.encrypt(message(), sequence).unwrap().encode();
             assert_eq!(sent, expected.encrypt(message(), sequence).unwrap().encode(), "{ours:?}");
+            let repeats_nonce = encrypter.encrypt(message(), sequence).is_ok();
+            assert_eq!(repeats_nonce, expected.encrypt(message(), sequence).is_ok(), "the nonce guard of {ours:?}");
+
             let record = &sent[5..];
             assert_eq!(open(record.to_vec(), sequence), (length <= 16_384).then_some(text), "{ours:?}");
             assert_eq!(open(record.to_vec(), sequence + 1), None);

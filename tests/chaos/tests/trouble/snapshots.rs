@@ -100,7 +100,7 @@ async fn cut_power(operator: &Operator, receiver: &Receiver, moment: Moment) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn what_fails_during_an_installation_is_repaired_by_itself() {
     let folder = tempfile::tempdir().expect("a folder");
     let _said = Said(folder.path());
@@ -147,7 +147,7 @@ async fn what_fails_during_an_installation_is_repaired_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test")]
+#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() {
     let folder = tempfile::tempdir().expect("a folder");
     let _said = Said(folder.path());

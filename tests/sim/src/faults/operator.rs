@@ -83,7 +83,7 @@ impl Operator {
         let host = cluster.hosts()[node].clone();
         let (id, name) = (host.who().node, host.name.as_str());
         let may_not_go_on = why.contains("empty directory") || why.contains("with an empty one");
-        let is_damaged = self.damaged[node] && why.contains("remove the directory");
+        let is_damaged = self.damaged[node] && why.contains("bring the node back under a new id");
         if may_not_go_on && !cluster.lost.may_go(id) {
             cluster.violated(format!("{name} is told to begin from scratch, for no reason: {why}"));
         }

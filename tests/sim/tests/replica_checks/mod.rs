@@ -118,6 +118,38 @@ fn the_span_with_a_malformed_record_is_saved_before_its_replica_is_replaced() {
     });
 }
 
+/// The replicas have the same log ids, as two histories can have.
+#[test]
+fn a_restart_of_all_nodes_compares_the_replicas_and_a_rolling_one_does_not() {
+    run(steady(), |scene| async move {
+        let before = scene.descriptor().await?;
+        scene.set_value(N3, KEY, WRONG)?;
+        scene.cluster.restart(N2).await?;
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(scene.replica(N1).ok_or("it runs")?.reader().check_state().begun, 0);
+
+        // The wrong replica returns late, and the others are restarted again meanwhile.
+        for _ in 0..2 {
+            scene.cluster.blackout().await;
+            try_join(scene.cluster.restart(N1), scene.cluster.restart(N2)).await?;
+            sleep(Duration::from_secs(4)).await;
+        }
+        scene.cluster.restart(N3).await?;
+        let has_diverged = || scene.replica(N3).is_some_and(|replica| replica.has_diverged());
+        scene.until("the difference is found", has_diverged).await?;
+
+        // A removal would begin within a second.
+        sleep(Duration::from_secs(3)).await;
+        assert!(has_diverged());
+        assert_eq!(scene.descriptor().await?, before);
+        assert_eq!(scene.read_on(N3).await?, None);
+
+        assert_eq!(scene.first_finding().await?.ok_or("no finding")?.replaced, before.replicas[2..]);
+        scene.until("the replica is deleted", || scene.replica(N3).is_none()).await?;
+        Ok(())
+    });
+}
+
 #[test]
 fn a_stopped_replica_serves_no_read_and_its_repair_survives_crashes() {
     run(Cluster::builder(), |scene| async move {

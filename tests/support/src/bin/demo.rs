@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use kontiki_checker::history::{Operation, Outcome};
 use kontiki_client::{Client, ClientOptions, ScanOptions};
+use kontiki_launcher::{ensure, until};
 use kontiki_tests::callers::{Callers, Role};
 use kontiki_tests::catalogue::{self, Catalogue};
 use kontiki_tests::checks::{self, Finals};
@@ -211,6 +212,18 @@ impl Leaders {
     }
 }
 
+/// Waits until the leaders have measured the imported data, which they do about once a second.
+async fn measured(cluster: &Cluster) -> Result<(), Failed> {
+    let has_sizes = || async {
+        let said = program::run_at(&cluster.addrs(), &["partitions", "--output", "json"]).await;
+        let listed: serde_json::Value = serde_json::from_str(&said.out).map_err(|_| said.err.clone())?;
+        let partitions = listed["partitions"].as_array().ok_or("no partitions are listed")?;
+        let is_measured = |partition: &serde_json::Value| partition["size_bytes"].as_u64().is_some_and(|bytes| bytes > 0);
+        ensure(partitions.iter().all(is_measured), "a partition has no size".to_owned())
+    };
+    until(DEADLINE, Duration::from_millis(200), has_sizes).await
+}
+
 async fn partitions(cluster: &Cluster, client: &Client, catalogue: &Catalogue) -> Result<Leaders, Failed> {
     title("Partitions and their leaders");
     let map = client.map();
@@ -218,6 +231,7 @@ async fn partitions(cluster: &Cluster, client: &Client, catalogue: &Catalogue) -
         map.partitions.iter().map(|partition| partition.id).filter(|id| *id != PartitionId::SYSTEM).map(|id| id.0).collect();
     let mut by_partition = progress::all_led(client, &users, DEADLINE).await?;
     by_partition.retain(|partition, _| users.contains(partition));
+    measured(cluster).await?;
     say("$ kontiki partitions");
     say(program::run_at(&cluster.addrs(), &["partitions"]).await.expect_ok());
     let mut led: BTreeMap<u64, usize> = BTreeMap::new();
@@ -261,6 +275,9 @@ async fn kill_a_leader(
     let before = history.stalls(flow_us).into_values().max().unwrap_or_default();
     let rate = history.writes() as f64 / FLOW.as_secs_f64();
     say(format!("{id} writers, each write acknowledged by a majority after fsync: {rate:.0} writes/s."));
+    if program::run_at(&cluster.addrs(), &["--version"]).await.out.contains("unoptimised") {
+        say("That is the rate of an unoptimised build. An installed program is several times faster; `make bench` measures it.");
+    }
 
     let victim = leaders.victim;
     let led = leaders.led_by_victim();

@@ -26,6 +26,10 @@ const WARN_AFTER: Duration = Duration::from_secs(2);
 const TRANSIENT_CODES: [&str; 6] =
     ["RequestTimeout", "BadDigest", "ConditionalRequestConflict", "OperationAborted", "InternalError", "SlowDown"];
 
+/// Words in the errors which suggest that the endpoint is wrong: its name is unknown, or it speaks another protocol.
+const WRONG_ENDPOINT: [&str; 5] =
+    ["dns error", "received corrupt message", "received fatal alert", "peer is incompatible", "invalid HTTP version"];
+
 /// Returns how long an outage may last.
 fn patience(timeout: Duration) -> Duration {
     timeout.saturating_mul(5) / 2
@@ -38,7 +42,7 @@ pub(super) fn deadline(timeout: Duration) -> Duration {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Server {
-    /// The server's name has not been resolved yet, so it may be misspelled.
+    /// No attempt has shown yet that the endpoint may be right.
     Unknown,
     Found,
     /// A request has given up. The requests that clean up after it should not each wait as long again.
@@ -82,9 +86,9 @@ impl Retrying {
     }
 
     /// Records a failed attempt that began `elapsed` after the first, and returns whether it was the last.
-    fn gives_up(&self, elapsed: Duration, is_resolved: bool) -> bool {
+    fn gives_up(&self, elapsed: Duration, is_plausible: bool) -> bool {
         let mut server = self.server.lock();
-        if *server == Server::Unknown && is_resolved {
+        if *server == Server::Unknown && is_plausible {
             *server = Server::Found;
         }
         let is_last = elapsed >= patience(self.timeout) || (*server != Server::Found && elapsed >= BRIEF);
@@ -95,14 +99,15 @@ impl Retrying {
     }
 }
 
-/// Returns the root cause of an error, and whether the server's name had been resolved.
+/// Returns the root cause of an error, and whether the endpoint may be right.
 fn cause_of(error: &HttpError) -> (String, bool) {
-    let (mut cause, mut is_resolved): (&(dyn Error + 'static), bool) = (error, true);
+    let (mut cause, mut is_plausible): (&(dyn Error + 'static), bool) = (error, true);
     while let Some(source) = cause.source() {
-        is_resolved &= !source.to_string().starts_with("dns error");
+        let text = source.to_string();
+        is_plausible &= !WRONG_ENDPOINT.iter().any(|words| text.contains(words));
         cause = source;
     }
-    (cause.to_string(), is_resolved)
+    (cause.to_string(), is_plausible)
 }
 
 #[async_trait]
@@ -112,7 +117,7 @@ impl HttpService for Retrying {
         loop {
             // An attempt that began during the outage may hang until after its end, so its start decides whether it is the last.
             let elapsed = since.elapsed();
-            let (failed, (why, is_resolved)) = match self.attempt(request.clone()).await {
+            let (failed, (why, is_plausible)) = match self.attempt(request.clone()).await {
                 Ok((response, false)) => {
                     *self.server.lock() = Server::Found;
                     return Ok(response);
@@ -126,7 +131,7 @@ impl HttpService for Retrying {
                     (Err(error), cause)
                 }
             };
-            if why.contains("invalid peer certificate") || self.gives_up(elapsed, is_resolved) {
+            if why.contains("invalid peer certificate") || self.gives_up(elapsed, is_plausible) {
                 return failed;
             }
             if since.elapsed() >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
@@ -202,7 +207,9 @@ mod tests {
         for status in [400, 403, 501, 507] {
             assert_eq!(ask(&client(status, 1000, 1000)).await, (Some(status), 0));
         }
-        assert_eq!(ask(&Retrying::new(HttpClient::new(Unreachable("dns error")), TIMEOUT)).await, (None, 6));
+        for words in WRONG_ENDPOINT {
+            assert_eq!(ask(&Retrying::new(HttpClient::new(Unreachable(words)), TIMEOUT)).await, (None, 6), "{words}");
+        }
         assert_eq!(ask(&Retrying::new(HttpClient::new(Unreachable("tcp connect error")), TIMEOUT)).await, (None, 151));
         let down = client(503, 1000, 1000);
         assert_eq!([ask(&down).await, ask(&down).await], [(Some(503), 151), (Some(503), 6)]);

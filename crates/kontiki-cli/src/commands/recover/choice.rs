@@ -28,17 +28,33 @@ pub struct Held {
     pub applied_index: Option<u64>,
     pub seal: Option<Seal>,
     pub clock: Version,
+    /// Whether damage has affected some of the replica's keys.
+    pub is_damaged: bool,
 }
 
 impl Held {
     /// Creates the record of a replica that has not been replayed yet.
     pub fn new(node: NodeId, found: FoundReplica) -> Self {
-        Self { node, committed: None, now: found.descriptor.clone(), applied_index: None, seal: None, clock: found.clock, found }
+        Self {
+            node,
+            committed: None,
+            now: found.descriptor.clone(),
+            applied_index: None,
+            seal: None,
+            clock: found.clock,
+            is_damaged: false,
+            found,
+        }
     }
 
     /// Returns the node and partition that identify the replica.
     pub fn name(&self) -> (NodeId, PartitionId) {
         (self.node, self.now.id)
+    }
+
+    /// Returns whether the replica only stands in for replicas whose own records are lost. Its id and range mean nothing.
+    pub fn is_stand_in(&self) -> bool {
+        self.now.epoch.bounds == 0
     }
 
     /// Returns whether the replica has a stored state machine, or a log from which to build one.
@@ -75,6 +91,11 @@ impl Piece {
         self.keys.start.is_empty()
     }
 
+    /// Returns the id of the partition, if it is known.
+    pub fn partition_id(&self) -> Option<PartitionId> {
+        self.partition.as_ref().filter(|known| known.epoch.bounds > 0 || self.is_system()).map(|known| known.id)
+    }
+
     /// Returns the voters according to the newest log. The descriptor lags behind the log during a membership change, so the
     /// descriptor is used only if no log names the voters.
     fn voters(&self) -> VoterSets {
@@ -99,9 +120,11 @@ impl Piece {
     }
 }
 
-/// Returns the replica with the most up-to-date log among the given replicas of one partition. On a tie, returns the first.
+/// Returns the replica with the most up-to-date log among the given replicas of one partition. On a tie, returns the first that is
+/// not damaged.
 pub fn newest_log<'a>(replicas: impl Iterator<Item = &'a Held>) -> Option<&'a Held> {
-    replicas.reduce(|best, other| if other.found.last > best.found.last { other } else { best })
+    let rank = |held: &Held| (held.found.last, !held.is_damaged);
+    replicas.reduce(|best, other| if rank(other) > rank(best) { other } else { best })
 }
 
 /// Returns, for each partition, the replica with the most up-to-date log.
@@ -181,23 +204,25 @@ fn piece_from(key: Bytes, held: &[Held], committed: &[&Descriptor]) -> Piece {
     let source = source.or_else(|| partition.and_then(founder));
     let is_current = source.zip(partition).is_some_and(|(source, partition)| {
         let is_ahead = |other: &&Descriptor| other.id == source.now.id && other.epoch.bounds > source.now.epoch.bounds;
-        source.now.id == partition.id && !committed.iter().any(is_ahead)
+        source.now.id == partition.id && !source.is_stand_in() && !committed.iter().any(is_ahead)
     });
-    let seen = partition.map(|partition| seen(partition, held)).unwrap_or_default();
+    // A damaged replica may have lost entries that it had acknowledged. That is reported only if it supplies the rows.
+    let witnesses = held.iter().filter(|held| !held.is_damaged || source.is_some_and(|source| source.node == held.node));
+    let seen = partition.map(|partition| seen(partition, witnesses)).unwrap_or_default();
     Piece { keys: KeyRange::new(key, Bytes::new()), partition: partition.cloned(), source: source.cloned(), is_current, seen }
 }
 
 /// Returns the surviving replicas of a partition. If the partition was created by a split, a node that has not applied that split
 /// yet counts too, because it cannot have acknowledged any write to the new partition.
-fn seen(partition: &Descriptor, held: &[Held]) -> BTreeSet<ReplicaId> {
+fn seen<'a>(partition: &Descriptor, held: impl Iterator<Item = &'a Held>) -> BTreeSet<ReplicaId> {
     let replica = |held: &Held| {
-        if held.now.id == partition.id {
+        if held.now.id == partition.id && !held.is_stand_in() {
             return Some(held.found.replica);
         }
         let is_parent = held.now.range.contains_range(&partition.range) && held.now.epoch.bounds < partition.epoch.bounds;
         partition.replica_on(held.node).filter(|_| is_parent && held.seal.is_none()).map(|replica| replica.id)
     };
-    held.iter().filter_map(replica).collect()
+    held.filter_map(replica).collect()
 }
 
 #[cfg(test)]

@@ -1,73 +1,125 @@
 //! Copies the surviving data directories, so that `recover` modifies none of them.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, DirEntry, File, TryLockError};
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use kontiki::Fault;
+use nix::errno::Errno;
+
 use crate::failure::Failure;
+use crate::log::say;
 
 /// The extension of RocksDB's immutable files, for which a hard link is as good as a copy.
 const UNCHANGING: &str = "sst";
-/// The name of the one folder that is not copied. It holds hard links to live SST files, and obsolete SST files that are being
+/// A folder that is not copied. It holds hard links to live SST files, and obsolete SST files that are being
 /// truncated gradually after a compaction.
 const LEAVING: &str = "leaving";
+/// The lock file, which is not copied either.
+const LOCK: &str = "LOCK";
+/// The folder at the top of a file system, which only root may read.
+const LOST_AND_FOUND: &str = "lost+found";
+/// The unit in which a failing disk loses data.
+const PAGE_BYTES: usize = 4096;
 
-/// Rewrites an error so that it names the user's original directory instead of the copy, and adds advice.
-pub fn of_source(failure: Failure, source: &Path, copied: &Path) -> Failure {
-    let message = failure.message.replace(&*copied.to_string_lossy(), &source.to_string_lossy());
-    let advice =
-        format!("what is left of {} cannot be read: leave it out to continue without it, if others are left", source.display());
-    Failure { message, ..failure }.with_advice(advice)
-}
-
-/// Copies the directory of a stopped node. The directory is locked during the copy, and is not modified.
-pub fn copy(from: &Path, to: &Path) -> Result<(), Failure> {
-    if !from.join("IDENTITY").exists() {
-        return Err(Failure::bad_file(format!("{} is not a Kontiki data directory: it has no IDENTITY", from.display())));
+/// Locks the directory of a stopped node until the result is dropped.
+pub fn lock(dir: &Path) -> Result<Option<File>, Failure> {
+    if !dir.join("IDENTITY").exists() {
+        return Err(Failure::bad_file(format!("{} is not a Kontiki data directory: it has no IDENTITY", dir.display())));
     }
-    let lock = from.join("LOCK");
-    let _held = match File::open(&lock) {
+    let lock = dir.join(LOCK);
+    match File::open(&lock) {
         Ok(file) => match file.try_lock_shared() {
-            Ok(()) => Some(file),
+            Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => {
-                return Err(Failure::bad_file(format!("{} is in use by a node: stop it first", from.display())));
+                Err(Failure::bad_file(format!("{} is in use by a node: stop it first", dir.display())))
             }
-            Err(TryLockError::Error(error)) => return Err(Failure::file(format!("locking {}", lock.display()), &error)),
+            Err(TryLockError::Error(error)) => Err(Failure::file(format!("locking {}", lock.display()), &error)),
         },
         // There is no lock file if no node has locked the directory yet, or if the directory was copied without that file.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(Failure::file(format!("opening {}", lock.display()), &error)),
-    };
-    copy_folder(from, to)
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Failure::file(format!("opening {}", lock.display()), &error)),
+    }
 }
 
-fn copy_folder(from: &Path, to: &Path) -> Result<(), Failure> {
-    let failed = |what: &Path, error: &io::Error| {
-        let failure = Failure::file(format!("copying {}", what.display()), error);
-        match error.kind() {
-            io::ErrorKind::StorageFull => {
-                failure.with_advice("recovering needs room for a copy of the raft logs and for the new data: free space")
-            }
-            _ => failure,
-        }
-    };
+/// Copies a folder with all that it holds.
+pub fn folder(from: &Path, to: &Path) -> Result<(), Failure> {
     fs::create_dir_all(to).map_err(|error| failed(to, &error))?;
-    let entries = fs::read_dir(from).and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(|error| failed(from, &error))?;
-    for entry in entries {
-        let (path, copied) = (entry.path(), to.join(entry.file_name()));
+    for entry in entries(from)? {
+        let path = entry.path();
+        let copied = to.join(entry.file_name());
         if path.is_dir() {
-            if entry.file_name() != LEAVING {
-                copy_folder(&path, &copied)?;
-            }
+            folder(&path, &copied)?;
             continue;
         }
-        if entry.file_name() == "LOCK" {
-            continue;
-        }
+
         let linked = path.extension().is_some_and(|extension| extension == UNCHANGING) && fs::hard_link(&path, &copied).is_ok();
         if !linked {
             fs::copy(&path, &copied).map_err(|error| failed(&path, &error))?;
         }
     }
     Ok(())
+}
+
+/// Copies the files of a folder, without its subfolders, as far as the disk can read them. A missing folder counts as empty.
+pub fn files_around_errors(from: &Path, to: &Path) -> Result<(), Failure> {
+    fs::create_dir_all(to).map_err(|error| failed(to, &error))?;
+    if !from.is_dir() {
+        return Ok(());
+    }
+
+    for entry in entries(from)?.iter().filter(|entry| entry.path().is_file()) {
+        let bytes = read_around_errors(&entry.path())?;
+        fs::write(to.join(entry.file_name()), bytes).map_err(|error| failed(&entry.path(), &error))?;
+    }
+    Ok(())
+}
+
+/// Reads a file, with zeros in place of the pages that the disk cannot read.
+pub fn read_around_errors(path: &Path) -> Result<Vec<u8>, Failure> {
+    // File systems with checksums report bad data as `EBADMSG` or `EIO`.
+    let is_bad_page = |error: &io::Error| matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EIO | Errno::EBADMSG));
+    let by_pages = || {
+        let file = File::open(path)?;
+        let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
+        let mut bad_pages = 0;
+        for (page, offset) in bytes.chunks_mut(PAGE_BYTES).zip((0..).step_by(PAGE_BYTES)) {
+            match file.read_exact_at(page, offset) {
+                Err(error) if is_bad_page(&error) => bad_pages += 1,
+                read => read?,
+            }
+        }
+        say(&format!("kontiki: the disk cannot read {bad_pages} pages of {}", path.display()));
+        Ok(bytes)
+    };
+
+    let read = fs::read(path).or_else(|error| if is_bad_page(&error) { by_pages() } else { Err(error) });
+    read.map_err(|error| Failure::file(format!("reading {}", path.display()), &error))
+}
+
+/// Removes a copy, if it exists.
+pub fn remove(copied: &Path) -> Result<(), Failure> {
+    match fs::remove_dir_all(copied) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(Failure::file(format!("removing {}", copied.display()), &error))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Lists the entries of a folder that belong in a copy.
+fn entries(from: &Path) -> Result<Vec<DirEntry>, Failure> {
+    let listed = fs::read_dir(from).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let mut entries = listed.map_err(|error| failed(from, &error))?;
+    entries.retain(|entry| [LEAVING, LOCK, LOST_AND_FOUND].iter().all(|name| entry.file_name() != *name));
+    Ok(entries)
+}
+
+fn failed(what: &Path, error: &io::Error) -> Failure {
+    let failure = Failure::file(format!("copying {}", what.display()), error);
+    if Fault::is_out_of_space(error) {
+        return failure.with_advice("recovering needs room for a copy of the raft logs and for the new data: free space");
+    }
+    failure
 }

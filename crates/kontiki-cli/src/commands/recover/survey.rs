@@ -15,13 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use kontiki::access::{Mode, Policy, Rules};
-use kontiki::offline::{Decision, Partitioning, Replayed, Survivor, TxnId};
+use kontiki::offline::{Decision, Partitioning, Replayed, Salvaged, Survivor, TxnId};
 use kontiki::pinned::Revision;
-use kontiki::{ClusterId, Descriptor, Error, NamespaceId, NodeId, PartitionId, Version, env, key};
+use kontiki::{ClusterId, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionId, Version, key};
 use kontiki_backup::shared::SavedRow;
 
 use super::choice::{self, Held, Piece};
-use super::copy::{copy, of_source};
+use super::source;
 use crate::failure::Failure;
 use crate::log::say;
 
@@ -35,6 +35,8 @@ pub struct Survey {
     pub broken: BTreeMap<PartitionId, BTreeMap<NodeId, String>>,
     /// The settings for splits and merges, or the defaults if no replica of the system partition survives.
     pub partitioning: Partitioning,
+    /// What damage has cost each damaged directory.
+    pub salvaged: BTreeMap<NodeId, Salvaged>,
     survivors: BTreeMap<NodeId, Survivor>,
     held: Vec<Held>,
     decisions: BTreeMap<TxnId, Decision>,
@@ -43,7 +45,8 @@ pub struct Survey {
 impl Survey {
     /// Copies the data directories into the folder `sources`, and chooses the replica from which each key is recovered.
     pub fn new(from: &[PathBuf], sources: &Path) -> Result<Self, Failure> {
-        let survivors = open(from, sources)?;
+        let mut salvaged = BTreeMap::new();
+        let survivors = open(from, sources, &mut salvaged)?;
         let Some(first) = survivors.values().next() else { return Err(Failure::usage("give at least one --from DIR")) };
         let mut survey = Self {
             cluster: first.identity().cluster,
@@ -51,6 +54,7 @@ impl Survey {
             pieces: Vec::new(),
             broken: BTreeMap::new(),
             partitioning: Partitioning::default(),
+            salvaged,
             survivors,
             held: Vec::new(),
             decisions: BTreeMap::new(),
@@ -93,6 +97,7 @@ impl Survey {
                     }
                     let mut held = Held::new(node, found);
                     note(&mut held, &replayed);
+                    held.is_damaged = self.affected_on(node).iter().any(|keys| keys.overlaps(&held.now.range));
                     held.committed = is_committed.then(|| held.now.clone());
                     self.held.push(held);
                 }
@@ -138,9 +143,33 @@ impl Survey {
             say("kontiki: no replica of the system partition is left: partitions without a surviving replica cannot be listed");
             return Ok(Vec::new());
         };
-        let system = self.survivors[&system.node].replay(PartitionId::SYSTEM)?;
-        self.partitioning = system.partitioning()?;
-        Ok(system.map()?.partitions)
+        if system.is_damaged {
+            say("kontiki: the system partition is damaged: check the split keys and the limits of partitions afterwards");
+        }
+
+        let replayed = self.survivors[&system.node].replay(PartitionId::SYSTEM)?;
+        self.partitioning = replayed.partitioning()?;
+        Ok(replayed.map()?.partitions)
+    }
+
+    fn affected_on(&self, node: NodeId) -> &[KeyRange] {
+        self.salvaged.get(&node).map_or(&[], |salvaged| &salvaged.affected)
+    }
+
+    /// Returns the ranges that damage has affected in the replicas that supply them. They are disjoint, and in key order.
+    pub fn affected(&self) -> Vec<KeyRange> {
+        let mut all: Vec<KeyRange> = Vec::new();
+        for piece in &self.pieces {
+            let Some(source) = &piece.source else { continue };
+            for keys in self.affected_on(source.node).iter().filter(|keys| keys.overlaps(&piece.keys)) {
+                let keys = keys.intersect(&piece.keys);
+                match all.last_mut() {
+                    Some(last) if last.end == keys.start => last.end = keys.end,
+                    _ => all.push(keys),
+                }
+            }
+        }
+        all
     }
 
     /// Returns the newest access rules and namespace list found in any directory. If there are none, returns empty rules. Those
@@ -209,16 +238,25 @@ fn of_node(error: Error, node: NodeId) -> Failure {
     Failure::from(error).with_advice(format!("the log of {node} cannot be replayed: if it is damaged, leave that directory out"))
 }
 
-/// Copies and opens the data directories. They must belong to the same cluster, and to different nodes.
-fn open(from: &[PathBuf], sources: &Path) -> Result<BTreeMap<NodeId, Survivor>, Failure> {
+/// Copies and opens the data directories. They must belong to the same cluster, and to different nodes. The damaged ones are
+/// added to `salvaged`.
+fn open(
+    from: &[PathBuf],
+    sources: &Path,
+    salvaged: &mut BTreeMap<NodeId, Salvaged>,
+) -> Result<BTreeMap<NodeId, Survivor>, Failure> {
     let mut survivors = BTreeMap::<NodeId, Survivor>::new();
     let mut paths = BTreeMap::<NodeId, &PathBuf>::new();
     for (at, path) in from.iter().enumerate() {
-        let copied = sources.join((at + 1).to_string());
-        copy(path, &copied)?;
-        let survivor = Survivor::open(&env::Env::production(), &copied);
-        let survivor = survivor.map_err(|error| of_source(error.into(), path, &copied))?;
+        let (survivor, damage) = source::open(path, &sources.join((at + 1).to_string()))?;
         let identity = survivor.identity();
+        if identity.cluster == ClusterId::default() {
+            let lost = format!("{} has lost the id and the name of its cluster", path.display());
+            if from.len() > 1 {
+                return Err(Failure::bad_file(format!("{lost}; leave it out, or recover from it alone")));
+            }
+            say(&format!("kontiki: {lost}; the new cluster is named `{}` unless you give --cluster-name", identity.cluster_name));
+        }
         if let Some(first) = survivors.values().next().filter(|first| first.identity().cluster != identity.cluster) {
             let (dir, own, other) = (path.display(), identity.cluster, first.identity().cluster);
             return Err(Failure::bad_file(format!(
@@ -233,6 +271,7 @@ fn open(from: &[PathBuf], sources: &Path) -> Result<BTreeMap<NodeId, Survivor>, 
                 identity.node
             )));
         }
+        salvaged.extend(damage.map(|damage| (identity.node, damage)));
         survivors.insert(identity.node, survivor);
     }
     Ok(survivors)

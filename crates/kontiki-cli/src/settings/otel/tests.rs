@@ -69,6 +69,14 @@ fn the_flags_override_the_variables() {
 }
 
 #[test]
+fn the_port_of_the_flag_chooses_the_protocol() {
+    for (address, words, path) in [("a:4317", "", None), ("a:4318", "", Some("/v1/traces")), ("a:4318", "PROTOCOL=grpc", None)] {
+        let export = read(Some(address), None, words).0.expect("an export");
+        assert_eq!(export.destination.http_path.as_deref(), path, "{address} {words}");
+    }
+}
+
+#[test]
 fn an_unusable_value_warns_and_changes_nothing() {
     let words = "TIMEOUT=5s BSP_MAX_QUEUE_SIZE=4000000000 BSP_MAX_EXPORT_BATCH_SIZE=0 BSP_SCHEDULE_DELAY=-1 COMPRESSION=gzip \
                  PROPAGATORS=b3 HEADERS=hunter2 HEADERS=key=hunter2%0A RESOURCE_ATTRIBUTES==x";

@@ -22,8 +22,8 @@ use crate::router::Failure;
 
 /// The minimum interval between two rounds of renewals. Leases that become due in between share a request.
 const ROUND_EVERY: Duration = Duration::from_millis(50);
-/// The minimum timeout of one renewal attempt.
-const ATTEMPT_MIN: Duration = Duration::from_millis(500);
+/// The minimum timeout of one renewal attempt. It covers a round trip of 300 ms to the leader, and another to its followers.
+const ATTEMPT_MIN: Duration = Duration::from_millis(750);
 /// Dropped leases are purged from the schedule only once it has this many entries. In a smaller schedule, they stay until their
 /// renewal is due.
 const PURGE_ENTRIES_MIN: usize = 1024;

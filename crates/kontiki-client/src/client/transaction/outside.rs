@@ -1,8 +1,8 @@
 //! Notices a closure that writes through the client, instead of through its transaction, to a key that it has read. Such a
 //! transaction conflicts with itself, and every run would repeat the write.
 //!
-//! The closure gets one more run, in which that write is refused before it is sent. Programs that write only in the first run
-//! therefore succeed, such as a test that provokes a conflict. Other tasks and other connections count as concurrent writers.
+//! The closure runs again, and a repetition of that write is refused before it is sent. A closure whose runs converge succeeds,
+//! such as one that creates the keys that it finds missing. Other tasks and other connections count as concurrent writers.
 
 use std::sync::Arc;
 
@@ -11,8 +11,13 @@ use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Condition, Error, KeyRange, Op, OpResult, Reject, Version, WriteReply, key};
 use parking_lot::Mutex;
 
+use super::Transaction;
 use crate::client::keys::user;
 use crate::client::{Client, Shared};
+
+/// How often a closure may create other keys instead of reading the one that it created last. A concurrent write can cause such
+/// a move, but a closure that invents a key in every run would never end.
+const MOVES_MAX: u32 = 8;
 
 tokio::task_local! {
     /// The innermost transaction whose closure is being polled.
@@ -30,12 +35,47 @@ pub(super) struct Outside {
 #[derive(Default)]
 struct State {
     /// The writes of the current run.
-    written: Vec<(KeyRange, Version)>,
-    /// The reads that an earlier run has overwritten.
-    overwritten: Vec<KeyRange>,
-    /// Whether that run is partly applied, because the conflict has discarded its writes to other keys.
+    written: Vec<(KeyRange, Version, Kind)>,
+    /// The overwrites of earlier runs, without the deletes.
+    puts: Vec<Overwrite>,
+    /// The number of runs that have [moved on](Run::has_moved).
+    moves: u32,
+    /// A read that a partly applied run has overwritten.
+    partial: Option<KeyRange>,
+    /// A read to which a repeated write was refused.
+    refused: Option<KeyRange>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Delete,
+    /// Part of a write that requires a key to be absent and creates that key, so that it cannot be applied twice.
+    Create,
+    Update,
+}
+
+/// An outside write to `span` that has invalidated `read`.
+struct Overwrite {
+    read: KeyRange,
+    span: KeyRange,
+    kind: Kind,
+}
+
+impl Overwrite {
+    /// Returns the keys whose update by a later run counts as a repetition of this write.
+    fn protected(&self) -> &KeyRange {
+        if self.kind == Kind::Update { &self.read } else { &self.span }
+    }
+}
+
+/// What one run of the closure has done outside of its transaction.
+pub(super) struct Run {
+    overwrites: Vec<Overwrite>,
+    has_writes: bool,
+    /// Whether a conflict leaves the run partly applied, because it discards the run's writes to other keys.
     is_partial: bool,
-    has_refused: bool,
+    /// Whether the run has not read what the last put of the earlier runs has overwritten.
+    has_moved: bool,
 }
 
 impl Outside {
@@ -44,29 +84,54 @@ impl Outside {
         Arc::new(Self { connection: Arc::clone(&client.shared), enclosing, state: Mutex::default() })
     }
 
-    /// Takes the writes of the run that has just ended.
-    pub(super) fn take_written(&self) -> Vec<(KeyRange, Version)> {
-        std::mem::take(&mut self.state.lock().written)
+    /// Compares the writes of the run that has just ended with its reads.
+    pub(super) fn end_run(&self, tx: &Transaction) -> Run {
+        let mut state = self.state.lock();
+
+        let mut overwrites = Vec::new();
+        for (span, version, kind) in std::mem::take(&mut state.written) {
+            let reads = tx.reads_in(&span).filter(|read| read.since < version);
+            overwrites.extend(reads.map(|read| Overwrite { read: read.range.clone(), span: span.clone(), kind }));
+        }
+
+        // An outside write to a key that the transaction writes too plays a rival. It is no misplaced part of the work.
+        let is_rival = overwrites.iter().any(|one| tx.writes.keys_in(&one.read).next().is_some());
+        let has_writes = tx.writes.len() > 0;
+        let has_moved = state.puts.last().is_some_and(|last| tx.reads_in(&last.read).next().is_none());
+        Run { overwrites, has_writes, is_partial: has_writes && !is_rival, has_moved }
     }
 
     /// Fails if the closure has swallowed a refusal. Also fails if its own earlier write has made it conclude that nothing is
     /// left to do, because it would then report success with half of its writes applied.
-    pub(super) fn check_commit(&self, has_writes: bool) -> Result<(), Error> {
+    pub(super) fn check_commit(&self, run: &Run) -> Result<(), Error> {
         let state = self.state.lock();
-        match state.overwritten.first() {
-            Some(read) if state.has_refused || (state.is_partial && !has_writes) => Err(mistake(read)),
-            _ => Ok(()),
-        }
+        let partial = state.partial.as_ref().filter(|_| !run.has_writes);
+        state.refused.as_ref().or(partial).map_or(Ok(()), |read| Err(mistake(read)))
     }
 
-    /// Records a conflict, with the reads that the run itself has overwritten. Fails if the closure must not run again.
-    pub(super) fn note_conflict(&self, overwritten: Vec<KeyRange>, is_partial: bool) -> Result<(), Error> {
-        let (Some(read), mut state) = (overwritten.first(), self.state.lock()) else { return Ok(()) };
-        if !state.overwritten.is_empty() {
-            return Err(mistake(read));
-        }
+    /// Records a run that has ended in a conflict. Fails if further runs would not converge.
+    pub(super) fn note_conflict(&self, run: Run) -> Result<(), Error> {
+        let Some(first) = run.overwrites.first() else { return Ok(()) };
         tracing::warn!("a transaction conflicts with a write that its own closure has made outside of the transaction");
-        (state.overwritten, state.is_partial) = (overwritten, is_partial);
+
+        let mut state = self.state.lock();
+        if run.is_partial {
+            state.partial = Some(first.read.clone());
+        }
+
+        let puts: Vec<_> = run.overwrites.into_iter().filter(|one| one.kind != Kind::Delete).collect();
+        if let Some(repeated) = puts.iter().find(|put| state.puts.iter().any(|earlier| earlier.span == put.span)) {
+            return Err(mistake(&repeated.read));
+        }
+
+        if let Some(put) = puts.first().filter(|_| run.has_moved) {
+            state.moves += 1;
+            if state.moves > MOVES_MAX || puts.iter().any(|put| put.kind == Kind::Update) {
+                return Err(mistake(&put.read));
+            }
+        }
+
+        state.puts.extend(puts);
         Ok(())
     }
 }
@@ -74,15 +139,20 @@ impl Outside {
 impl Client {
     /// Refuses a write that would repeat one with which a running transaction has already conflicted.
     pub(in crate::client) fn check_outside_write(&self, txn: &Txn) -> Result<(), Error> {
-        let is_idempotent = |op: &Op<Bytes>| {
-            matches!(op, Op::Delete { .. } | Op::DeleteRange { .. } | Op::Grant { .. } | Op::End { .. })
-                || txn.write.conditions.iter().any(|condition| matches!(condition, Condition::Absent { key } if key == op.key()))
-        };
         let mut refusal = None;
         self.each_running(|state| {
-            let is_repeated = |read: &&KeyRange| txn.ops().any(|op| read.overlaps(&op.span()) && !is_idempotent(op));
-            if let Some(read) = state.overwritten.iter().find(is_repeated) {
-                (refusal, state.has_refused) = (Some(mistake(read)), true);
+            if state.puts.is_empty() {
+                return;
+            }
+
+            let is_idempotent = creates(txn);
+            let then = txn.write.ops.iter().filter(|_| !is_idempotent);
+            let updates: Vec<_> = then.chain(txn.otherwise.iter().flatten()).filter(|op| is_put(op)).map(Op::span).collect();
+
+            let is_repeated = |put: &&Overwrite| updates.iter().any(|span| put.protected().overlaps(span));
+            if let Some(read) = state.puts.iter().find(is_repeated).map(|put| put.read.clone()) {
+                refusal = Some(mistake(&read));
+                state.refused = Some(read);
             }
         });
         refusal.map_or(Ok(()), Err)
@@ -92,13 +162,17 @@ impl Client {
     pub(in crate::client) fn note_outside_write(&self, txn: &Txn, branch: Branch, reply: &WriteReply) {
         self.each_running(|state| {
             let ops = txn.otherwise.as_ref().filter(|_| branch == Branch::Else).unwrap_or(&txn.write.ops);
+            let kind_of_puts = if branch == Branch::Then && creates(txn) { Kind::Create } else { Kind::Update };
+
             for (op, result) in ops.iter().zip(&reply.results) {
-                match (op, result) {
+                let kind = match (op, result) {
                     (Op::Grant { .. } | Op::End { .. }, _)
                     | (Op::Delete { .. }, OpResult::Deleted { existed: false })
-                    | (Op::DeleteRange { .. }, OpResult::DeletedRange { count: 0, .. }) => {}
-                    _ => state.written.push((op.span(), reply.version)),
-                }
+                    | (Op::DeleteRange { .. }, OpResult::DeletedRange { count: 0, .. }) => continue,
+                    (Op::Delete { .. } | Op::DeleteRange { .. }, _) => Kind::Delete,
+                    _ => kind_of_puts,
+                };
+                state.written.push((op.span(), reply.version, kind));
             }
         });
     }
@@ -111,6 +185,21 @@ impl Client {
                 .for_each(|outside| visit(&mut outside.state.lock()));
         });
     }
+}
+
+fn is_put(op: &Op<Bytes>) -> bool {
+    !matches!(op, Op::Delete { .. } | Op::DeleteRange { .. } | Op::Grant { .. } | Op::End { .. })
+}
+
+/// Returns whether a write requires a key to be absent, and creates that key.
+fn creates(txn: &Txn) -> bool {
+    let requires_absence = |condition: &&Condition<Bytes>| match condition {
+        Condition::Absent { .. } => true,
+        Condition::VersionIs { version, .. } => *version == Version::ZERO,
+        _ => false,
+    };
+    let is_created = |condition: &Condition<Bytes>| txn.write.ops.iter().any(|op| is_put(op) && op.key() == condition.key());
+    txn.write.conditions.iter().filter(requires_absence).any(is_created)
 }
 
 fn mistake(read: &KeyRange) -> Error {

@@ -226,16 +226,17 @@ async fn vote_at_birth(group: &Group, first: ReplicaId) -> bool {
 async fn campaign_until_leader_known(group: &Group, has_quick_election: bool) {
     let replicas = &group.descriptor().replicas;
     let turn = replicas.iter().take_while(|replica| replica.id != group.replica()).count();
+    let interval = group.shared().latency.allow(CAMPAIGN_INTERVAL, 2);
     let campaigning = async {
         let has_voted = match replicas.first() {
             Some(first) if has_quick_election => first.id == group.replica() || vote_at_birth(group, first.id).await,
             _ => false,
         };
         for _ in 0..turn.max(has_voted.into()) {
-            sleep(CAMPAIGN_INTERVAL).await;
+            sleep(interval).await;
         }
         while group.elect().await.is_ok() {
-            sleep(CAMPAIGN_INTERVAL).await;
+            sleep(interval).await;
         }
         std::future::pending().await
     };

@@ -61,7 +61,11 @@ impl Groups {
         let _one_at_a_time = self.creating.lock_all().await;
         let engine = self.engine().clone();
         let health = run_blocking(self.exec(), move || engine.health()).await;
-        let stuck = match health.ok_or_else(|| executor_gone("asking for the health of the engine"))? {
+        let health = health.ok_or_else(|| executor_gone("asking for the health of the engine"))?;
+        if let Health::Ill(fault) | Health::Stuck(fault) = &health {
+            self.queue.preallocation.note_fault(fault);
+        }
+        let stuck = match health {
             Health::Ill(fault) => return Err(fault),
             Health::Well => None,
             Health::Stuck(fault @ Fault::Io { .. }) => Some(fault),
@@ -73,7 +77,7 @@ impl Groups {
         };
         let refused = self.queue.fault();
         if refused.is_some() {
-            let room = Room { disk: self.config().disk.clone(), reserve_bytes: self.config().log.segment_bytes };
+            let room = Room { disk: self.config().disk.clone(), reserve_bytes: self.queue.preallocation.segment_bytes() };
             try_blocking(self.exec(), "looking for room for the raft log", move || room.check()).await?;
         }
         if let Some(fault) = stuck.as_ref().or(refused.as_ref()) {

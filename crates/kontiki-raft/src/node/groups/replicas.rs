@@ -15,6 +15,7 @@ use crate::adapter::peer::SnapshotSending;
 use crate::adapter::raft::Raft;
 use crate::adapter::state_machine::{self, StateMachine};
 use crate::base::identity::ReplicaIdentity;
+use crate::base::latency::Latency;
 use crate::base::type_config::birth_position;
 use crate::log::exec::{executor_gone, run_blocking, try_blocking};
 use crate::log::flush::ReplicaProgress;
@@ -89,6 +90,7 @@ impl Groups {
 
     pub(super) async fn forget(&self, group: PartitionId) -> Result<(), Fault> {
         self.recovered.lock().remove(&group);
+        self.remove_marks(group).await;
         self.queue.push_and_wait(vec![Record::Forget { group }]).await
     }
 
@@ -227,7 +229,14 @@ impl Groups {
         let snapshots =
             SnapshotSending { shared: self.snapshots.clone(), outgoing: outgoing.clone(), exec: self.config.exec.clone() };
         let freshness = Freshness::new(from.clone(), self.config.transport.clone(), applied.clone());
-        let factory = Factory::new(from, self.config.transport.clone(), snapshots, log.clone(), self.links.clone());
+        let factory = Factory::new(
+            from,
+            self.config.transport.clone(),
+            snapshots,
+            log.clone(),
+            self.links.clone(),
+            self.config.options.clone(),
+        );
         let acknowledged = factory.acknowledged();
         let raft = Raft::new(replica.0, self.raft_config.clone(), factory, log.clone(), state_machine).await;
         let raft = raft.map_err(|fatal| Fault::Invariant(format!("{partition} cannot start: {fatal}")))?;
@@ -252,9 +261,13 @@ impl Groups {
             wall_ms,
             level: self.config.level.clone(),
             freshness,
+            elected: self.elected.clone(),
+            latency: Latency(self.config.transport.clone()),
             quiescence,
         });
+        self.stop_if_marked(&group).await;
         match group.corruption() {
+            Some(_) if group.has_diverged() => {}
             // Log replay has reached the result of a replica check that stops this replica. The stopped replica stays registered
             // on this node until it is removed.
             Some(_) => group.shutdown().await,

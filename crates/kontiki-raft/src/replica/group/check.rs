@@ -49,6 +49,21 @@ impl Group {
         CallError::unavailable(format!("the check of {} was interrupted on {}", self.partition(), self.node()))
     }
 
+    /// Returns whether this replica is stopped because it has committed another history than the majority.
+    pub fn has_diverged(&self) -> bool {
+        self.divergence().has_diverged()
+    }
+
+    /// Returns whether this replica refuses a leader that has another history, which no majority is known to follow.
+    pub fn refuses_leader(&self) -> bool {
+        !self.has_diverged() && self.divergence().is_undecided()
+    }
+
+    /// Returns whether the group had a working leader when this replica was opened, as it has in a rolling restart.
+    pub fn has_found_established_leader(&self) -> bool {
+        self.divergence().has_found_established_leader()
+    }
+
     /// Returns the corruption that has stopped this replica's state machine, if any.
     pub fn corruption(&self) -> Option<Fault> {
         self.progress().stopped_by().filter(|fault| matches!(fault, Fault::Corrupt { .. }))

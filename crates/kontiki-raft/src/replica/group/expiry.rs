@@ -59,7 +59,8 @@ impl Group {
     pub(super) async fn record_lease_clock(&self) {
         if self.inner.lease_time.is_worth_recording() {
             // Ignore a failure. It only makes leases last longer, and must not stop the leadership transfer.
-            let _ = timeout(RECORD_TIMEOUT, Box::pin(self.end_step(self.descriptor().epoch, EndStep::Time))).await;
+            let within = self.shared().latency.allow(RECORD_TIMEOUT, 1);
+            let _ = timeout(within, Box::pin(self.end_step(self.descriptor().epoch, EndStep::Time))).await;
         }
     }
 
@@ -90,7 +91,8 @@ impl Group {
         let keys = keys();
         let claim = self.inner.lock_waits.claim_for_expiry(keys.clone());
         // A timeout is ignored. Keys that are still locked expire in a later attempt.
-        let _ = self.inner.lock_waits.wait(Instant::now() + LOCK_RELEASE_TIMEOUT, |locks| !locks_any(locks, &keys)).await;
+        let until = Instant::now() + self.shared().latency.allow(LOCK_RELEASE_TIMEOUT, 3);
+        let _ = self.inner.lock_waits.wait(until, |locks| !locks_any(locks, &keys)).await;
         Some(claim)
     }
 

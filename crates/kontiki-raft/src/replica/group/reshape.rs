@@ -70,7 +70,7 @@ impl Group {
     /// of transactions could hold locks indefinitely, so new `Prepare`s are delayed until the existing locks are released.
     async fn seal(&self, command: Reshape) -> Result<Reply, CallError> {
         let _claim = self.inner.lock_waits.claim_for_expiry([self.descriptor().range.clone()].into_iter().collect());
-        let until = Instant::now() + LOCK_DRAIN_TIMEOUT;
+        let until = Instant::now() + self.shared().latency.allow(LOCK_DRAIN_TIMEOUT, 3);
         let attempt = async || {
             if !self.reader().locks().is_empty() {
                 // A timeout is ignored. If locks remain, the `Seal` is rejected with that reason.

@@ -5,13 +5,14 @@
 use bytes::Bytes;
 use kontiki_observe::{Blocker, blocked};
 use kontiki_storage::locks::Locks;
-use kontiki_storage::machine::Survey;
+use kontiki_storage::machine::{Access, Survey};
 use kontiki_types::report::{Millis, StageTime};
 use kontiki_types::txn::{Step, StepReply, TxnStep};
-use kontiki_types::{CallError, Epoch, NodeId, Op, PartitionId, Reply, Retry, Version, Write, WriteReply, limits};
+use kontiki_types::{CallError, Epoch, NodeId, Op, PartitionId, Reply, Retry, Version, Write, WriteReply, key, limits};
 use tokio::time::{Duration, Instant};
 
 use super::{Group, LOCK_WAIT_MAX, unexpected};
+use crate::log::read_queue::ReadKind;
 use crate::replica::claims::Claim;
 use crate::replica::proposer::overloaded;
 use crate::replica::timeline::Causes;
@@ -86,6 +87,9 @@ impl Group {
         if let Some(survey) = Survey::of(&self.reader().descriptor(), &step) {
             (patience, reserved) = Box::pin(self.inner.surveyor.survey(&step, survey, patience)).await?;
         }
+        if !is_blind_put(&step) && self.reader().is_engine_damaged() {
+            Box::pin(self.refuse_if_unreadable(&step)).await?;
+        }
         let mut waiting = None;
         loop {
             if let Step::Txn(_, step) = &step {
@@ -116,6 +120,24 @@ impl Group {
             if Instant::now() >= until || blocked(Some(Blocker::Txn(holder)), released).await.is_err() {
                 return Ok(StepReply::Locked(holder));
             }
+        }
+    }
+
+    /// Refuses a step that would stop the partition's only voter, because applying it would read damaged data.
+    async fn refuse_if_unreadable(&self, step: &Step<Bytes>) -> Result<(), CallError> {
+        let reader = self.reader().clone();
+        let descriptor = reader.descriptor();
+        if descriptor.replicas.iter().filter(|replica| replica.votes()).count() > 1 {
+            return Ok(());
+        }
+
+        let access = Access::of(step, key::namespace_of(&descriptor.range.start));
+        match self.shared().disk.read(ReadKind::Other, move || reader.try_reads(&access)).await? {
+            // A fault would tell the caller that the write may have been applied.
+            Err(CallError::Fault(fault)) => {
+                Err(CallError::unavailable(format!("the write needs keys that cannot be read: {fault}")))
+            }
+            tried => tried,
         }
     }
 
@@ -152,6 +174,10 @@ impl Group {
     pub fn take_lock_waits(&self) -> u64 {
         self.inner.lock_waits.take_count()
     }
+}
+
+fn is_blind_put(step: &Step<Bytes>) -> bool {
+    matches!(step, Step::Write(write) if write.conditions.is_empty() && write.ops.iter().all(|op| matches!(op, Op::Put { .. })))
 }
 
 fn check_room(locks: &Locks) -> Result<(), CallError> {

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use super::window::Window;
+use crate::base::latency::Latency;
 
 /// The rounds that one group has in flight.
-#[derive(Default)]
 pub(super) struct InFlight {
     window: Mutex<Window>,
+    latency: Latency,
     round_ended: Notify,
     /// Each round holds this lock shared, and a pause holds it exclusively. The lock is granted in FIFO order, so a steady stream
     /// of rounds cannot starve a pause.
@@ -31,6 +32,10 @@ pub(crate) struct Held {
 }
 
 impl InFlight {
+    pub(super) fn new(latency: Latency) -> Self {
+        Self { window: Mutex::default(), latency, round_ended: Notify::new(), gate: Arc::default() }
+    }
+
     pub(super) fn window(&self) -> MutexGuard<'_, Window> {
         self.window.lock()
     }
@@ -54,6 +59,11 @@ impl InFlight {
 }
 
 impl Place {
+    /// Records how long one of the round's entries took to commit, and then to apply.
+    pub(super) fn note_applied(&self, commit: Duration, apply: Duration) {
+        self.window().note_applied(commit, apply, self.in_flight.latency.round_trip());
+    }
+
     pub(super) fn window(&self) -> MutexGuard<'_, Window> {
         self.in_flight.window()
     }

@@ -65,7 +65,8 @@ async fn a_sweep_refuses_only_impatient_writes_and_keeps_the_order() {
 #[tokio::test]
 async fn what_is_newer_than_the_cluster_level_is_refused_before_it_waits() {
     let (sender, mut queue) = mpsc::channel(16);
-    let (load, in_flight) = (Arc::default(), Arc::default());
+    let load = Arc::default();
+    let in_flight = Arc::new(InFlight::new(Latency(Arc::new(crate::testing::Wires::default()))));
     let level = ClusterLevel::new(Level(0), Level::NEWEST);
     let proposer = Proposer { partition: PartitionId(2), sender, load, in_flight, hurry: Arc::default(), level };
     let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![] };

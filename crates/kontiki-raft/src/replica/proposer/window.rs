@@ -13,8 +13,11 @@
 //!
 //! The window doubles while the first is far longer than the second, and halves otherwise.
 //!
-//! **Invariant:** no window holds more bytes, writes or entries than two full rounds can. Memory, the lag of followers, and the
-//! number of writes whose outcome can become unknown all rely on this bound.
+//! Between distant nodes that would take many seconds, so the network's round trip sets a minimum width. There, the bytes in flight
+//! grow as in TCP's slow start, until an entry takes much longer than a round trip.
+//!
+//! **Invariant:** no window holds more writes or entries than two full rounds can, nor more bytes than one follower may have
+//! unanswered. Memory, the lag of followers, and the number of writes whose outcome can become unknown all rely on these bounds.
 
 use std::collections::VecDeque;
 
@@ -37,9 +40,11 @@ const COMMIT_TO_APPLY_MIN: u32 = 4;
 const COMMIT_MIN: Duration = Duration::from_millis(1);
 /// A round is overdue after this many times the duration of an average entry.
 const OVERDUE_FACTOR: u32 = 3;
-/// An entry that takes longer than this indicates overload or a disk in trouble. Writes should then wait in the queue, where they
-/// can still be refused. It is half of the time that a leadership transfer allows for the entries in flight.
+/// An entry that takes longer than this and two round trips indicates overload or a disk in trouble. Writes should then wait in the
+/// queue, where they can still be refused. A leadership transfer allows longer for the entries in flight.
 const ENTRY_TIME_MAX: Duration = Duration::from_millis(100);
+/// The window has at least one place for each such part of the network's round trip.
+const ROUND_TRIP_PER_PLACE: Duration = Duration::from_millis(10);
 
 /// The rounds that one group has in flight, and the limit on their number.
 pub(super) struct Window {
@@ -48,6 +53,10 @@ pub(super) struct Window {
     rounds: VecDeque<Round>,
     last_number: u64,
     overdue_after: Duration,
+    /// How much of the last commit was the network's round trip.
+    network: Duration,
+    /// With this many bytes in flight, only the first two places are used.
+    bytes_max: usize,
     period: Period,
 }
 
@@ -75,6 +84,8 @@ impl Default for Window {
             rounds: VecDeque::new(),
             last_number: 0,
             overdue_after: Duration::ZERO,
+            network: Duration::ZERO,
+            bytes_max: limits::SHARED_BYTES_MAX,
             period: Period::default(),
         }
     }
@@ -83,12 +94,16 @@ impl Default for Window {
 impl Window {
     /// Returns how many rounds may be in flight.
     pub(super) fn width(&self) -> usize {
-        self.width
+        self.width.max(self.network_width())
+    }
+
+    fn network_width(&self) -> usize {
+        ((self.network.as_millis() as usize) / (ROUND_TRIP_PER_PLACE.as_millis() as usize)).min(WIDTH_MAX)
     }
 
     /// Begins a round and returns its number. After `None`, the caller should try again when a round has ended.
     pub(super) fn begin(&mut self, now: Instant) -> Option<u64> {
-        if self.rounds.len() >= self.width {
+        if self.rounds.len() >= self.width() {
             self.period.was_full = true;
             return None;
         }
@@ -114,11 +129,16 @@ impl Window {
         self.rounds.retain(|round| round.number != number);
     }
 
-    /// Records how long an entry took to commit, and then to apply.
-    pub(super) fn note_applied(&mut self, commit: Duration, apply: Duration) {
-        if commit + apply > ENTRY_TIME_MAX {
+    /// Records how long an entry took to commit, and then to apply. `round_trip` is that to the farthest peer.
+    pub(super) fn note_applied(&mut self, commit: Duration, apply: Duration, round_trip: Duration) {
+        if commit + apply > ENTRY_TIME_MAX + 2 * round_trip {
             return self.reset();
         }
+
+        // A majority may be nearer than the farthest peer.
+        self.network = round_trip.min(commit);
+        self.adjust_bytes();
+
         self.period.samples.push((commit, apply));
         if self.period.samples.len() == SAMPLES {
             self.adjust();
@@ -127,7 +147,19 @@ impl Window {
 
     /// Returns to the narrowest window, because an entry has failed or was very slow.
     pub(super) fn reset(&mut self) {
+        self.network = Duration::ZERO;
+        self.bytes_max = limits::SHARED_BYTES_MAX;
         self.begin_period(WIDTH_MIN);
+    }
+
+    /// Over a long link, raises a limit that is in use by the size of the oldest round, which doubles it in each round trip.
+    fn adjust_bytes(&mut self) {
+        if self.network_width() <= WIDTH_MIN {
+            self.bytes_max = limits::SHARED_BYTES_MAX;
+        } else if self.total(|round| round.bytes) >= self.bytes_max / 2 {
+            let delivered = self.rounds.front().map_or(0, |oldest| oldest.bytes);
+            self.bytes_max = (self.bytes_max + delivered).min(limits::APPEND_BYTES_UNANSWERED_MAX - limits::ENTRY_BYTES_MAX);
+        }
     }
 
     fn adjust(&mut self) {
@@ -138,7 +170,7 @@ impl Window {
         self.overdue_after = (mean * OVERDUE_FACTOR).min(ENTRY_TIME_MAX);
         let waits_for_io = fastest >= COMMIT_MIN && quick_applies >= SAMPLES * 3 / 4;
         self.begin_period(match (waits_for_io, self.period.was_full) {
-            (true, true) => self.width * 2,
+            (true, true) => self.width() * 2,
             (true, false) => self.width,
             (false, _) => self.width / 2,
         });
@@ -152,16 +184,19 @@ impl Window {
 
     /// Returns whether the oldest round should have ended by now. A disk that hangs yields no sample, so only this notices it.
     fn is_overdue(&self, now: Instant) -> bool {
-        self.rounds.front().is_some_and(|oldest| now - oldest.begun_at > self.overdue_after)
+        self.rounds.front().is_some_and(|oldest| now - oldest.begun_at > self.overdue_after + 2 * self.network)
     }
 
-    /// Returns whether all rounds in flight together hold less than one full round can. The limit on bytes is lower, because
+    /// Returns whether there is room for another round beyond the first two. On a short link the limit on bytes is low, because
     /// a group with more in flight leaves the stream that groups share, and is more likely short of bandwidth than of places.
     fn is_light(&self) -> bool {
-        let total = |of: fn(&Round) -> usize| self.rounds.iter().map(of).sum::<usize>();
-        total(|round| round.bytes) < limits::SHARED_BYTES_MAX
-            && total(|round| round.writes) < limits::ENTRY_WRITES_MAX
-            && total(|round| round.entries) < ROUND_ENTRIES_MAX
+        self.total(|round| round.bytes) < self.bytes_max
+            && self.total(|round| round.writes) < limits::ENTRY_WRITES_MAX
+            && self.total(|round| round.entries) < ROUND_ENTRIES_MAX
+    }
+
+    fn total(&self, of: fn(&Round) -> usize) -> usize {
+        self.rounds.iter().map(of).sum()
     }
 }
 

@@ -24,13 +24,12 @@ mod answer;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
-
 use kontiki_types::address::canonical;
 use kontiki_types::{ClusterId, NodeId, StoreId};
 
 pub(crate) use self::answer::{Answer, Content, Stage, ask, ask_all};
 use crate::directory::cluster_ids::{began_alone, may_be_same};
+use crate::state::this_node::SNAPSHOT_RECIPES;
 
 /// What a node holds.
 #[derive(Clone, Copy)]
@@ -66,8 +65,8 @@ pub(crate) struct Unopened {
     pub cluster: ClusterId,
     pub store: StoreId,
     pub is_restored: bool,
-    /// The addresses that members have had. Another cluster there says nothing against the options.
-    pub known: BTreeSet<String>,
+    /// Whether the directory remembers other members. It then finds its cluster whatever runs at the addresses in the options.
+    pub has_peers: bool,
     /// Whether empty members may report another cluster id, which they give up once this node serves.
     pub expects_applicants: bool,
 }
@@ -92,7 +91,7 @@ pub(crate) enum Decision<'a> {
     StopAsCopy(&'a Answer),
     /// Stop, because the others have gone on without this restored node.
     StopAsRestored(&'a Answer),
-    /// Do not start, because the options name a node of another cluster.
+    /// Do not start, because the options name a node of another cluster, and this node would serve alone.
     StopAsMisdirected(&'a Answer),
     /// Set the data aside, and join the other node's cluster.
     Yield(&'a Answer),
@@ -104,7 +103,7 @@ impl Decision<'_> {
         match self {
             Self::StopAsCopy(Answer { addr, .. }) => Some(format!(
                 "the node at {addr} runs on a copy of this data directory, or on its original; keep one of the two; move the other \
-                 away, because it may hold writes of its own, and start that machine with an empty directory"
+                 away, because it may hold writes of its own, and start that machine with an empty directory; {SNAPSHOT_RECIPES}"
             )),
             Self::StopAsRestored(Answer { addr, .. }) => Some(format!(
                 "this node was restored, but the other members have created a new cluster without it, which has taken writes at \
@@ -172,7 +171,7 @@ fn before_opening<'a>(own: &Unopened, others: &'a [Answer]) -> Decision<'a> {
     if let Some(written) = rivals.iter().find(|rival| rival.content == Content::Written) {
         return Decision::StopAsRestored(written);
     }
-    if let Some(stranger) = strangers.iter().find(|stranger| !own.known.contains(&stranger.addr)) {
+    if let Some(stranger) = strangers.first().filter(|_| !own.has_peers) {
         return Decision::StopAsMisdirected(stranger);
     }
     Decision::Serve { rivals, strangers }

@@ -38,7 +38,8 @@ use crate::state::this_node::ThisNode;
 /// start slightly late. It must get a chance to respond before members that have lost their data create a new cluster.
 const SILENT_FOR: Duration = Duration::from_secs(10);
 /// The timeout of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// It covers a new connection with TLS over a slow link, whose round trip may not be measured yet.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The pause between requests to one member. It is short because it delays cluster creation.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The pause before retrying to store the cluster's id.

@@ -69,7 +69,12 @@ async fn look(this: &ThisNode, configured: &[String]) {
                 yield_to(this, rival).await;
             }
         }
-        stop => stop.why_stop().into_iter().for_each(|why| this.note_lost(why)),
+        stop => {
+            if let Some(why) = stop.why_stop() {
+                this.note_rejected(why.clone());
+                this.note_lost(why);
+            }
+        }
     }
 }
 
@@ -79,7 +84,8 @@ fn problems(own: &Answer, rivals: &[&Answer], strangers: &[&Answer]) -> Vec<Prob
         let summary =
             format!("the members form two clusters with different data: this one ({}), and another at {addrs}", own.cluster);
         let remedy = "choose one; stop the nodes of the other, move their data directories away, and start them with the volumes \
-                      that they had in the chosen cluster, or else with empty directories";
+                      that they had in the chosen cluster; if those are lost, and the chosen cluster lists no-majority, follow that \
+                      problem's remedy; otherwise start them with empty directories";
         Problem::new(code::TWO_CLUSTERS, Severity::Critical, summary, remedy)
     });
     let of_stranger = |stranger: &&Answer| {
@@ -110,7 +116,8 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
     let next = Readmitted { node, store, cluster: rival.cluster, cluster_name: rival.cluster_name.clone(), members };
     match this.blocking(move || next.keep(dir.as_ref())).await.map_err(Into::into).flatten() {
         Ok(()) => this.note_start_again(format!(
-            "{why}; start this node again, and it joins that cluster once that has a majority; if its volume was not mounted, mount it"
+            "{why}; start this node again, and it joins that cluster once that has a majority; if its volume was not mounted, mount it; \
+             if most volumes are lost, follow docs/operate/repair.md#a-majority-is-lost"
         )),
         Err(error) => this.note_lost(format!("{why}; {error}")),
     }

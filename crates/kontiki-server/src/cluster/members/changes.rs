@@ -135,7 +135,11 @@ fn has_room(known: &PartitionMap) -> Result<(), Reject> {
 
 /// Records a member's new address.
 async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &NodeInfo, addr: &str) -> Result<(), CallError> {
-    if let Some(other) = who_has(known, addr, node.id) {
+    let moved = NodeInfo { addr: addr.to_owned(), ..node.clone() };
+    // If the node itself answers there, it is the other member's entry that is out of date.
+    if let Some(other) = who_has(known, addr, node.id)
+        && probe(this, &moved).await.is_none()
+    {
         let why = format!(
             "{addr} is the address of {}: messages for one would reach the other; give {} an address of its own, or remove {} first, if it \
              will not come back",
@@ -149,7 +153,7 @@ async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &N
         let why = format!("{} runs at {} already, with the same store; stop one of the two", node.id, node.addr);
         return Err(Reject::invalid(why).into());
     }
-    write(system, vec![node_is(node)], vec![put_node(&NodeInfo { addr: addr.to_owned(), ..node.clone() })]).await?;
+    write(system, vec![node_is(node)], vec![put_node(&moved)]).await?;
     tracing::info!(node = %node.id, from = node.addr, to = addr, "a node has moved to another address");
     Ok(())
 }
@@ -199,7 +203,12 @@ pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatu
     if node.id == this.node() {
         return Some(this.now());
     }
-    let status = this.member_at(&node.addr).ok()?.status(PROBE_TIMEOUT).await.ok()?;
+    probe(this, node).await
+}
+
+/// Like [`answer`], but uses the address even if the node is this one.
+async fn probe(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatus> {
+    let status = this.member_at(&node.addr).ok()?.status(this.allow(PROBE_TIMEOUT, 3)).await.ok()?;
     stranger(node, &status).is_none().then_some(status)
 }
 

@@ -54,7 +54,7 @@ pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Res
 /// volume is mounted again.
 async fn check_not_displaced(this: &ThisNode, map: &PartitionMap, addr: &str) -> Result<(), CallError> {
     let Some(NodeInfo { id, addr, .. }) = map.node_at(addr).filter(|node| node.state.is_member()) else { return Ok(()) };
-    let Ok(status) = this.member_at(addr)?.status(REQUEST_TIMEOUT / 4).await else { return Ok(()) };
+    let Ok(status) = this.member_at(addr)?.status(this.allow(REQUEST_TIMEOUT / 4, 3)).await else { return Ok(()) };
     let Some(former) = map.node(status.node.id).filter(|node| !node.state.is_member()) else { return Ok(()) };
     Err(Reject::invalid(format!(
         "the former member {} runs at {addr}, but {id} has replaced it there; run `kontiki node remove {id}` and then `kontiki node \

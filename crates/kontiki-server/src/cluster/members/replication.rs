@@ -1,7 +1,9 @@
 //! Changes the replication factors. Runs on the leader of the system partition, and only stores a factor. The placement driver
 //! then splits partitions to separate namespaces with different factors, and adds or removes replicas.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_placement::{View, can_decommission};
 use kontiki_storage::system;
@@ -10,12 +12,52 @@ use kontiki_storage::system::membership::set_namespace_replicas;
 use kontiki_types::access::Need;
 use kontiki_types::limits::PARTITIONS_MAX;
 use kontiki_types::replication::{Replication, check_factor};
-use kontiki_types::{Bytes, CallError, Level, NamespaceId, NodeState, Op, PartitionMap, Reject, encoding};
+use kontiki_types::{Bytes, CallError, Level, NamespaceId, NodeState, Op, PartitionId, PartitionMap, Reject, encoding};
 
 use crate::cluster::system::{audit, system_write};
 use crate::state::origin::Origin;
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
+
+/// The timeout of a request for the replication factors.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The lowest replication factor at which a replica can be replaced by a copy of the others.
+const REPAIRABLE: u32 = 3;
+
+/// Returns the replication factors, from this node's replica of the system partition or else from its leader.
+pub(crate) async fn factors(this: &ThisNode, map: &PartitionMap) -> Option<Replication> {
+    if map.level < Level::MEMBERSHIP {
+        return None;
+    }
+    match this.replica(PartitionId::SYSTEM) {
+        Some(system) => this.held(&system).await.ok().map(|held| Replication::clone(&held.replication)),
+        None => {
+            let client = this.client(REQUEST_TIMEOUT).ok()?;
+            client.replication().await.ok()
+        }
+    }
+}
+
+/// Says how each partition on this node gets two other replicas.
+pub(crate) async fn way_to_three_replicas(this: &ThisNode) -> String {
+    let map = this.map_copy().current();
+    let Some(now) = factors(this, &map).await else {
+        return "`kontiki replicas` shows which numbers to raise".to_owned();
+    };
+
+    let raised = Replication::new(REPAIRABLE, now.namespaces.clone());
+    let own = map.partitions.iter().filter(|one| one.replica_on(this.node()).is_some());
+    let (inheriting, others): (Vec<_>, Vec<_>) =
+        own.filter(|one| now.of_partition(one) < REPAIRABLE).partition(|one| raised.of_partition(one) >= REPAIRABLE);
+
+    let policy = this.access().policy();
+    let namespaces: BTreeSet<_> =
+        others.iter().flat_map(|one| policy.namespaces().within(&one.range)).map(|one| one.id).collect();
+    match this.commands_to_set_replicas(REPAIRABLE, !inheriting.is_empty(), namespaces) {
+        Some(commands) => format!("run {commands}, with at least three nodes"),
+        None => "that needs at least three nodes".to_owned(),
+    }
+}
 
 /// Returns the placement driver's view of the cluster with these replication factors.
 pub(crate) fn with_factors(view: View, factors: &Replication) -> View {

@@ -1,21 +1,26 @@
-//! Finds members whose address in the map is out of date. When all nodes of a cluster restart at new addresses, every
-//! address in the map is wrong, and there is no quorum to correct them. But each node was started with addresses of other
-//! nodes, in `members` or `join`.
+//! Finds members whose address in the map is out of date. When most nodes of a cluster restart at new addresses, or at each
+//! other's, there is no quorum to correct the map. A member is therefore recognised by its store id, wherever it answers.
 //!
 //! ```text
-//!   an address from the options that no node has in the map ── Status ──> a member of this cluster, with its known store
+//!   an address from the options that no node has in the map ──┐
+//!   the address of a silent member, or one that it announced ─┼─ Status ──> a member of this cluster, with its known store
+//!   the address that this node has left ──────────────────────┘
 //!        ──> this node's copy of the map is corrected ──> groups find a majority ──> the map is corrected
 //! ```
 //!
 //! **Invariant:** a node's id and address are taken from its own response, never from the options. A wrong list therefore
 //! has no effect, and a name that resolves to several nodes (a load balancer, a service) changes the address of none of
 //! them.
+//!
+//! **Invariant:** a member that answers at its listed address stays there. Whatever else has its store id is a copy.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::join_all;
 use kontiki_client::{Endpoint, NodeStatus, backoff};
-use kontiki_types::PartitionMap;
-use tokio::time::sleep;
+use kontiki_types::{NodeInfo, PartitionMap};
+use tokio::time::{Instant, sleep_until};
 
 use crate::base::options::NodeOptions;
 use crate::cluster::peers::map_sync::hear_unless_forked;
@@ -25,8 +30,11 @@ use crate::state::this_node::ThisNode;
 /// addresses, such as a load balancer's, never belong to a node.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
+/// How often the results of the pings are checked for members that have fallen silent.
+const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The timeout of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// It covers a new connection with TLS over a slow link, whose round trip may not be measured yet.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The addresses of other nodes that this one was started with.
 pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
@@ -36,52 +44,95 @@ pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
+    this.stopping().run_until_cancelled(discover(&this, &configured_addrs)).await;
+}
+
+async fn discover(this: &ThisNode, configured_addrs: &[String]) {
     let mut map = this.map_copy().subscribe();
-    let mut retries = 0;
+    let mut asked = BTreeSet::new();
+    let mut retries = 0_u32;
+    let mut due = Instant::now();
     loop {
         let known = map.borrow_and_update().clone();
-        let strange: Vec<&String> =
-            configured_addrs.iter().filter(|addr| known.nodes.iter().all(|node| node.addr != **addr)).collect();
-        for addr in &strange {
-            tokio::select! {
-                () = look(&this, &known, addr) => {}
-                () = this.stopping().cancelled() => return,
-            }
+        let candidates = candidates(this, &known, configured_addrs);
+        if !candidates.is_subset(&asked) {
+            retries = 0;
+            due = Instant::now();
         }
+        asked = candidates;
+
+        if Instant::now() >= due {
+            join_all(asked.iter().map(|addr| look(this, &known, addr))).await;
+            due = Instant::now() + backoff(RETRY_AFTER_MIN, RETRY_AFTER_MAX, retries);
+            retries = retries.saturating_add(1);
+        }
+
         tokio::select! {
-            changed = map.changed() => if changed.is_err() { return },
-            () = sleep(backoff(RETRY_AFTER_MIN, RETRY_AFTER_MAX, retries)), if !strange.is_empty() => retries += 1,
-            () = this.stopping().cancelled() => return,
+            changed = map.changed() => match changed {
+                Ok(()) => due = Instant::now(),
+                Err(_) => return,
+            },
+            () = sleep_until(due.min(Instant::now() + POLL_EVERY)) => {}
         }
     }
+}
+
+/// Returns the addresses at which a member may run that the map lists elsewhere.
+fn candidates(this: &ThisNode, known: &PartitionMap, configured_addrs: &[String]) -> BTreeSet<String> {
+    let unlisted = configured_addrs.iter().filter(|addr| known.nodes.iter().all(|node| node.addr != **addr));
+    let mut addrs: BTreeSet<String> = unlisted.cloned().collect();
+
+    let pinged = this.round_trips().answered();
+    for silent in known.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)) {
+        addrs.insert(silent.addr.clone());
+        addrs.extend(this.map_copy().other_addrs(silent.id));
+    }
+
+    let own = this.info();
+    addrs.extend(known.node(own.id).map(|listed| listed.addr.clone()).filter(|listed| *listed != own.addr));
+    addrs
 }
 
 /// Asks the node at `addr` for its status, or for its map if this node has no map yet.
 async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
-    let Ok(node) = this.member_at(addr) else { return };
     if known.partitions.is_empty() {
-        if let Ok(map) = node.map(REQUEST_TIMEOUT).await {
+        if let Ok(node) = this.member_at(addr)
+            && let Ok(map) = node.map(REQUEST_TIMEOUT).await
+        {
             hear_unless_forked(this, &map).await;
         }
         return;
     }
-    match node.status(REQUEST_TIMEOUT).await {
-        Ok(status) if is_member(known, &status) && status.node.id != this.node() => {
-            let addr = &status.node.addr;
-            if this.map_copy().note_found(status.node.id, addr) {
-                tracing::info!(node = %status.node.id, addr, "found a member at a different address from the one in the map");
-            }
-        }
-        Ok(status) => {
-            tracing::debug!(addr, node = %status.node.id, "the node at this address is not another member in the cluster map")
-        }
-        Err(error) => tracing::debug!(addr, %error, "no node of this cluster answers there"),
+
+    let Some(status) = status_at(this, addr).await else { return };
+    let NodeInfo { id, addr: advertised, .. } = &status.node;
+    let Some(listed) = known.node(*id).filter(|listed| *id != this.node() && is_member(listed, &status)) else {
+        tracing::debug!(addr, node = %id, "the node at this address is not another member in the cluster map");
+        return;
+    };
+    if listed.addr == *advertised || answers_at(this, listed, &listed.addr).await {
+        return;
+    }
+
+    let has_moved = advertised == addr || answers_at(this, listed, advertised).await;
+    if has_moved && this.map_copy().note_found(*id, advertised) {
+        tracing::info!(node = %id, addr = advertised, "found a member at a different address from the one in the map");
     }
 }
 
-/// Returns whether the responding node is the member that the map lists under its id.
-fn is_member(known: &PartitionMap, status: &NodeStatus) -> bool {
-    known.node(status.node.id).is_some_and(|known| {
-        known.state.is_member() && known.store == status.node.store && !status.is_older_copy_of(known.incarnation)
-    })
+async fn status_at(this: &ThisNode, addr: &str) -> Option<NodeStatus> {
+    let status = this.member_at(addr).ok()?.status(REQUEST_TIMEOUT).await;
+    status.inspect_err(|error| tracing::debug!(addr, %error, "no node of this cluster answers there")).ok()
+}
+
+async fn answers_at(this: &ThisNode, listed: &NodeInfo, addr: &str) -> bool {
+    status_at(this, addr).await.is_some_and(|status| is_member(listed, &status))
+}
+
+/// Returns whether the responding node is this member, and takes part in the cluster.
+fn is_member(listed: &NodeInfo, status: &NodeStatus) -> bool {
+    listed.state.is_member()
+        && listed.store == status.node.store
+        && status.fault.is_none()
+        && !status.is_older_copy_of(listed.incarnation)
 }

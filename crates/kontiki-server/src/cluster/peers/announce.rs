@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use kontiki_client::{ClusterChange, Join};
+use kontiki_client::{ClusterChange, Endpoint as _, Join};
 use kontiki_types::{CallError, NodeInfo, PartitionMap};
 use tokio::time::sleep;
 
@@ -57,6 +57,14 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
     let mut last = "there is no other member".to_owned();
     for other in known.nodes.iter().filter(|other| other.id != id && other.state.is_member()) {
         let Ok(member) = this.member_at(&other.addr) else { continue };
+        // An older copy of the directory has the same store id, and must not take the address from the original. A member that has
+        // moved too gives no map, but needs the announcement to find this node.
+        if let Ok(map) = member.map(ASK_TIMEOUT).await
+            && map.node(id).is_some_and(|listed| this.is_older_copy_of(listed.incarnation))
+        {
+            this.map_copy().hear(&map);
+            return Ok(());
+        }
         match member.change_cluster_anywhere(ClusterChange::Join(join.clone()), ASK_TIMEOUT).await {
             Ok(_) => {
                 tracing::info!(node = %id, %addr, "the cluster has registered the new address of this node");

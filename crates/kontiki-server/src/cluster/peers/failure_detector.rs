@@ -26,7 +26,7 @@ use crate::state::this_node::ThisNode;
 /// The capacity of the queue of notifications about closed connections. Each peer has two connections. Notifications that do not
 /// fit are either repeated later or unnecessary.
 pub(crate) const ENDS_WAITING_MAX: usize = 1024;
-/// How long to wait for "connection refused". A reachable machine refuses a connection immediately.
+/// How long to wait for "connection refused", beyond the round trip. A reachable machine refuses a connection immediately.
 const REFUSED_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of connection attempts. The kernel closes a dead process's sockets one by one, so its port may still be open
 /// when its first connections close. The pauses between attempts grow exponentially and add up to about half a second.
@@ -37,9 +37,10 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver<NodeId>) {
     let look = |node| {
         let (dial, addr) = (dial.clone(), this.map_copy().addr(node));
+        let within = this.allow(REFUSED_TIMEOUT, 2);
         async move {
             let has_died = match addr {
-                Some(addr) => has_died(dial.as_ref(), &addr).await,
+                Some(addr) => has_died(dial.as_ref(), &addr, within).await,
                 None => false,
             };
             (node, has_died)
@@ -72,10 +73,10 @@ pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver
 }
 
 /// Returns whether the machine at `addr` is reachable but no process listens on the port.
-async fn has_died(dial: &dyn Dial, addr: &str) -> bool {
+async fn has_died(dial: &dyn Dial, addr: &str, within: Duration) -> bool {
     for look in 0..PROBES {
         sleep(PAUSE * (2_u32.pow(look) - 1)).await;
-        let dialled = timeout(REFUSED_TIMEOUT, dial.dial(addr.to_owned())).await;
+        let dialled = timeout(within, dial.dial(addr.to_owned())).await;
         if matches!(dialled, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused) {
             return true;
         }

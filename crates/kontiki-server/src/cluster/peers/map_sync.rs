@@ -22,6 +22,7 @@ use kontiki_client::{Client, ClientOptions, Dial, Endpoint};
 use kontiki_raft::Members as _;
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionId, PartitionMap};
+use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::base::env::DataDir;
@@ -39,7 +40,8 @@ const ASK_RETRY_AFTER: Duration = Duration::from_millis(250);
 /// member, the traffic of the cluster would grow with the square of its nodes times its partitions.
 const MAPS_PER_SUSPICION: usize = 4;
 /// The timeout of a request to one member.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// It covers a new connection with TLS over a slow link, whose round trip may not be measured yet.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
@@ -72,6 +74,19 @@ pub(crate) async fn inform(this: ThisNode, clients: [Client; 3]) {
         let known = map.borrow_and_update().clone();
         let reshaped: Vec<_> = known.partitions.iter().filter(|descriptor| descriptor.epoch.bounds > 1).cloned().collect();
         clients.iter().for_each(|client| client.learn(&reshaped));
+    }
+}
+
+/// Notifies the node's own clients of the leaders that its replicas learn of. Runs until the node stops.
+pub(crate) async fn inform_of_leaders(this: ThisNode, clients: [Client; 3]) {
+    let Some(mut leaders) = this.groups().map(|groups| groups.new_leaders()) else { return };
+    loop {
+        match this.stopping().run_until_cancelled(leaders.recv()).await {
+            Some(Ok((partition, leader))) => clients.iter().for_each(|client| client.note_elected(partition, leader)),
+            // The clients find those leaders by redirects.
+            Some(Err(RecvError::Lagged(_))) => {}
+            Some(Err(RecvError::Closed)) | None => return,
+        }
     }
 }
 
@@ -179,8 +194,8 @@ pub(crate) async fn hear_unless_forked(this: &ThisNode, told: &PartitionMap) -> 
 /// Returns the problem of a member that runs on an older copy without knowing it.
 pub(crate) fn older_copy(node: NodeId) -> Problem {
     let summary = format!("{node} runs on an older copy of its data directory, and may serve data without acknowledged writes");
-    let remedy = "stop all nodes that are listed for this, and start them with their current volumes; if those are lost, recover \
-                  from the other nodes";
+    let remedy = "stop all nodes that are listed for this, and start them with their current volumes; if those are lost, or you mean \
+                  to go back, follow docs/operate/backup.md#restore-volume-snapshots";
     Problem::new(code::TWO_CLUSTERS, Severity::Critical, summary, remedy).on(node)
 }
 

@@ -22,8 +22,10 @@ use crate::transport::Peers;
 /// The interval between pings.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// Pings the other members until the node stops.
-pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
+/// Pings the other members until the node stops. `lease` is Raft's leader lease.
+pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
+    // A leader must renew its lease before it ends, so a round trip may take only a part of it.
+    let slow_after = lease * 2 / 3;
     let mut ticks = interval(ASK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -36,12 +38,14 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
         let trips = this.round_trips();
         trips.keep_only(&others);
+        this.links().keep_only(&others);
         this.metrics().etcd().follow(&others, peers.traffic());
         this.access().distrusted.lock().retain(|node, _| others.contains(node));
         let asked = join_all(others.iter().map(|node| async {
             let since = Instant::now();
             // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
-            let answered = peers.ping(this.identity(), *node, REQUEST_TIMEOUT, || this.access().end_plaintext()).await;
+            let answered =
+                peers.ping(this.identity(), *node, REQUEST_TIMEOUT.max(slow_after), || this.access().end_plaintext()).await;
             if let Ok(answer) = &answered {
                 rules::hear(&this, *node, answer, since);
             }
@@ -49,6 +53,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
             let condition =
                 answered.as_ref().ok().map(|answer| Condition { is_full: answer.is_full, is_damaged: answer.is_damaged });
             this.metrics().etcd().ping(*node, answered.is_ok().then(|| since.elapsed()));
+            this.links().note(*node, since, answered.is_ok(), slow_after);
             trips.note(*node, answered.map(drop), since.elapsed());
             ((*node, fsync_us), condition.map(|condition| (*node, condition)))
         }));

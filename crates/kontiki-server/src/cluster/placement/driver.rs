@@ -17,13 +17,14 @@ use kontiki_placement::{Classifier, Step, View, plan_round};
 use kontiki_raft::Group;
 use kontiki_types::command::Route;
 use kontiki_types::partitioning::ReplicaReport;
-use kontiki_types::{Bytes, CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject};
+use kontiki_types::{Bytes, CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, Role};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::access::access_change;
 use crate::cluster::members::level::Raising;
 use crate::cluster::members::{changes, given_up, replication};
 use crate::cluster::placement::failed_merges::FailedMerges;
+use crate::cluster::placement::lull::Lull;
 use crate::cluster::placement::slowness::Slowness;
 use crate::cluster::replicas::checks::last_copy::LastCopy;
 use crate::cluster::reshape::{Reshaper, map_update, reports};
@@ -51,6 +52,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a status request to a dead node that answers no pings. Rebuilding its replicas takes many rounds, and each waits
 /// for this request.
 const DEAD_TIMEOUT: Duration = Duration::from_millis(100);
+/// A partition whose calls take less processor time than this, in µs per second, counts as having no load.
+const CALM_LOAD_US_MAX: u64 = 1000;
 
 /// The placement driver's state while this node leads the system partition.
 struct Driver {
@@ -72,6 +75,8 @@ struct Driver {
     wanted: Vec<Step>,
     failed_merges: FailedMerges,
     last_copy: LastCopy,
+    /// Set if the previous round found an idle cluster and nothing to do.
+    lull: Option<Lull>,
 }
 
 /// The nodes that are alive, dead, and slow.
@@ -94,6 +99,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
         wanted: Vec::new(),
         failed_merges: FailedMerges::default(),
         last_copy: LastCopy::default(),
+        lull: None,
     };
     let mut pause = POLL_SOON;
     loop {
@@ -103,7 +109,13 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
         }
         let system = driver.this.replica(PartitionId::SYSTEM).filter(Group::is_leader);
         pause = match system {
+            Some(_) if driver.lull.as_ref().is_some_and(|lull| lull.lasts(&driver.this)) => {
+                // All members answer pings.
+                driver.heard.values_mut().for_each(|heard| *heard = Instant::now());
+                POLL_EVERY
+            }
             Some(system) => {
+                driver.lull = None;
                 let this = driver.this.clone();
                 tokio::select! {
                     pause = driver.look(&system, moves) => pause,
@@ -112,6 +124,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
             }
             None => {
                 driver.this.note_view(None);
+                driver.lull = None;
                 (driver.classifier, driver.last_copy) = Default::default();
                 (driver.heard, driver.nodes, driver.wanted) = (BTreeMap::new(), None, Vec::new());
                 POLL_SOON
@@ -143,6 +156,8 @@ impl Driver {
         if all_known {
             self.level.look(&self.this, system, &statuses).await;
         }
+        // The lull begins before the map is read, so that any later change ends it.
+        let lull = Lull::begin(&self.this);
         let Ok(held) = self.this.held(system).await else { return POLL_EVERY };
         let mut view = self.view(&held, &statuses);
         self.add_bounds(&mut view, &held, &reports);
@@ -156,12 +171,24 @@ impl Driver {
         }
         self.nodes = Some([view.alive.clone(), view.dead.clone(), view.slow.clone()]);
         self.last_copy.leave_out_failed(&mut view);
-        self.act(system, &held, &view, &wanted_before, self.nodes == nodes_before).await
+
+        let steps = self.plan(&view).await;
+        if steps.is_empty() && is_calm(&view, &reports) {
+            self.lull = lull;
+        }
+        self.act(system, &held, &view, steps, &wanted_before, self.nodes == nodes_before).await
     }
 
-    /// Plans steps, and executes them if the nodes' health `is_steady`. Returns the pause before the next round.
-    async fn act(&mut self, system: &Group, held: &Held, view: &View, wanted_before: &[Step], is_steady: bool) -> Duration {
-        let mut steps = self.plan(view).await;
+    /// Executes the planned steps if the nodes' health `is_steady`. Returns the pause before the next round.
+    async fn act(
+        &mut self,
+        system: &Group,
+        held: &Held,
+        view: &View,
+        mut steps: Vec<Step>,
+        wanted_before: &[Step],
+        is_steady: bool,
+    ) -> Duration {
         // Steps that share a round are of one kind, and need the same precautions as the first.
         let Some(step) = steps.first().cloned() else { return POLL_EVERY };
         // All steps but replica changes must be planned in two consecutive rounds, because a leadership transfer or a split
@@ -308,9 +335,11 @@ impl Driver {
         };
         let done = match step.clone() {
             Step::TransferLeader { partition, from, to } if from == self.this.node() => {
-                self.own.transfer_leader(partition, to, CALL_TIMEOUT).await.map_err(Error::from)
+                self.own.transfer_leader(partition, to, self.this.allow(CALL_TIMEOUT, 6)).await.map_err(Error::from)
             }
-            Step::TransferLeader { partition, from: _, to } => self.client.transfer_leader(partition, to).await,
+            Step::TransferLeader { partition, from: _, to } => {
+                self.client.with_timeout(self.this.allow(CALL_TIMEOUT, 7)).transfer_leader(partition, to).await
+            }
             Step::ChangeReplicas { partition, conf, add, remove } => {
                 let leads_here = self.this.replica(partition).is_some_and(|group| group.is_leader());
                 if leads_here {
@@ -348,6 +377,18 @@ impl Driver {
     }
 }
 
+/// Returns whether all members work, and every partition has a leader, no load and no change under way.
+fn is_calm(view: &View, reports: &[ReplicaReport]) -> bool {
+    let mut members = view.map.nodes.iter().filter(|info| info.state.is_member());
+    let mut of_users = reports.iter().filter(|report| report.descriptor.id != PartitionId::SYSTEM);
+
+    members.all(|info| view.alive.contains(&info.id))
+        && view.leaders.len() == view.map.partitions.len()
+        && view.unsettled.is_empty()
+        && view.map.partitions.iter().flat_map(|descriptor| &descriptor.replicas).all(|replica| replica.role == Role::Voter)
+        && of_users.all(|report| report.figures.as_ref().is_none_or(|figures| figures.calls_us < CALM_LOAD_US_MAX))
+}
+
 /// Returns whether a report comes from the partition's leader and has the same range epoch (split and merge counter) as the map.
 fn is_of_leader(view: &View, ReplicaReport { node, descriptor, .. }: &ReplicaReport) -> bool {
     let known = view.map.lookup(&descriptor.range.start);
@@ -375,7 +416,7 @@ async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &
         if *seen == now {
             continue;
         }
-        // Every node increments its incarnation counter twice a minute. An entry that differs only in this counter must not delay
+        // Every node increments its incarnation counter regularly. An entry that differs only in this counter must not delay
         // placement.
         all_known &= is_counted_on(seen, &now);
         // If the entry has changed meanwhile, the next round sees the change.

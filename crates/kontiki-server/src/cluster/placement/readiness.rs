@@ -14,10 +14,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_placement::{View, short_of_replicas};
 use kontiki_types::replication::Replication;
-use kontiki_types::{Descriptor, Level, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
+use kontiki_types::{Descriptor, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::members::replication::with_factors;
+use crate::cluster::members::replication::{factors, with_factors};
 use crate::cluster::system::survey::of_the_right_nodes;
 use crate::state::this_node::ThisNode;
 
@@ -111,20 +111,6 @@ impl Readiness {
             return Err("the cluster may still move replicas to this node".to_owned());
         }
         Ok(())
-    }
-}
-
-/// Returns the replication factors, from this node's replica of the system partition or else from its leader.
-async fn factors(this: &ThisNode, map: &PartitionMap) -> Option<Replication> {
-    if map.level < Level::MEMBERSHIP {
-        return None;
-    }
-    match this.replica(PartitionId::SYSTEM) {
-        Some(system) => this.held(&system).await.ok().map(|held| Replication::clone(&held.replication)),
-        None => {
-            let client = this.client(REQUEST_TIMEOUT).ok()?;
-            client.replication().await.ok()
-        }
     }
 }
 

@@ -4,20 +4,22 @@
 pub(crate) mod last_copy;
 pub(crate) mod page;
 mod pair;
+mod restart;
 pub(crate) mod span;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kontiki_client::backoff;
+use kontiki_client::{Endpoint as _, backoff};
 use kontiki_placement::change;
 use kontiki_raft::Group;
 use kontiki_types::check::{CheckState, ROUND_PPM};
 use kontiki_types::{CallError, Descriptor, Error, ErrorKind, Level, NodeId, PartitionId, ReplicaId, Role};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::span::{PAGE_PAUSE, Pace};
+use self::span::{PAGE_PAUSE, Pace, is_urgent};
+use crate::cluster::system::survey::DIVERGED;
 use crate::state::this_node::ThisNode;
 
 /// The polling interval of all loops.
@@ -26,6 +28,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const SPAN_WITHIN: Duration = Duration::from_secs(60);
 /// The timeout of a request to another partition's leader.
 const CALL_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout of a request for another node's status.
+const STATUS_WITHIN: Duration = Duration::from_secs(1);
 /// The bounds of the pause between attempts at a repair. It doubles while the repair makes no progress.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(8);
@@ -43,19 +47,16 @@ pub(crate) fn valid_period(period: Duration) -> Result<Duration, Error> {
 
 /// Runs until the node stops. Each partition is checked once per `period`. With `Duration::MAX`, it is checked only on request.
 pub(crate) async fn run(this: ThisNode, period: Duration) {
-    let loops = futures::future::join4(
-        check_in_background(&this, period),
-        remove_stopped(&this),
-        give_up_damaged(&this),
-        pair::run(&this),
-    );
+    let unrequested = async {
+        if period != Duration::MAX {
+            futures::join!(check_in_background(&this, period), restart::run(&this));
+        }
+    };
+    let loops = futures::future::join4(unrequested, remove_stopped(&this), give_up_damaged(&this), pair::run(&this));
     this.stopping().run_until_cancelled(Box::pin(loops)).await;
 }
 
 async fn check_in_background(this: &ThisNode, period: Duration) {
-    if period == Duration::MAX {
-        return;
-    }
     // Delay the first check, because a node that has just started has more urgent work. A failed check is retried after the same
     // delay, which is ten minutes for a period of a week.
     let delay = period / 1000;
@@ -71,7 +72,7 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
         for partition in this.replicas().iter().filter(|group| group.is_leader()).map(Group::partition).collect::<Vec<_>>() {
             let Some(group) = this.replica(partition).filter(|_| !failed_at.contains_key(&partition)) else { continue };
             let state = group.reader().check_state();
-            if !is_due(&state, this.wall_ms(), period) {
+            if is_urgent(&state) || !is_due(&state, this.wall_ms(), period) {
                 continue;
             }
             let checked = timeout(SPAN_WITHIN, span::check(this, &group, state.next.clone(), Pace::in_background(period))).await;
@@ -126,6 +127,25 @@ fn is_damaged(this: &ThisNode, peer: NodeId) -> bool {
     this.fitness().of_peer(peer).is_some_and(|peer| peer.is_damaged)
 }
 
+/// Returns whether a replica of a partition reports that it has diverged. A leader cannot tell a node's request for a check from
+/// an operator's, and would replace that replica. Silent nodes are skipped, because a check fails without them.
+async fn has_diverged_replica(this: &ThisNode, descriptor: &Descriptor) -> bool {
+    if this.replica(descriptor.id).is_some_and(|group| group.has_diverged()) {
+        return true;
+    }
+
+    for replica in &descriptor.replicas {
+        let addr = this.map_copy().addr(replica.node).filter(|_| replica.node != this.node());
+        let Some(member) = addr.and_then(|addr| this.member_at(&addr).ok()) else { continue };
+        let Ok(status) = member.status(this.allow(STATUS_WITHIN, 3)).await else { continue };
+        let fault = status.partitions.into_iter().find(|one| one.id == descriptor.id).and_then(|one| one.fault);
+        if fault.is_some_and(|fault| fault.contains(DIVERGED)) {
+            return true;
+        }
+    }
+    false
+}
+
 /// Starts the removal of replicas, after cancelling any change that is under way.
 async fn remove(group: &Group, descriptor: &Descriptor, replicas: &[ReplicaId]) -> Result<(), CallError> {
     let (mut descriptor, votes) = (descriptor.clone(), group.membership().voters.iter().flatten().copied().collect());
@@ -159,6 +179,9 @@ async fn give_up_damaged(this: &ThisNode) {
                 match own.role {
                     Role::Voter if stopped.contains(&(partition, replica)) => Ok(()),
                     Role::Voter => {
+                        if has_diverged_replica(this, descriptor).await {
+                            return Err(Error::new(ErrorKind::Unavailable, "a replica has diverged; run `kontiki doctor`"));
+                        }
                         let finding = client.check_first_span(&descriptor.range.start).await?.finding;
                         stopped.extend(finding.iter().flat_map(|finding| &finding.replaced).map(|one| (partition, one.id)));
                         Ok(())

@@ -12,7 +12,7 @@ use kontiki_types::{CallError, Denial, Descriptor, NodeId};
 use tokio::time::sleep;
 
 use crate::base::env::DataDir;
-use crate::base::volume::reserve_bytes;
+use crate::base::volume::{reserve_bytes, warning_bytes};
 use crate::state::this_node::ThisNode;
 
 /// The disk is measured again before writes at this rate can have reached the reserve.
@@ -52,10 +52,13 @@ fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
     }
     let (node, stats) = (this.node(), this.groups().map(|groups| groups.engine_stats()).unwrap_or_default());
     let (reserve, left) = (reserve_bytes(all, stats.data_bytes).min(reserve_max), free.saturating_sub(stats.unflushed_bytes));
+    if let Some(groups) = this.groups() {
+        groups.note_free_space(free, reserve);
+    }
     // A full node needs some more room to recover, or its leaderships would move back and forth.
     let is_full = left < reserve + if this.fitness().own().is_full { reserve / 8 } else { 0 };
     this.fitness().note_full(is_full);
-    let problem = (left < reserve + reserve / 2).then(|| {
+    let problem = (left < reserve + warning_bytes(all, stats.data_bytes).max(reserve / 2)).then(|| {
         let refuses = || this.replicas().iter().any(|group| blamed(this, &group.descriptor()).is_some());
         let (code, severity, what) = match is_full {
             true if refuses() => (code::DISK_FULL, Severity::Critical, "full, so writes that add data are refused"),

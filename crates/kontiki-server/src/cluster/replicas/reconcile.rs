@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::cluster::replicas::replica;
 use crate::state::map::merge;
-use crate::state::this_node::ThisNode;
+use crate::state::this_node::{SNAPSHOT_RECIPES, ThisNode};
 
 /// The interval for retrying after a failure, and for noticing changes that trigger no notification.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -47,6 +47,10 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         None => this.map_copy().current(),
     };
     let mut map = PartitionMap::clone(&map);
+    if !heard.partitions.is_empty() && this.replica(PartitionId::SYSTEM).is_some_and(|system| system.has_diverged()) {
+        // The epochs of two histories cannot be compared, so a merge could keep the wrong descriptors for good.
+        map.partitions.clone_from(&heard.partitions);
+    }
     merge(&mut map, heard);
     check_own_entry(this, &map);
     if this.map_copy().publish(map) {
@@ -57,6 +61,9 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         // directory.
         this.note_refused();
         return;
+    }
+    if let Some(groups) = this.groups() {
+        groups.release_unmarked().await;
     }
     let map = this.map_copy().current();
     if this.groups().is_some_and(|groups| groups.damage().is_some()) {
@@ -71,9 +78,7 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
     });
     for descriptor in &map.partitions {
         match (this.replica(descriptor.id), descriptor.replica_on(this.node())) {
-            (Some(group), _) if is_removed(group.replica(), &group.descriptor(), descriptor, this.node()) => {
-                remove(this, &group).await
-            }
+            (Some(group), _) if has_left(&group, descriptor, this.node()) => remove(this, &group).await,
             // A joining replica is opened only when the partition's leader requests it. The leader does so only once its own log
             // starts with a snapshot.
             (None, Some(replica)) if replica.votes() => {
@@ -83,6 +88,15 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
             _ => {}
         }
     }
+}
+
+/// Returns whether a replica is no longer part of its partition. The descriptor of a diverged one may be of another history, so
+/// only the map counts for it.
+fn has_left(group: &Group, map: &Descriptor, own: NodeId) -> bool {
+    if group.has_diverged() {
+        return map.node_of(group.replica()) != Some(own);
+    }
+    is_removed(group.replica(), &group.descriptor(), map, own)
 }
 
 /// Returns whether the map proves that a replica has been removed. The map must have allocated this replica id already, be no
@@ -114,10 +128,10 @@ fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
 async fn reset_engine(this: &ThisNode, map: &PartitionMap) {
     let Some(groups) = this.groups() else { return };
     let is_gone = |group: &Group| match map.get(group.partition()) {
-        Some(listed) => is_removed(group.replica(), &group.descriptor(), listed, this.node()),
+        Some(listed) => has_left(group, listed, this.node()),
         None => is_superseded(&group.descriptor(), map),
     };
-    if let Err(fault) = groups.reset_engine(is_gone).await {
+    if let Err(fault) = groups.reset_engine(|group| is_gone(group) && groups.kept_by(group).is_none()).await {
         tracing::error!(%fault, "the damaged data files could not be replaced yet");
     }
 }
@@ -127,8 +141,9 @@ fn is_superseded(own: &Descriptor, map: &PartitionMap) -> bool {
     map.lookup(&own.range.start).is_some_and(|successor| successor.id != own.id && successor.epoch.bounds > own.epoch.bounds)
 }
 
+/// Deletes a replica, unless it has diverged and no operator has released it.
 async fn remove(this: &ThisNode, group: &Group) {
-    let Some(groups) = this.groups() else { return };
+    let Some(groups) = this.groups().filter(|groups| groups.kept_by(group).is_none()) else { return };
     let (partition, replica) = (group.partition(), group.replica());
     match groups.destroy(partition, replica).await {
         Ok(()) => tracing::info!(%partition, %replica, "the replica was moved or merged away, and is deleted here"),
@@ -146,6 +161,8 @@ fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
     }
     let Some(known) = map.node(this.node()) else { return };
     if let Some(why) = not_as_known(this, known) {
+        this.note_rejected(why);
+    } else if let Some(why) = former_member(known) {
         this.note_excluded(why);
     }
 }
@@ -161,12 +178,17 @@ fn not_as_known(this: &ThisNode, known: &NodeInfo) -> Option<String> {
     if this.is_older_copy_of(known.incarnation) {
         return Some(format!(
             "the cluster has seen start {} of {node}, this is start {}: the data directory is an older copy of itself, or was started twice; \
-             stop this process; start with the current directory, or if that is lost, start with an empty directory, to join as a new node",
+             stop this process; start with the current directory, or if that is lost, start with an empty directory, to join as a new node; \
+             {SNAPSHOT_RECIPES}",
             known.incarnation.starts,
             this.incarnation().starts
         ));
     }
-    let addr = &known.addr;
+    None
+}
+
+fn former_member(known: &NodeInfo) -> Option<String> {
+    let NodeInfo { id: node, addr, .. } = known;
     match known.state {
         NodeState::Lost => Some(format!(
             "{node} was removed from the cluster, and its replicas are rebuilt on other nodes: it no longer takes part; to \

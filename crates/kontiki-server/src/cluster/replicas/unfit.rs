@@ -1,4 +1,5 @@
-//! Reports damage to this node's data files, and moves leaderships away while the files are damaged or the disk is full.
+//! Reports diverged replicas and damage to this node's data files, and moves leaderships away while the files are damaged or the
+//! disk is full.
 //!
 //! The node does not wait for the placement driver, which moves no leadership during a change of replicas. A damaged leader
 //! cannot send the snapshot that such a change waits for.
@@ -9,6 +10,8 @@ use futures::future::join_all;
 use kontiki_types::problem::{Problem, Severity, code};
 use tokio::time::sleep;
 
+use super::diverged;
+use crate::cluster::members::replication::way_to_three_replicas;
 use crate::state::this_node::ThisNode;
 
 const POLL_EVERY: Duration = Duration::from_millis(250);
@@ -18,7 +21,8 @@ pub(crate) async fn run(this: ThisNode) {
     let polling = async {
         loop {
             sleep(POLL_EVERY).await;
-            note_damage(&this);
+            note_damage(&this).await;
+            diverged::note(&this);
             if !this.fitness().own().is_fit() {
                 hand_over(&this).await;
             }
@@ -27,19 +31,20 @@ pub(crate) async fn run(this: ThisNode) {
     this.stopping().run_until_cancelled(polling).await;
 }
 
-fn note_damage(this: &ThisNode) {
+async fn note_damage(this: &ThisNode) {
     let Some((groups, engine)) = this.groups().zip(this.engine()) else { return };
     let (node, was_damaged) = (this.node(), this.fitness().own().is_damaged);
     let damage = engine.damage().or_else(|| groups.damage());
     this.fitness().note_damaged(damage.is_some());
+    let way = if damage.is_some() && groups.damage().is_none() { way_to_three_replicas(this).await } else { String::new() };
     let problem = damage.map(|fault| {
         if !was_damaged {
             tracing::error!(%fault, "a data file is damaged");
         }
         groups.note_fault(&fault);
         let (severity, remedy) = match groups.damage() {
-            Some(_) => (Severity::Warning, "check its disk, and keep all nodes running while its replicas are replaced"),
-            None => (Severity::Critical, "it is repaired once each of its partitions has two other replicas (`kontiki replicas set 3`); if the damaged copy is the only one, restore a backup; if the file is sound again, delete data/DAMAGE and restart"),
+            Some(_) => (Severity::Warning, "check its disk, and keep all nodes running while its replicas are replaced".to_owned()),
+            None => (Severity::Critical, format!("it is repaired once each of its partitions has two other replicas ({way}); if the damaged copy is the only one, restore a backup, or stop the node and run `kontiki recover --from DATA_DIR --to NEW_DIR`; if the file is sound again, delete data/DAMAGE and restart")),
         };
         Problem::new(code::DATA_DAMAGED, severity, format!("a data file of {node} is damaged; its log names it"), remedy).on(node)
     });

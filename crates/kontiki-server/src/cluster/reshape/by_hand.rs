@@ -131,7 +131,7 @@ impl Reshaper<'_> {
         // user-requested split keys. Wait for that merge.
         let turn = if reshaped.changed { None } else { Some(self.turn(&[]).await?) };
         let change = format!("split at `{}`", key::display_internal(&at));
-        audit::write(self.this, self.system, (user, &change), Vec::new(), vec![put_cut(&at)]).await?;
+        audit::write_completed(self.this, self.system, (user, &change), vec![put_cut(&at)]).await?;
         drop(turn);
         // No automatic merge across this key can begin any more. If one has just removed the boundary, split again.
         if reshaped.changed { Ok(reshaped) } else { self.cut(&at, BoundaryReason::Manual).await }
@@ -139,8 +139,7 @@ impl Reshaper<'_> {
 
     async fn merge_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
         if self.this.held(self.system).await?.replication.bounds().contains(&at) {
-            let why =
-                "the namespaces on both sides have different numbers of replicas; give them the same with `kontiki replicas set`";
+            let why = "the namespaces on both sides have different numbers of replicas; give them the same with `kontiki replicas set N -n NAMESPACE`";
             return Err(Reject::invalid(why).into());
         }
         let (Around { own, before }, _) = self.settled(&at, Bound::Remove).await?;
@@ -152,7 +151,7 @@ impl Reshaper<'_> {
         }
         if reshaped.changed || self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
             let change = format!("merge at `{}`", key::display_internal(&at));
-            audit::write(self.this, self.system, (user, &change), Vec::new(), vec![delete_cut(&at)]).await?;
+            audit::write_completed(self.this, self.system, (user, &change), vec![delete_cut(&at)]).await?;
         }
         Ok(reshaped)
     }
@@ -160,7 +159,7 @@ impl Reshaper<'_> {
     /// Returns the partitions around a key. It first waits until the map is up to date for them and, if a split or merge is
     /// needed, until they are ready for it.
     async fn settled(&self, at: &[u8], bound: Bound) -> Result<(Around, Vec<ReplicaReport>), CallError> {
-        let until = Instant::now() + SETTLE_TIMEOUT;
+        let until = Instant::now() + self.this.allow(SETTLE_TIMEOUT, 2);
         loop {
             let mut nodes: Vec<_> = Around::key(&self.this.held(self.system).await?.map, at)?.both().flat_map(nodes_of).collect();
             nodes.sort_unstable();

@@ -21,15 +21,44 @@ pub(crate) const WAITING_MAX: usize = 1024;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between rounds of attempts.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// How often the row of a completed change may lose its number to a concurrent change.
+const CONFLICTS_MAX: usize = 100;
 
-/// Writes an administrative change made by `user`, together with its audit row if the cluster level supports audit rows.
+/// Writes an administrative change made by `user`, together with its audit row if the cluster level supports audit rows. If a
+/// condition fails, or a concurrent change takes the row's number, the error is transient, so that the caller decides again.
 pub(crate) async fn write(
+    this: &ThisNode,
+    system: &Group,
+    row: (&str, &str),
+    conditions: Vec<Condition<Bytes>>,
+    ops: Vec<Op<Bytes>>,
+) -> Result<(), CallError> {
+    write_if(this, system, row, conditions, ops).await?.then_some(()).ok_or_else(system_write::conflict)
+}
+
+/// Like [`write()`], for a change that has already taken effect. It takes the next number after a conflict, because a caller that
+/// started again would find nothing left to change or to record.
+pub(crate) async fn write_completed(
+    this: &ThisNode,
+    system: &Group,
+    row: (&str, &str),
+    ops: Vec<Op<Bytes>>,
+) -> Result<(), CallError> {
+    for _ in 0..CONFLICTS_MAX {
+        if write_if(this, system, row, Vec::new(), ops.clone()).await? {
+            return Ok(());
+        }
+    }
+    Err(system_write::conflict())
+}
+
+async fn write_if(
     this: &ThisNode,
     system: &Group,
     (user, change): (&str, &str),
     mut conditions: Vec<Condition<Bytes>>,
     mut ops: Vec<Op<Bytes>>,
-) -> Result<(), CallError> {
+) -> Result<bool, CallError> {
     if this.level().allows(Level::ACCESS) {
         let reader = system.reader().clone();
         let number = this.blocking(move || last_audit_row(&reader)).await?? + 1;
@@ -37,15 +66,18 @@ pub(crate) async fn write(
         conditions.push(is_next);
         ops.extend(row);
     }
-    system_write::write(system, conditions, ops).await?;
-    tracing::info!(target: "kontiki::audit", user, "{change}");
-    Ok(())
+
+    let is_written = system_write::write_if(system, conditions, ops).await?;
+    if is_written {
+        tracing::info!(target: "kontiki::audit", user, "{change}");
+    }
+    Ok(is_written)
 }
 
 /// Writes an audit row without an accompanying change. This node must lead the system partition.
 pub(crate) async fn record(this: &ThisNode, user: &str, change: &str) -> Result<(), CallError> {
     this.level().check(Level::ACCESS)?;
-    write(this, &system_write::leading(this, PartitionId::SYSTEM)?, (user, change), Vec::new(), Vec::new()).await
+    write_completed(this, &system_write::leading(this, PartitionId::SYSTEM)?, (user, change), Vec::new()).await
 }
 
 /// Sends this node's queued audit rows to the system partition until the node stops. A row is written twice if its

@@ -7,6 +7,9 @@ use kontiki_client::{NodeStatus, PartitionStatus};
 use kontiki_types::partition::Replica;
 use kontiki_types::{Descriptor, Error, ErrorKind, NodeId, NodeInfo, PartitionId, PartitionMap};
 
+/// The error text with which a diverged replica answers a check. The fault in its status contains the same words.
+pub(crate) const DIVERGED: &str = "it has diverged from the majority";
+
 /// The members, each with its status or the reason why there is none.
 pub(crate) type Statuses = Vec<(NodeInfo, Result<NodeStatus, Error>)>;
 
@@ -21,7 +24,8 @@ pub(crate) fn led<'a>(answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeMap
     leading.into_iter().map(|(node, partition)| (partition.id, (node, partition))).collect()
 }
 
-/// Returns the voting replicas that are not open, or that a fault has stopped, on the nodes that responded.
+/// Returns the voting replicas that are not open, or that a fault has stopped, on the nodes that responded. A diverged replica
+/// counts for as long as its node keeps it.
 pub(crate) fn stopped<'a>(map: &PartitionMap, answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeSet<(PartitionId, NodeId)> {
     let mut stopped = BTreeSet::new();
     for status in answers {
@@ -29,6 +33,9 @@ pub(crate) fn stopped<'a>(map: &PartitionMap, answers: impl Iterator<Item = &'a 
         let working: BTreeSet<_> = status.partitions.iter().filter(|one| one.fault.is_none()).map(|one| one.id).collect();
         let voting = map.partitions.iter().filter(|descriptor| descriptor.replica_on(node).is_some_and(Replica::votes));
         stopped.extend(voting.map(|descriptor| descriptor.id).filter(|id| !working.contains(id)).map(|id| (id, node)));
+
+        let diverged = status.partitions.iter().filter(|one| one.fault.as_ref().is_some_and(|fault| fault.contains(DIVERGED)));
+        stopped.extend(diverged.map(|one| (one.id, node)));
     }
     stopped
 }

@@ -44,7 +44,12 @@ pub(crate) async fn write(system: &Group, conditions: Vec<Condition<Bytes>>, ops
     if write_if(system, conditions, ops).await? {
         return Ok(());
     }
-    Err(CallError::unavailable("the nodes or rules of the cluster have changed meanwhile; ask again"))
+    Err(conflict())
+}
+
+/// Returns the transient error of a write that has lost to a concurrent one.
+pub(crate) fn conflict() -> CallError {
+    CallError::unavailable("the nodes or rules of the cluster have changed meanwhile; ask again")
 }
 
 /// Sets the entry of a node.

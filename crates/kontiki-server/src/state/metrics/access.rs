@@ -24,6 +24,7 @@ pub(super) struct AccessMetrics {
     /// The time until the certificate of the node or of its authority expires. The metric has no sample if the node has no
     /// certificate, so that an expiry alert does not fire.
     expires: Family<[(&'static str, &'static str); 1], Gauge>,
+    due: Family<[(&'static str, &'static str); 1], Gauge>,
 }
 
 impl AccessMetrics {
@@ -34,19 +35,22 @@ impl AccessMetrics {
         registry.register_with_unit("rules_age", help, Unit::Seconds, self.rules_age.clone());
         let help = "Time until the certificate of this node or its authority expires; negative afterwards";
         registry.register_with_unit("certificate_expires", help, Unit::Seconds, self.expires.clone());
+        let help = "Time until the certificate of this node or its authority should be replaced; negative afterwards";
+        registry.register_with_unit("certificate_due", help, Unit::Seconds, self.due.clone());
     }
 
     pub(super) fn refusal(&self, user: &str, method: &'static str, reason: Denial) {
         self.refusals.get_or_create(&RefusalLabels { user: user.to_owned(), method, reason: reason.name() }).inc();
     }
 
-    pub(super) fn set(&self, status: &AccessStatus, uptime_ms: u64, now_ms: u64) {
+    pub(super) fn set(&self, status: &AccessStatus, due_ms: Option<u64>, uptime_ms: u64, now_ms: u64) {
         let seconds = |ms: u64| (ms / 1000).cast_signed();
         self.closed.set((status.mode == Mode::Closed).into());
         self.rules_age.set(seconds(status.rules_age_ms.unwrap_or(uptime_ms)));
         if let Some(expires_ms) = status.certificate_expires_ms {
             let source = if status.certificate_key.is_some() { "file" } else { "secret" };
             self.expires.get_or_create(&[("source", source)]).set(seconds(expires_ms) - seconds(now_ms));
+            self.due.get_or_create(&[("source", source)]).set(seconds(due_ms.unwrap_or(expires_ms)) - seconds(now_ms));
         }
     }
 }

@@ -35,6 +35,7 @@ pub(crate) struct HealthMetrics {
     pub peers_up: BTreeMap<NodeId, bool>,
     pub redundancy: Redundancy,
     pub capacity: Capacity,
+    pub certificate_due_ms: Option<u64>,
     pub problems: Vec<Problem>,
     pub tasks: usize,
     /// `None` once the node has stopped.

@@ -67,6 +67,11 @@ impl Rate {
         if self.quota == 0 { 0 } else { (-self.credit / (self.quota as f64 * self.fraction)) as u64 }
     }
 
+    /// The whole seconds from now for which all calls would be refused, even if this node had the whole quota.
+    pub(super) fn blocked_s(&self) -> u64 {
+        self.filled.map_or(0, |filled| (-self.credit / self.quota.max(1) as f64 - filled.elapsed().as_secs_f64()) as u64)
+    }
+
     /// Takes `units`, even if that makes the balance negative.
     pub(super) fn owe(&mut self, units: u64) {
         self.credit -= units as f64;

@@ -1,17 +1,18 @@
 //! This node's part in the list of problems: those that only it can see, and the whole list for its metrics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use kontiki_types::problem::{NodeProblems, Problem, Severity, code};
 use kontiki_types::replication::odd;
-use kontiki_types::{Descriptor, PartitionId};
-use parking_lot::Mutex;
+use kontiki_types::{Descriptor, NamespaceId, NodeState, PartitionId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::ThisNode;
 use crate::state::fitness::Fitness;
+use crate::state::links::PeerLinks;
 
 /// The interval between surveys of the cluster while the metrics are being scraped.
 const SURVEY_EVERY: Duration = Duration::from_secs(10);
@@ -19,6 +20,11 @@ const SURVEY_EVERY: Duration = Duration::from_secs(10);
 const SURVEYS_PER_SCRAPE: usize = 30;
 /// How long a survey waits for a silent node.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of commands in a remedy. The next ones appear once these have been run.
+const COMMANDS_MAX: usize = 8;
+/// How long unplanned elections are remembered, and how many of them.
+const ELECTIONS_WINDOW: Duration = Duration::from_secs(600);
+const ELECTIONS_MAX: usize = 4096;
 
 #[derive(Default)]
 pub(super) struct Noted {
@@ -27,12 +33,32 @@ pub(super) struct Noted {
     /// The problems of the whole cluster, if a recent survey has listed them.
     surveyed: Mutex<Option<Vec<Problem>>>,
     scraped: Notify,
+    links: Mutex<PeerLinks>,
+    /// The partition, term and time of the unplanned elections in which this node has taken part, the newest first.
+    elections: Mutex<VecDeque<(PartitionId, u64, Instant)>>,
 }
 
 impl ThisNode {
     /// Which nodes have a full disk or damaged data files.
     pub(crate) fn fitness(&self) -> &Fitness {
         &self.inner.fitness
+    }
+
+    /// The state of the links to the other members.
+    pub(crate) fn links(&self) -> MutexGuard<'_, PeerLinks> {
+        self.inner.problems.links.lock()
+    }
+
+    /// Records an unplanned election.
+    pub(crate) fn note_election(&self, partition: PartitionId, term: u64) {
+        let mut elections = self.inner.problems.elections.lock();
+        elections.truncate(ELECTIONS_MAX - 1);
+        elections.push_front((partition, term, Instant::now()));
+    }
+
+    /// The time from which this node's certificate should be replaced.
+    pub(super) fn certificate_due_ms(&self) -> Option<u64> {
+        self.access().guard.as_ref()?.due_ms()
     }
 
     /// Replaces the problems that `finder` has reported, and logs each kind when it appears.
@@ -52,8 +78,24 @@ impl ThisNode {
     pub(crate) fn own_problems(&self) -> NodeProblems {
         let mut problems: Vec<_> = self.inner.problems.by_finder.lock().values().flatten().cloned().collect();
         problems.extend(self.too_few_replicas());
+        problems.extend(self.stale_rules());
+
         let backups = self.metrics().backups();
-        backups.with_findings(NodeProblems::new(self.node(), problems, self.wall_ms(), backups.get_ms()))
+        let mut own = backups.with_findings(NodeProblems::new(self.node(), problems, self.wall_ms(), backups.get_ms()));
+        own.links = self.links().report();
+        own.certificate_due_ms = self.certificate_due_ms();
+
+        let elections = self.inner.problems.elections.lock();
+        let recent = elections.iter().take_while(|(.., at)| at.elapsed() < ELECTIONS_WINDOW);
+        own.elections = recent.map(|(partition, term, at)| ((*partition, *term), at.elapsed().as_millis() as u64)).collect();
+        own
+    }
+
+    fn stale_rules(&self) -> Option<Problem> {
+        self.check_rules_age().err().filter(|_| self.access().is_closed())?;
+        let summary = format!("{} refuses its users, because its access rules are older than --rules-max-age", self.node());
+        let remedy = "let it reach the leader of the system partition";
+        Some(Problem::new(code::PORT_UNAVAILABLE, Severity::Critical, summary, remedy).on(self.node()))
     }
 
     /// Compares the partitions with their replication factors, which the leader of the system partition knows best. A store that
@@ -65,8 +107,34 @@ impl ThisNode {
         let short =
             held.map.partitions.iter().filter(|one| voters(one) < odd(held.replication.of_partition(one) as usize)).count();
         let summary = format!("fewer replicas than configured: {short} of {} partitions", held.map.partitions.len());
-        let remedy = "wait if `kontiki partitions` shows joining replicas; otherwise add nodes, or lower the number with `kontiki replicas set`";
-        (short > 0).then(|| Problem::new(code::TOO_FEW_REPLICAS, Severity::Warning, summary, remedy))
+        if short == 0 {
+            return None;
+        }
+
+        let possible = odd(held.map.nodes.iter().filter(|node| node.state == NodeState::Active).count()).max(1) as u32;
+        let too_high = held.replication.namespaces.iter().filter(|(_, own)| **own > possible).map(|(id, _)| *id);
+        let remedy = match self.commands_to_set_replicas(possible, held.replication.cluster > possible, too_high) {
+            Some(commands) => format!("add nodes, or lower the number with {commands}"),
+            None => "wait if `kontiki partitions` shows joining replicas; otherwise add nodes that have room".to_owned(),
+        };
+        Some(Problem::new(code::TOO_FEW_REPLICAS, Severity::Warning, summary, remedy))
+    }
+
+    /// Returns the commands that set the replication factor of these namespaces, and of the cluster if `with_cluster` is true.
+    /// Deleted namespaces are left out, because their factor cannot be changed.
+    pub(crate) fn commands_to_set_replicas(
+        &self,
+        replicas: u32,
+        with_cluster: bool,
+        namespaces: impl IntoIterator<Item = NamespaceId>,
+    ) -> Option<String> {
+        let policy = self.access().policy();
+        let live = namespaces.into_iter().filter_map(|id| policy.namespaces().get(id)).filter(|one| one.gone_at_ms.is_none());
+        let of_namespaces = live.map(|one| format!("`kontiki replicas set {replicas} -n {}`", one.name));
+        let of_cluster = with_cluster.then(|| format!("`kontiki replicas set {replicas}`"));
+
+        let commands: Vec<_> = of_cluster.into_iter().chain(of_namespaces).take(COMMANDS_MAX).collect();
+        (!commands.is_empty()).then(|| commands.join(" and "))
     }
 
     /// Returns the problems for a scrape of the metrics, which must not wait. The first scrape gets only this node's own.

@@ -49,8 +49,8 @@ impl ThisNode {
         *self.inner.catching_up.lock() = missing;
     }
 
-    /// Whether the node is ready: its replicas have caught up at least once since it started, and neither the node nor any
-    /// replica has a fault.
+    /// Whether the node is ready: its replicas have caught up at least once since it started, it gives callers its map, and
+    /// neither the node nor any replica has a fault.
     pub(crate) fn is_ready(&self) -> bool {
         self.not_ready().is_none()
     }
@@ -86,7 +86,8 @@ impl ThisNode {
             };
             group.fault().map(|fault| format!("the replica of {partition} has stopped: {fault}"))
         });
-        fault.or_else(|| self.inner.catching_up.lock().clone())
+        let missing = fault.or_else(|| self.inner.catching_up.lock().clone());
+        missing.or_else(|| self.check_verified(&map).and_then(|()| self.check_map_history()).err().map(|error| error.to_string()))
     }
 
     /// The current status of the node.
@@ -151,6 +152,7 @@ impl ThisNode {
             peers_up,
             redundancy: observed.redundancy(),
             capacity,
+            certificate_due_ms: self.certificate_due_ms(),
             problems: self.scrape_problems(),
             tasks: self.feeds().runtime.metrics().num_alive_tasks(),
             fsyncs,

@@ -21,6 +21,9 @@ pub(super) fn fault(action: String, path: &Path, error: rocksdb::Error) -> Fault
 pub(super) fn kind_of(message: &str) -> io::ErrorKind {
     if message.contains("No space left") || message.contains("Space limit reached") {
         io::ErrorKind::StorageFull
+    } else if message.to_lowercase().contains("quota exceeded") {
+        // C libraries differ in what precedes these words.
+        io::ErrorKind::QuotaExceeded
     } else if message.contains("Permission denied") {
         io::ErrorKind::PermissionDenied
     } else if message.contains("lock ") || message.contains("LOCK") {

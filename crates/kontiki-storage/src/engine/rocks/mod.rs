@@ -281,8 +281,11 @@ impl Store {
 
     /// Converts an error. All errors of an open database pass through here, so no caller can overlook damage.
     fn fault(&self, action: &str, error: rocksdb::Error) -> Fault {
-        let fault = fault(format!("{action} in {}", self.path.display()), &self.path, error);
-        if matches!(fault, Fault::Corrupt { .. }) && self.damage.lock().is_none() {
+        let fault = match fault(format!("{action} in {}", self.path.display()), &self.path, error) {
+            Fault::Corrupt { place, detail } => Fault::corrupt(place, format!("{detail}; {}", Fault::DAMAGE_ADVICE)),
+            other => return other,
+        };
+        if self.damage.lock().is_none() {
             reset::remember(&self.path, &fault);
             self.damage.lock().get_or_insert_with(|| fault.clone());
         }
@@ -317,10 +320,7 @@ fn refuse_headless(path: &Path) -> Result<(), Fault> {
         return Ok(());
     }
     let place = path.join("CURRENT").display().to_string();
-    Err(Fault::corrupt(
-        place,
-        "the file is missing beside existing tables; restore the directory, or remove it and rejoin as a new node",
-    ))
+    Err(Fault::corrupt(place, "the file is missing beside existing tables"))
 }
 
 impl Engine for RocksEngine {

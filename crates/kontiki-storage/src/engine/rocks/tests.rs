@@ -24,6 +24,7 @@ fn messages_name_the_kind_of_error() {
             "IO error: lock hold by current process, acquire time 1 acquiring thread 2: x/LOCK: No locks available",
             io::ErrorKind::ResourceBusy,
         ),
+        ("IO error: While appending to file: x/000012.sst: Disk quota exceeded", io::ErrorKind::QuotaExceeded),
         ("IO error: While mkdir if missing: x: Permission denied", io::ErrorKind::PermissionDenied),
         (
             "IO error: No such file or directory: While open a file for random read: x/1.sst: No such file or directory",

@@ -12,7 +12,7 @@ use crate::single::replay;
 const RUN_WITHIN: Duration = Duration::from_secs(600);
 
 /// Identifies the report lines whose counts a sweep adds up, to show that the seeds exercise these code paths.
-const COUNTED: [&str; 7] = [
+const COUNTED: [&str; 9] = [
     " linearizable reads on followers",
     " looks at a wide window of batches",
     " spans of replica checks",
@@ -20,6 +20,8 @@ const COUNTED: [&str; 7] = [
     " splits by the planner",
     " merges by the planner",
     " readmitted nodes",
+    " outages in which writes went on after a permitted stop",
+    " outages in which failing writes had a listed problem",
 ];
 
 /// The result of a finished run.

@@ -69,7 +69,7 @@ fn run(window: &mut Window, adapts: bool, costs: Costs, callers: u64) -> Outcome
             Event::Committed(batch) => schedule(compute(costs.apply * batch.writes), Event::Applied(batch, now)),
             Event::Applied(batch, committed_us) => {
                 if adapts {
-                    window.note_applied(us(committed_us - batch.proposed_us), us(now - committed_us));
+                    window.note_applied(us(committed_us - batch.proposed_us), us(now - committed_us), us(costs.network));
                 }
                 window.end(batch.number);
                 written += batch.writes;
@@ -136,10 +136,33 @@ fn neither_a_lone_caller_nor_a_throttled_disk_widens_the_window() {
 #[test]
 fn a_stall_closes_a_wide_window_before_any_entry_has_ended() {
     let (mut window, start) = (wide(), Instant::now());
-    let admitted = (0..100).filter_map(|tick| window.begin(start + Duration::from_millis(50) * tick)).count();
+    let admitted = (0..100).filter_map(|tick| window.begin(start + Duration::from_millis(60) * tick)).count();
     assert_eq!(admitted, WIDTH_MIN);
-    window.note_applied(Duration::from_secs(5), Duration::ZERO);
+    window.note_applied(Duration::from_secs(5), Duration::ZERO, Duration::ZERO);
     assert_eq!(window.width(), WIDTH_MIN);
+}
+
+#[test]
+fn a_long_link_fills_with_large_rounds_until_they_queue() {
+    let round_trip = Duration::from_millis(80);
+    let mut window = Window::default();
+    let mut send_for_a_round_trip = |commit: Duration| {
+        let now = Instant::now();
+        let mut numbers = Vec::new();
+        while let Some(number) = window.begin(now) {
+            window.add_entry(1, limits::ENTRY_BYTES_MAX);
+            numbers.push(number);
+        }
+        for number in &numbers {
+            window.note_applied(commit, Duration::ZERO, round_trip);
+            window.end(*number);
+        }
+        numbers.len()
+    };
+
+    assert_eq!([round_trip; 5].map(&mut send_for_a_round_trip), [2, 3, 5, 7, 7]);
+    assert_eq!([4 * round_trip; 2].map(&mut send_for_a_round_trip), [7, 2], "the link lacks bandwidth");
+    assert_eq!([round_trip / 80; 2].map(&mut send_for_a_round_trip), [2, 2], "a majority is near");
 }
 
 #[test]

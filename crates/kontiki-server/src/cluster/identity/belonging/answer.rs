@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_client::{ClientOptions, Dial, Endpoint as _, NodeStatus, Remote};
 use kontiki_types::address::canonical;
-use kontiki_types::{ClusterId, Level, NodeId, NodeState, PartitionId, PartitionMap, StoreId, Version};
+use kontiki_types::{CallError, ClusterId, Level, NodeId, NodeState, PartitionId, PartitionMap, StoreId, Version};
 
 use crate::base::remote::remote;
 use crate::directory::cluster_ids::{began_alone, have_same_list};
@@ -20,7 +20,7 @@ pub(crate) enum Stage {
     /// It has opened an empty replica of the system partition.
     Opened,
     HasEntries,
-    /// It has been a member, and has not received the map again since its restart.
+    /// It has been a member, and has not received the map again since its restart, or withholds it.
     HadMap,
     HasMap,
 }
@@ -64,7 +64,7 @@ impl Answer {
         let data = || status.partitions.iter().filter(|replica| replica.id != PartitionId::SYSTEM);
         let stage = match status.partitions.first() {
             _ if !map.partitions.is_empty() => Stage::HasMap,
-            _ if status.cluster_level > Level::FIRST || data().next().is_some() => Stage::HadMap,
+            _ if has_had_map(status) => Stage::HadMap,
             Some(system) if system.last_index > 0 => Stage::HasEntries,
             Some(_) => Stage::Opened,
             None => Stage::Waiting,
@@ -105,6 +105,16 @@ impl Answer {
         self.members.get(addr) == Some(&false)
     }
 
+    /// Whether the cluster has this name, and no member beyond a list that leads to this node.
+    pub(crate) fn is_within(&self, cluster_name: &str, list: &[(NodeId, String)]) -> bool {
+        let is_listed = |member: &String| list.iter().any(|(_, addr)| canonical(addr) == *member);
+        // This node may advertise another spelling of its address.
+        let unlisted = self.members.keys().filter(|member| !is_listed(member)).count();
+        self.stage == Stage::HasMap
+            && self.cluster_name == cluster_name
+            && unlisted <= usize::from(!self.members.contains_key(&self.addr))
+    }
+
     /// Whether the node runs on this store. A copy that its cluster has refused serves nothing, and must not stop the original.
     pub(super) fn serves_from(&self, store: Option<StoreId>) -> bool {
         self.store == store && !self.has_fault
@@ -121,8 +131,16 @@ impl Answer {
 /// Returns a node's status and its map, which are of the same cluster. `None` means that the node is silent.
 pub(crate) async fn ask(node: &Remote, timeout: Duration) -> Option<(NodeStatus, PartitionMap)> {
     let status = node.status(timeout).await.ok()?;
-    let map = node.clone().in_cluster(status.cluster).map(timeout).await.ok()?;
-    Some((status, map))
+    match node.clone().in_cluster(status.cluster).map(timeout).await {
+        Ok(map) => Some((status, map)),
+        // A node that is rejected, or not verified yet, withholds its map. It still proves that a cluster exists.
+        Err(CallError::Retry(_)) if has_had_map(&status) => Some((status, PartitionMap::default())),
+        Err(_) => None,
+    }
+}
+
+fn has_had_map(status: &NodeStatus) -> bool {
+    status.cluster_level > Level::FIRST || status.partitions.iter().any(|replica| replica.id != PartitionId::SYSTEM)
 }
 
 /// Returns the answers of those nodes that respond.

@@ -165,11 +165,11 @@ fn an_empty_member_of_up_to_five_joins_what_exists_and_creates_only_with_a_major
 }
 
 #[test]
-fn only_another_cluster_at_an_unknown_address_keeps_a_node_from_starting() {
+fn another_cluster_keeps_only_a_node_without_peers_from_starting() {
     let Answer { addr, cluster, .. } = answer(0, 3, (1, 0b111, Content::Written));
-    let known = BTreeSet::from(["1".to_owned()]);
-    let own = Unopened { addr, cluster, store: StoreId([0; 16]), is_restored: false, known, expects_applicants: false };
+    let own = Unopened { addr, cluster, store: StoreId([0; 16]), is_restored: false, has_peers: true, expects_applicants: false };
     let others = [1, 2].map(|at| answer(at, 3, (2, 0b111, Content::Written)));
-    assert!(matches!(decide(Holding::Unopened(&own), &others[..1]), Decision::Serve { .. }));
-    assert_eq!(decide(Holding::Unopened(&own), &others), Decision::StopAsMisdirected(&others[1]));
+    assert!(matches!(decide(Holding::Unopened(&own), &others), Decision::Serve { .. }));
+    let alone = Unopened { has_peers: false, ..own };
+    assert_eq!(decide(Holding::Unopened(&alone), &others), Decision::StopAsMisdirected(&others[0]));
 }

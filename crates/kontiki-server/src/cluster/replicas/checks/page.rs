@@ -7,6 +7,7 @@ use kontiki_types::check::{PageReply, PageRequest};
 use kontiki_types::{CallError, Fault};
 
 use crate::base::env::DataDir;
+use crate::cluster::system::survey::DIVERGED;
 use crate::state::this_node::ThisNode;
 
 /// The file name prefix of saved pages. A timestamp follows it, so that the names sort by age.
@@ -30,6 +31,15 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
     let held = this.groups().zip(this.replica(partition).filter(|group| group.replica() == request.replica));
     let missing = || CallError::unavailable(format!("replica {} of {partition} is not open on {node}", request.replica));
     let (groups, group) = held.ok_or_else(missing)?;
+    if request.stops {
+        groups.stop_diverged(&group, "its data differs after a restart of most replicas");
+    }
+    if request.releases {
+        groups.release_diverged(&group);
+    }
+    if group.has_diverged() {
+        return Ok(Err(DIVERGED.to_owned()));
+    }
     let digest = match groups.damage().or_else(|| group.corruption()) {
         Some(fault) => Err(fault),
         None => {

@@ -17,12 +17,20 @@ use tokio::time::{Instant, sleep};
 
 use super::page::{BACKGROUND_PAGE_BYTES, MALFORMED_RECORD, SLACK};
 use super::verdict::{Verdict, compare};
+use crate::cluster::system::survey::DIVERGED;
 use crate::state::this_node::ThisNode;
 
 /// The longest timeout of the request for one page.
 const PAGE_WITHIN: Duration = Duration::from_secs(2);
 /// The pause between two pages in the background.
 pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(60);
+/// The start time that marks a round as urgent. Releases that know no urgent rounds take such a round for overdue.
+pub(super) const URGENT: u64 = 1;
+
+/// Returns whether the current round runs without pauses between its spans, because it follows a restart.
+pub(super) fn is_urgent(state: &CheckState) -> bool {
+    state.started_ms == URGENT
+}
 
 /// How fast a check reads.
 #[derive(Clone, Copy)]
@@ -37,6 +45,25 @@ pub(crate) struct Pace {
     time: Duration,
     /// The timeout of the request for one page.
     page_within: Duration,
+    cause: Cause,
+}
+
+/// Why a check runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Schedule,
+    /// Most replicas have restarted, perhaps on snapshots. One that differs may hold another history, and so counts as diverged.
+    Restart,
+    /// A caller has asked for it. Only such a check replaces a diverged replica, whose data may still be needed.
+    Request,
+}
+
+/// What a replica does besides reading a page. See the fields of [`PageRequest`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Save,
+    Stop,
+    Release,
 }
 
 impl Pace {
@@ -49,7 +76,13 @@ impl Pace {
             pause: PAGE_PAUSE,
             time: (period / 8).min(Duration::from_secs(25)),
             page_within: PAGE_WITHIN,
+            cause: Cause::Schedule,
         }
+    }
+
+    /// Returns the pace of an urgent round. Its spans are short, so that each partition soon gets a turn.
+    pub(super) fn after_restart() -> Self {
+        Self { time: Duration::from_secs(1), cause: Cause::Restart, ..Self::in_background(Duration::MAX) }
     }
 
     /// Returns the fastest pace, for a caller that waits at most `timeout`. The request for a page times out before the caller
@@ -62,6 +95,7 @@ impl Pace {
             pause: Duration::ZERO,
             time: (timeout / 4).min(Duration::from_millis(500)),
             page_within: (timeout / 10 * 7).min(PAGE_WITHIN),
+            cause: Cause::Request,
         }
     }
 }
@@ -74,7 +108,7 @@ struct Comparison<'a> {
     replicas: Vec<Replica>,
     begun: u64,
     page_bytes: u32,
-    page_within: Duration,
+    pace: Pace,
 }
 
 /// Checks the span that begins at the position `from`. Fails if one of the voters does not answer.
@@ -88,12 +122,11 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     }
     replicas.sort_by_key(|replica| replica.node != this.node());
     let (mut state, started_ms) = (group.begin_check().await?, this.wall_ms());
-    let comparison =
-        Comparison { this, descriptor: &descriptor, replicas, begun: state.begun, page_bytes, page_within: pace.page_within };
-    if from.is_empty() {
+    let comparison = Comparison { this, descriptor: &descriptor, replicas, begun: state.begun, page_bytes, pace };
+    if from.is_empty() && !is_urgent(&state) {
         state.started_ms = started_ms;
     }
-    let (span, is_complete) = comparison.run(&mut state, from, pace.pause, until).await?;
+    let (span, is_complete) = comparison.run(&mut state, from, until).await?;
     let (engine, of, next) = (this.engine().ok_or_else(stopped)?, descriptor.clone(), span.next.clone());
     state.next = span.next.clone();
     state.done_ppm = match span.is_last() {
@@ -102,6 +135,9 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
         // finding.
         false => this.read_blocking(move || share_before(engine.as_ref(), &of, &next)).await?.unwrap_or(state.done_ppm),
     };
+    if span.is_last() && is_urgent(&state) {
+        state.started_ms = started_ms;
+    }
     if is_complete {
         state.completed_ms = state.started_ms;
     }
@@ -116,13 +152,7 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
 
 impl Comparison<'_> {
     /// Compares pages, and updates the finding in `state`. Also returns whether the end of the partition was reached.
-    async fn run(
-        &self,
-        state: &mut CheckState,
-        from: Bytes,
-        pause: Duration,
-        until: Instant,
-    ) -> Result<(CheckedSpan, bool), CallError> {
+    async fn run(&self, state: &mut CheckState, from: Bytes, until: Instant) -> Result<(CheckedSpan, bool), CallError> {
         let voters = self.descriptor.replicas.iter().filter(|replica| replica.votes()).count();
         let mut span = CheckedSpan::default();
         (span.partition, span.replicas, span.next) = (self.descriptor.id, self.replicas.len() as u32, from);
@@ -139,10 +169,13 @@ impl Comparison<'_> {
                 (span.records, span.bytes, span.next) = (span.records + digest.records, span.bytes + digest.bytes, to.clone());
             }
             if let Some((detail, replaced)) = problem {
+                self.save_page(&replies, (&from, &to)).await;
+                self.stop_or_release(&replaced, &replies, (&from, &to)).await?;
+
                 let mut finding = Finding::default();
                 (finding.at_ms, finding.span) = (self.this.wall_ms(), describe_span(&from, &to));
                 (finding.detail, finding.replaced) = (detail, replaced);
-                self.report(&finding, &replies, (&from, &to)).await;
+                self.report(&finding);
                 (state.finding, span.finding) = (Some((finding.clone(), from)), Some(finding));
             } else if !self.descriptor.is_changing() {
                 // Clear a finding only after its stopped replicas have been replaced, because agreement among the remaining ones
@@ -155,8 +188,8 @@ impl Comparison<'_> {
                 let is_complete = agreed.is_some() && span.is_last();
                 return Ok((span, is_complete));
             }
-            if !pause.is_zero() {
-                sleep(pause).await;
+            if !self.pace.pause.is_zero() {
+                sleep(self.pace.pause).await;
             }
         }
     }
@@ -164,7 +197,7 @@ impl Comparison<'_> {
     /// Returns the end of the page that begins at `from`, and every replica's reply for exactly that page.
     async fn read_page(&self, from: &Bytes) -> Result<(Bytes, Vec<(Replica, PageReply)>), CallError> {
         let mut replies: Vec<Option<PageReply>> = vec![None; self.replicas.len()];
-        replies[0] = Some(self.ask(self.replicas[0], (from, &Bytes::new()), self.page_bytes, false).await?);
+        replies[0] = Some(self.ask(self.replicas[0], (from, &Bytes::new()), self.page_bytes, None).await?);
         loop {
             // Use the earliest end that any replica has reached, so each iteration moves the end closer to `from`. An empty
             // position means the end of the partition.
@@ -176,7 +209,7 @@ impl Comparison<'_> {
             }
             let asked = self.replicas.iter().zip(replies).map(async |(replica, reply)| match reply.filter(is_final) {
                 Some(reply) => Ok(Some(reply)),
-                None => self.ask(*replica, (from, &to), self.page_bytes * SLACK, false).await.map(Some),
+                None => self.ask(*replica, (from, &to), self.page_bytes * SLACK, None).await.map(Some),
             });
             replies = try_join_all(asked).await?;
         }
@@ -187,26 +220,56 @@ impl Comparison<'_> {
         replica: Replica,
         (from, to): (&Bytes, &Bytes),
         bytes_max: u32,
-        saves: bool,
+        action: Option<Action>,
     ) -> Result<PageReply, CallError> {
         let partition = self.descriptor.id;
         let mut request = PageRequest::new(partition, replica.id, self.begun, (from.clone(), to.clone()), bytes_max);
-        request.saves = saves;
-        let reply = self.this.client(self.page_within)?.check_page(replica.node, request).await;
-        reply.map_err(|error| {
-            CallError::unavailable(format!("the replica of {partition} on {} cannot be compared: {error}", replica.node))
-        })
+        request.saves = action == Some(Action::Save);
+        request.stops = action == Some(Action::Stop);
+        request.releases = action == Some(Action::Release);
+
+        let reply = self.this.client(self.pace.page_within)?.check_page(replica.node, request).await;
+        let why = match reply {
+            Ok(Err(why)) if why == DIVERGED && self.pace.cause != Cause::Request => why,
+            Ok(reply) => return Ok(reply),
+            Err(error) => error.to_string(),
+        };
+        Err(CallError::unavailable(format!("the replica of {partition} on {} cannot be compared: {why}", replica.node)))
     }
 
-    /// Logs a finding. If the replicas have read different records, each replica saves its records before any replica is deleted.
-    async fn report(&self, finding: &Finding, replies: &[(Replica, PageReply)], page: (&Bytes, &Bytes)) {
+    /// Stops the outvoted replicas that may hold another history, and then fails, so that they are not replaced. Releases those
+    /// that had diverged before, which only a requested check outvotes.
+    async fn stop_or_release(
+        &self,
+        outvoted: &[Replica],
+        replies: &[(Replica, PageReply)],
+        page: (&Bytes, &Bytes),
+    ) -> Result<(), CallError> {
+        let calls = replies.iter().filter(|(replica, _)| outvoted.contains(replica)).filter_map(|(replica, reply)| {
+            let action = match reply {
+                Ok(_) if self.pace.cause == Cause::Restart => Action::Stop,
+                Err(why) if why == DIVERGED => Action::Release,
+                _ => return None,
+            };
+            Some(self.ask(*replica, page, self.page_bytes, Some(action)))
+        });
+        join_all(calls).await.into_iter().try_for_each(|reply| reply.map(drop))
+    }
+
+    fn report(&self, finding: &Finding) {
         let outcome =
             if finding.replaced.is_empty() { "no majority agrees, so nothing is changed" } else { "it will be replaced" };
         tracing::error!(partition = %self.descriptor.id, span = finding.span, "a replica check has failed: {}; {outcome}", finding.detail);
+    }
+
+    /// If the replicas have read different records, makes each one save its records.
+    async fn save_page(&self, replies: &[(Replica, PageReply)], page: (&Bytes, &Bytes)) {
         let mut digests = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
         let is_malformed = replies.iter().any(|(_, reply)| reply.as_ref().is_err_and(|why| why.starts_with(MALFORMED_RECORD)));
         if is_malformed || digests.next().is_some_and(|first| digests.any(|other| other != first)) {
-            let saved = join_all(self.replicas.iter().map(|replica| self.ask(*replica, page, self.page_bytes * SLACK, true)));
+            let saved = join_all(
+                self.replicas.iter().map(|replica| self.ask(*replica, page, self.page_bytes * SLACK, Some(Action::Save))),
+            );
             for error in saved.await.into_iter().filter_map(Result::err) {
                 tracing::warn!(%error, "the span that differs may not have been saved");
             }

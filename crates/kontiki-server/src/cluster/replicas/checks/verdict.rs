@@ -4,6 +4,7 @@ use kontiki_types::Replica;
 use kontiki_types::check::{Digest, PageReply};
 
 use super::page::MALFORMED_RECORD;
+use crate::cluster::system::survey::DIVERGED;
 
 /// The result of a comparison.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,8 +29,11 @@ pub(super) fn compare(replies: &[(Replica, PageReply)], voters: usize) -> Verdic
     // Failed checksums say which copies are wrong, so they need no majority. The damaged replicas are needed as voters though, and
     // are replaced one at a time. All partitions begin with the same node, which recovers only once it has no replica left.
     let failed = || replies.iter().filter(|(_, reply)| reply.as_ref().is_err_and(|why| !why.starts_with(MALFORMED_RECORD)));
-    let next =
-        failed().min_by_key(|(replica, _)| replica.node).filter(|_| voters >= 3 && agreeing.len() + failed().count() == voters);
+    // A diverged replica goes first, because it does not vote.
+    let votes = |reply: &PageReply| !reply.as_ref().is_err_and(|why| why == DIVERGED);
+    let next = failed()
+        .min_by_key(|(replica, reply)| (votes(reply), replica.node))
+        .filter(|_| voters >= 3 && agreeing.len() + failed().count() == voters);
     match commonest {
         Some(digest) if agreeing.len() == replies.len() => Verdict::Equal(digest.clone()),
         Some(digest) if agreeing.len() * 2 > voters => {
@@ -69,12 +73,17 @@ mod tests {
 
     use super::*;
 
-    /// Compares replies that are written as one character each. Equal letters stand for equal digests, and `!` for damage.
+    /// Compares replies that are written as one character each. Equal letters stand for equal digests, `!` for damage,
+    /// and `~` for a diverged replica.
     fn compared(replies: &str, voters: usize) -> String {
         let reply = |c| {
             let mut digest = Digest::default();
             digest.checksum = c as u32;
-            if c == '!' { Err("bad block".to_owned()) } else { Ok(digest) }
+            match c {
+                '!' => Err("bad block".to_owned()),
+                '~' => Err(DIVERGED.to_owned()),
+                _ => Ok(digest),
+            }
         };
         let replica = |id| Replica { id: ReplicaId(id), node: NodeId(id), role: Role::Voter };
         match compare(&(1..).map(replica).zip(replies.chars().map(reply)).collect::<Vec<_>>(), voters) {
@@ -98,6 +107,7 @@ mod tests {
                 "replace n2, n3: replica r2 on n2 differs from the replicas on n1, n4, n5; replica r3 on n3 is damaged: bad block",
             ),
             ("a!!", 3, "replace n2: replica r2 on n2 is damaged: bad block"),
+            ("a!~", 3, "replace n3: replica r3 on n3 is damaged: it has diverged from the majority"),
             ("!", 1, "undecided: replica r1 on n1 is damaged: bad block"),
             ("a!", 2, "undecided: replica r2 on n2 is damaged: bad block"),
             ("ab", 2, "undecided: the replicas on n1, n2 differ"),

@@ -11,12 +11,14 @@ use rustls::crypto::KeyProvider;
 use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::{Signer, SigningKey};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme as Scheme};
+use zeroize::Zeroizing;
 
 #[derive(Debug)]
 pub(super) struct Loader;
 
 impl KeyProvider for Loader {
     fn load_private_key(&self, key: PrivateKeyDer<'static>) -> Result<Arc<dyn SigningKey>, Error> {
+        let key = Zeroizing::new(key);
         let loaded = [ecdsa, rsa, ed25519, ml_dsa].iter().find_map(|load| load(key.secret_der()));
         Ok(Arc::new(loaded.ok_or_else(|| Error::General("the private key is malformed or of an unsupported type".to_owned()))?))
     }

@@ -1,0 +1,236 @@
+//! `local`: a cluster of real processes on this machine, and the verbs that break it. It needs no root, and nothing that macOS lacks.
+//!
+//! ```text
+//!   kill, pause, isolate, ... ── control ──> supervisor ──┬── node 1 ──┐
+//!                                                         ├── node 2 ──┼── relay: cuts or delays their links
+//!   writer, other clients ── directly to the nodes        ├── node 3 ──┘
+//!                                                         └── console
+//! ```
+//!
+//! `run` has the supervisor in its own process, and `up` starts one in the background.
+
+mod console;
+mod control;
+mod launch;
+mod layout;
+mod logs;
+mod node;
+mod relay;
+mod strays;
+mod supervisor;
+mod writer;
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use kontiki_client::{Client, ClientOptions};
+use serde_json::json;
+use tokio::time::sleep;
+
+use self::control::{Lock, NodeState, Request};
+use self::layout::Layout;
+pub use self::node::stop_with_supervisor;
+pub use self::relay::dial;
+use self::supervisor::Supervisor;
+use super::cluster;
+use crate::args::local::{ClusterArgs, LocalArgs, LocalCommand, RunArgs};
+use crate::failure::{Exit, Failure};
+use crate::log::say;
+use crate::output::{Output, Stop};
+use crate::signals::Signals;
+
+/// Runs a `local` subcommand. `timeout` applies to the calls of `status`, and to the writer's final reads.
+pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(), Stop> {
+    let dir = std::path::absolute(&args.dir).map_err(|error| Failure::file(format!("finding {}", args.dir.display()), &error))?;
+    let of_node = |node| Layout::open(&dir).and_then(|layout| layout.check_node(node).map(|()| layout));
+
+    match args.into_command()? {
+        LocalCommand::Run(asked) => run_in_foreground(&dir, asked, timeout, output).await,
+        LocalCommand::Up(asked) => up(&dir, &asked, output).await,
+        LocalCommand::Supervise => supervise(&Layout::open(&dir)?).await,
+        LocalCommand::Down => {
+            let done = stop(&Layout::open(&dir)?).await?;
+            output.confirm(|| done.clone(), || json!({ "message": done }))
+        }
+        LocalCommand::Wipe => wipe(&dir, output).await,
+        LocalCommand::Status => status(&Layout::open(&dir)?, timeout, output).await,
+        LocalCommand::Start { node, program } => {
+            let layout = of_node(node.node)?;
+            let program = launch::program(program.as_deref())?;
+            strays::refuse(&layout)?;
+            launch::ensure_supervisor(&layout).await?;
+            launch::start_node(&layout, node.node, program, output).await
+        }
+        LocalCommand::Kill(one) => change(&dir, Request::Kill(one.node), output).await,
+        LocalCommand::Pause(one) => change(&dir, Request::Pause(one.node), output).await,
+        LocalCommand::Resume(one) => change(&dir, Request::Resume(one.node), output).await,
+        LocalCommand::Isolate(one) => change(&dir, Request::Isolate(one.node), output).await,
+        LocalCommand::Slow { node, delay } => change(&dir, Request::Slow(node.node, delay.as_millis() as u64), output).await,
+        LocalCommand::Heal { node } => change(&dir, Request::Heal(node), output).await,
+        LocalCommand::Write { time } => write(&Layout::open(&dir)?, time, timeout, output).await,
+        LocalCommand::Logs(one) => logs::follow(&of_node(one.node)?.log(one.node)).await,
+    }
+}
+
+async fn connect(layout: &Layout, timeout: Duration) -> Result<Client, Failure> {
+    Ok(Client::connect_with(layout.endpoints(), ClientOptions { timeout, ..ClientOptions::default() }).await?)
+}
+
+async fn run_in_foreground(dir: &Path, asked: RunArgs, timeout: Duration, output: Output) -> Result<(), Stop> {
+    let program = launch::program(asked.cluster.program.as_deref())?;
+    let layout = launch::layout(dir, &asked.cluster)?;
+    let mut signals = Signals::listen();
+    let mut supervisor = tokio::spawn(Supervisor::open(&layout).await?.serve());
+
+    let session = async {
+        let state = tokio::select! {
+            state = launch::start_all(&layout, program.as_deref()) => state?,
+            _ = signals.next() => return Ok(()),
+        };
+        launch::welcome(&layout, &state, "Ctrl-C", output)?;
+
+        let interrupted = signals.next().map(drop);
+        if !asked.write {
+            interrupted.await;
+            return Ok(());
+        }
+        writer::run(&connect(&layout, timeout).await?, output, interrupted).await
+    };
+    let ended = tokio::select! {
+        ended = session => ended,
+        // Another command has stopped the cluster.
+        _ = &mut supervisor => return Ok(()),
+    };
+
+    // A second signal now ends this process at once, and the nodes stop by themselves.
+    drop(signals);
+    control::ask(&layout, Request::Down).await?;
+    ended
+}
+
+async fn up(dir: &Path, asked: &ClusterArgs, output: Output) -> Result<(), Stop> {
+    let program = launch::program(asked.program.as_deref())?;
+    let layout = launch::layout(dir, asked)?;
+    let is_new_supervisor = launch::ensure_supervisor(&layout).await?;
+
+    let started = launch::start_all(&layout, program.as_deref()).await;
+    if started.is_err() && is_new_supervisor {
+        // The first error is the one to report.
+        let _ = control::ask(&layout, Request::Down).await;
+    }
+
+    let how_to_stop = format!("{} down     (wipe also removes the data)", launch::typed_command(&layout));
+    launch::welcome(&layout, &started?, &how_to_stop, output)
+}
+
+async fn supervise(layout: &Layout) -> Result<(), Stop> {
+    // Leave the terminal's session, so that neither Ctrl-C nor closing the terminal stops the cluster.
+    nix::unistd::setsid().map_err(|error| Failure::file("leaving the terminal", &error.into()))?;
+    let mut signals = Signals::listen();
+    let mut supervisor = tokio::spawn(Supervisor::open(layout).await?.serve());
+
+    tokio::select! {
+        _ = &mut supervisor => {}
+        _ = signals.next() => drop(control::ask(layout, Request::Down).await?),
+    }
+    Ok(())
+}
+
+/// Stops whatever runs, and returns a sentence that says what was done.
+async fn stop(layout: &Layout) -> Result<String, Failure> {
+    if control::is_supervised(layout) {
+        return Ok(control::ask(layout, Request::Down).await?.0);
+    }
+
+    let _lock = Lock::take(layout).await?;
+    let state = if strays::stop(layout).await? == 0 { "no node was running" } else { "stopped" };
+    Ok(format!("{state}; the data stays in {}", layout.dir.display()))
+}
+
+async fn wipe(dir: &Path, output: Output) -> Result<(), Stop> {
+    let confirm = |done: String| output.confirm(|| done.clone(), || json!({ "message": done }));
+    if !dir.exists() {
+        return confirm(format!("there is nothing in {}", dir.display()));
+    }
+    let foreign =
+        || format!("{} is not a local cluster (it has no cluster.env); remove it yourself if you mean it", dir.display());
+    let layout = Layout::find(dir)?.ok_or_else(|| Failure::refused(foreign()))?;
+
+    stop(&layout).await?;
+    let _lock = Lock::take(&layout).await?;
+    strays::stop(&layout).await?;
+
+    if !layout.remove()? {
+        say(&format!("{} also holds files that are not of this cluster; they stay", dir.display()));
+    }
+    confirm("wiped".to_owned())
+}
+
+/// Injects or repairs a fault.
+async fn change(dir: &Path, request: Request, output: Output) -> Result<(), Stop> {
+    let layout = Layout::open(dir)?;
+    strays::refuse(&layout)?;
+    let undo = match request {
+        Request::Kill(node) => Some(format!("start {node}")),
+        Request::Pause(node) => Some(format!("resume {node}")),
+        Request::Isolate(_) | Request::Slow(..) => Some("heal".to_owned()),
+        _ => None,
+    };
+
+    let (done, state) = control::ask(&layout, request).await?;
+    let hint = undo.map(|verb| format!("; to undo that: {} {verb}", launch::typed_command(&layout))).unwrap_or_default();
+    output.confirm(|| format!("{done}{hint}"), || json!({ "message": done, "nodes": state.nodes }))
+}
+
+fn describe(one: &NodeState) -> String {
+    let mut text = match one.pid {
+        Some(pid) => format!("node {} runs as process {pid}", one.node),
+        None => format!("node {} does not run", one.node),
+    };
+    if one.is_paused {
+        text += ", and is paused";
+    }
+    if one.faults.is_isolated {
+        text += "; it is cut off from the other nodes";
+    } else if one.faults.delay_ms > 0 {
+        text += &format!("; its links take {} ms in each direction", one.faults.delay_ms);
+    }
+    text
+}
+
+async fn status(layout: &Layout, timeout: Duration, output: Output) -> Result<(), Stop> {
+    let nodes = if control::is_supervised(layout) {
+        control::ask(layout, Request::State).await?.1.nodes
+    } else {
+        layout.all().map(|node| strays::state(layout, node)).collect()
+    };
+    output.print(|| nodes.iter().map(describe).collect::<Vec<_>>().join("\n"), || json!({ "nodes": nodes }))?;
+
+    let unavailable = |message| Err(Failure { exit: Exit::Unavailable, kind: "unavailable", message }.into());
+    if nodes.iter().all(|one| one.pid.is_none()) {
+        return unavailable("no node runs".to_owned());
+    }
+    cluster::status(&connect(layout, timeout).await?, output).await?;
+
+    // A node that has just been cut off still answers, and has not noticed yet.
+    match nodes.iter().find(|one| !one.takes_part()) {
+        Some(one) => unavailable(describe(one)),
+        None => Ok(()),
+    }
+}
+
+async fn write(layout: &Layout, time: Option<Duration>, timeout: Duration, output: Output) -> Result<(), Stop> {
+    // Without this cluster's supervisor, another cluster might answer at its ports.
+    control::ask(layout, Request::State).await?;
+    let client = connect(layout, timeout).await?;
+
+    let mut signals = Signals::listen();
+    let stop = async move {
+        tokio::select! {
+            () = sleep(time.unwrap_or(Duration::MAX)) => {}
+            _ = signals.next() => {}
+        }
+    };
+    writer::run(&client, output, stop).await
+}

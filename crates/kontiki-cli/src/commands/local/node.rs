@@ -1,0 +1,125 @@
+//! One node of a local cluster, as a child process of the supervisor.
+//!
+//! **Invariant:** a node does not outlive its supervisor. Its standard input is a pipe from the supervisor, and it stops when that
+//! pipe closes. A paused node notices too, because the kernel resumes a stopped process group that has lost its parent.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
+
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::unistd::Pid;
+use tokio::process::{Child, ChildStdin, Command};
+
+use super::layout::Layout;
+use super::relay::{ROUTE_VARIABLE, Route};
+
+/// Makes this process stop when its supervisor is gone, if it is a node of a local cluster.
+pub fn stop_with_supervisor() {
+    if Route::from_environment().is_none() {
+        return;
+    }
+    tokio::task::spawn_blocking(|| {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        let _ = kill(Pid::this(), Signal::SIGTERM);
+    });
+}
+
+/// A node, which may or may not run.
+pub struct Node {
+    /// Its number.
+    pub number: u8,
+    /// The program that it runs, or ran last.
+    pub program: PathBuf,
+    layout: Layout,
+    route: Route,
+    process: Option<Process>,
+}
+
+struct Process {
+    child: Child,
+    is_paused: bool,
+    /// Kept apart from `child`, which would close it in `wait`.
+    _lifeline: Option<ChildStdin>,
+}
+
+impl Node {
+    /// Returns a node that does not run yet.
+    pub fn new(layout: &Layout, number: u8, program: PathBuf, route: Route) -> Self {
+        Self { number, program, layout: layout.clone(), route, process: None }
+    }
+
+    /// Its process id, if it runs.
+    pub fn pid(&self) -> Option<u32> {
+        self.process.as_ref()?.child.id()
+    }
+
+    /// Returns whether it runs, but is paused.
+    pub fn is_paused(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.is_paused)
+    }
+
+    /// Starts the process.
+    pub fn start(&mut self, program: PathBuf) -> io::Result<()> {
+        let Self { layout, number, .. } = &*self;
+        let members: Vec<_> = layout.all().map(|node| format!("{node}={}", layout.grpc(node))).collect();
+        let mut command = std::process::Command::new(&program);
+        command.arg("server").arg("--data").arg(layout.data(*number));
+        command.args(["--node-id", &number.to_string(), "--members", &members.join(",")]);
+        command.args(["--listen", &layout.grpc(*number).to_string(), "--http", &layout.http(*number).to_string()]);
+        command.args(["--partitions", &layout.partitions.to_string(), "--cluster-name", "local"]);
+
+        // The user's settings are meant for a server of their own.
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KONTIKI_")) {
+            command.env_remove(name);
+        }
+        command.env(ROUTE_VARIABLE, serde_json::to_string(&self.route)?);
+
+        // In a process group of its own, the node does not get the terminal's Ctrl-C.
+        let log = File::options().create(true).append(true).open(layout.log(*number))?;
+        command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).process_group(0);
+        let mut child = Command::from(command).kill_on_drop(true).spawn()?;
+        std::fs::write(layout.pid_file(*number), format!("{}\n", child.id().unwrap_or_default()))?;
+
+        self.process = Some(Process { _lifeline: child.stdin.take(), child, is_paused: false });
+        self.program = program;
+        Ok(())
+    }
+
+    /// Sends a signal to the node's process group, which includes the server if the program is a wrapper script.
+    pub fn signal(&mut self, signal: Signal) -> io::Result<()> {
+        let Some(pid) = self.pid() else { return Ok(()) };
+        killpg(Pid::from_raw(pid.cast_signed()), signal)?;
+
+        if let Some(process) = &mut self.process {
+            process.is_paused = signal == Signal::SIGSTOP || (process.is_paused && signal != Signal::SIGCONT);
+        }
+        Ok(())
+    }
+
+    /// Returns the exit status if the process has exited since the last call.
+    pub fn reap(&mut self) -> Option<ExitStatus> {
+        let status = self.process.as_mut()?.child.try_wait().ok()??;
+        self.process = None;
+        // A stale file is harmless, because nothing trusts it.
+        let _ = std::fs::remove_file(self.layout.pid_file(self.number));
+        Some(status)
+    }
+
+    /// Waits until the process has exited. Cancel-safe.
+    pub async fn exited(&mut self) -> Option<ExitStatus> {
+        self.process.as_mut()?.child.wait().await.ok()?;
+        self.reap()
+    }
+
+    /// Returns whether the node's program sends its traffic through the relay. Releases without `kontiki local` do not.
+    pub async fn uses_relay(&self) -> bool {
+        if std::env::current_exe().is_ok_and(|own| own == self.program) {
+            return true;
+        }
+        let asked = Command::new(&self.program).args(["local", "--help"]).stdin(Stdio::null()).output().await;
+        asked.is_ok_and(|output| output.status.success())
+    }
+}

@@ -1,0 +1,80 @@
+//! What one member of a cluster says about itself and about its links to the others.
+#![allow(missing_docs, reason = "public only for the console and the command line")]
+
+use std::ops::RangeInclusive;
+
+use futures::future::join3;
+use kontiki_types::partitioning::ReplicaReport;
+use kontiki_types::problem::{NodeProblems, PeerLink, code};
+use kontiki_types::{CallError, Error, Level, NodeInfo, PartitionId, PartitionMap};
+use tokio::time::Instant;
+
+use super::Client;
+use crate::endpoint::status::{NodeStatus, PartitionStatus};
+
+/// The time that a node and its peers get to connect after its start.
+const CONNECT_GRACE_MS: u64 = 3000;
+/// Older releases count a lost ping as a second, so their average round trip reaches this after about six in a row.
+const LOST_AVERAGE_US: u64 = 800_000;
+
+#[non_exhaustive]
+pub struct Member {
+    pub info: NodeInfo,
+    pub status: Result<NodeStatus, Error>,
+    /// What the node has found itself. `None` if it did not respond, or runs an older release.
+    pub own: Option<NodeProblems>,
+    /// The earliest and the latest that the node's wall clock can have shown when the survey began.
+    pub clock_ms: Option<RangeInclusive<u64>>,
+}
+
+impl Member {
+    pub(super) async fn ask(client: &Client, map: &PartitionMap, info: &NodeInfo, began: Instant) -> (Self, Vec<ReplicaReport>) {
+        let own = async { (client.router().problems(map, info.id, client.call()).await, began.elapsed().as_millis() as u64) };
+        let reports = async { if map.level >= Level::SPLITS { client.reports_of(info.id, None).await } else { Ok(Vec::new()) } };
+        let (status, (own, took_ms), reports) = join3(client.router().status(map, info.id, client.call()), own, reports).await;
+        let status = status.and_then(|status| match &own {
+            // A fault explains itself, even if it is that of another directory at the member's address.
+            _ if status.fault.is_some() => Ok(status),
+            _ if status.node.id != info.id => Err(CallError::unavailable(format!("{} answers at its address", status.node.id))),
+            // A node whose problems are unknown must not look healthy. An older release rejects the request instead.
+            Err(error @ CallError::Retry(_)) => Err(error.clone()),
+            _ => Ok(status),
+        });
+        let own = own.ok().filter(|own| own.node == info.id);
+        let clock_ms = own.as_ref().map(|own| own.wall_ms.saturating_sub(took_ms)..=own.wall_ms);
+        let status = status.map_err(|error| client.failed(error));
+        (Self { info: info.clone(), status, own, clock_ms }, reports.unwrap_or_default())
+    }
+
+    /// Returns the status, unless the node is silent, has a fault, or runs on another directory than the member's.
+    pub(super) fn working(&self) -> Option<&NodeStatus> {
+        let status = self.status.as_ref().ok()?;
+        let is_member = self.info.store.is_none_or(|store| status.node.store == Some(store));
+        (is_member && status.fault.is_none()).then_some(status)
+    }
+
+    pub(super) fn replica(&self, partition: PartitionId) -> Option<&PartitionStatus> {
+        let replicas = &self.status.as_ref().ok()?.partitions;
+        replicas.get(replicas.binary_search_by_key(&partition, |replica| replica.id).ok()?)
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.own.iter().flat_map(|own| &own.problems).any(|problem| problem.code == code::DISK_FULL)
+    }
+
+    /// Returns the link from this member to another. Nothing is known about it unless both work.
+    pub(super) fn link_to(&self, peer: &Self) -> PeerLink {
+        let mut link = PeerLink::default();
+        let (Some(from), Some(to)) = (self.working(), peer.working()) else { return link };
+
+        if let Some(own) = self.own.as_ref().filter(|own| !own.links.is_empty()) {
+            link = own.links.get(&peer.info.id).copied().unwrap_or_default();
+        } else {
+            // An older release reports only the average, and none for a peer that it cannot connect to.
+            link.is_broken = from.round_trips_us.get(&peer.info.id).is_none_or(|us| *us >= LOST_AVERAGE_US);
+            link.answered_ago_ms = (!link.is_broken).then_some(0);
+        }
+        link.is_broken &= from.uptime_ms.min(to.uptime_ms) >= CONNECT_GRACE_MS;
+        link
+    }
+}
