@@ -403,6 +403,12 @@ pub(crate) fn past(part: &[u8]) -> Vec<u8> {
     [part, &[0xff; VERSION_BYTES + 1]].concat()
 }
 
+/// Like [`past`], but replaces the contents of `out`.
+pub(crate) fn past_into(part: &[u8], out: &mut Vec<u8>) {
+    part.clone_into(out);
+    out.extend_from_slice(&[0xff; VERSION_BYTES + 1]);
+}
+
 /// Returns the engine key at which the data records of the keys at or after `key` begin. `key` may be shorter than a namespace
 /// prefix.
 fn data_bound(key: &[u8]) -> Vec<u8> {
@@ -444,6 +450,11 @@ fn first_zero(bytes: &[u8]) -> Option<usize> {
         }
     }
     Some(8 * words.len() + rest.iter().position(|byte| *byte == 0)?)
+}
+
+/// Returns whether an engine key lies among the data records.
+pub(crate) fn is_data(encoded: &[u8]) -> bool {
+    encoded.first() == Some(&DATA)
 }
 
 /// Splits a data key into its key prefix and its version. The prefix is not validated.

@@ -85,6 +85,11 @@ impl Batch {
         })
     }
 
+    /// The keys of the changes, in order.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.changes.iter().map(|span| &self.bytes[span.key.clone()])
+    }
+
     /// Removes all changes, but keeps the allocated memory.
     pub fn clear(&mut self) {
         self.bytes.clear();

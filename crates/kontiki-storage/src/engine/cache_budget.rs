@@ -1,12 +1,17 @@
 //! The shared memory budget of the row caches in front of an engine. Each replica has a cache (`machine/row_cache.rs`), and
 //! a node may have a thousand replicas, of which few are read heavily. The caches therefore share one budget, and the least
 //! recently used cache is cleared first.
+//!
+//! The replicas' journals and their caches of deleted keys (`mvcc/hints.rs`) take further memory, in proportion to this budget.
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+
+use crate::simulation;
 
 /// The default budget for all caches of a node, in bytes: about 160,000 rows of 256 bytes.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -27,6 +32,15 @@ pub struct CacheBudget {
     caches: Mutex<Vec<Weak<dyn Cache>>>,
     /// Discarded cache contents that have not been freed yet, and their size in bytes.
     discarded: Mutex<(Vec<Box<dyn Any + Send>>, usize)>,
+    journals: Mutex<JournalChunks>,
+    gap_bytes: AtomicUsize,
+}
+
+/// The full chunks of all replicas' journals, oldest first.
+#[derive(Default)]
+struct JournalChunks {
+    chunks: VecDeque<Arc<Vec<u8>>>,
+    bytes: usize,
 }
 
 impl Default for CacheBudget {
@@ -45,7 +59,15 @@ impl CacheBudget {
     /// A budget of `bytes_max`.
     pub fn new(bytes_max: usize) -> Self {
         let (taken, now) = (AtomicUsize::new(0), AtomicU64::new(0));
-        Self { bytes_max: bytes_max.into(), taken, now, caches: Mutex::default(), discarded: Mutex::default() }
+        Self {
+            bytes_max: bytes_max.into(),
+            taken,
+            now,
+            caches: Mutex::default(),
+            discarded: Mutex::default(),
+            journals: Mutex::default(),
+            gap_bytes: AtomicUsize::new(0),
+        }
     }
 
     /// Changes the size of the budget. If the caches exceed the new size, they are cleared when one of them next grows.
@@ -101,6 +123,33 @@ impl CacheBudget {
             discarded.0.push(old);
             discarded.1 += bytes;
         }
+    }
+
+    /// Keeps a chunk of a journal until newer chunks, of any replica, displace it.
+    pub(crate) fn keep_journal_chunk(&self, chunk: Vec<u8>) -> Weak<Vec<u8>> {
+        let bytes_max = simulation::threshold("journal-bytes", self.bytes_max.load(Ordering::Relaxed) / 4, 1024);
+        let chunk = Arc::new(chunk);
+        let kept = Arc::downgrade(&chunk);
+
+        let mut journals = self.journals.lock();
+        journals.bytes += chunk.len();
+        journals.chunks.push_back(chunk);
+        while journals.bytes > bytes_max
+            && let Some(oldest) = journals.chunks.pop_front()
+        {
+            journals.bytes -= oldest.len();
+        }
+        kept
+    }
+
+    /// Records that a cache of deleted keys has changed its size from `before` to `after` bytes.
+    pub(crate) fn note_gaps(&self, before: usize, after: usize) {
+        self.gap_bytes.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+    }
+
+    /// Returns whether the caches of deleted keys take more than `percent` of their share.
+    pub(crate) fn gaps_exceed(&self, percent: usize) -> bool {
+        self.gap_bytes.load(Ordering::Relaxed) > self.bytes_max.load(Ordering::Relaxed) / 4 / 100 * percent
     }
 
     /// Frees the cache contents that were passed to `discard`.

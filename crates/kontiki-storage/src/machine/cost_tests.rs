@@ -7,7 +7,7 @@ use kontiki_types::read::Scan;
 use kontiki_types::txn::{Step, StepReply};
 use kontiki_types::{ClockKind, Command, Condition, KeyRange, NamespaceId, Op, Read};
 
-use super::tests::{apply, descriptor, machine, put, user, write};
+use super::tests::{apply, descriptor, forget_hints, machine, put, user, write};
 use super::*;
 use crate::engine::rocks::tests::steps;
 use crate::engine::{MemoryEngine, RocksEngine, RocksOptions};
@@ -15,29 +15,29 @@ use crate::mvcc::Prefetch;
 
 const KEYS: u64 = 10_000;
 
-fn name(number: u64) -> Bytes {
+pub(super) fn name(number: u64) -> Bytes {
     format!("k{number:05}").into()
 }
 
-fn rocks() -> (tempfile::TempDir, Arc<RocksEngine>) {
+pub(super) fn rocks() -> (tempfile::TempDir, Arc<RocksEngine>) {
     let folder = tempfile::tempdir().expect("a folder");
     let engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
     (folder, engine)
 }
 
-fn delete_range(from: u64, to: u64) -> Op<Bytes> {
+pub(super) fn delete_range(from: u64, to: u64) -> Op<Bytes> {
     Op::DeleteRange { start: user(name(from)), end: user(name(to)) }
 }
 
-fn unchanged(from: u64, to: u64, since: Version) -> Condition<Bytes> {
+pub(super) fn unchanged(from: u64, to: u64, since: Version) -> Condition<Bytes> {
     Condition::Unchanged { start: user(name(from)), end: user(name(to)), since }
 }
 
-fn fill(machine: &mut Machine, keys: u64) {
+pub(super) fn fill(machine: &mut Machine, keys: u64) {
     apply(machine, &[write(vec![], (0..keys).map(|number| put(name(number), "v")).collect())]);
 }
 
-fn deletes(numbers: impl Iterator<Item = u64>) -> Command<Bytes> {
+pub(super) fn deletes(numbers: impl Iterator<Item = u64>) -> Command<Bytes> {
     write(vec![], numbers.map(|number| Op::Delete { key: user(name(number)) }).collect())
 }
 
@@ -69,11 +69,11 @@ fn probe_and_sweep(machine: &mut Machine) -> usize {
     sweeps
 }
 
-fn pinned_machine(engine: Arc<dyn Engine>) -> Machine {
+pub(super) fn pinned_machine(engine: Arc<dyn Engine>) -> Machine {
     Machine::create(engine, Descriptor { clock: ClockKind::Counter, ..descriptor(2) }, ReplicaId(1)).expect("creates")
 }
 
-fn pinned_txn(ops: Vec<pinned::Op>) -> Command<Bytes> {
+pub(super) fn pinned_txn(ops: Vec<pinned::Op>) -> Command<Bytes> {
     pinned_block(pinned::Block { success: ops, ..pinned::Block::default() })
 }
 
@@ -91,15 +91,15 @@ fn pinned_put(number: u64) -> pinned::Op {
     pinned::Op::Put(pinned::Put { key: name(number), value, lease, with_previous: false })
 }
 
-fn pinned_delete(from: u64, to: u64) -> pinned::Op {
+pub(super) fn pinned_delete(from: u64, to: u64) -> pinned::Op {
     pinned::Op::Delete(pinned::Delete { range: KeyRange::new(name(from), name(to)), with_previous: false })
 }
 
-fn pinned_range(from: u64, to: u64) -> pinned::Range {
+pub(super) fn pinned_range(from: u64, to: u64) -> pinned::Range {
     pinned::Range { range: KeyRange::new(name(from), name(to)), ..pinned::Range::default() }
 }
 
-fn pinned_fill(machine: &mut Machine, keys: u64) {
+pub(super) fn pinned_fill(machine: &mut Machine, keys: u64) {
     let puts = |first: u64| pinned_txn((first..keys.min(first + 100)).map(pinned_put).collect());
     apply(machine, &(0..keys).step_by(100).map(puts).collect::<Vec<_>>());
 }
@@ -110,7 +110,7 @@ fn pinned_compact(machine: &mut Machine) {
     apply(machine, &[Command::Steps { stamp_ms: 0, after: Version::ZERO, steps }]);
 }
 
-fn pinned_page(machine: &Machine, range: pinned::Range) -> pinned::Page {
+pub(super) fn pinned_page(machine: &Machine, range: pinned::Range) -> pinned::Page {
     let answer = machine.reader().query(&Query::Read(pinned::Op::Range(range).into()), None).expect("reads");
     let Ok(Body::Txn(mut reply)) = answer.body else { panic!("{answer:?}") };
     let OpReply::Range(_, page) = reply.replies.remove(0) else { panic!("a page") };
@@ -118,7 +118,7 @@ fn pinned_page(machine: &Machine, range: pinned::Range) -> pinned::Page {
 }
 
 /// Returns a seeded generator of numbers below a given bound.
-fn dice(mut state: u64) -> impl FnMut(u64) -> u64 {
+pub(super) fn dice(mut state: u64) -> impl FnMut(u64) -> u64 {
     move |below| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) % below
@@ -242,7 +242,7 @@ fn no_step_of_an_apply_passes_many_tombstones() {
     apply(&mut machine, &[deletes((0..3 * KEYS).filter(|number| number % 300 != 0))]);
     let now = machine.reader().clock();
     for command in [write(vec![unchanged(0, 3 * KEYS, now)], vec![]), write(vec![], vec![delete_range(0, 3 * KEYS)])] {
-        machine.state.gaps = Gaps::default();
+        forget_hints(&machine);
         let (replies, most) = apply_bounded(&mut machine, &[command], 500);
         assert!(matches!(&replies[0], Reply::Writes(outcomes) if outcomes[0].is_ok()), "{replies:?}");
         assert!(most < 2000, "{most} steps");
@@ -267,7 +267,7 @@ fn no_step_of_a_pinned_apply_passes_many_tombstones() {
     let mut machine = pinned_machine(engine);
     pinned_fill(&mut machine, KEYS);
     apply(&mut machine, &[pinned_txn(vec![pinned_delete(0, KEYS - 1)])]);
-    machine.state.gaps = Gaps::default();
+    forget_hints(&machine);
     let (_, most) = apply_bounded(&mut machine, &[pinned_txn(vec![pinned_delete(0, KEYS)])], 500);
     assert!(most < 2000, "{most} steps");
     assert_eq!(pinned_page(&machine, pinned_range(0, KEYS)).count, 0);
@@ -316,7 +316,7 @@ fn compare_replicas(
     for round in 0..rounds {
         let commands: Vec<_> = (0..=round % 3).map(|_| command(plain.reader().clock())).collect();
         for (at, reply) in apply_bounded(&mut skipping, &commands, 1 + round * 37 % 3000).0.into_iter().enumerate() {
-            plain.state.gaps = Gaps::default();
+            forget_hints(&plain);
             assert_eq!(reply, apply(&mut plain, &commands[at..=at]).replies[0], "round {round}: {:?}", commands[at]);
             let is_refused = |step: &StepReply| !matches!(step, StepReply::Pinned(answer) if answer.body.is_ok());
             assert!(!matches!(&reply, Reply::Steps(steps) if steps.iter().any(is_refused)), "{reply:?}");

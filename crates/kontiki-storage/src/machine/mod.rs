@@ -63,7 +63,7 @@ use kontiki_types::{Descriptor, Effect, Fault, PartitionId, ReplicaId, Reply, Ve
 use crate::ends::Ends;
 use crate::engine::{Batch, Engine};
 use crate::locks::{self, Decisions, Locks};
-use crate::mvcc::{Gaps, Prefetcher};
+use crate::mvcc::Prefetcher;
 pub use crate::pinned::Recount;
 use crate::pinned::{Head, version_of};
 use crate::schema::{self, Key};
@@ -129,8 +129,6 @@ struct State {
     check: Arc<CheckState>,
     /// The child of the last split since this replica was opened. It is only a routing hint, and is not stored.
     child: Option<Arc<Descriptor>>,
-    /// Key ranges in which all keys are deleted. This is only a cache, and is not stored.
-    gaps: Gaps,
 }
 
 /// A replica's id and state, as loaded from the engine.
@@ -202,7 +200,6 @@ impl Machine {
             seal: None,
             check: Arc::default(),
             child: None,
-            gaps: Gaps::default(),
         };
         let (from, to) = schema::data(&state.descriptor.range);
         engine.horizons().forget(&from, &to);
@@ -246,7 +243,6 @@ impl Machine {
             seal,
             check: Arc::new(header::load_value(&get, &Key::Check { partition })?.unwrap_or_default()),
             child: None,
-            gaps: Gaps::default(),
         };
         Ok(Some(Opened { replica, state }))
     }
@@ -369,5 +365,7 @@ impl State {
 
 #[cfg(test)]
 mod cost_tests;
+#[cfg(test)]
+mod gap_tests;
 #[cfg(test)]
 mod tests;

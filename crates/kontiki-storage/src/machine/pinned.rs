@@ -87,7 +87,7 @@ impl ApplyContext<'_, '_> {
             engine: self.engine,
             namespace: self.namespace(),
             pending: &self.changed.pinned,
-            gaps: Some(&self.state.gaps),
+            hints: self.hints,
             point_reads: Some(self.point_reads),
         }
     }

@@ -1,5 +1,5 @@
 //! A *survey* pre-scans the ranges that commands will read, a bounded number of keys at a time. It caches the runs of deleted
-//! keys that it finds as [gaps](crate::mvcc::Gaps). When the commands are applied, their scans skip those runs.
+//! keys that it finds as [gaps](crate::mvcc::Gap). When the commands are applied, their scans skip those runs.
 //!
 //! Applying a command cannot simply stop after a fixed number of tombstones, because replicas remove tombstones at different
 //! times and must still compute the same result.
@@ -23,7 +23,7 @@ use kontiki_types::{Command, Condition, Descriptor, Fault, KeyRange, Op, Version
 
 use super::{Machine, MachineReader};
 use crate::engine::Engine;
-use crate::mvcc::{Forward, Gaps};
+use crate::mvcc::{Forward, Hints};
 use crate::record::is_tombstone;
 
 /// The maximum number of live keys pre-scanned in a range that an etcd transaction might read only partly, or not at all. Without
@@ -191,16 +191,15 @@ impl Survey {
     }
 
     /// Scans at most `keys_left` more keys, and returns whether the pre-scan is complete.
-    fn advance(&mut self, engine: &dyn Engine, own: &KeyRange, gaps: Option<&Gaps>, mut keys_left: usize) -> Result<bool, Fault> {
+    fn advance(&mut self, engine: &dyn Engine, own: &KeyRange, hints: &Hints, mut keys_left: usize) -> Result<bool, Fault> {
         while let Some(((start, end, since), mut left)) = self.ranges.pop_first() {
             let range = KeyRange { start, end };
             // Skip a range that extends outside this partition. That can happen because the commands have not been validated yet,
-            // and the partition may have been split. A cached run of deleted keys in another replica's range would go stale,
-            // because this replica does not see the writes to it.
+            // and the partition may have been split.
             if !own.contains_range(&range) {
                 continue;
             }
-            let mut keys = Forward::open(engine, &range, Version::MAX)?.skipping(gaps, since);
+            let mut keys = Forward::skipping(engine, Some(hints), &range, Version::MAX, since)?;
             let mut goes_on = true;
             while goes_on && keys_left > 0 {
                 keys_left -= 1;
@@ -235,7 +234,7 @@ impl Machine {
         // A fault ends the pre-scan. If the fault affects data that the commands read, it is reported when they are applied.
         let is_over = self.fault.is_some()
             || state.seal.is_some()
-            || survey.advance(&*self.engine, &state.descriptor.range, Some(&state.gaps), keys_max.max(1)).unwrap_or(true);
+            || survey.advance(&*self.engine, &state.descriptor.range, &self.published.hints, keys_max.max(1)).unwrap_or(true);
         if is_over {
             survey.ranges.clear();
         }
@@ -247,6 +246,9 @@ impl MachineReader {
     /// Returns whether the pre-scan would visit at most `keys_max` keys, and would not need the disk. Does not block.
     pub fn is_short(&self, survey: &Survey, keys_max: usize) -> bool {
         let own = &self.descriptor().range;
-        matches!(self.in_cache(|engine| Ok(survey.clone().advance(engine, own, None, keys_max)?)), Some(Ok(true)))
+        matches!(
+            self.in_cache(|engine| Ok(survey.clone().advance(engine, own, &self.published.hints, keys_max)?)),
+            Some(Ok(true))
+        )
     }
 }

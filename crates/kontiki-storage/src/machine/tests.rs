@@ -46,6 +46,11 @@ pub(super) fn apply(machine: &mut Machine, commands: &[Command<Bytes>]) -> Appli
     machine.apply(&entries).expect("applies")
 }
 
+/// Empties the journal and the cache of deleted keys, as a restart does.
+pub(super) fn forget_hints(machine: &Machine) {
+    machine.published.hints.reset(&machine.state.descriptor.range, machine.state.clock);
+}
+
 fn results(reply: &Reply) -> &[OpResult] {
     match reply {
         Reply::Writes(outcomes) => &outcomes[0].as_ref().expect("accepted").results,
@@ -67,6 +72,53 @@ pub(super) struct Counting {
     inner: MemoryEngine,
     pub(super) reads: AtomicU64,
     writes: AtomicU64,
+    /// The number of point reads and of moves of cursors.
+    records: AtomicU64,
+}
+
+impl Counting {
+    /// Returns the number of records that `work` examines.
+    pub(super) fn examined(&self, work: impl FnOnce()) -> u64 {
+        let before = self.records.load(Ordering::Relaxed);
+        work();
+        self.records.load(Ordering::Relaxed) - before
+    }
+}
+
+struct CountingCursor<'a> {
+    inner: Box<dyn Cursor + 'a>,
+    records: &'a AtomicU64,
+}
+
+impl CountingCursor<'_> {
+    fn counted(&mut self) -> &mut dyn Cursor {
+        self.records.fetch_add(1, Ordering::Relaxed);
+        &mut *self.inner
+    }
+}
+
+impl Cursor for CountingCursor<'_> {
+    fn seek(&mut self, key: &[u8]) -> Result<(), Fault> {
+        self.counted().seek(key)
+    }
+    fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), Fault> {
+        self.counted().seek_for_prev(key)
+    }
+    fn next(&mut self) -> Result<(), Fault> {
+        self.counted().next()
+    }
+    fn prev(&mut self) -> Result<(), Fault> {
+        self.counted().prev()
+    }
+    fn valid(&self) -> bool {
+        self.inner.valid()
+    }
+    fn key(&self) -> &[u8] {
+        self.inner.key()
+    }
+    fn value(&self) -> &[u8] {
+        self.inner.value()
+    }
 }
 
 impl Engine for Counting {
@@ -79,15 +131,17 @@ impl Engine for Counting {
     }
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         self.reads.fetch_add(1, Ordering::Relaxed);
+        self.records.fetch_add(1, Ordering::Relaxed);
         self.inner.get(key)
     }
     fn newest(&self, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fault> {
         self.reads.fetch_add(1, Ordering::Relaxed);
+        self.records.fetch_add(1, Ordering::Relaxed);
         self.inner.newest(from)
     }
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
         self.reads.fetch_add(1, Ordering::Relaxed);
-        self.inner.cursor(from, to)
+        Ok(Box::new(CountingCursor { inner: self.inner.cursor(from, to)?, records: &self.records }))
     }
     fn view(&self) -> Arc<dyn View> {
         self.inner.view()
@@ -220,6 +274,7 @@ fn a_page_over_deleted_keys_ends_and_says_where() {
     assert_eq!((rows, resume.clone()), (vec![user("a")], Some(user(name(last - 10)))));
     let rest = KeyRange::new(resume.expect("more"), whole.end.clone());
     assert_eq!(page(&machine, rest, false), (vec![user("z")], None));
+    forget_hints(&machine);
     let (rows, resume) = page(&machine, whole.clone(), true);
     assert_eq!((rows, resume.clone()), (vec![user("z")], Some(user(name(10)))));
     let rest = KeyRange::new(whole.start, resume.expect("more"));

@@ -16,17 +16,27 @@ use kontiki_types::read::{Change, Changes};
 use kontiki_types::{Fault, Version};
 
 use super::scan::{Forward, key_of};
-use super::{Kind, kind, value};
+use super::{Hints, Kind, kind, value};
 use crate::engine::Engine;
 
 /// Returns one page of the changes visible at version `at`, and where the next page starts. `rows_max` must be at least 1. The
 /// caller must ensure that no tombstone newer than `asked.after` has been dropped.
 pub fn changes(engine: &dyn Engine, asked: &Changes, at: Version) -> Result<(Vec<Change>, Option<Bytes>), Fault> {
+    changes_with(engine, None, asked, at)
+}
+
+/// Like [`changes`], but skips the known runs of keys that were already deleted at `asked.after`.
+pub(crate) fn changes_with(
+    engine: &dyn Engine,
+    hints: Option<&Hints>,
+    asked: &Changes,
+    at: Version,
+) -> Result<(Vec<Change>, Option<Bytes>), Fault> {
     let (mut changes, mut bytes) = (Vec::new(), 0);
     if asked.range.is_empty() || asked.after >= at {
         return Ok((changes, None));
     }
-    let mut walk = Forward::open(engine, &asked.range, at)?;
+    let mut walk = Forward::skipping(engine, hints, &asked.range, at, asked.after)?;
     for _ in 0..SCAN_KEYS_LOOKED_AT_MAX {
         let there = walk.pass(|cursor, part, version| {
             if version > asked.after {

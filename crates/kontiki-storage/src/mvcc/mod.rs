@@ -12,9 +12,12 @@
 
 mod changes;
 mod gaps;
+mod hints;
 mod history;
+mod journal;
 mod prefetch;
 mod scan;
+mod skipping;
 
 use bytes::Bytes;
 use kontiki_types::{Fault, Version};
@@ -24,10 +27,14 @@ use crate::schema;
 
 pub use crate::record::{Flags, HEADER_BYTES, Kind, RECORD_FORMAT, delete_into, flags, kind, pair, put_into, record_into, value};
 pub use changes::changes;
-pub(crate) use gaps::{Gap, Gaps};
+pub(crate) use changes::changes_with;
+pub(crate) use gaps::Gap;
+pub(crate) use hints::Hints;
 pub use history::{Between, Events, history, lifetimes, page_of_rows};
+pub(crate) use history::{history_with, lifetimes_with};
 pub(crate) use prefetch::PointReads;
 pub use prefetch::{Prefetch, Prefetcher};
+pub(crate) use scan::page_with;
 pub use scan::{Forward, Page, page};
 
 /// Returns the value of an internal key as of version `at`, with the version that wrote it. Returns `None` if the key is absent

@@ -3,13 +3,16 @@
 //! A scan visits keys, not records. It skips a key's other versions with a few single steps and then a seek, so a key with
 //! a million versions costs no more than two seeks. A page examines a bounded number of keys, even if all of them are
 //! deleted, and then returns where to resume. Every scan reports dense runs of tombstones, so that they get removed.
+//! Until then, a scan that has its replica's `Hints` skips each run that an earlier scan has passed.
 
 use bytes::Bytes;
 use kontiki_types::limits::SCAN_KEYS_LOOKED_AT_MAX;
 use kontiki_types::read::Scan;
 use kontiki_types::{Fault, KeyRange, Row, Version};
 
-use super::{Gap, Gaps, Kind, kind, split, value};
+use super::gaps::Direction;
+use super::skipping::Skipping;
+use super::{Hints, Kind, kind, split, value};
 use crate::engine::{Cursor, Engine, Tally};
 use crate::record::is_tombstone;
 use crate::schema::{self, past};
@@ -33,63 +36,25 @@ pub struct Forward<'a> {
     skipping: Option<Skipping<'a>>,
 }
 
-/// Connects a scan to its replica's cache of gaps (key ranges in which all keys are deleted). The scan skips the gaps that are
-/// cached, and adds the gaps that it discovers to the cache.
-struct Skipping<'a> {
-    gaps: &'a Gaps,
-    /// Tombstones at or below this version may be skipped.
-    upto: Version,
-    /// The run of deleted keys that the scan has passed since the last live key or cached gap.
-    passed: Option<Gap>,
-}
-
-impl Skipping<'_> {
-    /// Records a key whose newest record is a tombstone. If the key lies in a cached range of deleted keys, returns the engine
-    /// key to which the scan may skip.
-    fn deleted(&mut self, part: &[u8], newest: Version) -> Option<&[u8]> {
-        if let Some((from, to)) = self.gaps.around(part, self.upto) {
-            if let Some(passed) = self.passed.take() {
-                self.gaps.add(Gap { to: from, ..passed });
-            }
-            return Some(self.passed.insert(Gap::empty_at(to)).to.as_slice());
-        }
-        let passed = self.passed.get_or_insert_with(|| Gap::empty_at(part.to_vec()));
-        (passed.to, passed.newest, passed.tombstones) = (past(part), passed.newest.max(newest), passed.tombstones + 1);
-        if passed.is_full() {
-            let next = Gap::empty_at(passed.to.clone());
-            self.gaps.add(std::mem::replace(passed, next));
-        }
-        None
-    }
-
-    fn end_gap(&mut self) {
-        if let Some(gap) = self.passed.take() {
-            self.gaps.add(gap);
-        }
-    }
-}
-
-impl Drop for Skipping<'_> {
-    fn drop(&mut self) {
-        self.end_gap();
-    }
-}
-
 impl<'a> Forward<'a> {
     /// Opens an iterator over `range` at a version.
     pub fn open(engine: &'a dyn Engine, range: &KeyRange, at: Version) -> Result<Self, Fault> {
+        Self::skipping(engine, None, range, at, at)
+    }
+
+    /// Like [`Forward::open`], but the iterator may omit keys that were deleted at or below `upto`.
+    pub(crate) fn skipping(
+        engine: &'a dyn Engine,
+        hints: Option<&'a Hints>,
+        range: &KeyRange,
+        at: Version,
+        upto: Version,
+    ) -> Result<Self, Fault> {
+        let skipping = hints.map(|hints| Skipping::begin(hints, Direction::Forward, upto.min(at)));
         let (from, to) = schema::data(range);
         let mut cursor = engine.cursor(&from, &to)?;
         cursor.seek(&from)?;
-        Ok(Self { cursor, at, part: Vec::new(), steps: 0, tally: Tally::new(engine), skipping: None })
-    }
-
-    /// Lets the iterator use `gaps` to skip keys that were deleted at or below `upto`. Use it only while log entries are being
-    /// applied, or in the pre-scan (`Survey`) that precedes their application.
-    pub(crate) fn skipping(mut self, gaps: Option<&'a Gaps>, upto: Version) -> Self {
-        let upto = upto.min(self.at);
-        self.skipping = gaps.map(|gaps| Skipping { gaps, upto, passed: None });
-        self
+        Ok(Self { cursor, at, part: Vec::new(), steps: 0, tally: Tally::new(engine), skipping })
     }
 
     /// The next key that has a value.
@@ -118,12 +83,19 @@ impl<'a> Forward<'a> {
     }
 
     /// Advances past the next key, and calls `take` with its record that is visible at the read version, if any. Returns
-    /// `false` at the end of the range.
+    /// `false` at the end of the range. A known run of deleted keys counts as one key without a record.
     pub(crate) fn pass(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<bool, Fault> {
         if !self.cursor.valid() {
             return Ok(false);
         }
         let (part, newest) = split(self.cursor.key())?;
+        let deleted = is_tombstone(self.cursor.value()).then_some(newest);
+        if let Some(exit) = self.skipping.as_mut().and_then(|skipping| skipping.visit(part, deleted)) {
+            self.cursor.seek(&exit)?;
+            self.steps += STEPS_MAX;
+            return Ok(true);
+        }
+
         self.part.clear();
         self.part.extend_from_slice(part);
         let mut steps = 0;
@@ -132,7 +104,7 @@ impl<'a> Forward<'a> {
             if !found && version <= self.at {
                 found = true;
                 steps = 0;
-                tombstone = is_tombstone(self.cursor.value()).then_some(version);
+                tombstone = if version == newest { deleted } else { is_tombstone(self.cursor.value()).then_some(version) };
                 take(&*self.cursor, &self.part, version)?;
             }
             steps += 1;
@@ -147,13 +119,6 @@ impl<'a> Forward<'a> {
             steps = 0;
         }
         self.tally.passed(&self.part, tombstone);
-        if let Some(skipping) = &mut self.skipping {
-            if tombstone != Some(newest) {
-                skipping.end_gap();
-            } else if let Some(end) = skipping.deleted(&self.part, newest) {
-                self.cursor.seek(end)?;
-            }
-        }
         Ok(true)
     }
 
@@ -171,15 +136,19 @@ struct Reverse<'a> {
     cursor: Box<dyn Cursor + 'a>,
     at: Version,
     part: Vec<u8>,
+    /// The version of the newest record of the last key visited.
+    newest: Version,
     tally: Tally<'a>,
+    skipping: Option<Skipping<'a>>,
 }
 
 impl<'a> Reverse<'a> {
-    fn open(engine: &'a dyn Engine, range: &KeyRange, at: Version) -> Result<Self, Fault> {
+    fn open(engine: &'a dyn Engine, hints: Option<&'a Hints>, range: &KeyRange, at: Version) -> Result<Self, Fault> {
+        let skipping = hints.map(|hints| Skipping::begin(hints, Direction::Reverse, at));
         let (from, to) = schema::data(range);
         let mut cursor = engine.cursor(&from, &to)?;
         cursor.seek_for_prev(&to)?;
-        Ok(Self { cursor, at, part: Vec::new(), tally: Tally::new(engine) })
+        Ok(Self { cursor, at, part: Vec::new(), newest: Version::ZERO, tally: Tally::new(engine), skipping })
     }
 
     /// Moves backwards past the current key, from its oldest version to its newest. Calls `take` with records at or below
@@ -191,6 +160,11 @@ impl<'a> Reverse<'a> {
             take(cursor, part, version)
         })?;
         self.tally.passed(&self.part, tombstone);
+
+        let deleted = tombstone.filter(|version| *version == self.newest);
+        if let Some(exit) = self.skipping.as_mut().and_then(|skipping| skipping.visit(&self.part, deleted)) {
+            self.cursor.seek_for_prev(&exit)?;
+        }
         Ok(there)
     }
 
@@ -202,16 +176,19 @@ impl<'a> Reverse<'a> {
         self.part.clear();
         self.part.extend_from_slice(part);
         for _ in 0..STEPS_MAX {
-            match version_here(&*self.cursor, &self.part)? {
-                None => return Ok(true),
-                // This record is newer than the previous one, and still at or below the read version.
-                Some(version) if version <= self.at => take(&*self.cursor, &self.part, version)?,
-                Some(_) => {}
+            let Some(version) = version_here(&*self.cursor, &self.part)? else { return Ok(true) };
+            self.newest = version;
+            if version <= self.at {
+                take(&*self.cursor, &self.part, version)?;
             }
             self.cursor.prev()?;
         }
         if version_here(&*self.cursor, &self.part)?.is_some() {
-            self.cursor.seek(&at(&self.part, self.at))?;
+            self.cursor.seek(&self.part)?;
+            self.newest = split(self.cursor.key())?.1;
+            if self.newest > self.at {
+                self.cursor.seek(&at(&self.part, self.at))?;
+            }
             if let Some(version) = version_here(&*self.cursor, &self.part)? {
                 take(&*self.cursor, &self.part, version)?;
             }
@@ -242,15 +219,20 @@ pub struct Page {
 
 /// One page of a scan at a version. `rows_max` is at least 1.
 pub fn page(engine: &dyn Engine, scan: &Scan, at: Version) -> Result<Page, Fault> {
+    page_with(engine, None, scan, at)
+}
+
+/// Like [`page`], but skips the known runs of deleted keys.
+pub(crate) fn page_with(engine: &dyn Engine, hints: Option<&Hints>, scan: &Scan, at: Version) -> Result<Page, Fault> {
     if scan.range.is_empty() {
         return Ok(Page::default());
     }
     if scan.reverse {
-        let mut walk = Reverse::open(engine, &scan.range, at)?;
+        let mut walk = Reverse::open(engine, hints, &scan.range, at)?;
         let (rows, full) = fill(scan, |take| walk.pass(take))?;
         Ok(Page { rows, resume: if full { walk.resume()? } else { None }, steps: 0 })
     } else {
-        let mut walk = Forward::open(engine, &scan.range, at)?;
+        let mut walk = Forward::skipping(engine, hints, &scan.range, at, at)?;
         let (rows, full) = fill(scan, |take| walk.pass(take))?;
         Ok(Page { rows, resume: if full { walk.resume()? } else { None }, steps: walk.steps })
     }

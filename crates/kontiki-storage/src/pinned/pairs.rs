@@ -11,7 +11,7 @@ use kontiki_types::{Fault, KeyRange, NamespaceId, Version};
 
 use super::version_of;
 use crate::engine::Engine;
-use crate::mvcc::{self, Forward, Gaps, Kind, PointReads};
+use crate::mvcc::{self, Forward, Hints, Kind, PointReads};
 use crate::schema::{self, Key};
 
 /// The writes of the entries being applied, which are not in the engine yet.
@@ -39,8 +39,8 @@ pub(crate) struct Pairs<'a> {
     pub(crate) engine: &'a dyn Engine,
     pub(crate) namespace: NamespaceId,
     pub(crate) pending: &'a Pending,
-    /// The cached ranges of deleted keys. Like `point_reads`, this is set only while entries are being applied.
-    pub(crate) gaps: Option<&'a Gaps>,
+    pub(crate) hints: &'a Hints,
+    /// Set only while entries are being applied.
     pub(crate) point_reads: Option<&'a PointReads<'a>>,
 }
 
@@ -101,7 +101,7 @@ impl Pairs<'_> {
             }
         } else if goes_on {
             let internal = KeyRange::in_namespace(self.namespace, &range.start, &range.end);
-            let mut walk = Forward::open(self.engine, &internal, version_of(at))?.skipping(self.gaps, Version::MAX);
+            let mut walk = Forward::skipping(self.engine, Some(self.hints), &internal, version_of(at), Version::MAX)?;
             let (mut key, mut has_more) = (Vec::new(), true);
             while goes_on && has_more {
                 has_more = walk.pass(|cursor, part, version| {

@@ -43,7 +43,7 @@ impl MachineReader {
                 engine,
                 namespace: key::namespace_of(&range.start),
                 pending: &Pending::default(),
-                gaps: None,
+                hints: &self.published.hints,
                 point_reads: None,
             };
             let stage = Stage { pairs, revision, compacted, check_lease: &|_| Ok(()) };

@@ -76,7 +76,7 @@ impl MachineReader {
         }
         self.read_kept(&asked.range, asked.after, |engine| match self.buffered_rows(asked) {
             Some((rows, upto)) => mvcc::page_of_rows(Some(engine), asked, rows, upto),
-            None => mvcc::history(engine, asked),
+            None => mvcc::history_with(engine, Some(&self.published.hints), asked),
         })
     }
 
@@ -108,7 +108,11 @@ impl MachineReader {
             return Err(Reject::VersionInFuture { version: at, newest: clock }.into());
         }
         self.read_kept(range, at, |engine| {
-            if has_ends && !range.is_empty() { mvcc::lifetimes(engine, range, at) } else { Ok((Vec::new(), None)) }
+            if has_ends && !range.is_empty() {
+                mvcc::lifetimes_with(engine, Some(&self.published.hints), range, at)
+            } else {
+                Ok((Vec::new(), None))
+            }
         })
     }
 
