@@ -114,7 +114,8 @@ mod tests {
             let shares = within(budget).apply(&mut options).expect("enough").expect("a budget");
             options.check().expect("valid");
             let engine = options.engine.block_cache_bytes + 3 * options.engine.memtable_bytes;
-            let caches = shares.row_cache_bytes + shares.log_cache_bytes + shares.tail_bytes;
+            // The journals and the runs of deleted keys each take a quarter as much as the row cache.
+            let caches = shares.row_cache_bytes / 2 * 3 + shares.log_cache_bytes + shares.tail_bytes;
             // The pool for control requests adds a quarter of `write_bytes_max`. A response exists in up to three forms while it
             // is sent.
             let calls = options.admission.write_bytes_max / 4 * 5 + 3 * shares.response_bytes;

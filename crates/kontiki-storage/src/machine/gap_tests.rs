@@ -56,6 +56,10 @@ const READS: &[(&str, Reading)] = &[
     ("changes, validation", |machine, old| read(machine, Read::Changes(changes(keys(0, END), old)), None)),
     ("TTLs for a backup", |machine, old| drop(machine.reader().lifetimes(&keys(0, END), old).expect("reads"))),
     ("watch from history", |machine, old| drop(machine.reader().events(&watched(machine, old)).expect("reads"))),
+    ("ordered watch from history", |machine, old| {
+        let backlog = mvcc::BacklogBudget::new(1 << 20).backlog(keys(0, END));
+        machine.reader().events_with(&watched(machine, old), Some(&backlog)).expect("reads");
+    }),
     ("range condition", |machine, old| drop(apply(machine, &[write(vec![unchanged(0, END, old)], vec![])]))),
     ("range delete", |machine, _| drop(apply(machine, &[write(vec![], vec![delete_range(0, END)])]))),
     ("etcd range", |machine, _| drop(pinned_page(machine, pinned_range(0, END)))),
@@ -88,6 +92,7 @@ fn records_examined(deleted: u64) -> Vec<[u64; 2]> {
 
     let versions = [&native, &etcd].map(|machine| machine.state.clock);
     apply(&mut native, &[write(vec![], vec![Op::PutFor { key: user("z"), value: Bytes::new(), life: Life::Ms(1000).into() }])]);
+    apply(&mut native, &[write(vec![], vec![put("y", "v")])]);
     apply(&mut etcd, &[pinned_txn(vec![pinned_delete(deleted + 2, deleted + 3)])]);
 
     let mut machines = [native, etcd];

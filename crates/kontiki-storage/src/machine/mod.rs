@@ -369,3 +369,5 @@ mod cost_tests;
 mod gap_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod watch_tests;

@@ -10,12 +10,14 @@
 //! This module knows nothing about partitions or clocks. A read at a version that can still receive writes returns whatever
 //! has been written so far.
 
+mod backlog;
 mod changes;
 mod gaps;
 mod hints;
 mod history;
 mod journal;
 mod prefetch;
+mod recent;
 mod scan;
 mod skipping;
 
@@ -26,6 +28,7 @@ use crate::engine::Engine;
 use crate::schema;
 
 pub use crate::record::{Flags, HEADER_BYTES, Kind, RECORD_FORMAT, delete_into, flags, kind, pair, put_into, record_into, value};
+pub use backlog::{Backlog, BacklogBudget};
 pub use changes::changes;
 pub(crate) use changes::changes_with;
 pub(crate) use gaps::Gap;
@@ -34,6 +37,7 @@ pub use history::{Between, Events, history, lifetimes, page_of_rows};
 pub(crate) use history::{history_with, lifetimes_with};
 pub(crate) use prefetch::PointReads;
 pub use prefetch::{Prefetch, Prefetcher};
+pub(crate) use recent::recent_events;
 pub(crate) use scan::page_with;
 pub use scan::{Forward, Page, page};
 

@@ -52,6 +52,7 @@ impl<'a> Skipping<'a> {
                     Direction::Forward => self.passed.to = entry,
                     Direction::Reverse => self.passed.from = entry,
                 }
+                // A gap that only links two others has no tombstone, and would be forgotten before them.
                 self.passed.newest = self.passed.newest.max(version);
                 self.adjoins = true;
             }

@@ -2,6 +2,7 @@
 //! same question: which rows were written after a given version and up to a *closed* version, at or below which no new row can
 //! appear?
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use super::{MachineReader, View, check_horizon};
 use crate::ends::Ends;
 use crate::engine::Engine;
 use crate::machine::event_buffer::EventBuffer;
-use crate::mvcc::{self, Between, Events, Flags};
+use crate::mvcc::{self, Backlog, Between, Events, Flags};
 use crate::schema::Key;
 
 impl MachineReader {
@@ -67,6 +68,11 @@ impl MachineReader {
     /// Returns one page of events. Blocks. Fails as [`MachineReader::read`] does, and with `VersionInFuture` if `upto` is
     /// above the closed version.
     pub fn events(&self, asked: &Between) -> Result<Events, CallError> {
+        self.events_with(asked, None)
+    }
+
+    /// Like [`MachineReader::events`]. If the same `backlog` is passed for all pages of a watch, they are in version order.
+    pub fn events_with(&self, asked: &Between, backlog: Option<&Arc<Backlog>>) -> Result<Events, CallError> {
         let closed = self.closed();
         if asked.upto > closed {
             return Err(Reject::VersionInFuture { version: asked.upto, newest: closed }.into());
@@ -76,8 +82,27 @@ impl MachineReader {
         }
         self.read_kept(&asked.range, asked.after, |engine| match self.buffered_rows(asked) {
             Some((rows, upto)) => mvcc::page_of_rows(Some(engine), asked, rows, upto),
-            None => mvcc::history_with(engine, Some(&self.published.hints), asked),
+            None => self.stored_events(engine, asked, backlog),
         })
+    }
+
+    /// Reads one page from the engine, in the cheapest way that is open to it.
+    fn stored_events(&self, engine: &dyn Engine, asked: &Between, backlog: Option<&Arc<Backlog>>) -> Result<Events, Fault> {
+        let hints = &self.published.hints;
+        if let Some(backlog) = backlog
+            && let Some(page) = backlog.resume(engine, hints, asked)?
+        {
+            return Ok(page);
+        }
+        if let Some(page) = mvcc::recent_events(engine, hints, asked)? {
+            return Ok(page);
+        }
+        if let Some(backlog) = backlog
+            && let Some(page) = backlog.begin(engine, hints, asked)?
+        {
+            return Ok(page);
+        }
+        mvcc::history_with(engine, Some(hints), asked)
     }
 
     /// Returns about one page of events from the event buffer, and the version up to which they are complete. The events of one
