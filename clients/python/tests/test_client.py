@@ -106,6 +106,28 @@ def test_scans_agree_with_a_model(db, split, monkeypatch):
         check(db.scan)
 
 
+@pytest.mark.parametrize(("reverse", "job", "inserted"), [(False, b"q/z", b"q/y"), (True, b"q/!", b"q/#")])
+def test_pages_of_deleted_keys_are_one_condition_that_covers_them_all(db, reverse, job, inserted):
+    # A page examines 65,536 keys, and a commit may depend on 16 ranges.
+    for first in range(0, 66_000, 2000):
+        batch = Batch()
+        for number in range(first, first + 2000):
+            batch.put(f"q/{number:06}", "").delete(f"q/{number:06}")
+        db.write(batch)
+    db.put(job, "")
+
+    def take(tx):
+        for other in range(15):
+            tx.scan(f"other/{other}/")
+        [row] = tx.scan("q/", limit=1, reverse=reverse)
+        if row.key == job:
+            db.put(inserted, "")
+        tx.delete(row.key)
+        return row.key
+
+    assert db.with_timeout(120).transact(take) == inserted
+
+
 def test_scan_and_prefix_delete_span_pages_and_partitions(db, split):
     split("k/4500")
     for first in (0, 2500):

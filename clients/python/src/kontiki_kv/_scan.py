@@ -9,7 +9,7 @@ from ._scope import Scope
 from ._values import Row, integer
 
 _PAGE_ROWS_MAX = 4096
-_PAGE_BYTES_MAX = 1 << 20
+PAGE_BYTES_MAX = 1 << 20
 
 
 def rows_wanted(limit: int | None) -> int:
@@ -45,6 +45,6 @@ class Scan:
             self._request, self._left = request, self._left - len(rows) if page.HasField("resume") else 0
             self._rows += rows
             # If the rows asked for do not fit in one page, the node reads further pages ahead in vain.
-            fitting = len(page.rows) * _PAGE_BYTES_MAX // (page.ByteSize() + 1) if page.rows else self._page_rows
+            fitting = len(page.rows) * PAGE_BYTES_MAX // (page.ByteSize() + 1) if page.rows else self._page_rows
             self._page_rows = min(max(fitting, 1), _PAGE_ROWS_MAX)
         return bool(self._rows)

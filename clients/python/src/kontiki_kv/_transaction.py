@@ -17,7 +17,7 @@ from ._lease import LeaseState
 from ._lock import LockState
 from ._outside import Outside
 from ._proto import kv_pb2
-from ._scan import rows_wanted
+from ._scan import PAGE_BYTES_MAX, rows_wanted
 from ._scope import Scope
 from ._values import Data, Row, bounds, encode, encode_all, row_of
 
@@ -59,14 +59,29 @@ class Transaction:
         (low, high), wanted, has_more = bounds(prefix, start, end), rows_wanted(limit), True
         request = kv_pb2.ScanRequest(start=low, end=high, reverse=reverse)
         rows: list[Row] = []
+        # A node also ends a page after many deleted keys. The next page then extends the same range, up to `room` more rows,
+        # so that the number of the commit's conditions depends only on the rows.
+        last: tuple[bytes, bytes] | None = None
+        room = 0
         while has_more and len(rows) < wanted and not (request.end and request.start == request.end):
             low, high = request.start, request.end
             deleted = sum(row is None for row in self._own_rows(low, high).values())
-            request.limit = min(wanted - len(rows) + deleted, _PAGE_ROWS_MAX)
+            request.limit = min(wanted - len(rows) + deleted, room or _PAGE_ROWS_MAX)
             page = await self._scope.page(request, self._deadline)
             if has_more := page.HasField("resume"):
                 low, high = (page.resume, high) if reverse else (low, page.resume)
-            self._ranges[low, high] = min(page.snapshot_version, self._ranges.get((low, high), page.snapshot_version))
+
+            since = page.snapshot_version
+            if last and (room or not page.rows):
+                # A concurrent scan of the same keys may have extended that range already.
+                since = min(since, self._ranges.pop(last, since))
+                last = (low, last[1]) if reverse else (last[0], high)
+            else:
+                last = low, high
+                room = _PAGE_ROWS_MAX
+            self._ranges[last] = min(since, self._ranges.get(last, since))
+            room = 0 if page.ByteSize() >= PAGE_BYTES_MAX else room - len(page.rows)
+
             merged = {row.key: row_of(row) for row in page.rows} | self._own_rows(low, high)
             rows += sorted(filter(None, merged.values()), reverse=reverse)
         return rows[:wanted]

@@ -11,6 +11,7 @@ mod alone;
 mod answers;
 mod copies;
 mod damage;
+mod deleted_keys;
 mod disks;
 mod explanations;
 mod follower_reads;
