@@ -74,7 +74,8 @@ pub struct Subscription {
     pub range: KeyRange,
     /// The versions up to which the watcher has already received events.
     pub after: Frontier,
-    /// The newest version to deliver, or `Version::MAX` for no bound.
+    /// The newest version to deliver, or `Version::MAX` for no bound. With a bound, a replica sends stored history in version
+    /// order where it can.
     pub until: Version,
     /// The filters for the events.
     pub filters: Filters,

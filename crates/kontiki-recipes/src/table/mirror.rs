@@ -115,7 +115,7 @@ impl State {
 
 /// Loads the rows, and starts the task that updates them.
 fn start(table: &RawTable) -> BoxFuture<'static, Result<watch::Receiver<State>, Error>> {
-    let mut changes = table.client.watch(table.watch_options().rows_first().in_order());
+    let mut changes = table.client.watch(table.watch_options().in_order_or_reload());
     Box::pin(async move {
         let first = next_update(&mut changes).await?;
         let (sender, receiver) = watch::channel(State::load(&mut changes, first).await?);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_storage::machine::MachineReader;
+use kontiki_storage::mvcc::BacklogBudget;
 use kontiki_types::limits::WATCHES_MAX;
 use kontiki_types::watch::Subscription;
 use kontiki_types::{CallError, PartitionId, Retry, Version};
@@ -39,6 +40,8 @@ pub(crate) struct Feeds {
     pub(crate) retention: Duration,
     /// The total size of all feeds' event buffers, which keep the newest rows in memory.
     pub(crate) tail_bytes: usize,
+    /// The memory in which ordered watches sort the keys of their backlogs.
+    pub(crate) backlogs: Arc<BacklogBudget>,
 }
 
 impl Feeds {
@@ -52,6 +55,7 @@ impl Feeds {
             runtime: Handle::current(),
             retention,
             tail_bytes,
+            backlogs: BacklogBudget::new(tail_bytes),
         }
     }
 

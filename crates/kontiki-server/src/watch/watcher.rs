@@ -1,4 +1,4 @@
-//! One watch on one replica. Its whole state is its frontier, the version up to which each part of its range has been
+//! One watch on one replica. Its position is its frontier, the version up to which each part of its range has been
 //! delivered. It reads from the event buffer where possible, and otherwise from history.
 
 use std::sync::{Arc, LazyLock};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use kontiki_client::{Answers, Delivery};
 use kontiki_raft::Group;
-use kontiki_storage::mvcc::{Between, Events};
+use kontiki_storage::mvcc::{Backlog, Between, Events};
 use kontiki_types::command::Route;
 use kontiki_types::watch::{Event, Frontier, Subscription};
 use kontiki_types::{CallError, Reject, Version, limits};
@@ -54,8 +54,17 @@ pub(crate) fn watch(
     let permit = this.feeds().admit(1 + bytes / SLOT_BYTES)?;
     let (feed, subscription) = dispatcher::subscribe(this, group, route.epoch.bounds, &asked);
     this.metrics().watch().watches.inc();
-    let watcher =
-        Watcher { this: this.clone(), feed, subscription, at, complete_at: None, ticks: None, history_queue, _permit: permit };
+    let watcher = Watcher {
+        this: this.clone(),
+        feed,
+        subscription,
+        at,
+        complete_at: None,
+        ticks: None,
+        history_queue,
+        backlog: None,
+        _permit: permit,
+    };
     let deliveries = stream::try_unfold(watcher, |mut watcher| async {
         let next = watcher.next().await.inspect_err(|error| watcher.this.metrics().watch().ended(error));
         next.map(|delivery| Some((delivery, watcher)))
@@ -72,6 +81,8 @@ struct Watcher {
     /// The feed's tick count at the last delivery.
     ticks: Option<u64>,
     history_queue: HistoryQueue,
+    /// Set while an ordered watch reads from the engine.
+    backlog: Option<Arc<Backlog>>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -130,7 +141,10 @@ impl Watcher {
             return Ok(events);
         }
         let page = match self.feed.reader.events_in_memory(&missing)? {
-            Some(page) => page,
+            Some(page) => {
+                self.backlog = None;
+                page
+            }
             None if self.ticks.is_none() => return Ok(NO_EVENTS.clone()),
             None => {
                 let turn = self.history_queue.0.clone().acquire_owned().await;
@@ -159,12 +173,18 @@ impl Watcher {
 
     /// Reads a page of history. It runs in its own task, so that a caller that stops polling cannot hold a slot that other
     /// watchers need.
-    async fn read_engine(&self, missing: Between) -> Result<Events, CallError> {
+    async fn read_engine(&mut self, missing: Between) -> Result<Events, CallError> {
+        // Only ordered watches set a highest version.
+        if self.backlog.is_none() && self.subscription.until < Version::MAX && !missing.filters.newest_only {
+            self.backlog = Some(self.this.feeds().backlogs.backlog(self.subscription.range.clone()));
+        }
+
+        let backlog = self.backlog.clone();
         let (this, reader) = (self.this.clone(), self.feed.reader.clone());
         let reading = self.this.feeds().runtime.spawn(async move {
             let _permit = this.feeds().pages.acquire().await;
             this.metrics().watch().pages.inc();
-            this.read_blocking(move || reader.events(&missing)).await
+            this.read_blocking(move || reader.events_with(&missing, backlog.as_ref())).await
         });
         match reading.await {
             // The replica was replaced meanwhile. The watcher did not request a future version, so the error is transient.

@@ -9,6 +9,7 @@
 mod addresses;
 mod alone;
 mod answers;
+mod backlogs;
 mod copies;
 mod damage;
 mod deleted_keys;

@@ -23,6 +23,7 @@ pub struct WatchOptions {
     pub(super) from: Start,
     pub(super) rows_first: bool,
     pub(super) in_order: bool,
+    pub(super) may_reload: bool,
     pub(super) filters: Filters,
 }
 
@@ -35,6 +36,7 @@ impl WatchOptions {
             from: Start::Now,
             rows_first: false,
             in_order: false,
+            may_reload: false,
             filters: Filters::default(),
         }
     }
@@ -88,6 +90,14 @@ impl WatchOptions {
         Self { in_order: true, ..self }
     }
 
+    /// Combines `rows_first` and `in_order` for a caller that keeps a consistent copy, and does not need every event.
+    ///
+    /// If the watch would have to sort a backlog that is larger than both 16 MiB and its last snapshot, it restarts with a new
+    /// snapshot. It may buffer that much.
+    pub fn in_order_or_reload(self) -> Self {
+        Self { rows_first: true, in_order: true, may_reload: true, ..self }
+    }
+
     /// Allows a watch that is lagging to skip values that have been overwritten. The latest value is always delivered.
     #[doc(alias = "coalesce")]
     pub fn newest_only(mut self) -> Self {
@@ -139,6 +149,7 @@ impl WatchOptions {
             from,
             rows_first: create.rows_first,
             in_order: create.in_order,
+            may_reload: false,
             filters: convert::watch::filters(create),
         })
     }

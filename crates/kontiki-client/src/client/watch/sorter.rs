@@ -1,7 +1,8 @@
 //! Sorts events by version. Events arrive out of order from several partitions and from stored history.
 //!
-//! The buffer is bounded. When it is full, the newer half is dropped. The watch then requests events only up to the highest
-//! version that was kept, until all partitions have reached that version.
+//! The buffer is bounded. While it is full, the watch reads only from the partitions that are furthest behind. That suffices if
+//! each partition sends its events in version order. Otherwise the newer half is dropped, and the watch requests events only up
+//! to the highest version that was kept, until all partitions have reached that version.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use kontiki_types::limits::UPDATE_BYTES_MAX;
 use kontiki_types::watch::Event;
 use tokio::time::Instant;
 
-/// The maximum size of the buffered events. The events of a single version may exceed it.
+/// The size at which the buffer is full. Each partition may add one more page, or the events of one version.
 const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// A bounded buffer that releases events in version order.
@@ -34,16 +35,23 @@ impl Sorter {
         Self { held: BTreeMap::new(), bytes: 0, released, until: Version::MAX, pending_complete_at: None, complete_at: None }
     }
 
-    /// Buffers events. Returns whether it lowered `until` and dropped the events above it, which must then be requested
-    /// again.
-    pub(super) fn hold(&mut self, events: Vec<Event>) -> bool {
+    pub(super) fn hold(&mut self, events: Vec<Event>) {
         for event in events {
             self.bytes += event.size_bytes();
             self.held.insert((event.version, event.key.clone()), event);
         }
-        if self.bytes <= HELD_BYTES_MAX {
-            return false;
-        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes > HELD_BYTES_MAX
+    }
+
+    pub(super) fn size_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns whether it lowered `until` and dropped the events above it, which must then be requested again.
+    pub(super) fn drop_newer_half(&mut self) -> bool {
         let until = self.version_at(HELD_BYTES_MAX / 2);
         if self.take_above(until).is_empty() {
             return false;
@@ -112,7 +120,7 @@ mod tests {
     fn an_update_has_whole_versions_and_its_age_waits_for_what_is_held() {
         let (mut sorter, now) = (Sorter::new(Version(1)), Instant::now());
         let large = UPDATE_BYTES_MAX;
-        assert!(!sorter.hold(vec![event(1, 9, 1), event(1, 5, large), event(2, 5, large), event(2, 7, 1)]));
+        sorter.hold(vec![event(1, 9, 1), event(1, 5, large), event(2, 5, large), event(2, 7, 1)]);
         assert_eq!((versions(&sorter.release(Version(8), Some(now))), sorter.released), (vec![5, 5], Version(5)));
         assert_eq!((versions(&sorter.release(Version(8), Some(now))), sorter.released), (vec![7], Version(8)));
         assert_eq!((sorter.complete_at, sorter.wanted()), (None, Some(Version(9))));
@@ -123,8 +131,10 @@ mod tests {
     #[test]
     fn a_full_one_keeps_the_older_half_and_never_cuts_a_version() {
         let mut sorter = Sorter::new(Version::ZERO);
-        assert!(!sorter.hold((0..20).map(|key| event(key, 50, 1 << 20)).collect()), "all are of one version");
-        assert!(sorter.hold((1..=20).map(|version| event(0, version, 1 << 20)).collect()));
+        sorter.hold((0..20).map(|key| event(key, 50, 1 << 20)).collect());
+        assert!(sorter.is_full() && !sorter.drop_newer_half(), "all are of one version");
+        sorter.hold((1..=20).map(|version| event(0, version, 1 << 20)).collect());
+        assert!(sorter.drop_newer_half());
         assert_eq!((sorter.until, sorter.held.len()), (Version(8), 8));
     }
 }

@@ -30,6 +30,8 @@ const EMPTY_UPDATE_EVERY: Duration = Duration::from_millis(400);
 const ADVANCE_CLOCKS_EVERY: Duration = Duration::from_millis(400);
 /// The delay after a failed attempt to find a replica.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// A bound that no write reaches. A replica sorts the history of a subscription that has a bound.
+const IN_ORDER_UNTIL: Version = Version(Version::MAX.0 - 1);
 
 /// Like `Update`, but instead of an age it has `complete_at`: every write acknowledged before that instant has been delivered.
 pub(super) struct RawUpdate {
@@ -50,7 +52,7 @@ struct Piece {
 #[derive(Clone)]
 enum Phase {
     Begin,
-    /// The history after the resume token is no longer retained, so a new snapshot is needed.
+    /// The history after the resume token is no longer retained or is too long, so a new snapshot is needed.
     Restart,
     /// Read the initial snapshot from this key on. The flag is set for its first page.
     Rows(Bytes, bool),
@@ -71,7 +73,11 @@ pub(super) struct Watcher {
     /// One partition stream for each piece that has not reached the sorter's version limit, `until`. If there are no streams, the
     /// range must be divided into pieces again.
     streams: FuturesUnordered<BoxFuture<'static, StreamOutcome>>,
+    /// The streams of an ordered watch that are not being read, each with the index of its piece.
+    paused: Vec<(usize, Box<PartitionStream>)>,
     sorter: Option<Sorter>,
+    /// The size of the latest initial snapshot.
+    snapshot_bytes: usize,
     /// When the last update was delivered, and whether the watch had caught up by then.
     last_update: Option<(Instant, bool)>,
     advanced_at: Option<Instant>,
@@ -81,7 +87,20 @@ impl Watcher {
     pub(super) fn new(client: Client, options: WatchOptions) -> Self {
         let range = KeyRange::in_namespace(client.namespace, &options.start, &options.end);
         let (cluster, phase, pieces, streams) = (ClusterId([0; 16]), Phase::Begin, Vec::new(), FuturesUnordered::new());
-        Self { client, options, range, cluster, phase, pieces, streams, sorter: None, last_update: None, advanced_at: None }
+        Self {
+            client,
+            options,
+            range,
+            cluster,
+            phase,
+            pieces,
+            streams,
+            paused: Vec::new(),
+            sorter: None,
+            snapshot_bytes: 0,
+            last_update: None,
+            advanced_at: None,
+        }
     }
 
     /// Waits for the next update.
@@ -195,7 +214,8 @@ impl Watcher {
     fn start_at(&mut self, reached: Frontier, phase: Phase) {
         self.sorter = self.options.in_order.then(|| Sorter::new(reached.lowest()));
         self.pieces = vec![Piece { range: self.range.clone(), reached, complete_at: None }];
-        self.streams.clear();
+        self.close_streams();
+        self.snapshot_bytes = 0;
         self.phase = phase;
     }
 
@@ -216,7 +236,10 @@ impl Watcher {
         };
         let next = resume.unwrap_or(cut.end);
         self.phase = if next == self.range.end { Phase::Events } else { Phase::Rows(next, false) };
-        Ok(self.deliver(rows.into_iter().map(|row| Event::new(user(&row.key), Some(row.value), row.version)).collect(), restarts))
+
+        let events: Vec<_> = rows.into_iter().map(|row| Event::new(user(&row.key), Some(row.value), row.version)).collect();
+        self.snapshot_bytes += events.iter().map(Event::size_bytes).sum::<usize>();
+        Ok(self.deliver(events, restarts))
     }
 
     /// Processes one batch of events from a partition, and returns an update for the caller if one is due.
@@ -224,6 +247,7 @@ impl Watcher {
         if let Some(update) = self.release() {
             return Ok(Some(update));
         }
+        self.resume_streams();
         if self.streams.is_empty() {
             self.open_streams();
         }
@@ -231,7 +255,7 @@ impl Watcher {
         let (partition, delivery) = match followed {
             Ok(delivered) => delivered,
             Err(failure) => {
-                self.streams.clear();
+                self.close_streams();
                 return if let Failure::Call(error) = failure { Err(error) } else { Ok(None) };
             }
         };
@@ -242,16 +266,54 @@ impl Watcher {
         }
         let piece = &mut self.pieces[at];
         (piece.reached, piece.complete_at) = (reached, piece.complete_at.max(complete_at));
-        self.follow(at, partition_stream);
         let events = Arc::unwrap_or_clone(events);
-        let Some(sorter) = &mut self.sorter else { return Ok(self.deliver_if_due(events)) };
-        if sorter.hold(events) {
-            for piece in &mut self.pieces {
-                (piece.reached, piece.complete_at) = (piece.reached.at_most(&piece.range, sorter.until), None);
-            }
-            self.streams.clear();
+        let Some(sorter) = &mut self.sorter else {
+            self.follow(at, partition_stream);
+            return Ok(self.deliver_if_due(events));
+        };
+
+        let is_in_key_order = piece.reached.highest().0 - piece.reached.lowest().0 > 1;
+        sorter.hold(events);
+        self.paused.push((at, partition_stream));
+        if is_in_key_order {
+            self.bound_sorter();
         }
         Ok(None)
+    }
+
+    /// Makes room in a full sorter while a partition sends history in key order, so that nothing can be released.
+    fn bound_sorter(&mut self) {
+        let Some(sorter) = self.sorter.as_mut().filter(|sorter| sorter.is_full()) else { return };
+        if self.options.may_reload {
+            // A smaller backlog is no reason to reload, or the writes during each reload could cause the next one.
+            if sorter.size_bytes() > self.snapshot_bytes {
+                self.phase = Phase::Restart;
+            }
+        } else if sorter.drop_newer_half() {
+            for piece in &mut self.pieces {
+                piece.reached = piece.reached.at_most(&piece.range, sorter.until);
+                piece.complete_at = None;
+            }
+            self.close_streams();
+        }
+    }
+
+    /// Reads on from the paused streams. If the sorter is full, reads only from those that hold the others back.
+    fn resume_streams(&mut self) {
+        let is_full = self.sorter.as_ref().is_some_and(Sorter::is_full);
+        let lowest = if is_full { self.pieces.iter().map(|piece| piece.reached.lowest()).min() } else { None };
+        for (at, partition_stream) in std::mem::take(&mut self.paused) {
+            if lowest.is_some_and(|lowest| self.pieces[at].reached.lowest() > lowest) {
+                self.paused.push((at, partition_stream));
+            } else {
+                self.follow(at, partition_stream);
+            }
+        }
+    }
+
+    fn close_streams(&mut self) {
+        self.streams.clear();
+        self.paused.clear();
     }
 
     /// For `in_order`: delivers the events up to the version that all partitions have reached, and advances the clocks of
@@ -262,19 +324,32 @@ impl Watcher {
         let events = sorter.release(reached, complete_at(&self.pieces));
         if sorter.released >= sorter.until {
             sorter.until = Version::MAX;
-            self.streams.clear();
+            self.close_streams();
         }
-        if let Some(wanted) = sorter.wanted().filter(|_| self.pieces.len() > 1)
-            && self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_CLOCKS_EVERY)
-        {
-            self.advanced_at = Some(Instant::now());
-            for piece in self.pieces.iter().filter(|piece| piece.reached.highest() < wanted) {
-                let (client, key) = (self.client.with_timeout(ADVANCE_CLOCKS_EVERY * 5), piece.range.start.clone());
-                // If this fails, the watch's reported `age` grows, and the next round retries.
-                tokio::spawn(async move { client.router().advance_at(&key, wanted, client.call()).await.is_ok() });
-            }
-        }
+        self.advance_clocks();
         self.deliver_if_due(events)
+    }
+
+    fn advance_clocks(&mut self) {
+        let is_due = self.pieces.len() > 1 && self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_CLOCKS_EVERY);
+        let Some(sorter) = self.sorter.as_ref().filter(|_| is_due) else { return };
+        let Some(wanted) = sorter.wanted() else { return };
+        self.advanced_at = Some(Instant::now());
+
+        // If a call fails, the watch's reported `age` grows, and the next round retries.
+        let client = self.client.with_timeout(ADVANCE_CLOCKS_EVERY * 5);
+        for piece in self.pieces.iter().filter(|piece| piece.reached.highest() < wanted) {
+            let client = client.clone();
+            let key = piece.range.start.clone();
+            tokio::spawn(async move { client.router().advance_at(&key, wanted, client.call()).await.is_ok() });
+        }
+        if sorter.is_full() {
+            // Move idle partitions past the whole backlog. Otherwise each round would release only one buffer of it.
+            let range = self.range.clone();
+            tokio::spawn(
+                async move { client.router().common_version(&range, &ReadLevel::Linearizable, client.call()).await.is_ok() },
+            );
+        }
     }
 
     /// Divides the range along the partition boundaries, and opens a stream for each piece.
@@ -283,10 +358,13 @@ impl Watcher {
         let ranges = self.client.map().cut(&self.range).unwrap_or_else(|| vec![(0, self.range.clone())]);
         self.pieces =
             ranges.into_iter().map(|(_, range)| Piece { reached: frontier.within(&range), range, complete_at }).collect();
+
+        let wants_order = self.options.in_order && !self.options.may_reload;
+        let until = if wants_order { self.until().min(IN_ORDER_UNTIL) } else { Version::MAX };
+        self.close_streams();
         for at in 0..self.pieces.len() {
             let Piece { range, reached, .. } = &self.pieces[at];
-            let asked =
-                Subscription { range: range.clone(), after: reached.clone(), until: self.until(), filters: self.options.filters };
+            let asked = Subscription { range: range.clone(), after: reached.clone(), until, filters: self.options.filters };
             self.follow(at, Box::new(PartitionStream::new(asked)));
         }
     }
