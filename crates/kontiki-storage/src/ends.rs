@@ -12,6 +12,7 @@
 mod grants;
 mod reshape;
 mod side_effects;
+mod soon;
 mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use self::side_effects::{Appended, Deeds};
-use self::ttl::{Shift, Soon};
+use self::soon::Soon;
+use self::ttl::Shift;
 use crate::engine::{Batch, Engine};
 use crate::schema::{self, Key};
 
@@ -77,6 +79,8 @@ pub struct Table {
     bytes: usize,
     shifts: Vec<Shift>,
     soon: Option<Soon>,
+    /// The earliest TTL deadline in the batch that is being applied, which a scan of the engine may miss.
+    unwritten_deadline: Option<u64>,
     /// Whether new leases record the version of their grant.
     tracks_grants: bool,
     /// Whether a lease may still have keys that were written before its grant, under an earlier lease with the same id. Not
@@ -253,6 +257,9 @@ impl Table {
 impl Table {
     /// Records a change of the partition's range.
     pub(crate) fn set_range(&mut self, range: &KeyRange) {
+        if self.range != *range {
+            self.soon = None;
+        }
         self.range = range.clone();
     }
 

@@ -2,10 +2,8 @@
 //! record, because a put reads nothing. At its deadline the record is deleted, and so is the key if it still has the
 //! recorded version.
 //!
-//! Once a minute, the leader scans the records and keeps the keys that expire soon in memory (`Soon`). Apply adds newly
-//! written keys to that set.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! A new leader scans all records to build its index of deadlines (`soon`), to which apply adds newly written keys. After that,
+//! it reads once a minute those records that the index cannot rule out.
 
 use bytes::Bytes;
 use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_KEYS_MAX, SCAN_ROWS_MAX};
@@ -16,11 +14,8 @@ use super::{Ends, Table, decode, walk};
 use crate::engine::{Batch, Engine};
 use crate::schema::{self, Key};
 
-/// The maximum size of one partition's in-memory set of keys that expire soon, in bytes. Keys that do not fit are found by a
-/// later scan, once there is room.
-const SOON_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// The memory overhead of each key in the set of keys that expire soon, in bytes.
-const SOON_KEY_BYTES: usize = 128;
+/// The number of chunks' worth of deadline records that are loaded under one hold of the table's lock.
+const CHUNKS_AT_ONCE: usize = 16;
 /// How long a `Shift` is kept after the last deadline that it affects, in milliseconds. All the affected keys are gone by then.
 const SHIFT_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -36,44 +31,12 @@ pub(super) struct Shift {
     pub(super) latest: u64,
 }
 
-/// The keys with a TTL whose deadlines are at or before `until`. Not part of the replicated state.
-#[derive(Debug, Default)]
-pub(super) struct Soon {
-    until: u64,
-    by_key: BTreeMap<Bytes, u64>,
-    by_deadline: BTreeSet<(u64, Bytes)>,
-    bytes: usize,
-}
-
-impl Soon {
-    fn set(&mut self, key: &[u8], deadline: u64) {
-        self.remove(key);
-        if deadline <= self.until {
-            let key = Bytes::copy_from_slice(key);
-            self.bytes += key.len() + SOON_KEY_BYTES;
-            self.by_key.insert(key.clone(), deadline);
-            self.by_deadline.insert((deadline, key));
-        }
-        while let Some((deadline, key)) = self.by_deadline.last().filter(|_| self.bytes > SOON_BYTES_MAX).cloned() {
-            self.until = deadline.saturating_sub(1);
-            self.remove(&key);
-        }
-    }
-
-    fn remove(&mut self, key: &[u8]) {
-        if let Some((key, deadline)) = self.by_key.remove_entry(key) {
-            self.bytes -= key.len() + SOON_KEY_BYTES;
-            self.by_deadline.remove(&(deadline, key));
-        }
-    }
-}
-
 impl Table {
     /// Returns whether the leader must scan the deadline records: some keys that expire by `upto_ms` may not be in memory,
     /// and there is room for more.
     pub fn needs_walk(&self, upto_ms: u64) -> bool {
         self.lease_clock.is_some_and(|state| state.latest > 0)
-            && self.soon.as_ref().is_none_or(|soon| soon.until < upto_ms && soon.bytes <= SOON_BYTES_MAX / 2)
+            && self.soon.as_ref().is_none_or(|soon| soon.until < upto_ms && soon.has_room())
     }
 
     /// From now on, keeps in memory each written key that expires by `until_ms`. The caller must scan for keys that were written
@@ -101,7 +64,13 @@ impl Table {
         }
         batch.put(&Key::Timed { key }.encode(), &encoding::encode(&(version, deadline)));
         self.note_soon(key, Some(deadline));
+        self.unwritten_deadline = Some(deadline.min(self.unwritten_deadline.unwrap_or(u64::MAX)));
         (version, deadline)
+    }
+
+    /// Records that all deadlines set so far are in the engine.
+    pub(crate) fn note_written(&mut self) {
+        self.unwritten_deadline = None;
     }
 
     /// Carries the deadline of a key's `old` record over to a new version, and returns the new record. The new record stores the
@@ -162,26 +131,49 @@ impl Ends {
         Ok(keys)
     }
 
-    /// Reads one page of deadline records starting at `from`, and adds the keys that expire soon to the in-memory set. Returns
-    /// the start of the next page.
+    /// Reads one page of the deadline records that may expire soon, starting at `from`, and adds those that do to the in-memory
+    /// set. Returns the start of the next page. Only one scan may run at a time.
     pub(crate) fn walk_timed(&self, engine: &dyn Engine, from: &Bytes) -> Result<Option<Bytes>, Fault> {
-        let range = self.lock().range.intersect(&KeyRange::new(from.clone(), Bytes::new()));
-        let (mut left, mut resume) = (SCAN_ROWS_MAX, None);
-        walk(engine, schema::timed(&range), |key, on_disk, record| {
-            let Key::Timed { key } = key else { return Ok(true) };
-            if left == 0 {
-                resume = Some(key);
-                return Ok(false);
-            }
-            let (record, mut table) = (decode(on_disk, record)?, self.lock());
-            // Skip a key that is already in memory. An applied write put it there, with a newer deadline than this cursor sees.
-            if table.range.contains(&key) && table.soon.as_ref().is_some_and(|soon| !soon.by_key.contains_key(&key)) {
-                let deadline = table.deadline_of(&key, record);
-                table.note_soon(&key, Some(deadline));
-            }
-            left -= 1;
-            Ok(true)
-        })?;
+        let mut resume = Some(from.clone());
+        let mut read = 0;
+        while let Some(from) = resume.take_if(|_| read < SCAN_ROWS_MAX as usize) {
+            resume = self.load_chunk(engine, &from, &mut read).inspect_err(|_| self.lock().forget_soon())?;
+        }
+        if let (None, Some(soon)) = (&resume, &mut self.lock().soon) {
+            soon.prune();
+        }
         Ok(resume)
     }
+
+    /// Loads the next chunk that is due, adds the seek and its records to `read`, and returns where to continue.
+    fn load_chunk(&self, engine: &dyn Engine, from: &Bytes, read: &mut usize) -> Result<Option<Bytes>, Fault> {
+        let mut table = self.lock();
+        let unwritten = table.unwritten_deadline.unwrap_or(u64::MAX);
+        let Some(soon) = &mut table.soon else { return Ok(None) };
+        soon.shrink(from);
+        let Some(chunk) = soon.take_due(from, unwritten) else { return Ok(None) };
+        let records_max = soon.chunk_keys * CHUNKS_AT_ONCE;
+        let range = table.range.intersect(&chunk);
+        drop(table);
+
+        let mut records = Vec::new();
+        walk(engine, schema::timed(&range), |key, on_disk, record| {
+            if let Key::Timed { key } = key {
+                records.push((key, decode(on_disk, record)?));
+            }
+            Ok(records.len() <= records_max)
+        })?;
+        let unread = if records.len() > records_max { records.pop().map(|(key, _)| key) } else { None };
+        *read += 1 + records.len();
+
+        let mut table = self.lock();
+        let deadlines: Vec<_> = records.iter().map(|(key, record)| (key.clone(), table.deadline_of(key, *record))).collect();
+        // A split, a merge or the loss of leadership may have dropped the index meanwhile.
+        let Some(soon) = &mut table.soon else { return Ok(None) };
+        soon.load(&chunk.start, &deadlines, unread.as_ref());
+        Ok(unread.or(Some(chunk.end).filter(|end| !end.is_empty())))
+    }
 }
+
+#[cfg(test)]
+mod tests;
