@@ -1,51 +1,59 @@
-//! Estimates the live bytes of a key range, and finds a key that divides them in half. Live bytes are the uncompressed
+//! Measures the live bytes of a key range, and finds a key that divides them in half. Live bytes are the uncompressed
 //! records of the newest versions, excluding tombstones. That is the size of a snapshot without history.
 //!
 //! ```text
-//!   little in table files   read the whole range                                                exact
-//!   otherwise               memtables:    read all of the range                                 exact
-//!                           table files:  bisect the range into slices of known size on disk,
-//!                                         sample a run in each 16th: live bytes per disk byte   about 2 MiB are read
+//!   little in table files   count the whole range
+//!   otherwise               count the memtables, and sample the table files
+//!                           ├─ the sample is conclusive        done
+//!                           ├─ a larger one would be cheap     sample again
+//!                           └─ otherwise                       count the whole range
 //! ```
 //!
-//! A *run* is a sample of consecutive records. The runs account for compression, old versions and tombstones all at once. Sizes
-//! on disk come from the tables' indexes, so a table that extends beyond the range counts only in part.
+//! A sample is conclusive if its standard error is small, and if what it may have missed altogether cannot matter. The fewer live
+//! bytes it finds for each stored byte, the more draws the second condition takes.
+
+mod tally;
 
 use bytes::Bytes;
 use kontiki_types::{Fault, KeyRange, Version};
 
-use crate::engine::{Cursor, Engine, View};
-use crate::mvcc::{self, Kind};
+use self::tally::{Stretch, Tally, even_middle_of, key_part, middle_of, no_data};
+use crate::engine::sampler::{self, PAGE_BYTES, SEEK_EFFORT_BYTES, Sampler, Unit};
+use crate::engine::{Cursor, Engine};
 use crate::schema;
 
-/// A range with at most this many bytes in table files is read completely, unless that means reading more than
-/// [`WHOLE_READ_BYTES_MAX`].
+/// A range with at most this many bytes in table files is counted, unless that costs more than [`QUICK_EFFORT_BYTES`].
 const WHOLE_TABLE_BYTES_MAX: u64 = 2 * 1024 * 1024;
-const WHOLE_READ_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// The range is bisected until each slice holds at most `1 / SLICES` of its bytes on disk. This bounds the error of the middle
-/// key.
-const SLICES: u64 = 48;
-/// The maximum number of bisections. Without a limit, keys such as `ab`, `aab` and `aaab` would need one bisection each.
-const HALVINGS_MAX: usize = 512;
-/// The maximum number of runs of consecutive records that are sampled.
-const RUNS: u64 = 16;
-/// The bytes in a sampled run of records. This is 16 blocks, because sizes on disk are known only in whole blocks.
-const RUN_BYTES: u64 = 128 * 1024;
-/// A sampled run that has found only memtable records is extended up to this many bytes.
-const RUN_BYTES_MAX: u64 = 8 * RUN_BYTES;
-/// The number of a key's versions that are stepped over before a seek skips the rest.
-const STEPS_BEFORE_SEEK: usize = 8;
-/// The maximum number of histogram buckets (`Stretch`) that one scan keeps.
-const STRETCHES_MAX: usize = 128;
-/// The maximum number of attempts, if flushes and compactions change the table files during an estimate.
+/// A quick measurement begins no further sample or count that would cost more than this.
+const QUICK_EFFORT_BYTES: u64 = 32 * 1024 * 1024;
+/// The draws of the first sample. This also bounds the error of the middle key.
+const FIRST_DRAWS: u64 = 40;
+/// The draws that a sample needs if it finds one live byte for each stored byte. LZ4 compresses up to 255 times, so a thousandth
+/// of the stored bytes can hold a fifth of the live bytes. A thorough sample expects at least four draws there.
+const QUICK_DRAWS: f64 = 32.0;
+const THOROUGH_DRAWS: f64 = 4096.0;
+/// The largest standard error of a conclusive sample, as a fraction of the size.
+const ERROR_MAX: f64 = 0.04;
+/// The maximum number of attempts, if flushes move records from the memtables to the table files during a sample.
 const ATTEMPTS: usize = 3;
 /// A middle key longer than this many bytes is shortened as much as possible without changing which keys it separates. As a split
 /// key, it goes into every copy of the partition map.
 const MIDDLE_BYTES: usize = 64;
 /// A range counts as growing at its end if this many of its last keys are new.
 const END_KEYS: usize = 8;
-/// The fixed cost of reading a record, expressed as the number of bytes that take as long to read.
-const RECORD_EFFORT_BYTES: u64 = 256;
+
+/// How far a size can be trusted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Precision {
+    /// From a sample of bounded cost. It is too low if a small share of the stored bytes holds much of the live data.
+    Quick,
+    /// Within 20 % for data of any shape. It may cost as much as a count.
+    Thorough,
+    /// Every key was counted.
+    #[default]
+    Exact,
+}
 
 /// The size of a key range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,290 +73,259 @@ pub struct Size {
     pub end_written: Option<Version>,
     /// The cost of computing the estimate, in bytes read. Each byte takes roughly a nanosecond.
     pub effort_bytes: u64,
+    /// The precision that was reached, which is at least the requested one.
+    pub precision: Precision,
+    /// The standard error, if the sample was not conclusive.
+    doubt_bytes: Option<u64>,
+    /// The live bytes of the latest measurement that was better than quick, and whether a small sample misjudged the range then.
+    verified_bytes: u64,
+    is_misleading: bool,
 }
 
-/// Estimates the size of the data in `range`. Blocks, because it reads the range's memtable records and up to a few MiB of
-/// table files, bypassing the block cache.
+impl Size {
+    /// Combines this size with the previous one of the same range. The last thorough size stays until a quick sample clearly
+    /// contradicts it. If the range is known to mislead small samples, they cannot lower its size at all.
+    #[must_use]
+    pub fn after(mut self, previous: &Self) -> Self {
+        if self.precision > Precision::Quick || previous.verified_bytes == 0 {
+            return self;
+        }
+        self.verified_bytes = previous.verified_bytes;
+        self.is_misleading = previous.is_misleading;
+
+        let doubt_bytes = self.doubt_bytes.unwrap_or(0);
+        let has_grown = self.live_bytes > self.verified_bytes + 2 * doubt_bytes;
+        let has_shrunk = self.doubt_bytes.is_none() || self.live_bytes + 4 * doubt_bytes < self.verified_bytes / 2;
+        if has_grown || (has_shrunk && !self.is_misleading) {
+            return self;
+        }
+
+        self.live_bytes = self.verified_bytes;
+        self.middle.clone_from(&previous.middle);
+        if self.stored_bytes < self.live_bytes {
+            self.stored_bytes = self.live_bytes;
+            self.stored_middle.clone_from(&previous.stored_middle);
+        }
+        self
+    }
+}
+
+/// Measures `range` once, with [`Precision::Thorough`]. Blocks.
 pub fn estimate(engine: &dyn Engine, range: &KeyRange) -> Result<Size, Fault> {
+    measure(engine, range, Precision::Thorough, 0, &|| false)
+}
+
+/// Measures the data in `range`, bypassing the block cache. Each seed samples other positions. Blocks, but fails soon after
+/// `is_cancelled` returns `true`.
+pub fn measure(
+    engine: &dyn Engine,
+    range: &KeyRange,
+    precision: Precision,
+    seed: u64,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<Size, Fault> {
     let (from, to) = schema::data(range);
-    let mut size = Size::default();
-    for _ in 0..ATTEMPTS {
-        let table_bytes = engine.table_bytes(&from, &to)?;
-        let view = engine.view();
-        let (all, bounds) = (view.cursor(&from, &to)?, (&from[..], &to[..]));
-        let mut survey = Survey { engine, view: &*view, bounds, all, on_disk: Vec::new(), effort_bytes: size.effort_bytes };
-        let stretches = survey.stretches(&from, &to, table_bytes)?;
-        let live_bytes = stretches.iter().map(|stretch| stretch.bytes).sum();
-        let middle = middle_of(&stretches, live_bytes).map(|middle| survey.shortened(middle)).transpose()?;
-        let on_disk = std::mem::take(&mut survey.on_disk);
-        let stored = if table_bytes > live_bytes && !on_disk.is_empty() { &on_disk } else { &stretches };
-        let stored_middle = even_middle_of(stored).map(|middle| survey.shortened(middle)).transpose()?;
-        let (stored_bytes, end_written) = (table_bytes.max(live_bytes), survey.end_written(&from, &to)?);
-        size = Size { live_bytes, stored_bytes, middle, stored_middle, end_written, effort_bytes: survey.effort_bytes };
-        if engine.table_bytes(&from, &to)?.abs_diff(table_bytes) <= table_bytes / 32 {
-            break;
-        }
-    }
-    Ok(size)
+    let table_bytes = engine.table_bytes(&from, &to)?;
+    let sampler = Sampler::new(engine, Unit::Key, seed, is_cancelled);
+    let mut survey = Survey { engine, sampler, from: &from, to: &to, table_bytes, first: None };
+    let Live { bytes: live_bytes, stretches, precision, doubt_bytes } = survey.live(precision)?;
+
+    let Survey { sampler, first, .. } = survey;
+    let is_misleading =
+        first.as_ref().is_some_and(|first| first.live_bytes.abs_diff(live_bytes).max(first.error_bytes) > live_bytes / 10);
+    let stored = first.as_ref().filter(|_| table_bytes > live_bytes).map_or(&stretches, |first| &first.on_disk);
+    let middle = middle_of(&stretches, stretches.iter().map(|stretch| stretch.bytes).sum());
+    sampler.read(&from, &to, |cursor| {
+        Ok(Size {
+            live_bytes,
+            stored_bytes: table_bytes.max(live_bytes),
+            middle: middle.map(|middle| shortened(cursor, middle)).transpose()?,
+            stored_middle: even_middle_of(stored).map(|middle| shortened(cursor, middle)).transpose()?,
+            end_written: end_written(cursor, &from, &to)?,
+            effort_bytes: sampler.effort_bytes,
+            precision,
+            doubt_bytes,
+            verified_bytes: if precision > Precision::Quick { live_bytes } else { 0 },
+            is_misleading,
+        })
+    })
 }
 
-/// A histogram bucket: the bytes of the consecutive records that start at the key prefix `from`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Stretch {
-    from: Vec<u8>,
+/// The live bytes of a range, and their distribution in key order.
+struct Live {
     bytes: u64,
-}
-
-/// A part of the range, `[from, to)`, and its bytes in tables.
-struct Slice {
-    from: Vec<u8>,
-    to: Vec<u8>,
-    table_bytes: u64,
-    is_one_key: bool,
-}
-
-/// The totals that a scan over records has accumulated.
-#[derive(Default)]
-struct Tally {
-    live_bytes: u64,
-    read_bytes: u64,
-    records: u64,
     stretches: Vec<Stretch>,
-    /// A new histogram bucket begins once the current one holds this many bytes.
-    stretch_bytes: u64,
+    precision: Precision,
+    doubt_bytes: Option<u64>,
 }
 
-impl Tally {
-    /// Advances key by key, up to `to` or until `read_bytes_max` bytes have been read. Returns whether it reached `to`.
-    fn walk(&mut self, cursor: &mut dyn Cursor, to: &[u8], read_bytes_max: u64) -> Result<bool, Fault> {
-        let mut part = Vec::new();
-        while cursor.valid() && cursor.key() < to {
-            if self.read_bytes >= read_bytes_max {
-                return Ok(false);
-            }
-            part.clear();
-            part.extend_from_slice(key_part(cursor)?);
-            if mvcc::kind(cursor.key(), cursor.value())? == Kind::Put {
-                self.add(&part, record_bytes(cursor));
-            }
-            self.pass_versions(cursor, &mut part)?;
-        }
-        Ok(true)
-    }
-
-    fn pass_versions(&mut self, cursor: &mut dyn Cursor, part: &mut Vec<u8>) -> Result<(), Fault> {
-        for _ in 0..STEPS_BEFORE_SEEK {
-            self.read_bytes += record_bytes(cursor);
-            self.records += 1;
-            cursor.next()?;
-            if !cursor.key().starts_with(part) {
-                return Ok(());
-            }
-        }
-        part.extend([0xff; schema::VERSION_BYTES + 1]);
-        cursor.seek(part)
-    }
-
-    fn add(&mut self, part: &[u8], bytes: u64) {
-        self.live_bytes += bytes;
-        if let Some(open) = self.stretches.last_mut().filter(|open| open.bytes < self.stretch_bytes) {
-            open.bytes += bytes;
-            return;
-        }
-        if self.stretches.len() == STRETCHES_MAX {
-            let join = |pair: &[Stretch]| Stretch { from: pair[0].from.clone(), bytes: pair[0].bytes + pair[1].bytes };
-            self.stretches = self.stretches.chunks_exact(2).map(join).collect();
-            self.stretch_bytes = self.live_bytes / self.stretches.len() as u64;
-        }
-        self.stretches.push(Stretch { from: part.to_vec(), bytes });
-    }
-
-    fn effort_bytes(&self) -> u64 {
-        self.read_bytes + self.records * RECORD_EFFORT_BYTES
-    }
+/// What one sample says about the whole range, including the memtables.
+#[derive(Clone, Default)]
+struct Extrapolation {
+    live_bytes: u64,
+    error_bytes: u64,
+    live: Vec<Stretch>,
+    on_disk: Vec<Stretch>,
+    /// What the sample has cost, and what a count would cost.
+    effort_bytes: u64,
+    count_effort_bytes: u64,
 }
 
-/// The state of one size estimate: a cursor over all records of a view, and the read cost so far.
+/// The state of one measurement.
 struct Survey<'a> {
     engine: &'a dyn Engine,
-    view: &'a dyn View,
-    bounds: (&'a [u8], &'a [u8]),
-    all: Box<dyn Cursor + 'a>,
-    /// The distribution of the bytes in table files, if [`Survey::stretches`] has bisected the range.
-    on_disk: Vec<Stretch>,
-    effort_bytes: u64,
+    sampler: Sampler<'a>,
+    from: &'a [u8],
+    to: &'a [u8],
+    table_bytes: u64,
+    first: Option<Extrapolation>,
 }
 
 impl Survey<'_> {
-    /// Replaces the cursor, which keeps its table files on the disk even after they are compacted. With large values, an estimate
-    /// can take a second, and that is long enough for such files to fill a disk's reserve.
-    fn renew_cursor(&mut self) -> Result<(), Fault> {
-        self.all = self.view.cursor(self.bounds.0, self.bounds.1)?;
-        Ok(())
+    fn live(&mut self, wanted: Precision) -> Result<Live, Fault> {
+        if self.table_bytes <= WHOLE_TABLE_BYTES_MAX
+            && let Some(live) = self.count(if self.table_bytes == 0 { u64::MAX } else { QUICK_EFFORT_BYTES })?
+        {
+            return Ok(live);
+        }
+
+        let mut attempts = 0;
+        loop {
+            let unflushed_bytes = self.engine.stats().unflushed_bytes;
+            let memory = self.in_memory(self.from, self.to)?;
+            let live = self.refine(&memory, wanted)?;
+
+            // Records that were flushed meanwhile may have been counted twice.
+            let is_disturbed = memory.live_bytes > live.bytes / 16 && self.engine.stats().unflushed_bytes < unflushed_bytes;
+            attempts += 1;
+            if live.precision == Precision::Exact || !is_disturbed || attempts == ATTEMPTS {
+                return Ok(live);
+            }
+            self.table_bytes = self.engine.table_bytes(self.from, self.to)?;
+        }
     }
 
-    /// Returns the distribution of the live bytes, as histogram buckets in key order.
-    fn stretches(&mut self, from: &[u8], to: &[u8], table_bytes: u64) -> Result<Vec<Stretch>, Fault> {
-        if table_bytes <= WHOLE_TABLE_BYTES_MAX {
-            let mut whole = Tally::default();
-            self.all.seek(from)?;
-            let is_complete = whole.walk(self.all.as_mut(), to, WHOLE_READ_BYTES_MAX)?;
-            self.effort_bytes += whole.effort_bytes();
-            if is_complete {
-                return Ok(whole.stretches);
+    /// Takes ever larger samples, until one is conclusive or a count is cheaper.
+    fn refine(&mut self, memory: &Tally, wanted: Precision) -> Result<Live, Fault> {
+        let effort_max = if wanted == Precision::Quick { QUICK_EFFORT_BYTES } else { u64::MAX };
+        let mut draws = FIRST_DRAWS as f64;
+        let mut sample = self.sample(memory, FIRST_DRAWS)?;
+        self.first = Some(sample.clone());
+        loop {
+            let live_bytes = sample.live_bytes.max(1) as f64;
+            let for_error = draws * (sample.error_bytes as f64 / live_bytes / ERROR_MAX).powi(2);
+            let needed = for_error.max(match wanted {
+                Precision::Quick => QUICK_DRAWS * self.table_bytes as f64 / live_bytes,
+                Precision::Thorough => THOROUGH_DRAWS * self.table_bytes as f64 / live_bytes,
+                Precision::Exact => f64::INFINITY,
+            });
+            if draws >= needed {
+                return Ok(Live { bytes: sample.live_bytes, stretches: sample.live, precision: wanted, doubt_bytes: None });
             }
-        }
-        let mut stretches = self.in_memory(from, to)?.stretches;
-        let slices = self.slices(from, to, table_bytes)?;
-        let (mut begin, mut bytes) = (0, 0);
-        for (at, slice) in slices.iter().enumerate() {
-            bytes += slice.table_bytes;
-            // A slice that is filled by the versions of one key is not representative of its neighbours, so it is sampled
-            // separately.
-            let is_apart = slice.is_one_key || slices.get(at + 1).is_none_or(|next| next.is_one_key);
-            if is_apart || bytes > table_bytes / RUNS {
-                stretches.extend(self.in_tables(&slices[begin..=at])?);
-                (begin, bytes) = (at + 1, 0);
+
+            let growth = (1.25 * needed / draws).max(2.0);
+            let next_effort = (sample.effort_bytes.max(1) as f64 * growth) as u64;
+            if sample.count_effort_bytes <= next_effort.min(effort_max) {
+                match self.count(effort_max.saturating_mul(2))? {
+                    Some(live) => return Ok(live),
+                    None => break,
+                }
             }
+            let growth = growth.min(effort_max as f64 / sample.effort_bytes.max(1) as f64);
+            if growth < 2.0 {
+                break;
+            }
+            draws *= growth;
+            sample = self.sample(memory, draws as u64)?;
         }
-        self.on_disk = slices.into_iter().map(|slice| Stretch { from: slice.from, bytes: slice.table_bytes }).collect();
-        stretches.retain(|stretch| stretch.bytes > 0);
-        stretches.sort_unstable();
-        Ok(stretches)
+
+        // One unlikely draw can multiply the estimate. It then makes up the error too.
+        let bytes = sample.live_bytes.saturating_sub(sample.error_bytes).max(memory.live_bytes);
+        Ok(Live { bytes, stretches: sample.live, precision: Precision::Quick, doubt_bytes: Some(sample.error_bytes) })
+    }
+
+    fn sample(&mut self, memory: &Tally, count: u64) -> Result<Extrapolation, Fault> {
+        let effort_before = self.sampler.effort_bytes;
+        let draws = self.sampler.draw(self.from, self.to, count)?;
+        let mut sample = Extrapolation { count_effort_bytes: memory.effort_bytes(), ..Extrapolation::default() };
+        let mut scaled = Vec::new();
+        for draw in &draws {
+            let unflushed = self.in_memory(&draw.cell.from, &draw.cell.to)?;
+            let all = self.scan(&draw.cell.from, &draw.cell.to, u64::MAX)?.unwrap_or_default();
+            self.sampler.effort_bytes += SEEK_EFFORT_BYTES;
+
+            let bytes = draw.scale(all.live_bytes.saturating_sub(unflushed.live_bytes));
+            scaled.push(bytes);
+            sample.count_effort_bytes += draw.scale(all.effort_bytes().saturating_sub(unflushed.effort_bytes()));
+            sample.live.extend((bytes > 0).then(|| Stretch { from: draw.stratum.from.clone(), bytes }));
+            sample.on_disk.push(Stretch { from: draw.stratum.from.clone(), bytes: draw.stratum.table_bytes });
+        }
+
+        sample.live.extend_from_slice(&memory.stretches);
+        sample.live.sort_unstable();
+        sample.live_bytes = memory.live_bytes + scaled.iter().sum::<u64>();
+        sample.error_bytes = sampler::standard_error(&draws, &scaled);
+        sample.effort_bytes = self.sampler.effort_bytes - effort_before;
+        Ok(sample)
+    }
+
+    fn count(&mut self, effort_max: u64) -> Result<Option<Live>, Fault> {
+        let tally = self.scan(self.from, self.to, effort_max)?;
+        Ok(tally.map(|tally| Live {
+            bytes: tally.live_bytes,
+            stretches: tally.stretches,
+            precision: Precision::Exact,
+            doubt_bytes: None,
+        }))
+    }
+
+    /// Reads all keys of `[from, to)`. Returns `None` if that costs more than `effort_max`.
+    fn scan(&mut self, from: &[u8], to: &[u8], effort_max: u64) -> Result<Option<Tally>, Fault> {
+        let mut tally = Tally::default();
+        let mut resume = Some(from.to_vec());
+        while let Some(from) = resume.take_if(|_| tally.effort_bytes() < effort_max) {
+            resume = self.sampler.read(&from, to, |cursor| tally.walk(cursor, &from, PAGE_BYTES))?;
+        }
+        self.sampler.effort_bytes += tally.effort_bytes();
+        Ok(resume.is_none().then_some(tally))
     }
 
     fn in_memory(&mut self, from: &[u8], to: &[u8]) -> Result<Tally, Fault> {
-        let (mut tally, mut memory) = (Tally::default(), self.engine.memory_cursor(self.bounds.0, self.bounds.1)?);
-        memory.seek(from)?;
-        tally.walk(memory.as_mut(), to, u64::MAX)?;
-        self.effort_bytes += tally.effort_bytes();
+        let mut tally = Tally::default();
+        tally.walk(self.engine.memory_cursor(from, to)?.as_mut(), from, u64::MAX)?;
+        self.sampler.effort_bytes += tally.effort_bytes();
         Ok(tally)
     }
+}
 
-    /// Estimates, for consecutive slices of the range, the live bytes of the keys that are only in table files. It extrapolates
-    /// from a run of records at the start of the first slice.
-    fn in_tables(&mut self, slices: &[Slice]) -> Result<Vec<Stretch>, Fault> {
-        let table_bytes: u64 = slices.iter().map(|slice| slice.table_bytes).sum();
-        let (Some(first), Some(last), 1..) = (slices.first(), slices.last(), table_bytes) else { return Ok(Vec::new()) };
-        let mut run = Tally::default();
-        self.renew_cursor()?;
-        self.all.seek(&first.from)?;
-        let (end, run_table_bytes) = loop {
-            if run.walk(self.all.as_mut(), &last.to, run.read_bytes + RUN_BYTES)? {
-                break (last.to.clone(), table_bytes);
-            }
-            let end = key_part(self.all.as_ref())?.to_vec();
-            let run_table_bytes = self.engine.table_bytes(&first.from, &end)?;
-            if run_table_bytes > 0 || run.read_bytes >= RUN_BYTES_MAX {
-                break (end, run_table_bytes);
-            }
-        };
-        self.effort_bytes += run.effort_bytes();
-        let run_live_bytes = run.live_bytes.saturating_sub(self.in_memory(&first.from, &end)?.live_bytes);
-        let live_bytes = |slice: &Slice| {
-            let scaled = (u128::from(slice.table_bytes) * u128::from(run_live_bytes)).checked_div(run_table_bytes.into());
-            scaled.and_then(|scaled| u64::try_from(scaled).ok()).unwrap_or(slice.table_bytes)
-        };
-        Ok(slices.iter().map(|slice| Stretch { from: slice.from.clone(), bytes: live_bytes(slice) }).collect())
+/// Decodes the internal key from a key prefix. A long key is truncated, but keeps enough bytes to sort after the
+/// preceding key.
+fn shortened(cursor: &mut dyn Cursor, part: &[u8]) -> Result<Bytes, Fault> {
+    let internal = |part: &[u8]| schema::data_key(part).ok_or_else(|| no_data(part));
+    let key = internal(part)?;
+    cursor.seek_for_prev(part)?;
+    if key.len() <= MIDDLE_BYTES || !cursor.valid() {
+        return Ok(key);
     }
+    let before = internal(key_part(cursor)?)?;
+    let shared = key.iter().zip(&before).take_while(|(own, other)| own == other).count();
+    Ok(key.slice(..(shared + 1).clamp(MIDDLE_BYTES, key.len())))
+}
 
-    /// Bisects the largest slice until all are small. The slices cover the range, and each starts at an existing key.
-    fn slices(&mut self, from: &[u8], to: &[u8], table_bytes: u64) -> Result<Vec<Slice>, Fault> {
-        self.all.seek(from)?;
-        if !self.all.valid() {
-            return Ok(Vec::new());
+fn end_written(cursor: &mut dyn Cursor, from: &[u8], to: &[u8]) -> Result<Option<Version>, Fault> {
+    let version = |cursor: &dyn Cursor| schema::split_data(cursor.key()).map(|(_, version)| version);
+    let (mut before, mut oldest) = (to.to_vec(), Some(Version(u64::MAX)));
+    for _ in 0..END_KEYS {
+        cursor.seek_for_prev(&before)?;
+        if !cursor.valid() {
+            return Ok(None);
         }
-        let from = key_part(self.all.as_ref())?.to_vec();
-        let mut slices =
-            vec![Slice { table_bytes: self.engine.table_bytes(&from, to)?, from, to: to.to_vec(), is_one_key: false }];
-        for _ in 0..HALVINGS_MAX {
-            let large = slices.iter_mut().filter(|slice| !slice.is_one_key && slice.table_bytes > table_bytes / SLICES);
-            let Some(slice) = large.max_by_key(|slice| slice.table_bytes) else { break };
-            let Some(between) = self.between(slice)? else {
-                slice.is_one_key = true;
-                continue;
-            };
-            let left_bytes = self.engine.table_bytes(&slice.from, &between)?.min(slice.table_bytes);
-            let to = std::mem::replace(&mut slice.to, between.clone());
-            let right_bytes = std::mem::replace(&mut slice.table_bytes, left_bytes) - left_bytes;
-            slices.push(Slice { from: between, to, table_bytes: right_bytes, is_one_key: false });
-        }
-        self.effort_bytes += slices.len() as u64 * RUN_BYTES / 4;
-        slices.sort_unstable_by(|a, b| a.from.cmp(&b.from));
-        Ok(slices)
+        before = key_part(cursor)?.to_vec();
+        cursor.seek(&before)?;
+        oldest = oldest.min(version(cursor));
     }
-
-    /// Returns the first key prefix at or after the midpoint between a slice's first and last key, judged by the first byte
-    /// in which they differ. Returns `None` if the slice has only one key.
-    fn between(&mut self, slice: &Slice) -> Result<Option<Vec<u8>>, Fault> {
-        self.renew_cursor()?;
-        self.all.seek_for_prev(&slice.to)?;
-        let last = key_part(self.all.as_ref())?;
-        let Some(at) = slice.from.iter().zip(last).position(|(first, last)| first != last) else { return Ok(None) };
-        let mut middle = last[..=at].to_vec();
-        middle[at] -= last[at].saturating_sub(slice.from[at]) / 2;
-        self.all.seek(&middle)?;
-        Ok(Some(key_part(self.all.as_ref())?.to_vec()))
-    }
-
-    /// Decodes the internal key from a key prefix. A long key is truncated, but keeps enough bytes to sort after the
-    /// preceding key.
-    fn shortened(&mut self, part: &[u8]) -> Result<Bytes, Fault> {
-        let internal = |part: &[u8]| schema::data_key(part).ok_or_else(|| no_data(part));
-        let key = internal(part)?;
-        self.all.seek_for_prev(part)?;
-        if key.len() <= MIDDLE_BYTES || !self.all.valid() {
-            return Ok(key);
-        }
-        let before = internal(key_part(self.all.as_ref())?)?;
-        let shared = key.iter().zip(&before).take_while(|(own, other)| own == other).count();
-        Ok(key.slice(..(shared + 1).clamp(MIDDLE_BYTES, key.len())))
-    }
-
-    fn end_written(&mut self, from: &[u8], to: &[u8]) -> Result<Option<Version>, Fault> {
-        let version = |cursor: &dyn Cursor| schema::split_data(cursor.key()).map(|(_, version)| version);
-        let (mut before, mut oldest) = (to.to_vec(), Some(Version(u64::MAX)));
-        for _ in 0..END_KEYS {
-            self.renew_cursor()?;
-            self.all.seek_for_prev(&before)?;
-            if !self.all.valid() {
-                return Ok(None);
-            }
-            before = key_part(self.all.as_ref())?.to_vec();
-            self.all.seek(&before)?;
-            oldest = oldest.min(version(self.all.as_ref()));
-        }
-        self.all.seek(from)?;
-        Ok(oldest.filter(|_| oldest > version(self.all.as_ref())))
-    }
-}
-
-/// Returns the start of the histogram bucket that comes closest to having half of the bytes before it.
-fn middle_of(stretches: &[Stretch], live_bytes: u64) -> Option<&[u8]> {
-    let first = &stretches.first()?.from;
-    let before = stretches.iter().scan(0, |sum, stretch| Some((std::mem::replace(sum, *sum + stretch.bytes), &stretch.from)));
-    let inner = before.filter(|(_, from)| *from != first);
-    inner.min_by_key(|(before, _)| before.abs_diff(live_bytes / 2)).map(|(_, from)| from.as_slice())
-}
-
-/// Like [`middle_of`], but only if at least a fifth of the bytes lies on each side.
-fn even_middle_of(stretches: &[Stretch]) -> Option<&[u8]> {
-    let all: u64 = stretches.iter().map(|stretch| stretch.bytes).sum();
-    let middle = middle_of(stretches, all)?;
-    let before: u64 = stretches.iter().filter(|stretch| stretch.from.as_slice() < middle).map(|stretch| stretch.bytes).sum();
-    (before.min(all - before) >= all / 5).then_some(middle)
-}
-
-fn record_bytes(cursor: &dyn Cursor) -> u64 {
-    (cursor.key().len() + cursor.value().len()) as u64
-}
-
-fn key_part(cursor: &dyn Cursor) -> Result<&[u8], Fault> {
-    schema::split_data(cursor.key()).map(|(part, _)| part).ok_or_else(|| no_data(cursor.key()))
-}
-
-fn no_data(key: &[u8]) -> Fault {
-    Fault::corrupt(schema::place(key), "it is stored among the data records, but is not one")
+    cursor.seek(from)?;
+    Ok(oldest.filter(|_| oldest > version(cursor)))
 }
 
 #[cfg(test)]

@@ -17,4 +17,5 @@ mod moves;
 mod pinned_model;
 mod reshape_model;
 mod scripts;
+mod shapes;
 mod txn_walks;

@@ -1,13 +1,19 @@
-//! Estimates how much space a compaction would reclaim, without reading all data and without keeping state. A range is divided
-//! into parts of some tens of MiB. The first few hundred records of each part are checked against the garbage collection
-//! horizons. A part with many obsolete records is worth compacting.
+//! Measures how much space a compaction would reclaim. A range is divided into parts of some tens of MiB, and the records of a
+//! part, or a sample of them, are checked against the garbage collection horizons.
 
 use kontiki_types::Fault;
 
-use super::Cursor;
 use super::horizons::Sieve;
+use super::sampler::{self, PAGE_BYTES, RECORD_EFFORT_BYTES, Sampler, Unit};
+use super::{Cursor, Engine};
+use crate::schema;
 
-/// A sample ends once it has this many bytes and at least [`RECORDS_MIN`] records. Without this limit, sampling a range of large
+/// The sizes of the samples that are tried before a part is counted.
+const DRAWS: [u64; 2] = [12, 96];
+/// A part with at most this many bytes in table files for each draw is counted, because a sample would cost as much.
+const DRAW_BYTES: u64 = 64 * 1024;
+
+/// A [`Sample`] ends once it has this many bytes and at least [`RECORDS_MIN`] records. Without this limit, sampling a range of large
 /// values would read all of its data.
 const SAMPLE_BYTES: u64 = 256 * 1024;
 const RECORDS_MIN: usize = 16;
@@ -21,6 +27,88 @@ pub struct Part {
     pub to: Vec<u8>,
     /// Bytes on disk, excluding unflushed data.
     pub bytes: u64,
+}
+
+/// The obsolete records of a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Garbage {
+    /// Their uncompressed size. It bounds the space that they take, however well the records between them compress.
+    pub dead_bytes: u64,
+    /// Whether every record was read.
+    pub is_exact: bool,
+    /// The cost of the measurement, in bytes read. Each byte takes roughly a nanosecond.
+    pub effort_bytes: u64,
+}
+
+impl Garbage {
+    /// Reads all records of a part, which must have an upper bound. Blocks.
+    pub fn count(engine: &dyn Engine, part: &Part) -> Result<Self, Fault> {
+        Self::count_with(engine, part, Sampler::new(engine, Unit::Record, 0, &|| false))
+    }
+
+    /// Samples a part until it is clear on which side of `threshold_bytes` its garbage lies, and counts it if that stays
+    /// unclear. The part must have an upper bound. Each seed samples other positions. Blocks.
+    pub fn estimate(engine: &dyn Engine, part: &Part, threshold_bytes: u64, seed: u64) -> Result<Self, Fault> {
+        let table_bytes = engine.table_bytes(&part.from, &part.to)?;
+        let mut sampler = Sampler::new(engine, Unit::Record, seed, &|| false);
+        for count in DRAWS.into_iter().filter(|count| count * DRAW_BYTES < table_bytes) {
+            let draws = sampler.draw(&part.from, &part.to, count)?;
+            let mut dead = Vec::new();
+            // An index may place a large value's bytes at some distance from its key. Such values may be obsolete too.
+            let mut unseen_bytes = 0;
+            for draw in &draws {
+                let found = sift(engine, &mut sampler, part, &draw.cell.from, &draw.cell.to)?;
+                dead.push(draw.scale(found.dead_bytes));
+                unseen_bytes += draw.scale(draw.cell.table_bytes.saturating_sub(2 * found.read_bytes));
+            }
+
+            let dead_bytes: u64 = dead.iter().sum();
+            let margin = 2 * sampler::standard_error(&draws, &dead);
+            if dead_bytes.saturating_sub(margin) >= threshold_bytes || dead_bytes + margin + 2 * unseen_bytes < threshold_bytes {
+                return Ok(Self { dead_bytes, is_exact: false, effort_bytes: sampler.effort_bytes });
+            }
+            if sampler.effort_bytes > table_bytes / 4 {
+                break;
+            }
+        }
+        Self::count_with(engine, part, sampler)
+    }
+
+    fn count_with(engine: &dyn Engine, part: &Part, mut sampler: Sampler<'_>) -> Result<Self, Fault> {
+        let found = sift(engine, &mut sampler, part, &part.from, &part.to)?;
+        Ok(Self { dead_bytes: found.dead_bytes, is_exact: true, effort_bytes: sampler.effort_bytes })
+    }
+}
+
+/// Reads the records in `[from, to)`, and judges them as a compaction of the enclosing part would.
+fn sift(engine: &dyn Engine, sampler: &mut Sampler<'_>, part: &Part, from: &[u8], to: &[u8]) -> Result<Sample, Fault> {
+    let mut sieve = engine.horizons().sieve();
+    // If `from` lies among the versions of a key, the sieve must first see the version that makes the older ones obsolete.
+    if let Some(key) = schema::data_prefix(from).and_then(schema::data_key) {
+        let kept = schema::Key::Data { key, version: engine.horizons().in_effect(from) }.encode().max(part.from.clone());
+        if kept.as_slice() < from {
+            sampler.read(&kept, from, |cursor| cursor.seek(&kept).map(|()| sieve.is_dead(cursor.key(), cursor.value())))?;
+        }
+    }
+
+    let mut found = Sample::default();
+    let mut records = 0;
+    let mut resume = Some(from.to_vec());
+    while let Some(from) = resume {
+        let page_end = found.read_bytes + PAGE_BYTES;
+        resume = sampler.read(&from, to, |cursor| {
+            cursor.seek(&from)?;
+            while cursor.valid() && found.read_bytes < page_end {
+                found.add(cursor, &mut sieve);
+                records += 1;
+                cursor.next()?;
+            }
+            Ok(cursor.valid().then(|| cursor.key().to_vec()))
+        })?;
+    }
+    sampler.effort_bytes += found.read_bytes + records * RECORD_EFFORT_BYTES;
+    Ok(found)
 }
 
 /// The result of sampling consecutive records to see how many are obsolete.
@@ -41,14 +129,18 @@ impl Sample {
             if !cursor.valid() || (records >= RECORDS_MIN && sample.read_bytes >= SAMPLE_BYTES) {
                 break;
             }
-            let bytes = (cursor.key().len() + cursor.value().len()) as u64;
-            sample.read_bytes += bytes;
-            if sieve.is_dead(cursor.key(), cursor.value()) {
-                sample.dead_bytes += bytes;
-            }
+            sample.add(cursor, sieve);
             cursor.next()?;
         }
         Ok(sample)
+    }
+
+    fn add(&mut self, cursor: &dyn Cursor, sieve: &mut Sieve) {
+        let bytes = sampler::record_bytes(cursor);
+        self.read_bytes += bytes;
+        if sieve.is_dead(cursor.key(), cursor.value()) {
+            self.dead_bytes += bytes;
+        }
     }
 
     /// Extrapolates from the sample how many bytes of a part are obsolete.
@@ -102,7 +194,7 @@ mod tests {
 
     #[test]
     fn a_sample_of_large_values_takes_few_of_them() {
-        use crate::engine::{Batch, Engine as _, MemoryEngine};
+        use crate::engine::{Batch, MemoryEngine};
         let (engine, mut batch) = (MemoryEngine::new(), Batch::new());
         (0..=u8::MAX).for_each(|number| batch.put(&[b'k', number], &[0; 32 * 1024]));
         engine.write(&batch).expect("writes");

@@ -7,6 +7,7 @@ use kontiki_types::{NamespaceId, key};
 
 use super::*;
 use crate::engine::{Batch, MemoryEngine, RocksEngine, RocksOptions};
+use crate::mvcc;
 
 /// The number of rows. At about 500 bytes each they total 12 MB, which is too much for the estimate to read completely.
 const ROWS: u64 = 24_000;
@@ -68,7 +69,7 @@ impl Data {
     }
 
     fn size(&self, range: &KeyRange) -> Size {
-        estimate(self.engine.as_ref(), range).expect("estimated")
+        measure(self.engine.as_ref(), range, Precision::Quick, self.version, &|| false).expect("estimated")
     }
 
     fn truth(&self, range: &KeyRange) -> u64 {
@@ -172,6 +173,28 @@ fn a_large_range_in_tables_is_read_only_in_part() {
         data.flush();
         let size = data.check(&all());
         assert!(data.name == "memory" || size.effort_bytes < size.live_bytes / 3, "{size:?}");
+    });
+}
+
+#[test]
+fn a_quick_sample_replaces_a_thorough_size_only_if_it_clearly_differs() {
+    let after = |is_misleading| {
+        let thorough = Size { live_bytes: 100, verified_bytes: 100, is_misleading, ..Size::default() };
+        let quick = |(live_bytes, doubt_bytes)| Size { live_bytes, doubt_bytes, precision: Precision::Quick, ..Size::default() };
+        [(70, None), (70, Some(20)), (0, Some(0)), (130, Some(20)), (200, Some(20))]
+            .map(|sample| quick(sample).after(&thorough).live_bytes)
+    };
+    assert_eq!(after(false), [70, 100, 0, 100, 200]);
+    assert_eq!(after(true), [100, 100, 100, 100, 200]);
+}
+
+#[test]
+fn a_cancelled_count_stops_between_two_pages() {
+    on_both_engines(|data| {
+        data.put(0..ROWS, 0);
+        let has_begun = std::cell::Cell::new(false);
+        let counted = measure(data.engine.as_ref(), &all(), Precision::Exact, 0, &|| has_begun.replace(true));
+        assert!(matches!(counted, Err(Fault::Io { .. })), "{counted:?}");
     });
 }
 
