@@ -139,6 +139,7 @@ pub struct Groups {
     replicas: Arc<tokio::sync::Mutex<()>>,
     trims: AtomicU64,
     reclaims: AtomicU64,
+    is_disk_full: AtomicBool,
     stopping: CancellationToken,
     broken: Mutex<BTreeMap<PartitionId, Fault>>,
     heartbeats: Heartbeats,
@@ -214,6 +215,7 @@ impl Groups {
             replicas: Arc::default(),
             trims: AtomicU64::new(0),
             reclaims: AtomicU64::new(0),
+            is_disk_full: AtomicBool::new(false),
             stopping: CancellationToken::new(),
             broken: Mutex::default(),
             heartbeats: Heartbeats::default(),
@@ -354,6 +356,15 @@ impl Groups {
     /// Counts one log trim.
     pub(crate) fn note_trim(&self) {
         self.trims.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records whether the disk is full. While it is, even small amounts of garbage are reclaimed.
+    pub fn note_disk_full(&self, is_full: bool) {
+        self.is_disk_full.store(is_full, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.is_disk_full.load(Ordering::Relaxed)
     }
 
     /// Counts one compaction that was run to reclaim disk space.

@@ -176,7 +176,9 @@ impl CatchUp {
 /// better estimate.
 fn snapshot_bytes(engine: &dyn Engine, range: &KeyRange) -> Result<u64, Fault> {
     let (from, to) = schema::data(range);
-    Ok(engine.stored_bytes(&from, &to)?.max(size::estimate(engine, range)?.live_bytes))
+    let stored_bytes = engine.stored_bytes(&from, &to)?;
+    let size = size::measure(engine, range, size::Precision::Quick, stored_bytes, &|| false)?;
+    Ok(stored_bytes.max(size.live_bytes))
 }
 
 /// Returns the size in bytes to which the log may grow, given its current `size`, the `free` disk space and the `reserve` that

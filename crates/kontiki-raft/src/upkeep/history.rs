@@ -6,7 +6,7 @@
 //!   periodically
 //!     on the leader   advance the GC horizon to the retention limit, by a log entry, so that all replicas refuse the same reads
 //!     on every node   flush, so that the horizons are durable
-//!                     for each replica, in parts of 64 MiB: sample the records, and compact the part if much of it is garbage
+//!                     compact the parts of its replicas that hold much garbage (`garbage`)
 //! ```
 //!
 //! The engine's own compactions also drop versions below the horizon, but only writes trigger them. Without this loop, the
@@ -23,12 +23,13 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_storage::engine::{Engine, Part};
+use kontiki_storage::engine::Engine;
 use kontiki_storage::schema;
 use kontiki_types::{Fault, KeyRange, PartitionId, Version};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::garbage::{Compactor, PART_BYTES, REMOVING};
 use crate::base::options::HistoryOptions;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
@@ -36,31 +37,18 @@ use crate::replica::group::Group;
 
 /// The number of garbage collection rounds per retention period. Old versions outlive the retention by at most one round.
 const ROUNDS_PER_RETENTION: u64 = 8;
+/// How often in each retention period all data is examined for garbage, at least.
+const PASSES_PER_RETENTION: u64 = 4;
 /// The minimum interval between rounds, however short the retention is.
 const ROUND_MS_MIN: u64 = 1000;
 /// The maximum interval between rounds, however long the retention is.
 const ROUND_MS_MAX: u64 = 5 * 60 * 1000;
 /// How long a round waits for the horizons to advance. A leader that can reach a majority needs far less.
 const ADVANCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The size in bytes of a part: the key range that is compacted at a time. This is about a second's work, so that a shutdown need
-/// not wait long.
-pub(super) const PART_BYTES: u64 = 64 * 1024 * 1024;
-/// The number of records sampled to estimate the garbage in one part of a partition. They amount to roughly 100 KiB.
-const SAMPLE_RECORDS: usize = 512;
-/// The number of 64 MiB parts examined per round, 16 GiB in total. The next round continues after them.
-const PARTS_PER_ROUND: usize = 256;
-/// A part is compacted when at least one byte in this many is garbage. Each rewritten byte then reclaims at least a third
-/// of a byte.
-const DEAD_FRACTION: u64 = 4;
-/// The SST files that overlap a part may hold mostly other partitions' data. So a part is compacted only if its own garbage is
-/// also at least `reclaim_bytes_min` divided by this number. Otherwise a few old versions in the system partition would cause
-/// gigabytes to be rewritten.
-const OWN_FRACTION: u64 = 16;
+/// How many 64 MiB parts of a partition are searched for a record older than the retention period.
+const SEARCHED_PARTS: usize = 256;
 /// How many keys at the start of each 64 MiB part are searched for a record older than the retention period.
 const SEARCHED_KEYS: usize = 16;
-
-/// The action named in the error if the executor has stopped.
-const REMOVING: &str = "removing old versions";
 
 /// Returns the interval between garbage collection rounds.
 fn round(options: &HistoryOptions) -> Duration {
@@ -93,8 +81,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 struct Reclaimer {
     /// Each partition's clock at each round of the last retention period.
     clocks: BTreeMap<PartitionId, VecDeque<(Instant, Version)>>,
-    /// The position of the next part to examine, in the list of the 64 MiB parts of all partitions.
-    next_part: usize,
+    compactor: Compactor,
 }
 
 impl Reclaimer {
@@ -168,22 +155,9 @@ impl Reclaimer {
             // Flush first, because compactions may rely only on durable horizons.
             groups.flush().await?;
         }
-        let mut parts = Vec::new();
-        for group in groups.all() {
-            let range = schema::data(&group.descriptor().range);
-            let engine = groups.engine().clone();
-            parts.extend(try_blocking(groups.exec(), REMOVING, move || engine.parts(&range.0, &range.1, PART_BYTES)).await?);
-        }
-        let (many, least) = (parts.len(), groups.config().history.reclaim_bytes_min);
-        let begin = if self.next_part < many { self.next_part } else { 0 };
-        let round = parts.into_iter().enumerate().skip(begin).take(PARTS_PER_ROUND);
-        for (at, part) in round {
-            self.next_part = at + 1;
-            if part.bytes >= least {
-                reclaim_part(groups, part, least).await?;
-            }
-        }
-        Ok(())
+        let options = &groups.config().history;
+        let rounds_per_pass = u128::from(options.retention_ms / PASSES_PER_RETENTION) / round(options).as_millis();
+        self.compactor.round(groups, rounds_per_pass as usize).await
     }
 }
 
@@ -198,7 +172,7 @@ fn finds_record_upto(engine: &dyn Engine, range: &KeyRange, version: Version) ->
     let (from, to) = schema::data(range);
     let parts = engine.parts(&from, &to, PART_BYTES)?;
     let mut cursor = engine.cursor(&from, &to)?;
-    for part in parts.iter().take(PARTS_PER_ROUND) {
+    for part in parts.iter().take(SEARCHED_PARTS) {
         cursor.seek(&part.from)?;
         for _ in 0..SEARCHED_KEYS {
             let Some((prefix, found)) = schema::split_data(cursor.key()) else { break };
@@ -217,29 +191,6 @@ async fn advance(group: &Group, target: Version) {
     if let Err(error) = group.advance_horizon(target).await {
         tracing::debug!(partition = %group.partition(), %error, "the horizon was not moved; it is tried again");
     }
-}
-
-/// Returns the estimated bytes of garbage in the SST files of a key range, or `None` if they are not worth rewriting.
-fn reclaimable(engine: &dyn Engine, part: &Part, least: u64) -> Result<Option<u64>, Fault> {
-    let sample = engine.sample(&part.from, &part.to, SAMPLE_RECORDS)?;
-    let dead = sample.dead_of(part.bytes);
-    let is_worth_it = dead >= least.max(part.bytes / DEAD_FRACTION)
-        && sample.dead_of(engine.stored_bytes(&part.from, &part.to)?) >= least / OWN_FRACTION;
-    Ok(is_worth_it.then_some(dead))
-}
-
-async fn reclaim_part(groups: &Groups, part: Part, least: u64) -> Result<(), Fault> {
-    let engine = groups.engine().clone();
-    let rewritten = try_blocking(groups.exec(), REMOVING, move || {
-        let Some(dead) = reclaimable(&*engine, &part, least)? else { return Ok(None) };
-        engine.compact(&part.from, &part.to)?;
-        Ok(Some((part.bytes, dead)))
-    });
-    if let Some((bytes, dead)) = rewritten.await.inspect_err(|fault| groups.note_fault(fault))? {
-        tracing::info!(bytes, dead, "a part of the data was rewritten, of which much was old versions");
-        groups.note_reclaim();
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -324,28 +275,6 @@ mod tests {
         groups.engine().write(&batch).expect("writes");
         Reclaimer::default().round(groups).await;
         assert_eq!(leader.reader().horizon(), retention_limit(groups));
-    }
-
-    #[test]
-    fn a_little_garbage_does_not_cause_the_tables_of_a_large_neighbour_to_be_rewritten() {
-        use kontiki_storage::engine::{Batch, RocksEngine, RocksOptions};
-        let folder = tempfile::tempdir().expect("a folder");
-        let (engine, mut batch) = (RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens"), Batch::new());
-        for (namespace, versions) in [(NamespaceId::DEFAULT, 10), (OTHER, 200_000)] {
-            for version in 1..=versions {
-                let record = schema::Key::Data { key: key::internal(namespace, b"k"), version: Version(version) };
-                batch.put_with(|out| record.encode_into(out), |out| kontiki_storage::mvcc::put_into(b"v", out));
-            }
-            let (from, to) = schema::data(&KeyRange::namespace(namespace));
-            engine.horizons().announce(&from, &to, Version(versions));
-        }
-        engine.write(&batch).and_then(|()| engine.flush()).expect("one table");
-        let is_rewritten = |namespace| {
-            let (from, to) = schema::data(&KeyRange::namespace(namespace));
-            let parts = engine.parts(&from, &to, PART_BYTES).expect("lists");
-            reclaimable(&*engine, &parts[0], 256 * 1024).expect("samples").is_some()
-        };
-        assert_eq!([NamespaceId::DEFAULT, OTHER].map(is_rewritten), [false, true]);
     }
 
     #[test]

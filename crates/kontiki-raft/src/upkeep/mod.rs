@@ -8,6 +8,7 @@ mod disk_hang;
 mod disk_probe;
 mod fast_failover;
 mod file_deletion;
+mod garbage;
 mod heartbeat;
 mod history;
 mod tombstones;

@@ -11,7 +11,7 @@ use kontiki_types::Fault;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::history::PART_BYTES;
+use super::garbage::PART_BYTES;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 
