@@ -3,12 +3,14 @@
 //!
 //! ```text
 //!   requests ──> Meter ── every tick ──> Gauge ──┬──> Figures ──> reports, metrics
-//!   engine ── size::estimate, when it is due ────┘
+//!   engine ── size::measure, when it is due ─────┘
 //! ```
 //!
 //! A partition's size is not estimated again while its clock stands still, unless compactions may still shrink it. The estimates
 //! of all other partitions share about 1% of a CPU core. An estimate is urgent, and skips the queue, only after a split or merge,
 //! or after writes that may have taken the partition over the size limit.
+//!
+//! These estimates are quick samples. With another 1% of a core, the partitions take turns at a thorough measurement.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use std::sync::Arc;
 use kontiki_placement::load::{Gauge, Periods, price};
 use kontiki_placement::{LEASE_PERCENT_MAX, adaptive_settings, least_split_bytes};
 use kontiki_raft::Group;
-use kontiki_storage::size;
+use kontiki_storage::size::{self, Precision, Size};
 use kontiki_types::partitioning::{Figures, Hot, PartitionSettings};
 use kontiki_types::{Fault, PartitionId, Version};
 use tokio::time::{Instant, sleep};
@@ -27,7 +29,8 @@ use crate::state::this_node::ThisNode;
 
 /// The bytes that non-urgent size estimates may read per tick, as counted in `Size::effort_bytes`.
 const EFFORT_BYTES_PER_TICK: u64 = 8 * 1024 * 1024;
-/// A size estimate is urgent only if the bytes written since the last one exceed the partition's size divided by this number.
+/// A size estimate is urgent only if the bytes written since the last one exceed both the partition's size and the cost of
+/// that estimate, divided by this number.
 const URGENT_PARTS: u64 = 16;
 /// A partition counts as being appended to if the versions of its last keys are at most this much older than its clock.
 const END_WRITTEN_MS_MAX: u64 = 1000;
@@ -157,24 +160,28 @@ struct Estimate {
     at: Instant,
     clock: Version,
     written_bytes: u64,
-    live_bytes: u64,
-    stored_bytes: u64,
+    size: Size,
+    /// When the last measurement ended that was better than a quick sample.
+    verified_at: Option<Instant>,
 }
 
 impl Estimate {
     /// Returns whether compactions may have removed old versions since the estimate.
     fn may_have_shrunk(&self, periods: Periods) -> bool {
-        self.stored_bytes >= self.live_bytes.saturating_add(OLD_BYTES_MIN) && self.at.elapsed() >= periods.tick * SLOW_TICKS
+        self.size.stored_bytes >= self.size.live_bytes.saturating_add(OLD_BYTES_MIN)
+            && self.at.elapsed() >= periods.tick * SLOW_TICKS
     }
 
     fn is_urgent(&self, limit_bytes: u64) -> bool {
         let written = self.meter.written_bytes() - self.written_bytes;
-        self.live_bytes.saturating_add(written) > limit_bytes && written > self.live_bytes / URGENT_PARTS
+        let Size { live_bytes, effort_bytes, .. } = self.size;
+        live_bytes.saturating_add(written) > limit_bytes && written > live_bytes.max(effort_bytes) / URGENT_PARTS
     }
 }
 
 async fn follow_sizes(this: &ThisNode, periods: Periods) {
     let (mut estimates, mut debt_bytes) = (BTreeMap::<PartitionId, Estimate>::new(), 0_u64);
+    let mut thorough_debt_bytes = 0_u64;
     loop {
         // Run more often than the load loop, so that a new meter has a size by its first tick.
         sleep(periods.tick / 2).await;
@@ -196,30 +203,79 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
             if since.is_some_and(|since| debt_bytes >= EFFORT_BYTES_PER_TICK / 2 || since.elapsed() < periods.tick) {
                 break;
             }
-            match estimate(this, &group, meter).await {
-                Ok(Some((estimate, effort_bytes))) => {
-                    debt_bytes += if since.is_some() { effort_bytes } else { 0 };
-                    estimates.insert(group.partition(), estimate);
-                }
-                Ok(None) => {}
-                Err(fault) => tracing::debug!(partition = %group.partition(), %fault, "the size could not be estimated"),
-            }
+            let effort_bytes = update(this, &group, meter, Precision::Quick, &mut estimates).await;
+            debt_bytes += if since.is_some() { effort_bytes } else { 0 };
+        }
+
+        thorough_debt_bytes = thorough_debt_bytes.saturating_sub(EFFORT_BYTES_PER_TICK / 2);
+        let unverified = estimates.iter().filter(|(_, last)| last.size.precision == Precision::Quick);
+        let next = unverified.min_by_key(|(_, last)| last.verified_at).map(|(id, last)| (*id, last.meter.clone()));
+        if thorough_debt_bytes == 0
+            && let Some((partition, meter)) = next
+            && let Some(group) = this.replica(partition)
+        {
+            thorough_debt_bytes = update(this, &group, &meter, Precision::Thorough, &mut estimates).await;
         }
     }
 }
 
-/// Estimates the partition's size and stores it in the meter. Returns the estimate and its cost in bytes read, or `None` if the
-/// partition has been split or merged since the meter was created.
-async fn estimate(this: &ThisNode, group: &Group, meter: &Arc<Meter>) -> Result<Option<(Estimate, u64)>, Fault> {
+/// Replaces a partition's estimate, and returns the cost in bytes read.
+async fn update(
+    this: &ThisNode,
+    group: &Group,
+    meter: &Arc<Meter>,
+    precision: Precision,
+    estimates: &mut BTreeMap<PartitionId, Estimate>,
+) -> u64 {
+    let partition = group.partition();
+    match estimate(this, group, meter, precision, estimates.get(&partition)).await {
+        Ok(Some(estimate)) => {
+            let effort_bytes = estimate.size.effort_bytes;
+            estimates.insert(partition, estimate);
+            effort_bytes
+        }
+        Ok(None) => 0,
+        Err(fault) => {
+            tracing::debug!(%partition, %fault, "the size could not be estimated");
+            // A thorough measurement may have read much before it failed.
+            if precision == Precision::Quick { 0 } else { EFFORT_BYTES_PER_TICK * u64::from(SLOW_TICKS) }
+        }
+    }
+}
+
+/// Estimates the partition's size and stores it in the meter. Returns `None` if the partition has been split or merged since the
+/// meter was created.
+async fn estimate(
+    this: &ThisNode,
+    group: &Group,
+    meter: &Arc<Meter>,
+    precision: Precision,
+    last: Option<&Estimate>,
+) -> Result<Option<Estimate>, Fault> {
     let (descriptor, clock, written_bytes) = (group.descriptor(), group.reader().clock(), meter.written_bytes());
     let Some(engine) = this.engine().filter(|_| descriptor.epoch.bounds == meter.bounds) else { return Ok(None) };
     let crowded = (lease_percent(group) > LEASE_PERCENT_MAX).then(|| group.reader().ends());
-    let survey = move || (size::estimate(engine.as_ref(), &descriptor.range), crowded.and_then(|ends| ends.middle()));
+    let seed = this.wall_ms();
+    let stopping = this.stopping().clone();
+    let survey = move || {
+        let size = size::measure(engine.as_ref(), &descriptor.range, precision, seed, &|| stopping.is_cancelled());
+        (size, crowded.and_then(|ends| ends.middle()))
+    };
     let (size, lease_cut) = this.blocking(survey).await?;
-    let size = size?;
-    let writes_at_end = size.end_written.is_some_and(|written| written.ms() + END_WRITTEN_MS_MAX >= clock.ms());
-    let (live_bytes, stored_bytes, at) = (size.live_bytes, size.stored_bytes, Instant::now());
-    let (cut, stored_cut) = (size.middle, size.stored_middle);
-    *meter.size.lock() = Some(SizeFigures { bytes: live_bytes, stored_bytes, cut, stored_cut, lease_cut, writes_at_end });
-    Ok(Some((Estimate { meter: meter.clone(), at, clock, written_bytes, live_bytes, stored_bytes }, size.effort_bytes)))
+    let size = match last {
+        Some(last) => size?.after(&last.size),
+        None => size?,
+    };
+
+    *meter.size.lock() = Some(SizeFigures {
+        bytes: size.live_bytes,
+        stored_bytes: size.stored_bytes,
+        cut: size.middle.clone(),
+        stored_cut: size.stored_middle.clone(),
+        lease_cut,
+        writes_at_end: size.end_written.is_some_and(|written| written.ms() + END_WRITTEN_MS_MAX >= clock.ms()),
+    });
+    let at = Instant::now();
+    let verified_at = if size.precision == Precision::Quick { last.and_then(|last| last.verified_at) } else { Some(at) };
+    Ok(Some(Estimate { meter: meter.clone(), at, clock, written_bytes, size, verified_at }))
 }
