@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   sizes    each leader estimates the size of each namespace in its partitions
+//!   counts   each leader counts the namespaces that seem to have reached their byte quota
 //!   total    each replica of a pinned namespace with the quota `total_bytes` counts its size with history
 //!   usage    each node polls all others for the usage of limited namespaces, and derives its share of each rate limit
 //!   reached  each node lists the quotas that refuse all writes of a namespace
@@ -13,6 +14,7 @@
 //! namespace still accepts when it has reached its byte quota. `succession` keeps the versions of two namespaces apart when one
 //! takes over the other's name.
 
+mod counts;
 pub(crate) mod full;
 pub(crate) mod pinning;
 mod purge;
@@ -34,6 +36,8 @@ pub(crate) async fn run(this: ThisNode, periods: Periods, cuts: bool) {
         let _ = this.access().adopted.subscribe().wait_for(|_| this.tenants().is_used()).await.map(drop);
         tokio::join!(
             sizes::follow(&this, periods.tick),
+            sizes::verify(&this, periods.tick),
+            counts::follow(&this),
             total::follow(&this, periods.tick),
             usage::exchange(&this, periods.tick),
             reached::run(&this, periods.tick),

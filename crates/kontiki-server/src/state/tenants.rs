@@ -61,7 +61,9 @@ struct State {
 struct Tenant {
     name: String,
     quotas: Quotas,
-    /// The namespace's size across all nodes, as last reported.
+    /// The namespace's estimated size across all nodes, as last reported.
+    estimated_bytes: u64,
+    /// The bytes that the nodes have counted. They count only once the estimate has reached the quota.
     bytes: u64,
     reads: Rate,
     writes: Rate,
@@ -164,7 +166,7 @@ impl Tenants {
         Ok(Some(Ticket { tenants: self, id, demand, charge, arrived, began }))
     }
 
-    /// Returns a namespace's size and byte quota if, by the latest figures, it has reached that quota.
+    /// Returns a namespace's size and byte quota if, by the latest count, it has reached that quota.
     pub(crate) fn full(&self, id: NamespaceId) -> Option<(u64, u64)> {
         self.with(id, |tenant| tenant.is_full().then_some((tenant.bytes, tenant.quotas.bytes)))?
     }
@@ -174,9 +176,10 @@ impl Tenants {
         self.with(id, |tenant| tenant.writes.blocked_s()).unwrap_or(0)
     }
 
-    /// Returns all namespaces that have reached their byte quota.
-    pub(crate) fn all_full(&self) -> Vec<NamespaceId> {
-        self.state.lock().all.iter().filter(|(_, tenant)| tenant.is_full()).map(|(id, _)| *id).collect()
+    /// Returns all namespaces whose estimated or counted size has reached their byte quota.
+    pub(crate) fn maybe_full(&self) -> Vec<NamespaceId> {
+        let is_suspect = |tenant: &Tenant| tenant.is_full() || tenant.estimated_bytes >= tenant.quotas.bytes;
+        self.state.lock().all.iter().filter(|(_, tenant)| is_suspect(tenant)).map(|(id, _)| *id).collect()
     }
 
     /// Takes one of the namespace's slots for a category of calls, until the result is dropped. Returns `None` if the namespace
@@ -224,10 +227,17 @@ impl Tenants {
     pub(crate) fn hear(&self, total: &Usages, nodes: usize) {
         for (id, tenant) in &mut self.state.lock().all {
             let total = total.get(id).copied().unwrap_or_default();
-            tenant.bytes = total.bytes;
+            tenant.estimated_bytes = total.bytes;
             tenant.reads.divide(tenant.asked.reads, total.reads, nodes);
             tenant.writes.divide(tenant.asked.writes, total.writes, nodes);
             tenant.removals.divide(tenant.asked.writes, total.writes, nodes);
+        }
+    }
+
+    /// Records the counted sizes on all nodes.
+    pub(crate) fn hear_counts(&self, total: &Usages) {
+        for (id, tenant) in &mut self.state.lock().all {
+            tenant.bytes = total.get(id).map_or(0, |usage| usage.bytes);
         }
     }
 

@@ -3,19 +3,33 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_storage::size::Size;
 use kontiki_types::namespace::Usages;
 use kontiki_types::{NamespaceId, NodeId, PartitionId, Version};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+/// For each other node, when it was last polled and what it reported.
+pub(crate) type Reports = Mutex<BTreeMap<NodeId, (Instant, Usages)>>;
+
 /// The local size estimates of namespaces, and the other nodes' latest usage reports.
 #[derive(Default)]
 pub(crate) struct UsageBook {
     /// The size estimates, keyed by partition, range epoch and namespace.
     pub(crate) estimates: Mutex<BTreeMap<(PartitionId, u64, NamespaceId), Estimate>>,
-    /// For each other node, when it was last polled and the usage that it reported for the namespaces with quotas.
-    pub(crate) heard: Mutex<BTreeMap<NodeId, (Instant, Usages)>>,
+    /// The latest exact sizes, with the same keys.
+    pub(crate) counts: Mutex<BTreeMap<(PartitionId, u64, NamespaceId), Estimate>>,
+    /// The namespaces whose exact size a node has recently asked for, and when.
+    pub(crate) wanted: Mutex<BTreeMap<NamespaceId, Instant>>,
+    /// Starts a round of counting those namespaces.
+    pub(crate) count: Notify,
+    /// Notifies the waiting calls after each such round.
+    pub(crate) counted: Notify,
+    /// The usage of the namespaces with quotas.
+    pub(crate) heard: Reports,
+    /// The exact sizes of the namespaces that may have reached their byte quota.
+    pub(crate) heard_counts: Reports,
     /// When the last measurement of the namespaces at their byte quota began, and when the next may begin. Locked during a
     /// measurement.
     pub(crate) remeasured: tokio::sync::Mutex<Option<(Instant, Instant)>>,
@@ -26,9 +40,9 @@ pub(crate) struct UsageBook {
 }
 
 /// The size of one namespace in one partition.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Estimate {
-    pub(crate) bytes: u64,
+    pub(crate) size: Size,
     /// When the estimate began. `clock` is the partition's clock at that time.
     pub(crate) at: Instant,
     pub(crate) clock: Version,

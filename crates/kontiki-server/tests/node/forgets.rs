@@ -25,7 +25,7 @@ fn forgetful(options: NodeOptions) -> NodeOptions {
 }
 
 /// Returns an incompressible value.
-fn value(key: u64, round: u64) -> Vec<u8> {
+pub(crate) fn value(key: u64, round: u64) -> Vec<u8> {
     let mut state = key * 1000 + round + 1;
     let mut byte = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

@@ -5,7 +5,7 @@
 //! `docs/develop/recipes.md`, because the program that drains the namespace may depend on them: their small leased keys do not
 //! count, and a write that finishes a job may add a few bytes.
 //!
-//! The keys are read before the write enters the log, and may change in between. Quotas are estimates, so that is good
+//! The keys are read before the write enters the log, and may change in between. Quotas lag behind the writes, so that is good
 //! enough, and applying a put still reads nothing.
 
 use std::collections::BTreeSet;

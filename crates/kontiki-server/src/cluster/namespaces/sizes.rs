@@ -3,11 +3,11 @@
 //! Writes are not added up between estimates. A write does not know whether it replaces a value, so a namespace that
 //! overwrites its keys would be charged for bytes that it does not hold.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kontiki_raft::Group;
-use kontiki_storage::size;
+use kontiki_storage::size::{self, Precision};
 use kontiki_types::namespace::{Quotas, Usages};
 use kontiki_types::{KeyRange, NamespaceId, PartitionId};
 use tokio::time::{Instant, sleep};
@@ -17,6 +17,12 @@ use crate::state::usage::Estimate;
 
 /// The loop sleeps this many times as long as it has worked, so estimates use at most 4% of a core.
 const REST_TIMES: u64 = 25;
+/// The same for thorough measurements, which use at most 1%.
+const THOROUGH_REST_TIMES: u64 = 100;
+/// The cost in ns that is assumed for a thorough measurement or a count that has failed.
+const FAILED_EFFORT_NS: u64 = 500_000_000;
+/// How long a namespace's counts are kept after a node has last asked for them.
+const WANTED_FOR: Duration = Duration::from_secs(30);
 /// A write is assumed to be in the engine this long after this node last saw the write. The delay exists because a transaction is
 /// resolved after its response is sent.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
@@ -24,14 +30,14 @@ const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 const ENDS_SHOW_AFTER: Duration = Duration::from_secs(10);
 
 /// The keys of one namespace in one partition that this node leads.
-struct Piece {
+pub(super) struct Piece {
     group: Group,
-    name: (PartitionId, u64, NamespaceId),
+    pub(super) name: (PartitionId, u64, NamespaceId),
     range: KeyRange,
     has_quota: bool,
 }
 
-fn pieces(this: &ThisNode) -> Vec<Piece> {
+pub(super) fn pieces(this: &ThisNode) -> Vec<Piece> {
     let (policy, mut pieces) = (this.access().policy(), Vec::new());
     for group in this.replicas().into_iter().filter(Group::is_leader) {
         let own = group.descriptor();
@@ -46,35 +52,61 @@ fn pieces(this: &ThisNode) -> Vec<Piece> {
 }
 
 impl Piece {
-    fn last(&self, this: &ThisNode) -> Option<Estimate> {
-        this.usage().estimates.lock().get(&self.name).copied()
+    pub(super) fn last(&self, this: &ThisNode) -> Option<Estimate> {
+        this.usage().estimates.lock().get(&self.name).cloned()
     }
 
-    fn is_due(&self, this: &ThisNode) -> bool {
-        self.last(this).is_none_or(|last| {
+    /// Returns whether the size may have changed since a measurement.
+    pub(super) fn has_changed(&self, this: &ThisNode, since: Option<Estimate>) -> bool {
+        since.is_none_or(|last| {
             let is_written = this.tenants().written_at(self.name.2).is_some_and(|at| at + APPLIED_WITHIN > last.at);
             last.clock != self.group.reader().clock() && (is_written || last.at.elapsed() >= ENDS_SHOW_AFTER)
         })
     }
 
-    /// Updates the estimate, and returns its cost in ns.
-    async fn estimate(&self, this: &ThisNode) -> u64 {
-        let (at, clock, range) = (Instant::now(), self.group.reader().clock(), self.range.clone());
+    /// Measures the size, and returns the cost in ns.
+    pub(super) async fn measure(&self, this: &ThisNode, precision: Precision) -> u64 {
         let Some(engine) = this.engine() else { return 0 };
-        match this.blocking(move || size::estimate(engine.as_ref(), &range)).await.and_then(|size| size) {
+        let range = self.range.clone();
+        let seed = this.wall_ms();
+        let stopping = this.stopping().clone();
+        let measure = move || size::measure(engine.as_ref(), &range, precision, seed, &|| stopping.is_cancelled());
+
+        let at = Instant::now();
+        let clock = self.group.reader().clock();
+        match this.blocking(measure).await.and_then(|size| size) {
             Ok(size) => {
-                let (mut estimates, new) = (this.usage().estimates.lock(), Estimate { bytes: size.live_bytes, at, clock });
-                let known = estimates.entry(self.name).or_insert(new);
-                if known.at <= at {
-                    *known = new;
-                }
-                size.effort_bytes
+                let effort_ns = size.effort_bytes;
+                self.record(this, Estimate { size, at, clock });
+                effort_ns
             }
             Err(fault) => {
                 tracing::debug!(partition = %self.name.0, namespace = %self.name.2, %fault, "the size could not be estimated");
-                0
+                if precision == Precision::Quick { 0 } else { FAILED_EFFORT_NS }
             }
         }
+    }
+
+    /// Stores a result. Measurements overlap, so a later one may have been stored already.
+    fn record(&self, this: &ThisNode, new: Estimate) {
+        let is_wanted = this.usage().wanted.lock().contains_key(&self.name.2);
+        let mut counts = this.usage().counts.lock();
+        if counts.get(&self.name).is_none_or(|known| known.at <= new.at) {
+            if new.size.precision == Precision::Exact {
+                counts.insert(self.name, new.clone());
+            } else if !is_wanted {
+                counts.remove(&self.name);
+            }
+        }
+        drop(counts);
+
+        let mut estimates = this.usage().estimates.lock();
+        let combined = match estimates.remove(&self.name) {
+            Some(known) if known.at > new.at => Estimate { size: known.size.after(&new.size), ..known },
+            Some(known) => Estimate { size: new.size.after(&known.size), ..new },
+            None => new,
+        };
+        estimates.insert(self.name, combined);
     }
 }
 
@@ -85,13 +117,16 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         let mut due = pieces(this);
         let led: BTreeSet<_> = due.iter().map(|piece| piece.name).collect();
         this.usage().estimates.lock().retain(|name, _| led.contains(name));
-        due.retain(|piece| piece.is_due(this));
+        this.usage().counts.lock().retain(|name, _| led.contains(name));
+        this.usage().wanted.lock().retain(|_, asked| asked.elapsed() < WANTED_FOR);
+
+        due.retain(|piece| piece.has_changed(this, piece.last(this)));
         // Refresh the oldest estimates first. A namespace without a quota can wait longer.
         let waited = |piece: &Piece| piece.last(this).map(|last| if piece.has_quota { last.at } else { last.at + 30 * tick });
         due.sort_by_cached_key(waited);
         let mut rest = Duration::ZERO;
         for piece in due {
-            rest += Duration::from_nanos(piece.estimate(this).await * REST_TIMES);
+            rest += Duration::from_nanos(piece.measure(this, Precision::Quick).await * REST_TIMES);
             if rest >= tick / 2 {
                 break;
             }
@@ -100,13 +135,21 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
     }
 }
 
-/// Immediately updates those estimates of `namespaces` that may be out of date.
-pub(super) async fn refresh(this: &ThisNode, namespaces: &[NamespaceId]) {
-    let asked: BTreeSet<_> = namespaces.iter().collect();
-    for piece in pieces(this).into_iter().filter(|piece| asked.contains(&piece.name.2)) {
-        if piece.is_due(this) {
-            piece.estimate(this).await;
-        }
+/// Measures thoroughly, in turn, the sizes that come from a quick sample. Never returns.
+pub(super) async fn verify(this: &ThisNode, tick: Duration) {
+    let mut verified_at = BTreeMap::new();
+    loop {
+        sleep(tick).await;
+        verified_at.retain(|name, _| this.usage().estimates.lock().contains_key(name));
+        let is_unverified = |piece: &Piece| piece.last(this).is_some_and(|last| last.size.precision == Precision::Quick);
+        let next = pieces(this).into_iter().filter(is_unverified).min_by_key(|piece| verified_at.get(&piece.name).copied());
+        let Some(piece) = next else { continue };
+
+        verified_at.insert(piece.name, Instant::now());
+        let effort_ns = piece.measure(this, Precision::Thorough).await;
+        // The replica must be free to close during the pause.
+        drop(piece);
+        sleep(Duration::from_nanos(effort_ns * THOROUGH_REST_TIMES)).await;
     }
 }
 
@@ -116,8 +159,8 @@ pub(super) fn led(this: &ThisNode) -> Usages {
     let led: BTreeSet<_> = leaders.map(|group| (group.partition(), group.descriptor().epoch.bounds)).collect();
     let mut sums = Usages::new();
     for ((partition, bounds, namespace), estimate) in this.usage().estimates.lock().iter() {
-        if estimate.bytes > 0 && led.contains(&(*partition, *bounds)) {
-            sums.entry(*namespace).or_default().bytes += estimate.bytes;
+        if estimate.size.live_bytes > 0 && led.contains(&(*partition, *bounds)) {
+            sums.entry(*namespace).or_default().bytes += estimate.size.live_bytes;
         }
     }
     sums

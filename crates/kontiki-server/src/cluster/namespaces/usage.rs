@@ -1,4 +1,6 @@
 //! Sums the usage of namespaces over all nodes. Each node polls the others itself, so quotas are enforced without a leader.
+//!
+//! **Invariant:** an estimate never refuses a write. When it reaches the byte quota, a second poll asks for counted sizes.
 
 use std::time::Duration;
 
@@ -7,9 +9,10 @@ use kontiki_types::namespace::{UsageQuery, Usages};
 use kontiki_types::{CallError, Denial, NamespaceId, NodeId};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{sizes, total};
+use super::{counts, sizes, total};
 use crate::state::tenants::Crowd;
 use crate::state::this_node::ThisNode;
+use crate::state::usage::Reports;
 
 /// The timeout of a usage request to one node.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -23,12 +26,16 @@ const REMEASURE_PUTS_MAX: usize = 16;
 /// last measurement.
 const REMEASURE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Returns the namespaces' usage on this node.
+/// Returns the namespaces' usage on this node. The sizes of `query.fresh` include only what has been counted.
 pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
-    if !query.fresh.is_empty() {
-        sizes::refresh(this, &query.fresh).await;
+    let counted = if query.fresh.is_empty() { Usages::new() } else { Box::pin(counts::led(this, &query.fresh)).await };
+    let mut estimated = sizes::led(this);
+    for id in &query.fresh {
+        estimated.remove(id);
     }
-    let (mut usages, policy) = (sum([&sizes::led(this), &total::led(this), &this.tenants().asked()]), this.access().policy());
+
+    let policy = this.access().policy();
+    let mut usages = sum([&counted, &estimated, &total::led(this), &this.tenants().asked()]);
     usages.retain(|id, _| policy.namespaces().get(*id).is_some_and(|found| !query.only_limited || found.quotas.has_limit()));
     usages
 }
@@ -60,18 +67,35 @@ pub(super) async fn exchange(this: &ThisNode, tick: Duration) {
         sleep(tick).await;
         this.tenants().tick(std::mem::replace(&mut ticked, Instant::now()).elapsed(), &sizes::led(this));
         if this.access().policy().namespaces().all().any(|namespace| namespace.quotas.has_limit()) {
-            measure(this, Vec::new()).await;
+            let (total, nodes) = poll(this, Vec::new(), &this.usage().heard).await;
+            this.tenants().hear(&total, nodes);
         }
+        poll_counts(this).await;
     }
 }
 
-async fn measure(this: &ThisNode, fresh: Vec<NamespaceId>) {
-    let (query, asked) = (UsageQuery { only_limited: true, fresh }, Instant::now());
+async fn poll_counts(this: &ThisNode) {
+    let suspects = this.tenants().maybe_full();
+    let total = if suspects.is_empty() { Usages::new() } else { poll(this, suspects, &this.usage().heard_counts).await.0 };
+    this.tenants().hear_counts(&total);
+}
+
+/// Asks all nodes for the usage of the namespaces with quotas or, if `fresh` lists any, for the counts of those. Returns the sum
+/// of the reports that still hold, and their number.
+async fn poll(this: &ThisNode, fresh: Vec<NamespaceId>, reports: &Reports) -> (Usages, usize) {
+    let query = UsageQuery { only_limited: true, fresh };
+    let asked = Instant::now();
     let (own, others) = tokio::join!(own(this, &query), of_others(this, &query));
-    let mut heard = this.usage().heard.lock();
-    heard.extend(others.into_iter().map(|(node, usages)| (node, (asked, usages))));
-    heard.retain(|_, (asked, _)| asked.elapsed() < REPORT_HOLDS);
-    this.tenants().hear(&sum(heard.values().map(|(_, usages)| usages).chain([&own])), heard.len() + 1);
+    let selected = |mut usages: Usages| {
+        usages.retain(|id, _| query.fresh.is_empty() || query.fresh.contains(id));
+        usages
+    };
+
+    let mut reports = reports.lock();
+    reports.extend(others.into_iter().map(|(node, usages)| (node, (asked, selected(usages)))));
+    reports.retain(|_, (asked, _)| asked.elapsed() < REPORT_HOLDS);
+    let own = selected(own);
+    (sum(reports.values().map(|(_, usages)| usages).chain([&own])), reports.len() + 1)
 }
 
 /// Checks that a namespace has room for a put. A full namespace is measured again before the put is refused, so a delete
@@ -88,11 +112,11 @@ pub(crate) async fn check_room(this: &ThisNode, id: NamespaceId) -> Result<(), C
             let began = Instant::now();
             // Set the pause first, so that the next caller honours the pause even if this caller is cancelled.
             *last = Some((last.map_or(arrived, |(before, _)| before), began + REMEASURE_PAUSE));
-            measure(this, this.tenants().all_full()).await;
+            poll_counts(this).await;
             *last = Some((began, Instant::now() + REMEASURE_PAUSE.max(3 * began.elapsed())));
         }
     };
-    // If too many puts are waiting, or the measurement times out, the last known size decides.
+    // If too many puts are waiting, or the measurement times out, the last count decides.
     if let Some(_place) = this.tenants().join(id, Crowd::Measuring, REMEASURE_PUTS_MAX) {
         let _ = timeout(REMEASURE_TIMEOUT, again).await;
     }

@@ -1,0 +1,91 @@
+//! Counts the exact size of the namespaces that seem to have reached their byte quota, in the partitions that this node leads.
+//!
+//! A large count outlasts the poll that asks for it, so it runs in the background, and a later poll gets its result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kontiki_storage::size::Precision;
+use kontiki_types::NamespaceId;
+use kontiki_types::namespace::Usages;
+use tokio::time::{Instant, timeout_at};
+
+use super::sizes::{Piece, pieces};
+use crate::state::this_node::ThisNode;
+use crate::state::usage::Estimate;
+
+/// The counts of one namespace take at most one part in this many of the time.
+const REST_TIMES: u64 = 10;
+/// How much of that rest may be owed, so that an occasional delete is counted at once.
+const REST_OWED_MAX: Duration = Duration::from_secs(10);
+/// How long a poll waits for counts. It must be answered before the caller's timeout.
+const WAIT_MAX: Duration = Duration::from_millis(350);
+/// A count that has cost at most this much is repeated by the poll itself, so that it never waits behind a large one.
+const INLINE_EFFORT_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+fn last_count(this: &ThisNode, piece: &Piece) -> Option<Estimate> {
+    this.usage().counts.lock().get(&piece.name).cloned()
+}
+
+fn is_due(this: &ThisNode, piece: &Piece) -> bool {
+    piece.has_changed(this, last_count(this, piece))
+}
+
+/// Runs the counts that polls ask for. Never returns.
+pub(super) async fn follow(this: &ThisNode) {
+    let mut rested_at = BTreeMap::<NamespaceId, Instant>::new();
+    loop {
+        this.usage().count.notified().await;
+        let began = Instant::now();
+        rested_at.retain(|_, at| *at > began);
+        let mut wanted = this.usage().wanted.lock().clone();
+        wanted.retain(|id, _| rested_at.get(id).is_none_or(|at| *at <= began + REST_OWED_MAX));
+
+        for piece in pieces(this) {
+            if wanted.contains_key(&piece.name.2) && is_due(this, &piece) {
+                let effort_ns = piece.measure(this, Precision::Exact).await;
+                *rested_at.entry(piece.name.2).or_insert(began) += Duration::from_nanos(effort_ns * REST_TIMES);
+            }
+        }
+        this.usage().counted.notify_waiters();
+    }
+}
+
+/// Asks for new counts of `namespaces`, waits briefly for them, and returns the bytes that have been counted.
+pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
+    let began = Instant::now();
+    let asked: BTreeSet<_> = namespaces.iter().collect();
+    let mut pieces = pieces(this);
+    pieces.retain(|piece| asked.contains(&piece.name.2));
+    this.usage().wanted.lock().extend(pieces.iter().map(|piece| (piece.name.2, began)));
+
+    let is_cheap = |last: Estimate| last.size.precision == Precision::Exact && last.size.effort_bytes <= INLINE_EFFORT_BYTES_MAX;
+    for piece in &pieces {
+        if began.elapsed() < WAIT_MAX && is_due(this, piece) && piece.last(this).is_none_or(is_cheap) {
+            piece.measure(this, Precision::Quick).await;
+        }
+    }
+
+    // The first round to end may have begun before this call.
+    let is_awaited = |piece: &Piece| is_due(this, piece) && last_count(this, piece).is_none_or(|count| count.at < began);
+    for _ in 0..2 {
+        if pieces.iter().any(is_awaited) {
+            let counted = this.usage().counted.notified();
+            this.usage().count.notify_one();
+            let _ = timeout_at(began + WAIT_MAX, counted).await;
+        }
+    }
+
+    let mut sums = Usages::new();
+    for piece in &pieces {
+        sums.entry(piece.name.2).or_default().bytes += counted_bytes(this, piece);
+    }
+    sums
+}
+
+/// Returns the last count, or a later estimate that is clearly lower. A large delete thus makes room before the next count.
+fn counted_bytes(this: &ThisNode, piece: &Piece) -> u64 {
+    let counted = last_count(this, piece).map_or(0, |count| count.size.live_bytes);
+    let estimated = piece.last(this).map_or(counted, |last| last.size.live_bytes);
+    if estimated < counted - counted / 5 { estimated } else { counted }
+}
