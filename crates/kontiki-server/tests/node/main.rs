@@ -26,6 +26,7 @@ mod metrics;
 mod monitoring;
 mod moved_map;
 mod paused;
+mod queue;
 mod quotas;
 mod removal;
 mod slow;
