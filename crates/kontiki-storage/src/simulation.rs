@@ -30,7 +30,8 @@ fn hooks() -> Option<Hooks> {
     if cfg!(debug_assertions) { HOOKS.get() } else { None }
 }
 
-/// Reports a situation if `occurs` is true. Each name must be listed in `tests/sim/situations.txt`.
+/// Reports a situation if `occurs` is true. Each name must be listed in `tests/sim/situations.txt`. Every build may evaluate
+/// the condition, so keep it trivial on a hot path.
 #[inline]
 pub fn probe(name: &'static str, occurs: bool) {
     if occurs && let Some(hooks) = hooks() {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures::{Stream, TryStreamExt};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::{self, Import, Machine, Survey};
+use kontiki_storage::simulation;
 use kontiki_types::{Effect, Fault, PartitionId, ReplicaId, limits};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -392,7 +393,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some((entry, responder)) = entries.try_next().await? {
             bytes += entry_bytes(&entry);
             chunk.push((entry, responder));
-            if bytes >= limits::ENTRY_BYTES_MAX || chunk.len() >= CHUNK_ENTRIES_MAX {
+            if bytes >= limits::ENTRY_BYTES_MAX || chunk.len() >= simulation::threshold("apply-entries", CHUNK_ENTRIES_MAX, 1) {
                 self.apply_or_stop(std::mem::take(&mut chunk)).await?;
                 bytes = 0;
             }

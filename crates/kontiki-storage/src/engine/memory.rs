@@ -22,6 +22,7 @@ use super::horizons::Pin;
 use super::stage::Ranges;
 use super::{Batch, CacheBudget, Change, Cursor, Engine, EngineStats, Horizons, Part, Sample, Stage, View, garbage, tombstones};
 use crate::schema;
+use crate::simulation;
 
 type Map = BTreeMap<Bytes, Bytes>;
 
@@ -185,6 +186,15 @@ impl Engine for MemoryEngine {
         while disk.unflushed_bytes > UNFLUSHED_BYTES_MAX && disk.settle_one() {}
         apply(Arc::make_mut(&mut *self.shared.live.write()), batch);
         Ok(())
+    }
+
+    fn write_now(&self, batch: &Batch) -> Result<bool, Fault> {
+        // In a simulation, a write may stall whenever a small memtable would have filled up.
+        let memtable_batches = simulation::threshold("memtable-batches", usize::MAX, 8);
+        if (self.unflushed() + 1).is_multiple_of(memtable_batches) {
+            return Ok(false);
+        }
+        self.write(batch).map(|()| true)
     }
 
     fn flush(&self) -> Result<(), Fault> {
