@@ -89,6 +89,8 @@ pub struct Host {
     pub(crate) millicores: Mutex<u32>,
     pub(crate) check_period: Mutex<Duration>,
     options: NodeOptions,
+    /// The addresses that replace the configured `members` and `join`.
+    join: Mutex<Option<Vec<String>>>,
     engine: Mutex<Arc<MemoryEngine>>,
     locked: AtomicBool,
     starts: AtomicU64,
@@ -152,6 +154,7 @@ impl Host {
             millicores: Mutex::new(4000),
             check_period: Mutex::new(CHECK_PERIOD),
             options,
+            join: Mutex::default(),
             engine: Mutex::new(MemoryEngine::new()),
             locked: AtomicBool::new(false),
             starts: AtomicU64::new(0),
@@ -177,7 +180,10 @@ impl Host {
     pub(crate) async fn live(self: Arc<Self>, env_of: impl FnOnce(&Arc<Self>, u64) -> Env) {
         let start = self.starts.fetch_add(1, Ordering::Relaxed) + 1;
         *self.refused.lock() = None;
-        let options = NodeOptions { level_max: self.level_of(start), ..self.options.clone() };
+        let mut options = NodeOptions { level_max: self.level_of(start), ..self.options.clone() };
+        if let Some(join) = self.join.lock().clone() {
+            options = NodeOptions { node_id: NodeOptions::default().node_id, members: Vec::new(), join, ..options };
+        }
         match Node::start_in(env_of(&self, self.seed.wrapping_add(start)), options).await {
             Ok(node) => {
                 let node = Arc::new(node);
@@ -225,6 +231,11 @@ impl Host {
     /// versions). This mimics upgrades and downgrades. Otherwise, every start uses the current release.
     pub fn vary_programs(&self, varies: bool) {
         self.varies.store(varies, Ordering::Relaxed);
+    }
+
+    /// Replaces the node's list of members by these addresses to join, from its next start on.
+    pub fn join_through(&self, addrs: Vec<String>) {
+        *self.join.lock() = Some(addrs);
     }
 
     /// Sets the time windows over which the node measures partition sizes and loads, from its next start on.
@@ -416,10 +427,11 @@ impl Host {
         self.takes(most)
     }
 
-    /// The duration of other blocking work that begins now.
-    pub(crate) fn work_takes(&self) -> Duration {
-        let most = self.pace.lock().work_ms_max;
-        self.takes(most)
+    /// For other blocking work that begins now: the time until it takes effect, and the time from then until it returns.
+    pub(crate) fn work_takes(&self) -> (Duration, Duration) {
+        let total_ms = self.dice.lock().between(0, self.pace.lock().work_ms_max);
+        let after_ms = self.dice.lock().between(0, total_ms);
+        (self.takes(0) + Duration::from_millis(total_ms - after_ms), Duration::from_millis(after_ms))
     }
 
     fn takes(&self, ms_max: u64) -> Duration {
