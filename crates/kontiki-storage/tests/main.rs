@@ -15,6 +15,7 @@ mod log_scripts;
 mod machine_model;
 mod moves;
 mod pinned_model;
+mod pins;
 mod reshape_model;
 mod scripts;
 mod shapes;
