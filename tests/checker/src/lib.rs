@@ -9,6 +9,7 @@
 //!      ├─ cut                   whether a snapshot of many keys is a consistent cut by version
 //!      ├─ serial                strict serializability of list-append transactions, by dependency cycles
 //!      ├─ session               read your writes, monotonic reads, monotonic writes
+//!      ├─ causal                whether each write's version exceeds all that its caller has seen
 //!      ├─ age                   whether stale reads respect their bounds
 //!      └─ availability          the longest time without a success, and the recovery time after a fault
 //!   watch                       whether each watch delivers every write once, and reports a true age
@@ -24,6 +25,7 @@
 
 pub mod age;
 pub mod availability;
+pub mod causal;
 pub mod cut;
 pub mod ends;
 pub mod explain;

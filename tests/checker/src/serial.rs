@@ -28,6 +28,52 @@ struct List<'h> {
 /// # Errors
 /// A description of the first anomaly.
 pub fn check(history: &[Transaction]) -> Result<usize, String> {
+    let mut graph = dependencies(history)?;
+    let committed = add_real_time(&mut graph, history);
+    let Some(cycle) = cycle(&graph) else { return Ok(committed) };
+    let steps = cycle.iter().filter_map(|(node, why)| {
+        let txn = history.get(*node)?;
+        Some(format!("\n  {} to {} us {} {why}", txn.start_us, txn.end_us, txn.edn(txn.fate == Fate::Committed)))
+    });
+    Err(format!("transactions are not strictly serializable; a cycle:{}", steps.take(SHOWN_MAX).collect::<String>()))
+}
+
+/// Checks that every run of a transaction's closure saw one state, even if the run was retried. Each view lists the reads of
+/// one run. A view must include every write on which a write that it includes depends (Adya's PL-3U, "Weak consistency", 1999).
+/// Only a commit is also ordered in real time.
+///
+/// # Errors
+/// A description of the first anomaly.
+pub fn check_views(history: &[Transaction], views: &[Vec<ListOp>]) -> Result<(), String> {
+    let writes = |txn: &&Transaction| txn.ops.iter().any(|op| matches!(op, ListOp::Append(..)));
+    let mut all: Vec<_> = history.iter().filter(writes).cloned().collect();
+    let writers = all.len();
+    all.extend(views.iter().map(|ops| Transaction { ops: ops.clone(), fate: Fate::Committed, start_us: 0, end_us: 0 }));
+    let graph = dependencies(&all)?;
+
+    for (view, reads) in all.iter().enumerate().skip(writers) {
+        let mut is_visited = vec![false; writers];
+        let mut pending = vec![view];
+        while let Some(node) = pending.pop() {
+            for &(before, _) in &graph[node] {
+                if before == view {
+                    let missed = all[node].edn(false);
+                    return Err(format!(
+                        "a closure sees no single state: {} depends on {missed}, but misses it",
+                        reads.edn(true)
+                    ));
+                }
+                if before < writers && !std::mem::replace(&mut is_visited[before], true) {
+                    pending.push(before);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the dependencies that follow from reads and appends.
+fn dependencies(history: &[Transaction]) -> Result<Graph, String> {
     let mut graph: Graph = vec![Vec::new(); history.len()];
     let lists = lists(history)?;
     let observed = lists.values().flat_map(|list| list.order.iter().filter_map(|element| list.writers.get(element).copied()));
@@ -50,13 +96,7 @@ pub fn check(history: &[Transaction]) -> Result<usize, String> {
             order.get(seen..=seen).unwrap_or(&unread).iter().for_each(|writer| edge(reader, *writer, "does not see"));
         }
     }
-    let committed = add_real_time(&mut graph, history);
-    let Some(cycle) = cycle(&graph) else { return Ok(committed) };
-    let steps = cycle.iter().filter_map(|(node, why)| {
-        let txn = history.get(*node)?;
-        Some(format!("\n  {} to {} us {} {why}", txn.start_us, txn.end_us, txn.edn(txn.fate == Fate::Committed)))
-    });
-    Err(format!("transactions are not strictly serializable; a cycle:{}", steps.take(SHOWN_MAX).collect::<String>()))
+    Ok(graph)
 }
 
 fn lists(history: &[Transaction]) -> Result<BTreeMap<&String, List<'_>>, String> {
@@ -179,6 +219,21 @@ mod tests {
         ] {
             let found = check(&history(text)).expect_err(name);
             assert!(found.contains(said), "{name}: {found}");
+        }
+    }
+
+    #[test]
+    fn each_view_is_one_state() {
+        for (writers, views, is_consistent) in [
+            ("x+1 y+2", "x= y= | x=1 y=2", true),
+            ("x+1; y+2", "x= y=2 | x=1 y=", true),
+            ("x+1 y+2", "x=1 y=", false),
+            ("x+1 y+2 ?", "x=1 y=", false),
+            ("x+1; x=1 y+2", "x= y=2", false),
+            ("x+1 !", "x=1 y=", false),
+        ] {
+            let reads: Vec<_> = history(views).into_iter().map(|txn| txn.ops).collect();
+            assert_eq!(check_views(&history(writers), &reads).is_ok(), is_consistent, "{writers}: {views}");
         }
     }
 
