@@ -19,7 +19,7 @@ pub mod session;
 pub mod set;
 pub mod txn;
 
-use kontiki_checker::history::{Call, Operation, Outcome, Recorder, Ticket};
+use kontiki_checker::history::{Call, ListOp, Operation, Outcome, Recorder, Ticket};
 use kontiki_client::Client;
 use kontiki_types::{Error, ErrorKind, NamespaceId, key};
 
@@ -67,6 +67,9 @@ pub trait Caller: Send + Sync {
 
     /// Reports a response that is wrong regardless of the rest of the history.
     fn violated(&self, why: String);
+
+    /// Records the lists that one run of a transaction's closure has read so far, if this caller's history keeps them.
+    fn record_view(&self, _reads: &[ListOp]) {}
 
     /// Returns `true` with probability `part / of`.
     fn chance(&mut self, part: u64, of: u64) -> bool {

@@ -1,13 +1,16 @@
 //! Transactions over several partitions, in three workloads:
 //!
-//! - Lists: the history, which includes plain gets and single-key writes, must be strictly serializable.
+//! - Lists: the history, which includes plain gets and single-key writes, must be strictly serializable. Every run of a
+//!   closure must see one state.
 //! - Accounts: every snapshot, batch get and transaction must see balances that sum to 0.
 //! - Duties: a caller goes "on duty" by inserting a key, but only if all the scanned ranges are empty. At most one caller may
 //!   succeed, which rules out write skew and phantoms.
 
+use std::collections::BTreeSet;
+
 use futures::TryStreamExt as _;
 use kontiki_checker::history::{Fate, ListOp, Outcome};
-use kontiki_client::{ScanOptions, WriteBatch};
+use kontiki_client::{ScanOptions, Transaction, WriteBatch};
 use kontiki_types::{Bytes, Error, ReadLevel, Row};
 
 use crate::{Caller, failed_write};
@@ -19,7 +22,8 @@ const ACCOUNTS: u64 = 2;
 pub async fn run(mut caller: impl Caller) {
     while caller.turn().await {
         let done = match caller.below(10) {
-            0..6 => lists(&mut caller).await,
+            0..5 => lists(&mut caller).await,
+            5 => read_slowly(&mut caller).await,
             6 | 7 => transfer(&mut caller).await,
             8 => audit(&mut caller).await,
             _ => duty(&mut caller).await,
@@ -34,6 +38,10 @@ fn text(row: Option<&Row>) -> String {
     row.map(|row| String::from_utf8_lossy(&row.value).into_owned()).unwrap_or_default()
 }
 
+fn elements_of(list: &str) -> Vec<String> {
+    list.split_whitespace().map(str::to_owned).collect()
+}
+
 async fn lists(caller: &mut impl Caller) -> Result<(), Error> {
     let keys: Vec<_> = (0..=caller.below(3)).map(|_| caller.key('l')).collect();
     let mut ops = Vec::new();
@@ -43,23 +51,39 @@ async fn lists(caller: &mut impl Caller) -> Result<(), Error> {
         }
         ops.push(ListOp::Read(key.clone(), vec![]));
     }
-    on_lists(caller, ops).await?;
+    on_lists(caller, ops, false).await?;
     // Read again at once, so that the read may reach a partition that has not yet learned of the commit.
-    on_lists(caller, keys.into_iter().max().map(|key| ListOp::Read(key, vec![])).into_iter().collect()).await
+    on_lists(caller, keys.into_iter().max().map(|key| ListOp::Read(key, vec![])).into_iter().collect(), false).await
 }
 
-async fn on_lists(caller: &impl Caller, ops: Vec<ListOp>) -> Result<(), Error> {
+/// Reads lists in descending order, with pauses in which other transactions commit. A commit takes effect at its smallest key
+/// first, so a later read may see it while an earlier key is still locked.
+async fn read_slowly(caller: &mut impl Caller) -> Result<(), Error> {
+    let keys: BTreeSet<_> = (0..4).map(|_| caller.key('l')).collect();
+    on_lists(caller, keys.into_iter().rev().map(|key| ListOp::Read(key, vec![])).collect(), true).await
+}
+
+async fn on_lists(caller: &impl Caller, ops: Vec<ListOp>, pauses: bool) -> Result<(), Error> {
     let index = caller.record(|record, now_us| record.begin_transaction(ops.clone(), now_us));
+    let mut done = ops.clone();
     let done = caller
         .client()
-        .transact(async |tx| {
-            let mut done = ops.clone();
+        .transact(async move |tx| {
+            let mut view = Vec::new();
             for op in &mut done {
+                if pauses && !view.is_empty() {
+                    caller.breathe().await;
+                }
                 let (ListOp::Append(key, _) | ListOp::Read(key, _)) = op;
                 let list = text(tx.get(key.clone()).await?.as_ref());
+                // Only the first read of a key shows the store without this run's own appends.
+                if !view.iter().any(|read| matches!(read, ListOp::Read(known, _) if known == key)) {
+                    view.push(ListOp::Read(key.clone(), elements_of(&list)));
+                    caller.record_view(&view);
+                }
                 match op {
                     ListOp::Append(key, element) => tx.put(key.clone(), format!("{list} {element}")),
-                    ListOp::Read(_, elements) => *elements = list.split_whitespace().map(str::to_owned).collect(),
+                    ListOp::Read(_, elements) => *elements = elements_of(&list),
                 }
             }
             Ok(done)
@@ -82,21 +106,38 @@ fn balance(row: Option<&Row>) -> i64 {
     text(row).parse().unwrap_or(0)
 }
 
+/// Moves a small amount or a whole balance. An empty account is deleted, so a commit must notice that a scanned row is gone.
 async fn transfer(caller: &mut impl Caller) -> Result<(), Error> {
-    let (all, amount) = (accounts(caller), 1 + caller.below(3).cast_signed());
-    let moves = [amount, -amount].map(|by| (all[caller.below(all.len() as u64) as usize].clone(), by));
+    let all = accounts(caller);
+    let from = all[caller.below(all.len() as u64) as usize].clone();
+    let to = all[caller.below(all.len() as u64) as usize].clone();
+    let amount = caller.chance(2, 3).then(|| 1 + caller.below(3).cast_signed());
+    let scans = caller.chance(1, 2);
+
     caller
         .client()
-        .transact(async |tx| {
-            for (account, by) in moves.clone() {
-                match balance(tx.get(account.clone()).await?.as_ref()) + by {
-                    0 => tx.delete(account),
-                    left => tx.put(account, left.to_string()),
-                }
-            }
+        .transact(async move |tx| {
+            let available = read_balance(tx, from.clone(), scans).await?;
+            let amount = amount.unwrap_or(available);
+            write_balance(tx, from, available - amount);
+
+            let present = read_balance(tx, to.clone(), scans).await?;
+            write_balance(tx, to, present + amount);
             Ok(())
         })
         .await
+}
+
+async fn read_balance(tx: &mut Transaction, account: Bytes, scans: bool) -> Result<i64, Error> {
+    let row = if scans { tx.scan(ScanOptions::prefix(account)).await?.pop() } else { tx.get(account).await? };
+    Ok(balance(row.as_ref()))
+}
+
+fn write_balance(tx: &mut Transaction, account: Bytes, balance: i64) {
+    match balance {
+        0 => tx.delete(account),
+        _ => tx.put(account, balance.to_string()),
+    }
 }
 
 fn check_sum(caller: &impl Caller, how: &str, rows: &[Row]) {
