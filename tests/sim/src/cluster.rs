@@ -222,7 +222,8 @@ impl Cluster {
             }
             What::Reshape(order) => format!("the operator is to {order}"),
             What::Ambush(ambush) => {
-                format!("the operator is to {}; a fault waits for the entry {:?}", ambush.order, ambush.entry)
+                let request = ambush.order.as_ref().map(|order| format!("the operator is to {order}; ")).unwrap_or_default();
+                format!("{request}a fault waits for the entry {:?}", ambush.entry)
             }
         }
     }
@@ -272,12 +273,16 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     host.set_check_period(plan.check_period_ms.map_or(Duration::MAX, Duration::from_millis));
     let reading = Arc::clone(shared);
     let watches = plan.extras.contains(&Extra::Watchers);
+    let flushes = plan.extras.contains(&Extra::Flushes);
     let away_max = plan.seed.is_multiple_of(2).then(|| Duration::from_millis(plan.dead_after_ms));
     host.serve(Arc::new(move |node: Arc<Node>| {
         // Make the node keep extra log for lagging replicas. A node enables this by itself only with the default log retention,
         // which runs do not use because they are too short to reach its limits.
         if let Some((groups, away_max)) = node.groups().zip(away_max) {
             groups.keep_log_for_catch_up(away_max);
+        }
+        if flushes {
+            tokio::spawn(workload::flushes::run(Arc::clone(&reading), Arc::clone(&node)));
         }
         if watches {
             tokio::spawn(workload::watchers::embedded(Arc::clone(&reading), node.client()));

@@ -3,7 +3,7 @@
 //! ```text
 //!   kind         the kinds of fault, which a seed may switch off
 //!   draw         the seed ── Vec<Fault>
-//!   ambush       faults triggered by a step of a split or a merge
+//!   ambush       faults triggered by a step of a split, merge, move or commit
 //!   troubles     effects of faults on the network
 //!   upsets       effects of faults on lease timing
 //!   redundancy   whether one more disk may be lost
@@ -107,7 +107,7 @@ pub enum What {
     Evict { node: usize, partition: PartitionId },
     /// The operator asks for a split or a merge, changes the settings for automatic ones, or changes a replication factor.
     Reshape(Order),
-    /// Like `Reshape`, but a step of the split or merge triggers another fault.
+    /// A step of a split, merge, move or commit triggers another fault.
     Ambush(Ambush),
 }
 
@@ -128,7 +128,7 @@ pub struct Faults {
     next: Option<(usize, Fault)>,
     /// The active faults, each with its end time (µs on the simulator's global clock) and its number in the plan.
     going_on: Vec<(u64, usize, Fault)>,
-    /// The faults that wait for a step of a split or merge to trigger them, each with its number in the plan and its duration.
+    /// The faults that wait for a log entry to trigger them, each with its number in the plan and its duration.
     ambushes: Vec<(usize, u64, Waiting)>,
     begun_us: u64,
     /// Whether each machine has been switched on. Spares stay off until they join.
@@ -168,11 +168,6 @@ impl Faults {
         }
     }
 
-    /// Returns how many nodes have reported their readmission.
-    pub fn readmissions(&self) -> usize {
-        self.operator.readmissions()
-    }
-
     /// Switches on the machines that run from the start.
     pub fn switch_on(&self, cluster: &mut Cluster) {
         (0..self.on.len()).filter(|node| self.on[*node]).for_each(|node| cluster.revive(node));
@@ -192,8 +187,10 @@ impl Faults {
         }
         for (number, for_ms, mut waiting) in std::mem::take(&mut self.ambushes) {
             match waiting.look(cluster) {
-                Some(what) => {
-                    changed |= self.launch(cluster, number, Fault { at_ms: (now - self.begun_us) / 1000, for_ms, what })
+                Some(due) => {
+                    for what in due {
+                        changed |= self.launch(cluster, number, Fault { at_ms: (now - self.begun_us) / 1000, for_ms, what });
+                    }
                 }
                 None if waiting.has_given_up() => cluster.story().tell(format!("fault {number}: its entry has not come")),
                 None => self.ambushes.push((number, for_ms, waiting)),
@@ -303,7 +300,8 @@ impl Faults {
                 cluster.hosts()[node].applies.stall_until_us(Some(partition), until_us);
                 cluster.order(node, |node| Order::Evict(node, partition));
             }
-            What::Reshape(ref order) | What::Ambush(Ambush { ref order, .. }) => cluster.ask(order.clone()),
+            What::Reshape(ref order) | What::Ambush(Ambush { order: Some(ref order), .. }) => cluster.ask(order.clone()),
+            What::Ambush(_) => {}
             What::Cut { .. } | What::OneWay { .. } | What::Bridge { .. } | What::Apart { .. } => {}
             What::Hold { .. } | What::Delay { .. } | What::Loss { .. } => {}
         }

@@ -2,12 +2,13 @@
 
 mod births;
 mod bounds;
-pub(crate) mod checks;
+mod checks;
 mod committed;
 mod content;
 mod durable;
 pub(crate) mod entries;
 pub(crate) mod flapping;
+mod flushed;
 mod founding;
 mod identities;
 mod leaders;
@@ -42,6 +43,7 @@ pub(crate) fn cheap() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::<leaders::OneLeader>::default(),
         Box::<bounds::Bounds>::default(),
+        Box::<flushed::Flushed>::default(),
         Box::<progress::Progress>::default(),
         Box::<matching::LogMatching>::default(),
         Box::<committed::Committed>::default(),
@@ -64,5 +66,5 @@ pub(crate) fn contents() -> Vec<Box<dyn Invariant>> {
 
 /// Returns the invariants that inspect the durable contents of disks.
 pub(crate) fn platters() -> Vec<Box<dyn Invariant>> {
-    vec![Box::<durable::Durable>::default()]
+    vec![Box::<durable::Durable>::default(), Box::<checks::NoFinding>::default()]
 }

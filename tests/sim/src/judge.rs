@@ -1,9 +1,9 @@
 //! Runs all checkers on a history.
 
 use kontiki_checker::ends::Ends;
-use kontiki_checker::history::{Call, Operation, Transaction};
+use kontiki_checker::history::{Call, ListOp, Operation, Transaction};
 use kontiki_checker::linear::{self, Budget, Verdict};
-use kontiki_checker::{age, cut, explain, serial, session, watch};
+use kontiki_checker::{age, causal, cut, explain, serial, session, watch};
 
 use crate::workload::STALE_MS_MAX;
 use crate::workload::ledger::Ledger;
@@ -64,6 +64,21 @@ pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
 }
 
 impl Judgement {
+    /// Checks that versions follow cause and effect until `until_us`.
+    pub fn add_causal_order(&mut self, history: &[Operation], until_us: u64) {
+        let order = causal::check(history, until_us);
+        self.judged.push(format!("{} writes in causal order", order.checked));
+        self.violations.extend(order.violations.iter().take(EXPLAINED_MAX).map(ToString::to_string));
+    }
+
+    /// Checks that each run of a transaction's closure saw one state.
+    pub fn add_views(&mut self, transactions: &[Transaction], views: &[Vec<ListOp>]) {
+        match serial::check_views(transactions, views) {
+            Ok(()) => self.judged.push(format!("{} views of closures", views.len())),
+            Err(anomaly) => self.violations.push(anomaly),
+        }
+    }
+
     /// Checks a run whose only faults were disks hanging one at a time. Every put must succeed within `RESUME_WITHIN_US`.
     pub fn add_resumption(&mut self, history: &[Operation]) {
         let puts = || history.iter().filter(|operation| matches!(operation.call, Call::Put { .. }));

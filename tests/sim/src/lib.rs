@@ -15,7 +15,7 @@
 //!            ├── Workload   production clients and their recorded history                    workload
 //!            ├── Watch      checks the invariants inside the nodes every few steps           watch, shapes, invariants
 //!            └── checkers   kontiki-checker on the history                                   judge
-//!   Report   event log, statistics, failures                                                 run
+//!   Report   event log, named situations, failures                                           run, situations
 //! ```
 //!
 //! A run has these phases:
@@ -59,6 +59,7 @@ pub mod outage;
 pub mod plan;
 pub mod run;
 pub mod shapes;
+pub mod situations;
 pub mod watch;
 pub mod workload;
 

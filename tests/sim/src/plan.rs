@@ -14,6 +14,7 @@ use crate::dice::Dice;
 use crate::faults::{Fault, Kind, draw};
 use crate::host::Pace;
 use crate::outage::Outage;
+use crate::situations::Thresholds;
 
 /// After all faults are healed, every partition must accept a write within this time. An election takes 1 to 2 s, detecting a
 /// silently dead connection 2 s, and restarting a node that the cluster has refused 1 to 2 s. The circuit breaker and client
@@ -32,8 +33,8 @@ pub const AFTER_HEAL_MS: u64 = 1_000;
 pub const PERIODS: Periods =
     Periods { tick: Duration::from_millis(200), window: Duration::from_secs(1), peak: Duration::from_secs(3) };
 
-/// The first seed that may have very low resource limits or very little CPU per node. The fixed seeds of the test suite, and the
-/// seeds that search for planted bugs, are below it.
+/// The first seed that may have very low resource limits or very little CPU per node. The seeds that search for planted bugs
+/// are below it.
 const SMALL_BUDGETS_FROM: u64 = 1_000;
 /// The first seed that ends with an outage. The test suite scripts its outages instead.
 const OUTAGES_FROM: u64 = 111;
@@ -62,12 +63,28 @@ pub enum Extra {
     Backups,
     /// Resource limits so low that the workload reaches them: see [`Budgets`].
     SmallBudgets,
+    /// Runs of deleted keys, with reads, writes and watches in them.
+    Deletes,
+    /// Internal thresholds so low that the workload reaches them: see [`Thresholds`].
+    SmallThresholds,
+    /// Flushes of the engine at random times.
+    Flushes,
 }
 
 impl Extra {
     /// All optional workloads and settings.
-    pub const ALL: [Self; 7] =
-        [Self::Watchers, Self::Ends, Self::Recipes, Self::Namespaces, Self::Etcd, Self::Backups, Self::SmallBudgets];
+    pub const ALL: [Self; 10] = [
+        Self::Watchers,
+        Self::Ends,
+        Self::Recipes,
+        Self::Namespaces,
+        Self::Etcd,
+        Self::Backups,
+        Self::SmallBudgets,
+        Self::Deletes,
+        Self::SmallThresholds,
+        Self::Flushes,
+    ];
 
     /// Returns the name used on the command line and in the event log.
     pub fn name(self) -> &'static str {
@@ -79,6 +96,9 @@ impl Extra {
             Self::Etcd => "etcd",
             Self::Backups => "backups",
             Self::SmallBudgets => "small-budgets",
+            Self::Deletes => "deletes",
+            Self::SmallThresholds => "small-thresholds",
+            Self::Flushes => "flushes",
         }
     }
 }
@@ -204,7 +224,9 @@ impl Plan {
         let mut dice = Dice::of(seed, "kinds");
         let few = dice.chance(1, 3);
         let mut own: BTreeSet<_> = Kind::all().filter(|_| if few { dice.chance(1, 5) } else { dice.chance(1, 2) }).collect();
-        own.retain(|kind| !kind.reshapes() && !kind.aims_at_leases() && *kind != Kind::Replicas);
+        own.retain(|kind| {
+            !kind.reshapes() && !kind.aims_at_leases() && !matches!(kind, Kind::Replicas | Kind::MoveAmbush | Kind::CommitAmbush)
+        });
         let mut dice = Dice::of(seed, "splits and merges");
         if dice.chance(5, 6) {
             let chances = [(Kind::Split, 3), (Kind::Merge, 3), (Kind::Ambush, 4), (Kind::Automatic, 1)];
@@ -228,6 +250,7 @@ impl Plan {
         own.extend(plan.draw_millicores().map(|_| Kind::Automatic));
         // Few seeds change the replication factor, because copying whole partitions makes a run slow.
         own.extend((seed % 5 == 3).then_some(Kind::Replicas));
+        plan.draw_ambushes(&mut own);
         if Dice::of(seed, "hangs alone").chance(1, 16) {
             // Make hanging disks the only faults of this run. The check that writes resume within a deadline after a disk hangs
             // applies only to such runs, because other faults could delay the writes further.
@@ -235,6 +258,9 @@ impl Plan {
         }
         plan.kinds = cuts.only.clone().unwrap_or(own);
         plan.kinds.retain(|kind| !cuts.without.contains(kind));
+        if plan.kinds.contains(&Kind::CommitAmbush) {
+            plan.transactors = plan.transactors.max(2);
+        }
         plan.draw_budgets(cuts);
         let mut dice = Dice::of(seed, "members");
         if plan.kinds.iter().any(|kind| kind.needs_spares()) {
@@ -263,8 +289,8 @@ impl Plan {
     }
 
     /// Draws the optional workloads. Half of the seeds have watchers, leases or recipes (locks and queues), a third have
-    /// namespaces, a fifth etcd clients, a quarter backups, and a fifth low resource limits. Seeds with leases may also get the
-    /// faults that target leases.
+    /// namespaces, a fifth etcd clients, a quarter backups, a third runs of deleted keys, half small thresholds, a fifth random
+    /// flushes, and a fifth low resource limits. Seeds with leases may also get the faults that target leases.
     fn draw_extras(&mut self, cuts: &Cuts, kinds: &mut BTreeSet<Kind>) {
         let mut dice = Dice::of(self.seed, "extras");
         let on_keys = [Extra::Watchers, Extra::Ends, Extra::Recipes];
@@ -272,6 +298,9 @@ impl Plan {
         let own = on_keys.into_iter().filter(|extra| has_any && (dice.chance(1, 3) || *extra == first));
         let own = own.chain(Dice::of(self.seed, "namespaces").chance(1, 3).then_some(Extra::Namespaces));
         let own = own.chain(Dice::of(self.seed, "backups").chance(1, 4).then_some(Extra::Backups));
+        let own = own.chain(Dice::of(self.seed, "deletes").chance(1, 3).then_some(Extra::Deletes));
+        let own = own.chain(Dice::of(self.seed, "thresholds").chance(1, 2).then_some(Extra::SmallThresholds));
+        let own = own.chain(Dice::of(self.seed, "flushes").chance(1, 5).then_some(Extra::Flushes));
         let is_small = self.seed >= SMALL_BUDGETS_FROM && Dice::of(self.seed, "small budgets").chance(1, 5);
         let own = own.chain(is_small.then_some(Extra::SmallBudgets));
         let own = own.chain(Dice::of(self.seed, "etcd").chance(1, 5).then_some(Extra::Etcd)).collect();
@@ -322,6 +351,17 @@ impl Plan {
         self.log.segment_bytes = 8 * 1024;
         (self.snapshots.chunk_bytes, self.snapshots.concurrent) = (512, 1);
         self.budgets = Some(Budgets::draw(&mut dice));
+    }
+
+    /// Aims faults at membership changes and at commits, in half of the seeds that have spare machines or transactions anyway.
+    fn draw_ambushes(&self, kinds: &mut BTreeSet<Kind>) {
+        let mut dice = Dice::of(self.seed, "ambushes");
+        if dice.chance(1, 2) && kinds.iter().any(|kind| kind.needs_spares()) {
+            kinds.insert(Kind::MoveAmbush);
+        }
+        if dice.chance(1, 2) && self.transactors > 0 && self.draw_millicores().is_none() {
+            kinds.insert(Kind::CommitAmbush);
+        }
     }
 
     fn sizes(seed: u64) -> Self {
@@ -396,6 +436,12 @@ impl Plan {
         self.nodes >= 3 && !self.kinds.is_empty() && self.kinds.iter().all(|kind| kind.hangs())
     }
 
+    /// Returns how the thresholds are drawn, if this run lowers any.
+    pub fn thresholds(&self) -> Option<Thresholds> {
+        let thresholds = Thresholds { seed: self.seed, may_evict_sessions: self.kinds.contains(&Kind::ClockJump) };
+        self.extras.contains(&Extra::SmallThresholds).then_some(thresholds)
+    }
+
     /// Whether the operator readmits former members, instead of emptying their disks.
     pub fn readmits(&self) -> bool {
         !self.seed.is_multiple_of(2)
@@ -441,7 +487,10 @@ impl Plan {
             Extra::Watchers => vec!["w/", "w/1", "w/2"],
             Extra::Ends => vec!["t/", "t/1", "t/1"],
             Extra::Recipes => vec!["k/", "q/.queue/jobs/", "q/.queue/jobs/32/"],
-            Extra::Namespaces | Extra::Etcd | Extra::Backups | Extra::SmallBudgets => vec![],
+            Extra::Namespaces | Extra::Etcd | Extra::Backups | Extra::SmallBudgets | Extra::SmallThresholds | Extra::Flushes => {
+                vec![]
+            }
+            Extra::Deletes => vec!["g/0/12", "g/0/30", "g/1/20"],
         };
         numbered
             .chain(others)

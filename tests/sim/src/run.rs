@@ -14,9 +14,9 @@ use crate::host::Death;
 use crate::judge;
 use crate::outage::Outage;
 use crate::plan::{AFTER_HEAL_MS, Plan, SERVE_WITHIN_MS, START_WITHIN_MS};
+use crate::situations::{self, Counts};
 use crate::story::Story;
 use crate::watch::{Seen, Watch};
-use crate::workload::followers::Served;
 use crate::workload::{Phase, Shared};
 
 /// Every outstanding client call must finish within this time.
@@ -43,18 +43,8 @@ pub struct Report {
     pub served_after_ms: Option<u64>,
     /// The number of times that the invariants were checked.
     pub looks: u64,
-    /// The numbers of splits and merges that were applied.
-    pub reshapes: (usize, usize),
-    /// Lower bounds on how many of the splits and merges were automatic.
-    pub planned: (usize, usize),
-    /// A lower bound on the number of linearizable reads that followers served.
-    pub follower_reads: u64,
-    /// See [`Watch::wide_looks`].
-    pub wide_looks: u64,
-    /// Lower bounds on how many spans (parts of a partition) and complete rounds (whole partitions) replica checks have compared.
-    pub checked: (usize, usize),
-    /// The number of former members that have returned through a readmission.
-    pub readmissions: usize,
+    /// How often each named situation occurred.
+    pub situations: Counts,
     /// How often the resource limits were reached, in a run with `Extra::SmallBudgets`.
     pub reached: Option<Reached>,
     /// A summary of what the checkers examined.
@@ -70,16 +60,8 @@ impl fmt::Display for Report {
         let Self { simulated_ms, faults, looks, .. } = self;
         writeln!(f, "{simulated_ms} ms simulated, {faults} faults, {looks} looks at the invariants")?;
         writeln!(f, "{} calls: {ok} answered, {failed} certainly without effect, {unknown} unknown", self.history.len())?;
-        writeln!(f, "{} linearizable reads on followers", self.follower_reads)?;
-        writeln!(f, "{} looks at a wide window of batches", self.wide_looks)?;
-        writeln!(f, "{} spans of replica checks\n{} rounds of replica checks", self.checked.0, self.checked.1)?;
-        if self.readmissions > 0 {
-            writeln!(f, "{} readmitted nodes", self.readmissions)?;
-        }
-        if let (splits @ 1.., merges) | (splits, merges @ 1..) = self.reshapes {
-            writeln!(f, "{splits} splits, {merges} merges")?;
-            writeln!(f, "{} splits by the planner\n{} merges by the planner", self.planned.0, self.planned.1)?;
-        }
+        let counts: Vec<_> = self.situations.iter().map(|(name, count)| format!("{name}={count}")).collect();
+        writeln!(f, "{} {}", situations::HEADING, counts.join(" "))?;
         if let Some(after) = self.served_after_ms {
             writeln!(f, "after the heal every partition served within {after} ms")?;
         }
@@ -98,7 +80,6 @@ struct Run {
     faults: Faults,
     watch: Watch,
     pressure: Option<Pressure>,
-    by_followers: Served,
     shared: Arc<Shared>,
     /// The failure that ended the run early.
     broken: Option<String>,
@@ -109,12 +90,13 @@ struct Run {
 /// Runs a plan. `panics` returns the panics that have occurred in this process so far.
 pub fn run(plan: &Plan, story: Arc<Story>, panics: fn() -> Vec<String>) -> Report {
     plan.to_string().lines().for_each(|line| story.tell(line));
+    situations::begin(plan.thresholds());
     let shared = Shared::new(plan, story);
     let cluster = Cluster::new(plan, &shared);
     let faults = Faults::begin(plan, Vec::new());
     let pressure = plan.budgets.clone().map(Pressure::new);
-    let (watch, by_followers) = (Watch::default(), Served::default());
-    let mut run = Run { cluster, faults, watch, pressure, by_followers, shared, broken: None, panics };
+    let watch = Watch::default();
+    let mut run = Run { cluster, faults, watch, pressure, shared, broken: None, panics };
     let mut served_after_ms = None;
     if let Err(why) = run.phases(plan, &mut served_after_ms) {
         run.shared.story.tell(format!("FAILED {why}"));
@@ -127,6 +109,7 @@ pub fn run(plan: &Plan, story: Arc<Story>, panics: fn() -> Vec<String>) -> Repor
             Ok(outcome) => report.judged.push(outcome.to_owned()),
             Err(why) => report.failures.push(format!("{why}\n{}", situation(&run.cluster, &Seen::look(&run.cluster)))),
         }
+        report.situations = situations::counts();
     }
     report
 }
@@ -202,7 +185,6 @@ impl Run {
         self.faults.step(&mut self.cluster);
         self.cluster.step()?;
         self.watch.step(&self.cluster);
-        self.by_followers.step(&self.cluster);
         if let Some(pressure) = &mut self.pressure {
             pressure.step(&self.cluster);
         }
@@ -232,7 +214,10 @@ impl Run {
 
     fn report(&mut self, plan: &Plan, served_after_ms: Option<u64>) -> Report {
         let history = self.shared.history();
-        let mut judgement = judge::judge(&history, &self.shared.transactions());
+        let transactions = self.shared.transactions();
+        let mut judgement = judge::judge(&history, &transactions);
+        judgement.add_causal_order(&history, self.watch.clocks_apart_us.unwrap_or(u64::MAX));
+        judgement.add_views(&transactions, &self.shared.ledger().views);
         judgement.add_extras(&self.shared.ledger());
         if plan.has_only_hangs() {
             judgement.add_resumption(&history);
@@ -247,12 +232,7 @@ impl Run {
             faults: self.faults.count,
             served_after_ms,
             looks: self.watch.looks,
-            wide_looks: self.watch.wide_looks,
-            reshapes: self.watch.bounds.counts(),
-            planned: self.watch.bounds.counts_by_planner(),
-            follower_reads: self.by_followers.total(),
-            checked: self.watch.checks.counts(),
-            readmissions: self.faults.readmissions(),
+            situations: situations::counts(),
             reached: self.pressure.as_ref().map(Pressure::reached),
             judged: judgement.judged,
         }

@@ -12,16 +12,17 @@
 use std::collections::BTreeSet;
 use std::ops::Deref;
 
+use crate::clock;
 use crate::cluster::Cluster;
 use crate::faults::Lost;
-use crate::invariants::checks::NoFinding;
 use crate::invariants::flapping::Flapping;
 use crate::invariants::{self, Invariant};
 use crate::shapes::{self, Shape};
 
+use kontiki_storage::simulation;
 use kontiki_testing::look;
 pub use kontiki_testing::look::NodeSeen;
-use kontiki_types::NodeId;
+use kontiki_types::{NodeId, limits};
 
 /// The number of 1 ms steps between two checks of the cheap invariants.
 pub const LOOK_EVERY_STEPS: u64 = 10;
@@ -29,6 +30,9 @@ pub const LOOK_EVERY_STEPS: u64 = 10;
 pub const COMPARE_EVERY_STEPS: u64 = 500;
 /// The number of 1 ms steps between two checks of the invariants about durability and about the findings of replica checks.
 pub const PLATTERS_EVERY_STEPS: u64 = 100;
+
+/// How far an administrator's versions may be ahead of a leader's wall clock.
+const CLOCK_AHEAD_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// The current state of all nodes.
 pub struct Seen {
@@ -78,14 +82,13 @@ pub struct Watch {
     cheap: Vec<Box<dyn Invariant>>,
     contents: Vec<Box<dyn Invariant>>,
     platters: Vec<Box<dyn Invariant>>,
-    pub(crate) bounds: Flapping,
-    pub(crate) checks: NoFinding,
+    bounds: Flapping,
     /// The violations found so far.
     pub violations: Vec<String>,
     /// The number of checks so far.
     pub looks: u64,
-    /// The number of checks at which a leader allowed 8 or more batches in flight, which it does only after it has filled 4.
-    pub wide_looks: u64,
+    /// When the clocks were first so far apart that a node might refuse to order a write after its cause.
+    pub clocks_apart_us: Option<u64>,
 }
 
 impl Default for Watch {
@@ -95,10 +98,9 @@ impl Default for Watch {
             contents: invariants::contents(),
             platters: invariants::platters(),
             bounds: Flapping::default(),
-            checks: NoFinding::default(),
             violations: Vec::new(),
             looks: 0,
-            wide_looks: 0,
+            clocks_apart_us: None,
         }
     }
 }
@@ -113,14 +115,17 @@ impl Watch {
         let seen = Seen::look(cluster);
         self.looks += 1;
         let widest = cluster.hosts().iter().filter_map(|host| Some(host.running()?.groups()?.widest_window())).max();
-        self.wide_looks += u64::from(widest >= Some(8));
+        simulation::probe("wide-window", widest >= Some(8));
+        if self.clocks_apart_us.is_none() && are_clocks_apart(cluster, &seen) {
+            self.clocks_apart_us = Some(clock::now_us().saturating_sub(LOOK_EVERY_STEPS * 1000));
+        }
+
         let mut due: Vec<&mut (dyn Invariant + 'static)> = self.cheap.iter_mut().map(Box::as_mut).collect();
         if steps.is_multiple_of(COMPARE_EVERY_STEPS) {
             due.extend(self.contents.iter_mut().map(Box::as_mut));
         }
         if steps.is_multiple_of(PLATTERS_EVERY_STEPS) {
             due.extend(self.platters.iter_mut().map(Box::as_mut));
-            due.push(&mut self.checks);
         }
         // Injected disk errors are meant for the nodes, so the checks must not consume them.
         cluster.hosts().iter().for_each(|host| host.log.observed(true));
@@ -138,4 +143,11 @@ impl Watch {
             cluster.note_bounds(map);
         }
     }
+}
+
+/// Returns whether a partition's clock is further ahead of some wall clock than the run's clients may demand.
+fn are_clocks_apart(cluster: &Cluster, seen: &Seen) -> bool {
+    let ahead_ms_max = if cluster.plan().is_closed { limits::USER_CLOCK_AHEAD_MS_MAX } else { CLOCK_AHEAD_MS_MAX };
+    let slowest_ms = cluster.hosts().iter().map(|host| host.wall.now_ms()).min().unwrap_or(0);
+    seen.replicas().any(|(_, group)| group.clock.ms() >= slowest_ms + ahead_ms_max)
 }

@@ -7,8 +7,8 @@
 //!                         ── caller   retries: one session of its own for all partitions
 //!           ── Clients    ── caller   heirs: accesses the keys that a split or merge moves, with stale maps
 //!                               └── Shared: the history, the phase
-//!           ── optional workloads: watchers, ends (expiry), recipes, etcd ── Ledger; namespaces, tenants, backups
-//!   node    ── its own Client ── caller   stale, followers, watchers
+//!           ── optional workloads: watchers, ends (expiry), recipes, etcd ── Ledger; namespaces, tenants, backups, deletes
+//!   node    ── its own Client ── caller   stale, followers, watchers; flushes
 //!   operator ── transfers leadership; after all faults heal, writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
 //!            ── health   demands a listed problem while writes fail, and tries `can-stop`
@@ -21,8 +21,10 @@
 
 mod access;
 mod backups;
+mod deletes;
 mod ends;
 pub(crate) mod etcd;
+pub(crate) mod flushes;
 pub(crate) mod followers;
 mod health;
 mod heirs;
@@ -43,7 +45,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket, Transaction};
+use kontiki_checker::history::{ListOp, Operation, Outcome, Recorder, Ticket, Transaction};
 use kontiki_client::{Client, ClientOptions, Replication, UserToken};
 use kontiki_testing::machines::{Ended, PORT};
 use kontiki_types::{NodeId, PartitionId, PartitionMap};
@@ -106,6 +108,8 @@ pub enum Order {
     NamespaceReplicas(Option<u32>),
     /// Move the node's replica of the partition to a node that has none, as soon as the partition's range changes.
     Evict(NodeId, PartitionId),
+    /// Move a replica of a user partition to a node that has none. The number is random, and selects the replica.
+    Move(usize),
     /// Split at this key.
     Split(String),
     /// Merge two adjacent partitions. The number is random, and selects the boundary between them.
@@ -128,6 +132,7 @@ impl fmt::Display for Order {
             Self::NamespaceReplicas(Some(factor)) => write!(f, "keep {factor} replicas of the namespace default"),
             Self::NamespaceReplicas(None) => write!(f, "let the namespace default inherit its replicas"),
             Self::Evict(node, partition) => write!(f, "move {partition} off {node}"),
+            Self::Move(number) => write!(f, "move replica {number}"),
             Self::Split(key) => write!(f, "split at {key}"),
             Self::Merge(number) => write!(f, "merge at bound {number}"),
             Self::Automate { split_load_ms } => write!(f, "let partitions merge, and split above {split_load_ms} ms/s"),
@@ -342,7 +347,8 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
     {
         let caller = || Caller::new(&shared, client.clone());
         match extra {
-            Extra::SmallBudgets => {}
+            Extra::SmallBudgets | Extra::SmallThresholds | Extra::Flushes => {}
+            Extra::Deletes => drop((number == 0).then(|| running.spawn(deletes::run(caller())))),
             Extra::Watchers if number == 0 => {
                 drop((running.spawn(watchers::write(caller())), running.spawn(watchers::run(caller()))))
             }
@@ -445,6 +451,12 @@ impl kontiki_workload::Caller for Caller {
 
     fn record<T>(&self, write: impl FnOnce(&mut Recorder, u64) -> T) -> T {
         write(&mut self.shared.recorder.lock(), clock::now_us())
+    }
+
+    fn record_view(&self, reads: &[ListOp]) {
+        if reads.len() > 1 {
+            self.shared.ledger().views.push(reads.to_vec());
+        }
     }
 
     fn value(&mut self) -> String {

@@ -71,6 +71,6 @@ fn small_budgets_reach_flow_control_refusals_kept_logs_and_snapshots() {
 #[test]
 fn about_a_fifth_of_the_later_seeds_have_small_budgets() {
     let count = |from: u64| (from..from + 500).filter(|seed| Plan::draw(*seed, &Cuts::default()).budgets.is_some()).count();
-    assert_eq!(count(0) + count(500), 0, "the fixed seeds and those of the planted bugs have none");
+    assert_eq!(count(0) + count(500), 0, "the seeds of the planted bugs have none");
     assert!((60..130).contains(&count(1_000)), "{} of 500", count(1_000));
 }

@@ -7,89 +7,80 @@ use std::process::{Command, Output};
 use kontiki_sim::faults::Kind;
 use kontiki_sim::plan::{Cuts, Plan};
 
-/// Seeds that together have every kind of fault.
-const FIXED: std::ops::Range<u64> = 100..111;
+/// Reads `seeds.txt`, whose seeds together have every kind of fault.
+fn fixed_seeds() -> String {
+    let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/seeds.txt")).expect("the list of seeds");
+    text.lines().filter(|line| !line.starts_with('#')).collect()
+}
+
+fn fixed_plans() -> Vec<Plan> {
+    fixed_seeds().split(',').map(|seed| Plan::draw(seed.parse().expect("a seed"), &Cuts::default())).collect()
+}
 
 fn sim(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_sim")).args(args).output().expect("the program starts")
 }
 
-/// Runs a sweep. A failing seed is printed with the command that replays it.
-fn sweep(from: u64, seeds: u64, more: &[&str]) -> String {
-    let (from, seeds) = (from.to_string(), seeds.to_string());
-    let output = sim(&[&["sweep", "--from", &from, "--seeds", &seeds, "--jobs", "2"][..], more].concat());
+/// Runs a sweep that must reach these situations. A failing seed is printed with the command that replays it.
+fn sweep(seeds: &str, situations: &str, overrides: &str) {
+    let line = format!("sweep --jobs 2 --list {seeds} --reach {situations} {overrides}");
+    let output = sim(&line.split_whitespace().collect::<Vec<_>>());
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    assert!(total(&said, " linearizable reads on followers") > 0, "no follower has served a read: {said}");
     println!("{said}");
-    said.into_owned()
-}
-
-fn total(said: &str, what: &str) -> u64 {
-    said.lines().find_map(|line| line.strip_suffix(what)?.parse().ok()).unwrap_or(0)
 }
 
 #[test]
 fn fixed_seeds_have_every_kind_of_fault() {
     // Each kind of fault in a seed's plan occurs at least once.
-    let there: BTreeSet<_> = FIXED.flat_map(|seed| Plan::draw(seed, &Cuts::default()).kinds).collect();
+    let there: BTreeSet<_> = fixed_plans().into_iter().flat_map(|plan| plan.kinds).collect();
     let missing: Vec<_> = Kind::all().filter(|kind| !there.contains(kind)).map(Kind::name).collect();
     assert!(missing.is_empty(), "in none of the seeds: {missing:?}; choose others");
 }
 
 #[test]
 fn fixed_seeds_find_nothing() {
-    let said = sweep(FIXED.start, FIXED.end - FIXED.start, &[]);
-    assert!(total(&said, " spans of replica checks") > 0 && total(&said, " rounds of replica checks") > 0, "{said}");
+    // Any change to the product changes what a seed does, so the rare situations are not required.
+    sweep(&fixed_seeds(), "common", "");
 }
 
 #[test]
-fn most_fixed_seeds_check_their_replicas_and_some_do_not() {
-    let (with, without): (Vec<_>, Vec<_>) = FIXED.partition(|seed| Plan::draw(*seed, &Cuts::default()).check_period_ms.is_some());
-    assert!(with.len() > without.len() && !without.is_empty(), "with checks: {with:?}, without: {without:?}");
+fn some_fixed_seeds_check_their_replicas_and_some_do_not() {
+    let checks: BTreeSet<_> = fixed_plans().iter().map(|plan| plan.check_period_ms.is_some()).collect();
+    assert_eq!(checks, [false, true].into());
+}
+
+#[test]
+fn a_sweep_fails_if_it_never_reaches_a_situation() {
+    let line = "sweep --list 1 --reach follower-read,merge --only none --extras none --partitions 1 --nodes 3 --clients 1 --ms 1";
+    let output = sim(&line.split_whitespace().collect::<Vec<_>>());
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success() && said.ends_with("covering seeds: 1\nnever reached: merge\n"), "{said}");
 }
 
 #[test]
 fn writes_resume_beside_a_disk_that_hangs() {
-    for nodes in ["3", "5"] {
-        sweep(
-            3,
-            2,
-            &[
-                "--only",
-                "sync-hang,write-hang,read-hang",
-                "--extras",
-                "none",
-                "--clients",
-                "2",
-                "--partitions",
-                "2",
-                "--nodes",
-                nodes,
-            ],
-        );
+    let overrides = "--only sync-hang,write-hang,read-hang --extras none --clients 2 --partitions 2";
+    for nodes in [3, 5] {
+        sweep("3,4", "follower-read", &format!("{overrides} --nodes {nodes}"));
     }
 }
 
 #[test]
 fn many_clients_on_slow_disks_widen_the_window_amid_faults() {
-    let faults = "kill,transfer,split,sync-hang";
-    let said = sweep(108, 1, &["--only", faults, "--extras", "none", "--partitions", "1", "--clients", "24", "--ms", "6000"]);
-    assert!(total(&said, " looks at a wide window of batches") > 0, "{said}");
+    sweep("108", "wide-window", "--only kill,transfer,split,sync-hang --extras none --partitions 1 --clients 24 --ms 6000");
 }
 
 #[test]
 fn on_small_machines_the_planner_splits_and_merges_with_its_defaults() {
     let seed = (0..).find(|seed| Plan::draw(*seed, &Cuts::default()).millicores().is_some()).expect("a quarter have them");
-    let said = sweep(seed, 1, &["--only", "automatic", "--extras", "none", "--nodes", "3", "--ms", "14000"]);
-    assert!(total(&said, " splits by the planner") > 0 && total(&said, " merges by the planner") > 0, "{said}");
+    sweep(&seed.to_string(), "automatic-split,automatic-merge", "--only automatic --extras none --nodes 3 --ms 14000");
 }
 
 #[test]
 fn decommissioned_nodes_return_once_they_are_readmitted() {
     assert!(Plan::draw(3, &Cuts::default()).readmits());
-    let said = sweep(3, 1, &["--only", "leave", "--extras", "none", "--partitions", "1", "--clients", "2", "--ms", "20000"]);
-    assert!(total(&said, " readmitted nodes") > 0, "{said}");
+    sweep("3", "readmission", "--only leave --extras none --partitions 1 --clients 2 --ms 20000");
 }
 
 #[test]

@@ -18,7 +18,7 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
         // Vary the frequency, so that some seeds have many faults of a kind and others only one.
         let gaps_ms = match kind {
             Kind::Split | Kind::Merge => [600, 1_500, 4_000],
-            Kind::Ambush => [600, 1_200, 2_500],
+            Kind::Ambush | Kind::CommitAmbush => [600, 1_200, 2_500],
             _ => [1_500, 4_000, 12_000],
         };
         let mean_gap_ms = *dice.pick(&gaps_ms);
@@ -139,6 +139,9 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
         Kind::Split => return (0, What::Reshape(split(plan, dice))),
         Kind::Merge => return (0, What::Reshape(merge(dice))),
         Kind::Ambush => return (stall_ms(dice), What::Ambush(ambush(plan, dice))),
+        // Most of these faults outlast an election.
+        Kind::MoveAmbush => return (dice.between(1_000, 5_000), What::Ambush(move_ambush(plan, dice))),
+        Kind::CommitAmbush => return (dice.between(100, 1_500), What::Ambush(commit_ambush(plan, dice))),
         Kind::Replicas => What::Reshape(replicas(plan, dice)),
         Kind::Automatic => What::Reshape(Order::Automate { split_load_ms: *dice.pick(&[2, 10, 40]) }),
     };
@@ -172,7 +175,7 @@ fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
         // register.
         Entry::Split if dice.chance(2, 3) => Order::Split(format!("{}/r/{}", dice.pick(&plan.letters()), dice.below(plan.keys))),
         Entry::Split => split(plan, dice),
-        Entry::Seal | Entry::Absorb => merge(dice),
+        _ => merge(dice),
     };
     let harms = [Harm::Crash(Death::PowerCut), Harm::Crash(Death::PowerCut), Harm::Crash(Death::Killed), Harm::Cut];
     let harm =
@@ -187,9 +190,43 @@ fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
     // A stall of the apply loop must start before the affected replicas apply the triggering entry. Other faults start at any
     // time up to the child partition's first write.
     let is_early = matches!(harm, Harm::Stall | Harm::Evict) || dice.chance(1, 4);
-    let round_ms = 2 * plan.latency_ms_max + plan.pace.sync_ms_max + 2;
-    let after_ms = if is_early { 0 } else { dice.below(4 * round_ms) };
-    Ambush { order, entry, once_applied: !is_early && dice.chance(2, 3), after_ms, victims, harm }
+    let after_ms = if is_early { 0 } else { dice.below(4 * round_ms(plan)) };
+    Ambush { order: Some(order), entry, once_applied: !is_early && dice.chance(2, 3), after_ms, victims, harm }
+}
+
+fn move_ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
+    let order = Some(Order::Move(dice.below(1_000) as usize));
+    if dice.chance(1, 3) {
+        let victims = Victims::LeaderWithLearners;
+        return Ambush { order, entry: Entry::Learner, once_applied: false, after_ms: 0, victims, harm: Harm::Cut };
+    }
+    let entry = *dice.pick(&[Entry::Learner, Entry::Joint, Entry::Joint]);
+    Ambush { order, ..any_fault_at(entry, plan, dice) }
+}
+
+fn commit_ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
+    let entry = *dice.pick(&[Entry::Prepare, Entry::Commit]);
+    if dice.chance(1, 2) && plan.reshapes() {
+        return Ambush { order: None, entry, once_applied: false, after_ms: 0, victims: Victims::All, harm: Harm::Split };
+    }
+    any_fault_at(entry, plan, dice)
+}
+
+fn any_fault_at(entry: Entry, plan: &Plan, dice: &mut Dice) -> Ambush {
+    let follower = Victims::Follower(dice.below(4) as usize);
+    Ambush {
+        order: None,
+        entry,
+        once_applied: dice.chance(1, 2),
+        after_ms: dice.below(round_ms(plan)),
+        victims: *dice.pick(&[Victims::Leader, Victims::Leader, Victims::Leader, follower, Victims::Followers, Victims::All]),
+        harm: *dice.pick(&[Harm::Crash(Death::PowerCut), Harm::Crash(Death::Killed), Harm::Cut, Harm::Stall]),
+    }
+}
+
+/// Returns the longest time that committing an entry takes without faults.
+fn round_ms(plan: &Plan) -> u64 {
+    2 * plan.latency_ms_max + plan.pace.sync_ms_max + 2
 }
 
 /// Draws the duration of a disk hang, from too short to be noticed to long enough for a follower to be given up on.

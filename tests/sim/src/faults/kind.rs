@@ -47,6 +47,8 @@ pub enum Kind {
     WriteHang,
     ReadHang,
     Replicas,
+    MoveAmbush,
+    CommitAmbush,
 }
 
 impl Kind {
@@ -93,6 +95,8 @@ impl Kind {
         (Self::WriteHang, "write-hang", "no write of a node's engine returns, while its log goes on"),
         (Self::ReadHang, "read-hang", "no read of a node's engine returns"),
         (Self::Replicas, "replicas", "the replication factor of the cluster or of a namespace changes"),
+        (Self::MoveAmbush, "move-ambush", "a replica is moved, and a fault waits for the learner or the joint membership"),
+        (Self::CommitAmbush, "commit-ambush", "a fault or a split waits for a step of a two-phase commit"),
     ];
 
     /// All kinds.
@@ -127,7 +131,7 @@ impl Kind {
 
     /// Returns whether this kind of fault has an effect only if there are spare machines.
     pub(crate) fn needs_spares(self) -> bool {
-        matches!(self, Self::Join | Self::Leave | Self::Dead | Self::Remove | Self::Replicas)
+        matches!(self, Self::Join | Self::Leave | Self::Dead | Self::Remove | Self::Replicas | Self::MoveAmbush)
     }
 
     /// Returns the name used on the command line and in the event log.

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kontiki_storage::simulation;
 use kontiki_testing::machines::PORT;
 use kontiki_types::NodeId;
 
@@ -41,11 +42,6 @@ impl Operator {
             ordered_us: BTreeMap::new(),
             returned: vec![BTreeSet::new(); machines],
         }
-    }
-
-    /// Returns how many nodes have reported their readmission.
-    pub(super) fn readmissions(&self) -> usize {
-        self.returned.iter().map(BTreeSet::len).sum()
     }
 
     /// Records that a bit of the node's log was flipped.
@@ -89,7 +85,8 @@ impl Operator {
         }
         let (addr, has_returned) = (format!("{name}:{PORT}"), why.contains("was readmitted"));
         if has_returned {
-            self.returned[node].insert(id);
+            let is_new = self.returned[node].insert(id);
+            simulation::probe("readmission", is_new);
             if self.returned[node].len() > cluster.readmits(&addr) || !cluster.lost.may_go(id) {
                 cluster.violated(format!("{name} gives up its data without a readmission of its own: {why}"));
             }
@@ -113,6 +110,10 @@ impl Operator {
         if may_not_go_on || is_damaged {
             cluster.story().tell(format!("the operator empties the disks of {name}: {why}"));
             host.replace_disks(None);
+            // With their old list of members, a majority of emptied founders could found a second cluster.
+            let others = cluster.plan().node_names().into_iter().filter(|other| other != name);
+            host.join_through(others.map(|other| format!("{other}:{PORT}")).collect());
+            simulation::probe("emptied-node-joins", true);
             self.note_replaced(node);
         } else {
             cluster.story().tell(format!("the operator restarts {name}: {why}"));

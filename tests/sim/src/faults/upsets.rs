@@ -1,6 +1,7 @@
 //! Records the effects of faults on lease timing for the expiry checker.
 
 use super::What;
+use super::ambush::Ambush;
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::workload::Order;
@@ -10,7 +11,8 @@ pub(super) fn note(cluster: &Cluster, what: &What, until_us: u64) {
     let now_us = clock::now_us();
     cluster.note_upset(|upsets| match what {
         What::KillLeader { .. } | What::Transfer { .. } => upsets.handovers_us.push(now_us),
-        What::Reshape(Order::Replicas(_) | Order::NamespaceReplicas(_)) => upsets.faults_us.push(now_us..until_us),
+        What::Reshape(Order::Replicas(_) | Order::NamespaceReplicas(_))
+        | What::Ambush(Ambush { order: Some(Order::Move(_)), .. }) => upsets.faults_us.push(now_us..until_us),
         // Expiry does not depend on wall clocks. Splits and merges are recorded when they are applied.
         What::Jump { .. } | What::Drift { .. } | What::ClientCrash { .. } | What::Reshape(_) | What::Ambush(_) => {}
         _ => upsets.faults_us.push(now_us..until_us),

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use kontiki_storage::engine::Engine as _;
 use kontiki_storage::schema::Key;
+use kontiki_storage::simulation;
 use kontiki_types::check::CheckState;
 use kontiki_types::{Bytes, PartitionId, encoding};
 
@@ -36,16 +37,12 @@ impl Invariant for NoFinding {
             if let Some((finding, _)) = state.finding {
                 return Err(format!("{partition} on {}, {}: {}", node.node, finding.span, finding.detail));
             }
-            self.spans.extend((state.started_ms > 0).then_some((partition, state.started_ms, state.next)));
-            self.rounds.extend((state.completed_ms > 0).then_some((partition, state.completed_ms)));
+
+            let is_new_span = state.started_ms > 0 && self.spans.insert((partition, state.started_ms, state.next));
+            let is_new_round = state.completed_ms > 0 && self.rounds.insert((partition, state.completed_ms));
+            simulation::probe("replica-check-span", is_new_span);
+            simulation::probe("replica-check-round", is_new_round);
         }
         Ok(())
-    }
-}
-
-impl NoFinding {
-    /// Returns the numbers of spans and of complete rounds.
-    pub(crate) fn counts(&self) -> (usize, usize) {
-        (self.spans.len(), self.rounds.len())
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kontiki_storage::simulation;
 use kontiki_types::{Bytes, Descriptor, NamespaceId, PartitionMap, key};
 
 use crate::clock;
@@ -25,8 +26,6 @@ pub(crate) struct Flapping {
     since_us: BTreeMap<Bytes, u64>,
     splits: usize,
     merges: usize,
-    /// The splits and merges in the default namespace that the operator has not asked for.
-    by_planner: (usize, usize),
     has_news: bool,
 }
 
@@ -49,12 +48,12 @@ impl Flapping {
             let since = before.remove(bound);
             if since.is_none() && !is_first {
                 self.splits += 1;
-                self.by_planner.0 += usize::from(is_planned(bound, &asked.splits));
+                simulation::probe("automatic-split", is_planned(bound, &asked.splits));
             }
             self.since_us.insert(bound.clone(), since.unwrap_or(if is_first { 0 } else { now }));
         }
         self.merges += before.len();
-        self.by_planner.1 += before.keys().filter(|bound| is_planned(bound, &asked.merges)).count();
+        simulation::probe("automatic-merge", before.keys().any(|bound| is_planned(bound, &asked.merges)));
         self.has_news |= is_first || counts != self.counts();
         match before.iter().find(|(bound, since)| !asked.merges.contains(*bound) && now - **since < stays_ms * 1000) {
             Some((bound, since)) => Err(format!(
@@ -74,11 +73,6 @@ impl Flapping {
     /// Returns the numbers of splits and merges so far.
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.splits, self.merges)
-    }
-
-    /// Returns lower bounds on the numbers of automatic splits and merges.
-    pub(crate) fn counts_by_planner(&self) -> (usize, usize) {
-        self.by_planner
     }
 }
 

@@ -1,4 +1,5 @@
-//! Gives each invariant a violation that it must detect. `Identities` is instead tested by planting bugs in the production code.
+//! Gives each invariant a violation that it must detect. `Identities` and `Flushed` are instead tested by planting bugs in the
+//! production code.
 
 use std::sync::Arc;
 
@@ -31,6 +32,7 @@ use super::sound::Sound;
 use super::tiles::Tiles;
 use super::voters::Voters;
 use crate::faults::Lost;
+use crate::situations;
 use crate::watch::{NodeSeen, Seen};
 
 const PARTITION: PartitionId = PartitionId(2);
@@ -302,6 +304,8 @@ fn a_finding_of_a_replica_check_is_a_false_alarm() {
         node.engine.write(&batch).expect("written");
         Seen::of(look::Seen { nodes: vec![node] }, Lost::default())
     };
+    situations::begin(None);
+    let count = |name: &str| situations::counts().get(name).copied().unwrap_or(0);
     let mut invariant = NoFinding::default();
     let mut begun = CheckState::default();
     begun.begun = 3;
@@ -309,7 +313,8 @@ fn a_finding_of_a_replica_check_is_a_false_alarm() {
     (partly.started_ms, partly.next) = (7, "k".into());
     (complete.started_ms, complete.completed_ms) = (7, 7);
     for (state, counts) in [(&begun, (0, 0)), (&partly, (1, 0)), (&complete, (2, 1)), (&complete, (2, 1))] {
-        assert_eq!((invariant.check(&with(state)), invariant.counts()), (Ok(()), counts), "{state:?}");
+        assert_eq!(invariant.check(&with(state)), Ok(()));
+        assert_eq!((count("replica-check-span"), count("replica-check-round")), counts, "{state:?}");
     }
     let mut found = complete;
     found.finding = Some((Finding::default(), Bytes::new()));

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::{Client, Problem, Severity};
+use kontiki_storage::simulation;
 use kontiki_testing::machines::STEP;
 use kontiki_types::NodeId;
 use kontiki_types::problem::code;
@@ -53,11 +54,13 @@ pub(super) async fn run(shared: Arc<Shared>, client: Client) {
     let writes = join_all(shared.plan.letters().into_iter().map(|letter| write(&shared, &client, letter)));
     let is_served = timeout(Duration::from_millis(SERVE_WITHIN_MS), writes).await.is_ok();
 
+    simulation::probe("outage-with-permitted-stop", stopped.is_some());
+    simulation::probe("outage-with-listed-problem", !is_served);
     let outcome = match (stopped, is_served) {
         (Some(node), false) => return shared.violated(format!("can-stop allowed stopping {node}, and writes have failed since")),
-        (Some(_), true) => "1 outages in which writes went on after a permitted stop",
-        (None, true) => "1 outages in which writes went on",
-        (None, false) => "1 outages in which failing writes had a listed problem",
+        (Some(_), true) => "an outage in which writes went on after a permitted stop",
+        (None, true) => "an outage in which writes went on",
+        (None, false) => "an outage in which failing writes had a listed problem",
     };
     shared.inquiry.lock().outcome = Some(outcome);
 }

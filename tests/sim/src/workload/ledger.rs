@@ -2,6 +2,7 @@
 //! accept.
 
 use kontiki_checker::ends::Ends;
+use kontiki_checker::history::ListOp;
 use kontiki_checker::turns::Turns;
 use kontiki_checker::watch::{Watched, Written};
 
@@ -23,6 +24,10 @@ pub struct Ledger {
     pub deleted: Vec<kontiki_types::NamespaceId>,
     /// The observations of the etcd clients.
     pub etcd: super::etcd::judge::Seen,
+    /// The lists that each run of a transaction's closure has read, if it read several.
+    pub views: Vec<Vec<ListOp>>,
+    /// The number of key ranges that the `deletes` workload has begun to use.
+    pub delete_ranges: usize,
     /// How many backups were compared with a scan.
     pub backups: usize,
     /// The number of retried writes in the `retries` workload that got their original response.

@@ -105,6 +105,7 @@ async fn insist(shared: Arc<Shared>, client: Client, order: Order) {
                 client.set_namespace_replicas(DEFAULT_NAME, *factor).await.map(|()| "granted".to_owned())
             }
             (Order::Evict(node, partition), _) => reshape::evict(&client, *node, *partition).await,
+            (Order::Move(number), _) => reshape::move_any(&client, *number).await,
             (Order::Split(at), _) => reshape::split(&shared, &client, at).await,
             (Order::Merge(_), Some(at)) => reshape::merge(&shared, &client, at).await,
             (Order::Automate { split_load_ms }, _) => reshape::automate(&client, *split_load_ms).await,

@@ -1,4 +1,4 @@
-//! The operator's calls that split or merge partitions, or move a replica right afterwards.
+//! The operator's calls that split or merge partitions, or move a replica.
 
 use std::time::Duration;
 
@@ -55,6 +55,16 @@ pub(super) async fn merge(shared: &Shared, client: &Client, at: &Bytes) -> Resul
 pub(super) async fn automate(client: &Client, split_load_ms: u64) -> Result<String, Error> {
     let change = SettingsChange::default().split_load(SplitLimit::At(split_load_ms)).merge(true);
     client.change_partition_settings(change).await.map(|settings| format!("{settings:?}"))
+}
+
+/// Moves the replica that a random number selects among those of the user partitions.
+pub(super) async fn move_any(client: &Client, number: usize) -> Result<String, Error> {
+    let map = client.refresh_map().await?;
+    let partitions = map.partitions.iter().filter(|partition| partition.id != PartitionId::SYSTEM);
+    let replicas: Vec<_> = partitions.flat_map(|of| of.replicas.iter().map(|replica| (replica.node, of.id))).collect();
+    let chosen = replicas.into_iter().cycle().nth(number);
+    let (node, partition) = chosen.ok_or_else(|| Error::new(ErrorKind::Invalid, "the map has no user partition"))?;
+    evict(client, node, partition).await
 }
 
 pub(super) async fn evict(client: &Client, node: NodeId, partition: PartitionId) -> Result<String, Error> {

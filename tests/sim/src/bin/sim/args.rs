@@ -89,7 +89,7 @@ pub(crate) struct Cut {
     #[arg(long, value_name = "KINDS")]
     without: Option<String>,
     /// Run these optional workloads instead of those that the seed selects: `watchers`, `ends`, `recipes`, `namespaces`, `etcd`,
-    /// `backups`, `small-budgets`, or `none`. The usual clients always run.
+    /// `backups`, `deletes`, `flushes`, `small-budgets`, `small-thresholds`, or `none`. The usual clients always run.
     #[arg(long, value_name = "NAMES")]
     extras: Option<String>,
 }
@@ -131,8 +131,15 @@ fn kinds(text: &str) -> Result<BTreeSet<Kind>, String> {
 #[derive(clap::Args)]
 pub(crate) struct Sweep {
     /// The number of seeds to run.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) seeds: u64,
+    #[arg(long, required_unless_present = "list", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    pub(crate) seeds: Option<u64>,
+    /// Run exactly these seeds, such as `7,12,40`.
+    #[arg(long, value_name = "SEEDS", value_delimiter = ',', conflicts_with_all = ["seeds", "from"])]
+    pub(crate) list: Vec<u64>,
+    /// Fail unless these situations occur: names or classes from tests/sim/situations.txt, or `none`. Default: `common,rare` if
+    /// at least 200 seeds have run without overrides.
+    #[arg(long, value_name = "SITUATIONS")]
+    pub(crate) reach: Option<String>,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) from: u64,

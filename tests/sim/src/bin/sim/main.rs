@@ -16,6 +16,7 @@
 )]
 
 mod args;
+mod coverage;
 mod large;
 mod meta;
 mod shrink;

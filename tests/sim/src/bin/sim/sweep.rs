@@ -5,24 +5,17 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use kontiki_sim::plan::Plan;
+
 use crate::args;
+use crate::coverage::{self, Coverage};
 use crate::single::replay;
 
 /// A run that takes longer than this is considered hung.
 const RUN_WITHIN: Duration = Duration::from_secs(600);
 
-/// Identifies the report lines whose counts a sweep adds up, to show that the seeds exercise these code paths.
-const COUNTED: [&str; 9] = [
-    " linearizable reads on followers",
-    " looks at a wide window of batches",
-    " spans of replica checks",
-    " rounds of replica checks",
-    " splits by the planner",
-    " merges by the planner",
-    " readmitted nodes",
-    " outages in which writes went on after a permitted stop",
-    " outages in which failing writes had a listed problem",
-];
+/// A sweep of this many unaltered seeds must reach every situation that is not left to a scripted test.
+const REACHES_ALL_FROM: usize = 200;
 
 /// The result of a finished run.
 pub(crate) struct Ended {
@@ -33,16 +26,20 @@ pub(crate) struct Ended {
     pub(crate) output: String,
 }
 
-/// Runs the seeds. Returns `false` if any failed.
+/// Runs the seeds. Returns `false` if any failed, or if a required situation never occurred.
 pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
-    let cuts = sweep.cut.cuts()?.to_string();
+    let overrides = sweep.cut.cuts()?;
+    let cuts = overrides.to_string();
+    let required = coverage::parse(sweep.reach.as_deref().unwrap_or("common,rare"))?;
+    let seeds = sweep.seeds.map_or_else(|| sweep.list.clone(), |count| (sweep.from..=u64::MAX).take(count as usize).collect());
+
     let jobs = sweep.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from)).max(1);
     let begun = Instant::now();
-    let mut waiting = sweep.from..sweep.from.saturating_add(sweep.seeds);
+    let mut waiting = seeds.iter().copied();
     let in_time = || sweep.within.is_none_or(|seconds| begun.elapsed() < Duration::from_secs(seconds));
     let (done, ended) = mpsc::channel();
-    let (mut running, mut failed, mut count, mut simulated_ms) = (0, Vec::new(), 0_u64, 0);
-    let mut totals = COUNTED.map(|what| (what, 0));
+    let (mut running, mut failed, mut count, mut simulated_ms) = (0, Vec::new(), 0_usize, 0);
+    let mut coverage = Coverage::default();
     loop {
         while running < jobs && (failed.is_empty() || sweep.all) && in_time() {
             let Some(seed) = waiting.next() else { break };
@@ -56,9 +53,11 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
         let Ok(Ended { seed, fine, output }) = ended.recv() else { break };
         running -= 1;
         count += 1;
-        simulated_ms += figure(&output, " ms simulated");
-        totals.iter_mut().for_each(|(what, total)| *total += figure(&output, what));
-        if !fine {
+        let took_ms = figure(&output, " ms simulated");
+        simulated_ms += took_ms;
+        if fine {
+            coverage.add(&Plan::draw(seed, &overrides), took_ms, &output);
+        } else {
             println!("seed {seed} FAILED\n{}", output.trim_end());
             // A run that was killed or panicked could not print its own replay command.
             if !output.contains("\nreplay: ") {
@@ -66,22 +65,29 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
             }
             failed.push(seed);
         }
-        if count % (sweep.seeds / 10).max(1) == 0 {
-            println!("{count} of {} seeds, {} failed, {} s", sweep.seeds, failed.len(), begun.elapsed().as_secs());
+        if count % (seeds.len() / 10).max(1) == 0 {
+            println!("{count} of {} seeds, {} failed, {} s", seeds.len(), failed.len(), begun.elapsed().as_secs());
         }
     }
     let (wall_s, simulated_s) = (begun.elapsed().as_secs_f64(), simulated_ms as f64 / 1000.0);
     println!(
         "{count} seeds from {}: {simulated_s:.0} s simulated in {wall_s:.0} s by {jobs} processes: {:.1} simulated s per s and process, {:.0} seeds per hour",
-        sweep.from,
+        seeds[0],
         simulated_s / wall_s / jobs as f64,
         count as f64 / wall_s * 3600.0
     );
-    totals.iter().for_each(|(what, total)| println!("{total}{what}"));
+    coverage.print();
     if !failed.is_empty() {
         println!("failed: {failed:?}");
+        return Ok(false);
     }
-    Ok(failed.is_empty())
+
+    let is_required = sweep.reach.is_some() || (count >= REACHES_ALL_FROM && cuts.is_empty());
+    let missed: Vec<_> = required.into_iter().filter(|name| is_required && !coverage.has_reached(name)).collect();
+    if !missed.is_empty() {
+        println!("never reached: {}", missed.join(", "));
+    }
+    Ok(missed.is_empty())
 }
 
 /// Runs one seed to completion in a child process.
