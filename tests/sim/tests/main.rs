@@ -2,11 +2,14 @@
 
 mod budgets;
 mod distance;
+mod focused;
 mod health;
 mod older_copy;
 mod overload;
 mod replica_checks;
+mod schedules;
 mod seeds;
+mod situations;
 mod slow_calls;
 mod spans;
 

@@ -1,0 +1,123 @@
+//! Transactions beside rivals, and beside coordinators that stop halfway.
+
+#[path = "../../../support/src/abandoned.rs"]
+#[allow(unreachable_pub, reason = "a public module of the end-to-end tests' library")]
+mod abandoned;
+
+use std::cell::Cell;
+
+use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
+use kontiki_testing::Outcome;
+use kontiki_types::txn::{Part, StepReply, TxnStep};
+use kontiki_types::{Error, NamespaceId, Op, ReadLevel, RequestId, key};
+
+use super::scene::{has_reached, play, value};
+
+async fn step(client: &Client, user_key: &str, step: &TxnStep) -> Outcome<StepReply> {
+    let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
+    let route = client.map().lookup(&key).ok_or("no partition")?.route();
+    Ok(client.step(route, step, false).await?)
+}
+
+async fn leave_unless_last(tx: &mut Transaction, key: &'static str) -> Result<(), Error> {
+    if tx.scan(ScanOptions::prefix("duty/")).await?.len() > 1 {
+        tx.delete(key);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_commit_notices_that_a_scanned_row_was_deleted() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        client.write(WriteBatch::new().put("duty/1", "on").put("duty/2", "on")).await?;
+
+        let overtaken = async |tx: &mut Transaction| {
+            leave_unless_last(tx, "duty/1").await?;
+            rival.transact(async |tx| leave_unless_last(tx, "duty/2").await).await
+        };
+        client.transact(overtaken).await?;
+
+        assert_eq!(value(&client, "duty/1").await?, "on");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_closure_never_sees_half_of_an_unresolved_commit() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        client.put("a", "0").await?;
+        client.put("z", "0").await?;
+
+        let is_first_run = Cell::new(true);
+        let reads = async |tx: &mut Transaction| {
+            let z = tx.get("z").await?.map(|row| row.value);
+            if is_first_run.replace(false) {
+                abandoned::commit(&rival, "a", "z", "1").await?;
+            }
+            assert_eq!(tx.get("a").await?.map(|row| row.value), z);
+            Ok(())
+        };
+        client.transact(reads).await?;
+
+        assert!(has_reached("validation-meets-intent"));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_commit_reaches_both_halves_of_a_participant_that_has_split() {
+    play(async |_, client| {
+        let commit = abandoned::prepare(&client, "a", "z", "1").await?;
+        let session = commit.txn.session;
+        client.split_at("t").await?;
+        let reply = step(&client, "a", &TxnStep::Commit(commit)).await?;
+        assert!(matches!(reply, StepReply::Decided { decision: Some(_), .. }), "{reply:?}");
+
+        // Once the reply is acknowledged, only the decision shows that the transaction has committed.
+        let next = RequestId { session, sequence: 2, acknowledged_below: 2 };
+        client.write_with(WriteBatch::new().put("b", "next"), Some(next)).await?;
+
+        assert_eq!(value(&client, "z").await?, "1");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_late_duplicate_of_a_prepare_writes_nothing() {
+    play(async |_, client| {
+        let commit = abandoned::prepare(&client, "a", "z", "1").await?;
+        let reply = step(&client, "a", &TxnStep::Commit(commit.clone())).await?;
+        let StepReply::Decided { decision, .. } = reply else { panic!("{reply:?}") };
+        assert_eq!(value(&client, "z").await?, "1");
+        client.put("z", "2").await?;
+
+        // A second evaluation can give another value, as that of an atomic add would.
+        let put = Op::Put { key: key::internal(NamespaceId::DEFAULT, b"z"), value: "3".into() };
+        let part = Part { ops: [vec![(0, put)], vec![]], ..Part::default() };
+        step(&client, "z", &TxnStep::Prepare { txn: commit.txn, anchor: commit.anchor, part }).await?;
+        step(&client, "z", &TxnStep::Resolve { txn: commit.txn, decision }).await?;
+
+        assert_eq!(value(&client, "z").await?, "2");
+        let committed = ReadLevel::Snapshot(decision.ok_or("aborted")?.version);
+        assert_eq!(client.get_with("z", committed).await?.value.map(|row| row.value), Some("1".into()));
+        assert!(has_reached("late-prepare-resolved"));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_commit_is_resolved_after_its_partitions_have_merged() {
+    play(async |_, client| {
+        // The merge must outrun the resolver, so try until it does.
+        while !has_reached("merge-with-locks") || !has_reached("merge-with-decisions") {
+            client.split_at("m").await?;
+            client.put("a", "0").await?;
+            abandoned::commit(&client, "z", "a", "1").await?;
+            client.merge_at("m").await?;
+            assert_eq!(value(&client, "a").await?, "1");
+        }
+        Ok(())
+    });
+}
