@@ -104,7 +104,7 @@ impl Owner<'_> {
         self.events[point.events..].iter().filter(|(key, _)| keys.contains(key)).cloned().collect()
     }
 
-    /// Draws one of the last `back` writes, unless clocks may be so far apart that versions do not order the writes across a split.
+    /// Draws one of the last `back` writes, unless clocks may be so far apart that versions do not order them across a split.
     fn draw_point(&mut self, back: usize) -> Option<Point> {
         let plan = &self.caller.shared.plan;
         let is_ordered = !(plan.is_closed && plan.reshapes() && plan.kinds.contains(&Kind::ClockJump));
