@@ -105,6 +105,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "log",
             "disk",
             "open_files",
+            "simulation",
         ],
     ),
     (
