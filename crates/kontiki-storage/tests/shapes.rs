@@ -191,7 +191,7 @@ fn deleted_files(store: &mut Store, bytes: u64) {
     names.iter().for_each(|name| store.write(name, None));
 }
 
-/// So much data in so little space that even a thorough measurement is a sample.
+/// Compresses 50 times. With enough of it, even a thorough measurement is a sample.
 fn compressible(store: &mut Store, bytes: u64) {
     for row in 0..bytes / 1500 {
         let blank = store.below(20_000);
@@ -237,6 +237,17 @@ fn check_garbage(store: &mut Store) {
     assert!(found >= part.bytes / 4 || freed < part.bytes / 3, "the space would not have been reclaimed");
     assert!(found < part.bytes / 4 || counted > part.bytes / 8, "the compaction would have been in vain");
     assert!(estimate().dead_bytes < part.bytes / 8, "the part would be compacted again");
+}
+
+#[test]
+fn a_thorough_measurement_of_much_even_data_is_a_sample() {
+    let mut store = Store::new(0);
+    compressible(&mut store, 100 * MIB);
+    store.engine.flush().expect("flushes");
+
+    let truth: u64 = store.live.values().sum();
+    let size = store.measure(Precision::Thorough);
+    assert!(size.live_bytes.abs_diff(truth) <= truth / 5 && size.effort_bytes < truth / 2, "{size:?}, in truth {truth}");
 }
 
 #[test]

@@ -191,8 +191,10 @@ impl<'a> Sampler<'a> {
         middle[at] -= last[at].saturating_sub(from[at]) / 2;
         let Some((cut, cut_bytes)) = self.find(from, to, |cursor| cursor.seek(&middle))? else { return Ok(None) };
 
-        // A block is at least as large as a record, and the index may count it on the wrong side of the cut. So no half has zero weight.
-        let doubt_bytes = cut_bytes.min(table_bytes / 2).max(self.cell_bytes / 32);
+        // The index may count a block on the wrong side of the cut, so each half weighs at least a part of one. A block holds a
+        // whole record, which is assumed to compress as much as the cells have shrunk.
+        let block_bytes = cut_bytes * self.cell_bytes / CELL_BYTES;
+        let doubt_bytes = (block_bytes / 4).min(table_bytes / 4).max(self.cell_bytes / 32);
         let left_bytes = self.engine.table_bytes(from, &cut)?.min(*table_bytes);
         let left_weight = left_bytes.clamp(doubt_bytes, table_bytes - doubt_bytes);
 
