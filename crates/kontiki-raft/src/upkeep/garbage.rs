@@ -142,7 +142,7 @@ fn examine(engine: &dyn Engine, candidate: &Candidate, least_bytes: u64, seed: u
     let own_bytes = engine.stored_bytes(&part.from, &part.to)?;
     // `part.bytes` leaves out the files that begin in an earlier part.
     let file_bytes = part.bytes.max(own_bytes).max(1);
-    // The other data in those files is assumed to have as much garbage, so the part must contribute only its share of the minimum.
+    // The other data in those files is assumed to have as much garbage, so the part needs only its share of the minimum.
     let share_bytes = (u128::from(least_bytes) * u128::from(own_bytes) / u128::from(file_bytes)) as u64;
     let worthwhile_bytes =
         if *is_disk_full { own_bytes / FULL_DEAD_FRACTION } else { share_bytes.max(own_bytes / DEAD_FRACTION) };

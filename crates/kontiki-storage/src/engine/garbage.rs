@@ -13,7 +13,7 @@ const DRAWS: [u64; 2] = [12, 96];
 /// A part with at most this many bytes in table files for each draw is counted, because a sample would cost as much.
 const DRAW_BYTES: u64 = 64 * 1024;
 
-/// A [`Sample`] ends once it has this many bytes and at least [`RECORDS_MIN`] records. Without this limit, sampling a range of large
+/// A [`Sample`] ends once it has this many bytes and at least [`RECORDS_MIN`] records. Otherwise, sampling a range of large
 /// values would read all of its data.
 const SAMPLE_BYTES: u64 = 256 * 1024;
 const RECORDS_MIN: usize = 16;
