@@ -3,6 +3,7 @@
 //! format.
 //!
 //! - `:value` is `[key value]`, as in `jepsen.independent`. List operations are Elle's `:txn` of `:append` and `:r`.
+//! - Reads that were allowed to be stale are left out, because those checkers take every read for a linearizable one.
 //! - Times are in nanoseconds, and a delete is a `:write` of `nil`.
 //! - Jepsen considers a process dead after a call ends as `:info`, so its later calls get a new process number.
 
@@ -44,7 +45,7 @@ pub fn write_edn(mut to: impl Write, operations: &[Operation]) -> io::Result<()>
 }
 
 fn events(operations: &[Operation]) -> Vec<Event<'_>> {
-    let mut ordered: Vec<&Operation> = operations.iter().collect();
+    let mut ordered: Vec<&Operation> = operations.iter().filter(|operation| !operation.stale).collect();
     ordered.sort_by_key(|operation| operation.start_us);
     let mut fresh = ordered.iter().map(|operation| operation.process + 1).max().unwrap_or(0);
     let mut numbers: BTreeMap<u64, u64> = BTreeMap::new();

@@ -139,9 +139,12 @@ fn a_recorder_keeps_the_order_where_the_clock_stands_still() {
 }
 
 #[test]
-fn edn_stands_still() {
+fn edn_stands_still_and_omits_reads_that_may_be_stale() {
+    let mut history = one_of_each();
+    history.push(Operation { stale: false, ..history[1].clone() });
+
     let mut bytes = Vec::new();
-    write_edn(&mut bytes, &one_of_each()).expect("memory takes it");
+    write_edn(&mut bytes, &history).expect("memory takes it");
     let edn = String::from_utf8(bytes).expect("EDN is text");
     // The outcome of process 2's delete is unknown, so Jepsen's format treats the process as crashed, and its next call belongs
     // to process 3.
