@@ -12,13 +12,16 @@ use serde::Serialize;
 
 use counts::Counts;
 
+use crate::starvation::Lateness;
 use crate::witness::Testimony;
-use crate::workload::STALE_MS_MAX;
+use crate::workload::{Kind, STALE_MS_MAX};
 
 /// The maximum number of violations that are explained in full. Further ones get one line each.
 const EXPLAINED_MAX: usize = 3;
 /// The maximum number of findings listed per check. Further ones are only counted.
 const LISTED_MAX: usize = 20;
+/// The finding of a check that had nothing to examine.
+const NOT_EXERCISED: &str = "no call exercised this check; give the run more time or more callers";
 
 /// The result of a check or of a whole run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -89,6 +92,22 @@ impl Check {
         let verdict = if findings.is_empty() { Verdict::Pass } else { Verdict::Fail };
         Self { promise: promise.to_owned(), verdict, judged, findings, more }
     }
+
+    /// Withdraws a pass if the run could not have shown a violation.
+    fn undecided_if(self, is_vacuous: bool, why: &str) -> Self {
+        if is_vacuous && self.verdict == Verdict::Pass {
+            return Self { verdict: Verdict::Undecided, findings: vec![Finding::plain(why)], ..self };
+        }
+        self
+    }
+
+    /// Withdraws the failure of a check with deadlines if the run was starved. The findings stay.
+    pub fn unless_starved(self, lateness: Option<Lateness>) -> Self {
+        if lateness.is_some_and(|lateness| lateness.is_starved()) {
+            return Self { verdict: self.verdict.min(Verdict::Undecided), ..self };
+        }
+        self
+    }
 }
 
 /// The results of all checks of a run.
@@ -120,49 +139,82 @@ pub struct Noticed {
     pub troubles: Vec<String>,
     /// Processes that exited unexpectedly or panicked.
     pub ended: Vec<String>,
+    /// The workloads that were selected.
+    pub workloads: Vec<Kind>,
+    /// Whether faults were selected, but none was injected.
+    pub lacks_faults: bool,
+    /// How long the clients had to wait for a processor, if that was measured.
+    pub lateness: Option<Lateness>,
 }
 
-/// Runs the checks on a history.
+/// Runs the checks on a history. A check that had nothing to examine is undecided, or is left out if its workload was not selected.
 pub fn judge(history: &[Operation], noticed: &Noticed) -> Judgement {
     let counts = Counts::of(history);
     let plain = |texts: &[String]| texts.iter().map(Finding::plain).collect::<Vec<_>>();
-    let mut checks = vec![linearizable(history)];
+    let of_workload = |kind, is_vacuous: bool, check: Check| {
+        let is_relevant = !is_vacuous || check.verdict == Verdict::Fail || noticed.workloads.contains(&kind);
+        is_relevant.then(|| check.undecided_if(is_vacuous, NOT_EXERCISED))
+    };
+    let mut checks = vec![linearizable(history).undecided_if(counts.ok == 0, NOT_EXERCISED)];
+
     let cuts = cut::check(history);
     let judged = format!("{} scans, {} rows", cuts.snapshots, cuts.rows);
     let mixed = cuts.violations.iter().map(|text| shortened(text)).collect();
-    checks.push(Check::of("A scan over several partitions shows one version", judged, mixed));
+    let check = Check::of("A scan over several partitions shows one version", judged, mixed);
+    checks.extend(of_workload(Kind::Scan, cuts.rows == 0, check));
+
     let sessions = session::check(history);
     let judged = format!("{} answers to sessions", sessions.checked);
-    checks.push(Check::of("A session reads its writes, and never goes back", judged, contradictions(&sessions.violations)));
+    let check = Check::of("A session reads its writes, and never goes back", judged, contradictions(&sessions.violations));
+    checks.extend(of_workload(Kind::Session, sessions.checked == 0, check));
+
     let ages = age::check(history, STALE_MS_MAX * 1000);
     let judged = format!("{} answers that may be {STALE_MS_MAX} ms old", ages.checked);
-    checks.push(Check::of("No read is older than it may be", judged, contradictions(&ages.violations)));
+    let check = Check::of("No read is older than it may be", judged, contradictions(&ages.violations));
+    checks.extend(of_workload(Kind::Session, ages.checked == 0, check));
+
     let judged =
         format!("{} acknowledged writes, {} objects read at the end", counts.acknowledged_writes, counts.read_at_the_end);
-    let mut kept = Check::of("What was acknowledged is there, once", judged, counts.findings(&noticed.wrongs));
-    if counts.acknowledged_writes == 0 && kept.verdict == Verdict::Pass {
-        kept.verdict = Verdict::Undecided;
-        kept.findings = vec![Finding::plain("no write was acknowledged: this run shows nothing")];
-    }
-    checks.push(kept);
-    checks.push(Check::of(
+    let check = Check::of("What was acknowledged is there, once", judged, counts.findings(&noticed.wrongs));
+    checks.push(check.undecided_if(counts.acknowledged_writes == 0, "no write was acknowledged: this run shows nothing"));
+
+    let check = Check::of(
         "Everything serves again when the faults are over",
         "the nodes, every key".to_owned(),
         plain(&noticed.troubles),
-    ));
+    );
+    checks.push(
+        check
+            .undecided_if(noticed.lacks_faults, "no fault was injected; give the run more time")
+            .unless_starved(noticed.lateness),
+    );
     checks.push(Check::of("No process ends by itself", "exits and panics in the logs".to_owned(), plain(&noticed.ended)));
-    if !noticed.transactions.is_empty() {
-        let serial = serial::check(&noticed.transactions);
-        let judged = format!("{} transactions on lists", noticed.transactions.len());
-        let anomaly = serial
-            .as_ref()
-            .err()
-            .map(|anomaly| Finding { caption: "Each comes before the next.".to_owned(), ..Finding::plain(anomaly) });
-        let check = Check::of("Transactions are strictly serializable", judged, anomaly.into_iter().collect());
-        checks.push(if serial == Ok(0) { Check { verdict: Verdict::Undecided, ..check } } else { check });
+
+    let serial = serial::check(&noticed.transactions);
+    let judged = format!("{} transactions on lists", noticed.transactions.len());
+    let anomaly = serial
+        .as_ref()
+        .err()
+        .map(|anomaly| Finding { caption: "Each comes before the next.".to_owned(), ..Finding::plain(anomaly) });
+    let check = Check::of("Transactions are strictly serializable", judged, anomaly.into_iter().collect());
+    checks.extend(of_workload(Kind::Txn, serial == Ok(0), check));
+
+    for Testimony { promise, judged, is_vacuous, wrongs } in &noticed.testimonies {
+        checks.push(Check::of(promise, judged.clone(), plain(wrongs)).undecided_if(*is_vacuous, NOT_EXERCISED));
     }
-    checks.extend(noticed.testimonies.iter().map(|it| Check::of(&it.promise, it.judged.clone(), plain(&it.wrongs))));
+    checks.extend(noticed.lateness.map(kept_up));
     Judgement { checks, counts }
+}
+
+fn kept_up(lateness: Lateness) -> Check {
+    let judged = format!(
+        "clients were delayed for {} % of the time, at most {} ms at once, and reached {} % of their rate",
+        lateness.percent(),
+        lateness.longest_us / 1000,
+        lateness.peak_rate_percent
+    );
+    let why = "the machine starved this run; stop other work, or lower --rate";
+    Check::of("The machine keeps up with the run", judged, Vec::new()).undecided_if(lateness.is_starved(), why)
 }
 
 /// Converts violations to findings that show the contradicting calls.
@@ -261,31 +313,59 @@ mod tests {
         assert!(finding.lanes.contains("get x 1"), "{}", finding.lanes);
         assert_eq!(stale.counts.stale_reads, 1);
         let backwards = judged("p1 [put x 1 @5 #1] [put x 2 @6 #1] [get~ x 1 @5 #1]");
-        let finding = &backwards.checks[2].findings[0];
+        let finding = &backwards.checks[1].findings[0];
         assert!(finding.what.starts_with("read your writes"), "{}", finding.what);
         assert_eq!(finding.operations.len(), 2, "the write, and the read that does not see it: {}", finding.lanes);
-        for (at, noticed) in [
-            Noticed { wrongs: vec!["twice".into()], ..Noticed::default() },
-            Noticed { troubles: vec!["gone".into()], ..Noticed::default() },
-            Noticed { ended: vec!["panicked".into()], ..Noticed::default() },
-            Noticed {
-                testimonies: vec![Testimony { promise: "once".into(), judged: String::new(), wrongs: vec!["a gap".into()] }],
-                ..Noticed::default()
-            },
-        ]
-        .iter()
-        .enumerate()
+
+        for (promise, noticed) in [
+            ("What was acknowledged", Noticed { wrongs: vec!["twice".into()], ..Noticed::default() }),
+            ("Everything serves", Noticed { troubles: vec!["gone".into()], ..Noticed::default() }),
+            ("No process ends", Noticed { ended: vec!["panicked".into()], ..Noticed::default() }),
+            ("once", testifying(vec!["a gap".into()])),
+        ] {
+            let failed: Vec<_> = judge(&[], &noticed).checks.into_iter().filter(|check| check.verdict == Verdict::Fail).collect();
+            assert!(matches!(&failed[..], [only] if only.promise.starts_with(promise)), "{failed:?}");
+        }
+    }
+
+    fn testifying(wrongs: Vec<String>) -> Noticed {
+        let testimony = Testimony { promise: "once".into(), judged: String::new(), is_vacuous: true, wrongs };
+        Noticed { testimonies: vec![testimony], ..Noticed::default() }
+    }
+
+    fn verdict_on_a_good_history(noticed: &Noticed) -> Verdict {
+        judge(&timeline::parse("p1 [put x 1 @5] [get x 1 @5]").expect("lanes"), noticed).verdict()
+    }
+
+    #[test]
+    fn a_check_that_was_never_exercised_is_undecided() {
+        assert_eq!(judge(&[], &Noticed::default()).verdict(), Verdict::Undecided);
+
+        let selecting = |kind| Noticed { workloads: vec![kind], ..Noticed::default() };
+        let without_faults = Noticed { lacks_faults: true, ..Noticed::default() };
+        assert_eq!(verdict_on_a_good_history(&selecting(Kind::Register)), Verdict::Pass);
+        for noticed in
+            [selecting(Kind::Scan), selecting(Kind::Session), selecting(Kind::Txn), testifying(Vec::new()), without_faults]
         {
-            let judgement = judge(&[], noticed);
-            assert_eq!(judge(&[], &Noticed::default()).verdict(), Verdict::Undecided, "nothing was shown");
-            let failed: Vec<usize> = judgement
-                .checks
-                .iter()
-                .enumerate()
-                .filter(|(_, check)| check.verdict == Verdict::Fail)
-                .map(|(at, _)| at)
-                .collect();
-            assert_eq!(failed, [at + 4]);
+            assert_eq!(verdict_on_a_good_history(&noticed), Verdict::Undecided, "{noticed:?}");
+        }
+    }
+
+    #[test]
+    fn starvation_excuses_a_missed_deadline_but_no_wrong_answer() {
+        let delayed = |total_us, longest_us, peak_rate_percent| Noticed {
+            lateness: Some(Lateness { measured_us: 60_000_000, total_us, longest_us, peak_rate_percent }),
+            ..Noticed::default()
+        };
+        assert_eq!(verdict_on_a_good_history(&delayed(12_000_000, 200_000, 90)), Verdict::Pass);
+
+        for starved in [delayed(3_000_000, 3_000_000, 90), delayed(30_000_000, 200_000, 90), delayed(12_000_000, 200_000, 30)] {
+            assert_eq!(verdict_on_a_good_history(&starved), Verdict::Undecided);
+            assert_eq!(
+                verdict_on_a_good_history(&Noticed { troubles: vec!["late".into()], ..starved.clone() }),
+                Verdict::Undecided
+            );
+            assert_eq!(verdict_on_a_good_history(&Noticed { wrongs: vec!["twice".into()], ..starved }), Verdict::Fail);
         }
     }
 }

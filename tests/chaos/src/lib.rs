@@ -44,6 +44,7 @@ pub mod report;
 pub mod reshaper;
 pub mod room;
 pub mod run;
+pub mod starvation;
 pub mod wire;
 pub mod witness;
 pub mod workload;

@@ -182,6 +182,31 @@ pub enum Fault {
     TransferStorm,
 }
 
+impl Fault {
+    /// The kind from which this fault is drawn.
+    pub fn kind(self) -> Kind {
+        match self {
+            Self::Kill(_) => Kind::Kill,
+            Self::Pause(_) => Kind::Pause,
+            Self::Partition(_) => Kind::Partition,
+            Self::Links(_, rule) if rule.loss_permille > 0 => Kind::Loss,
+            Self::Links(_, rule) if rule.rate_bytes > 0 => Kind::SlowLink,
+            Self::Links(..) => Kind::Delay,
+            Self::DiskFull(_) => Kind::DiskFull,
+            Self::DiskSlow(..) => Kind::DiskSlow,
+            Self::DiskHang(..) => Kind::DiskHang,
+            Self::DiskError(..) => Kind::DiskError,
+            Self::DiskGone(_) => Kind::DiskGone,
+            Self::PowerCut(_) => Kind::PowerCut,
+            Self::ClockJump(..) | Self::ClockDrift(..) => Kind::Clock,
+            Self::Wipe => Kind::Wipe,
+            Self::RollingRestart => Kind::Restart,
+            Self::Churn => Kind::Churn,
+            Self::TransferStorm => Kind::Transfer,
+        }
+    }
+}
+
 impl fmt::Display for Whom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

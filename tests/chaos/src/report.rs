@@ -41,7 +41,7 @@ mod tests {
 
     use super::*;
     use crate::judge::{Noticed, judge};
-    use crate::nemesis::Window;
+    use crate::nemesis::{Kind, Window};
 
     fn outcome() -> Outcome {
         let text = r#"{"order":{"seed":7,"time_s":1,"nodes":3,"client_machines":1,"load":{"kinds":["register"],"callers":2,"rate":10,"keys":1,
@@ -72,6 +72,14 @@ mod tests {
         let history = timeline::parse("p1 [put x 1 @5]\np2                 [get x 1 @5]").expect("lanes");
         let page = html(&outcome(), &history, &judge(&history, &Noticed::default()));
         assert!(page.contains("pass") && !page.contains("FAIL") && !page.contains("<svg class=\"lanes\""));
+    }
+
+    #[test]
+    fn the_page_claims_only_the_faults_that_happened() {
+        let mut outcome = Outcome { injected: [(Kind::Kill, 2)].into(), ..outcome() };
+        outcome.order.nemeses.push(Kind::Pause);
+        let page = html(&outcome, &[], &judge(&[], &outcome.noticed()));
+        assert!(page.contains("What went wrong: kill (2). Selected, but never injected and so not tested: pause."));
     }
 
     #[test]

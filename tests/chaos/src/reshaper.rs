@@ -74,6 +74,11 @@ impl Reshaper {
         }
     }
 
+    /// Returns the number of splits and merges so far.
+    pub fn changes(&self) -> u64 {
+        self.splits + self.merges
+    }
+
     /// Returns a summary of the splits, merges and failed attempts.
     pub fn note(&self) -> String {
         let Self { splits, merges, failed, .. } = self;

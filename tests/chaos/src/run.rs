@@ -29,6 +29,7 @@ use crate::preload::{self, Suffering};
 use crate::record::Record;
 use crate::report;
 use crate::reshaper::Reshaper;
+use crate::starvation::{Lateness, Probe};
 use crate::witness::{Testimony, Witnesses};
 use crate::workload::{self, Clients, Load, read_everything};
 
@@ -96,6 +97,12 @@ pub struct Outcome {
     pub means: Means,
     /// The faults that were injected.
     pub windows: Vec<Window>,
+    /// How often each kind of fault really happened.
+    #[serde(default)]
+    pub injected: BTreeMap<Kind, u64>,
+    /// How long the clients had to wait for a processor.
+    #[serde(default)]
+    pub lateness: Option<Lateness>,
     /// When all faults were healed.
     pub healed_us: u64,
     /// When the clients were asked to stop.
@@ -127,7 +134,27 @@ impl Outcome {
             wrongs: self.wrongs.clone(),
             troubles: self.troubles.clone(),
             ended: self.ended.clone(),
+            workloads: self.order.load.kinds.clone(),
+            lacks_faults: !self.order.nemeses.is_empty() && self.injected.is_empty() && self.windows.is_empty(),
+            lateness: self.lateness,
         }
+    }
+
+    /// Says which kinds of fault happened, and which were selected but did not.
+    pub fn faults_in_words(&self) -> String {
+        if self.injected.is_empty() {
+            let text = if self.windows.is_empty() { "No fault was injected." } else { "No kind of fault is recorded." };
+            return text.to_owned();
+        }
+
+        let happened: Vec<_> = self.injected.iter().map(|(kind, count)| format!("{} ({count})", kind.name())).collect();
+        let missing: Vec<_> =
+            self.order.nemeses.iter().filter(|kind| !self.injected.contains_key(kind)).map(|kind| kind.name()).collect();
+        let mut text = format!("What went wrong: {}.", happened.join(", "));
+        if !missing.is_empty() {
+            text += &format!(" Selected, but never injected and so not tested: {}.", missing.join(", "));
+        }
+        text
     }
 }
 
@@ -137,6 +164,7 @@ struct Running {
     operator: Operator,
     record: Record,
     windows: Arc<Cell<Vec<Window>>>,
+    injected: Arc<Cell<BTreeMap<Kind, u64>>>,
     troubles: Arc<Cell<Vec<String>>>,
     /// The nodes whose disks have returned errors or died. They may need a restart.
     broken_disks: Arc<Cell<BTreeSet<u64>>>,
@@ -187,10 +215,12 @@ pub async fn run(
     let witnesses = Witnesses::start(&operator, &order.load, order.seed, &record).await?;
     tell(format!("{} nodes serve; {} callers begin", order.nodes, order.load.callers));
     sleep(WARM_UP).await;
+    let probe = Probe::start(&record, order.load.rate);
     let running = Running {
         operator: operator.clone(),
         record: record.clone(),
         windows: Arc::default(),
+        injected: Arc::default(),
         troubles: Arc::default(),
         broken_disks: Arc::default(),
         over: Instant::now() + if order.measure.is_some() { MEASURED_WITHIN } else { Duration::from_secs(order.time_s) },
@@ -215,6 +245,8 @@ pub async fn run(
             Some(never) = OptionFuture::from(reshaper.as_mut().map(Reshaper::run)) => match never {},
         }
     }
+    let mut injected = running.injected.lock().clone();
+    injected.extend(reshaper.as_ref().map(|reshaper| (Kind::Reshape, reshaper.changes())).filter(|(_, count)| *count > 0));
     let mut notes = running.heal().await;
     let healed_us = record.now_us();
     if let Some(reshaper) = &mut reshaper {
@@ -223,6 +255,7 @@ pub async fn run(
     running.serves(&order.load, healed_us).await;
     let follower_reads = clients.follower_reads(&operator).await;
     let stopped_us = record.now_us();
+    let lateness = Some(probe.finish());
     let (stopped, mut testimonies) = tokio::join!(clients.stop(STOP_WITHIN), witnesses.stop(HEALED_WITHIN));
     testimonies.extend(follower_reads);
     running.troubles.lock().extend(stopped.err());
@@ -239,6 +272,8 @@ pub async fn run(
         order: order.clone(),
         means: means.clone(),
         windows,
+        injected,
+        lateness,
         healed_us,
         stopped_us,
         ended_us: record.now_us(),
@@ -301,6 +336,7 @@ impl Running {
             let mut detail = String::new();
             let result = async {
                 let going = act::begin(&self.operator, &planned).await?;
+                *self.injected.lock().entry(planned.fault.kind()).or_default() += 1;
                 detail.clone_from(&going.detail);
                 self.broken_disks.lock().extend(going.broken_disks());
                 self.tell(&format!("{name} ({detail})"));

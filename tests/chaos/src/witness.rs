@@ -51,6 +51,9 @@ pub struct Testimony {
     pub promise: String,
     /// A summary of what was examined.
     pub judged: String,
+    /// Whether the run gave the witnesses nothing to check.
+    #[serde(default)]
+    pub is_vacuous: bool,
     /// The violations found.
     pub wrongs: Vec<String>,
 }
@@ -86,7 +89,8 @@ impl Case {
 #[derive(Debug)]
 struct Group {
     promise: &'static str,
-    /// The names of the counters, in the order in which they are reported.
+    /// The names of the counters, in the order in which they are reported. The guarantee was exercised only if the first two are
+    /// above zero.
     counted: &'static [&'static str],
     /// The violation to report if a witness does not finish.
     awaited: &'static str,
@@ -157,7 +161,8 @@ impl Witnesses {
             }
             let count = |what: &&str| format!("{} {what}", case.counts.lock().get(what).unwrap_or(&0));
             let judged = counted.iter().map(count).collect::<Vec<_>>().join(", ");
-            testimonies.push(Testimony { promise: promise.to_owned(), judged, wrongs: case.wrongs.lock().clone() });
+            let is_vacuous = counted[..2].iter().any(|what| case.counts.lock().get(what).is_none_or(|count| *count == 0));
+            testimonies.push(Testimony { promise: promise.to_owned(), judged, is_vacuous, wrongs: case.wrongs.lock().clone() });
         }
         testimonies
     }

@@ -50,8 +50,6 @@ fn class(verdict: Verdict) -> &'static str {
 
 fn head(outcome: &Outcome, judgement: &Judgement, verdict: Verdict) -> Markup {
     let counts = &judgement.counts;
-    let kinds = outcome.order.nemeses.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(", ");
-    let kinds = outcome.order.measure.map_or(kinds, |times| format!("each fault of a leader {times} times, to measure it"));
     let sentence = match verdict {
         Verdict::Pass => "Every promise that was looked at was kept.",
         Verdict::Undecided => "No broken promise was found, but not everything could be judged.",
@@ -73,7 +71,7 @@ fn head(outcome: &Outcome, judgement: &Judgement, verdict: Verdict) -> Markup {
         }
         p class="order" {
             "Seed " b { (outcome.order.seed) } ", " (outcome.order.nodes) " nodes, " (outcome.order.load.partitions) " partitions at the start, "
-            (outcome.order.load.callers) " callers for " (format!("{:.0} s", outcome.stopped_us as f64 / 1e6)) ". What went wrong: " (kinds) "."
+            (outcome.order.load.callers) " callers for " (format!("{:.0} s", outcome.stopped_us as f64 / 1e6)) ". " (outcome.faults_in_words())
         }
         ul class="figures" {
             @for (number, what, is_bad) in &figures { li class=(if *is_bad { "bad" } else { "" }) { b { (number) } " " (what) } }
@@ -103,7 +101,7 @@ fn anomalies(judgement: &Judgement) -> Markup {
     let failed: Vec<&Check> = judgement.checks.iter().filter(|check| check.verdict != Verdict::Pass).collect();
     html! {
         @if !failed.is_empty() {
-            h2 { "What is wrong" }
+            h2 { @if judgement.verdict() == Verdict::Fail { "What is wrong" } @else { "What is undecided" } }
             @for check in failed {
                 section class="anomaly" {
                     h3 { (check.promise) ": " span class=(class(check.verdict)) { (check.verdict) } }
@@ -272,7 +270,7 @@ fn around(outcome: &Outcome) -> Markup {
             @for why in &means.missing { li { "Not possible on this machine: " (why) } }
             @for note in &outcome.notes { li { (note) } }
         }
-        p class="small" { "Beside this file: history.jsonl and history.edn (the calls), run.json (the order and the faults), logs/ (what the nodes said)." }
+        p class="small" { "Beside this file: history.jsonl (the calls), history.edn (without the reads that may be stale), run.json (the order and the faults), logs/ (what the nodes said)." }
     }
 }
 

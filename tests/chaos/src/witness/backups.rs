@@ -25,7 +25,7 @@ use crate::node::Common;
 use crate::operator::Operator;
 
 pub(super) const PROMISE: &str = "A backup that succeeds restores to what the cluster held at its version";
-pub(super) const COUNTED: &[&str] = &[FULL, INCREMENTAL, ROWS, REPEATED, EXPIRED];
+pub(super) const COUNTED: &[&str] = &[ROWS, FULL, INCREMENTAL, REPEATED, EXPIRED];
 const FULL: &str = "full backups restored";
 const INCREMENTAL: &str = "incremental backups restored";
 const ROWS: &str = "restored rows compared";

@@ -17,7 +17,7 @@ use super::{AFTER_ERROR, Case};
 use crate::dice::Dice;
 
 pub(super) const PROMISE: &str = "Guarded writes never go back to an earlier holder of a lock";
-pub(super) const COUNTED: &[&str] = &[HOLDERS, WRITES, PAUSES, REFUSED];
+pub(super) const COUNTED: &[&str] = &[WRITES, PAUSES, REFUSED, HOLDERS];
 const HOLDERS: &str = "holders";
 const WRITES: &str = "guarded writes";
 const PAUSES: &str = "holders paused past their TTL";

@@ -15,7 +15,7 @@ use super::{AFTER_ERROR, Case};
 use crate::dice::Dice;
 
 pub(super) const PROMISE: &str = "A namespace holds its own writes and no others";
-pub(super) const COUNTED: &[&str] = &[LIVES, CHANGES, SCANS, ABANDONED];
+pub(super) const COUNTED: &[&str] = &[SCANS, CHANGES, LIVES, ABANDONED];
 const LIVES: &str = "namespaces created and deleted";
 const CHANGES: &str = "changes of namespaces";
 const SCANS: &str = "scans of a namespace";

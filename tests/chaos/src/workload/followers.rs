@@ -69,17 +69,20 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Reports the counts, or `None` if no get was sent. Fails a run that should have exercised follower reads but did not.
+    /// Reports the counts, or `None` if no get was sent or the cluster has no followers that could serve one.
     pub(super) async fn testimony(&self, operator: &Operator) -> Option<Testimony> {
         let [sent, answered, by_followers] = [&self.sent, &self.answered, &self.by_followers].map(|count| count.load(Relaxed));
         let judged = format!("{answered} of {sent} plain gets answered, at least {by_followers} reads served by followers");
         let mut wrongs = Vec::new();
         if sent >= GETS_MIN && answered == 0 {
             wrongs.push("no plain get was answered: the history has their errors".to_owned());
-        } else if sent >= GETS_MIN && by_followers == 0 && followers_may_serve(operator).await {
+        } else if by_followers == 0 && !followers_may_serve(operator).await {
+            return None;
+        } else if sent >= GETS_MIN && by_followers == 0 {
             wrongs.push("no node's metrics show a read served by a follower: this run shows nothing about them".to_owned());
         }
-        (sent > 0).then(|| Testimony { promise: "Followers serve linearizable reads".to_owned(), judged, wrongs })
+        let is_vacuous = answered == 0 || by_followers == 0;
+        (sent > 0).then(|| Testimony { promise: "Followers serve linearizable reads".to_owned(), judged, is_vacuous, wrongs })
     }
 }
 

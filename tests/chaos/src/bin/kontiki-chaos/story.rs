@@ -90,7 +90,8 @@ pub fn judge_again(report: &Path) -> Result<Verdict, String> {
 
 fn finish(report: &Path, outcome: &Outcome, history: &[Operation]) -> Result<Verdict, String> {
     let mut judgement = judge(history, &outcome.noticed());
-    judgement.checks.extend(kontiki_chaos::judge::hangs::check(history, &outcome.windows, outcome.stopped_us));
+    let hangs = kontiki_chaos::judge::hangs::check(history, &outcome.windows, outcome.stopped_us);
+    judgement.checks.extend(hangs.map(|check| check.unless_starved(outcome.lateness)));
     std::fs::write(report.join(REPORT), kontiki_chaos::report::html(outcome, history, &judgement)).map_err(text)?;
     print(outcome, &judgement);
     print_gaps(outcome, history);
@@ -115,6 +116,7 @@ fn print(outcome: &Outcome, judgement: &Judgement) {
         "acknowledged writes lost: {}, applied twice: {}, stale reads: {}",
         counts.lost_writes, counts.doubled_writes, counts.stale_reads
     );
+    println!("{}", outcome.faults_in_words());
     for check in &judgement.checks {
         println!("{:>9}  {} ({})", check.verdict, check.promise, check.judged);
         for finding in &check.findings {
