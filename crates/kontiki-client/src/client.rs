@@ -48,6 +48,7 @@ use self::map_updates::with_map_updates;
 use self::public_error::public;
 use crate::dial::{Dial, TcpDial, rotated, secured};
 use crate::endpoint::Endpoint;
+use crate::endpoint::interceptor::Interceptor;
 use crate::options::ClientOptions;
 use crate::remote::{KnownCluster, Remote, Unusable};
 use crate::router::peers::{Connect, Peers};
@@ -178,6 +179,14 @@ impl Client {
         Self::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known), &options)
     }
 
+    /// Returns another embedded client of the same node, whose requests pass through the interceptor. For the test kit.
+    #[doc(hidden)]
+    pub fn intercepted(&self, interceptor: Arc<dyn Interceptor>, options: &ClientOptions) -> Self {
+        let mut shared = Shared::new(Arc::clone(&self.router().peers).intercepted(interceptor), options);
+        shared.router.learn_with(self.router());
+        Self::over(Arc::new(shared), options)
+    }
+
     pub(crate) fn new(
         local: Option<(NodeId, Arc<dyn Endpoint>)>,
         seeds: Vec<String>,
@@ -229,6 +238,9 @@ impl Client {
 
     /// Converts an internal error to the public error.
     fn failed(&self, error: CallError) -> Error {
+        if let Some(interceptor) = &self.router().peers.interceptor {
+            interceptor.call_failed(&error);
+        }
         match &error {
             CallError::Retry(retry) if self.router().peers.is_over() => {
                 let message =

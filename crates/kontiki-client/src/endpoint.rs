@@ -3,6 +3,7 @@
 
 pub(crate) mod cluster_change;
 pub(crate) mod delivery;
+pub(crate) mod interceptor;
 pub(crate) mod request;
 pub(crate) mod status;
 

@@ -85,6 +85,8 @@ pub use dial::{
 pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
 pub use endpoint::delivery::Delivery;
 #[doc(hidden)]
+pub use endpoint::interceptor::Interceptor;
+#[doc(hidden)]
 pub use endpoint::request::{NodeRequest, NodeResponse};
 pub use endpoint::status::{NodeStatus, PartitionStatus};
 pub use endpoint::{Answer, Answers, Contact, Endpoint};

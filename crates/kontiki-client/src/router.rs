@@ -186,6 +186,12 @@ impl Router {
         }
     }
 
+    /// Shares another router's knowledge of the map and of elections.
+    pub(crate) fn learn_with(&mut self, other: &Self) {
+        self.map = Arc::clone(&other.map);
+        self.elections = other.elections.clone();
+    }
+
     /// Whether an error means that no later attempt can succeed.
     fn is_hopeless(&self, error: &CallError) -> bool {
         match error {
@@ -347,6 +353,9 @@ impl Router {
         call.last_target = Some((target.partition, target.node));
         if matches!(&error, CallError::Reject(reject) if !matches!(reject, Reject::OtherCluster { .. })) {
             self.replaced.refuted();
+        }
+        if self.peers.interceptor.as_ref().is_some_and(|interceptor| interceptor.ends_call(&error)) {
+            return Err(call.final_error(error));
         }
         let action = decide(&error);
         match (&action, &error) {

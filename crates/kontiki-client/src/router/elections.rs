@@ -15,7 +15,7 @@ const GRACE: Duration = Duration::from_millis(100);
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// The winners of the latest elections, and when they became known.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Elections(watch::Sender<BTreeMap<PartitionId, (NodeId, Instant)>>);
 
 impl Router {

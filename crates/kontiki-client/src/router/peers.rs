@@ -20,6 +20,7 @@ use kontiki_types::{ClusterId, Level, NodeId, NodeState, PartitionMap, Read, Rea
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::endpoint::interceptor::Interceptor;
 use crate::endpoint::{Contact, Endpoint};
 
 /// Creates an endpoint for an address without blocking. The endpoint connects on its first call.
@@ -66,13 +67,34 @@ pub(crate) struct Peers {
     gateway_addrs: Mutex<Vec<String>>,
     reconnect: Option<Reconnect>,
     spare: Mutex<Option<Spare>>,
+    pub(crate) interceptor: Option<Arc<dyn Interceptor>>,
 }
 
 impl Peers {
     pub(crate) fn new(local: Option<(NodeId, Arc<dyn Endpoint>)>, seeds: Vec<String>, connect: Connect) -> Self {
         let (by_addr, is_outside, checked) = (Mutex::default(), AtomicBool::new(false), Mutex::default());
         let gateway_addrs = Mutex::new(seeds.clone());
-        Self { local, seeds, connect, by_addr, is_outside, checked, gateway_addrs, reconnect: None, spare: Mutex::default() }
+        Self {
+            local,
+            seeds,
+            connect,
+            by_addr,
+            is_outside,
+            checked,
+            gateway_addrs,
+            reconnect: None,
+            spare: Mutex::default(),
+            interceptor: None,
+        }
+    }
+
+    /// Returns the same endpoints, each wrapped by the interceptor.
+    pub(crate) fn intercepted(self: Arc<Self>, interceptor: Arc<dyn Interceptor>) -> Self {
+        let wrapper = Arc::clone(&interceptor);
+        let wrap = move |endpoint| Arc::clone(&wrapper).wrap(endpoint);
+        let local = self.local.clone().map(|(node, endpoint)| (node, wrap(endpoint)));
+        let seeds = self.seeds.clone();
+        Self { interceptor: Some(interceptor), ..Self::new(local, seeds, Box::new(move |addr| wrap(self.at(addr)))) }
     }
 
     /// Allows further connections to the seed addresses.

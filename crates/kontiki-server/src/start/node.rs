@@ -149,6 +149,12 @@ impl Node {
         self.parts.clients.host.clone()
     }
 
+    /// Replaces the client that [`Node::client`] returns. For the test kit.
+    #[doc(hidden)]
+    pub fn set_client(&mut self, client: Client) {
+        self.parts.clients.host = client;
+    }
+
     /// Returns the address on which the node listens for gRPC, with the port that was actually bound. The port is 0 if the
     /// node has no network.
     pub fn addr(&self) -> &str {
