@@ -48,14 +48,15 @@ type Prepare = Box<dyn Fn(&Host) + Send>;
 /// The settings of a test's cluster. Start with [`Cluster::builder`], and end with [`Builder::run`].
 #[must_use = "a builder does nothing until it is run"]
 pub struct Builder {
-    seed: u64,
+    pub(crate) seed: u64,
     nodes: u64,
+    pub(crate) step: Duration,
     has_staging: bool,
     partitions: u32,
     boundaries: Vec<Bytes>,
     latency_ms_max: u64,
     pace: Pace,
-    within: Duration,
+    pub(crate) within: Duration,
     tune: Vec<Tune>,
     service: Option<Service>,
     prepare: Vec<Prepare>,
@@ -66,6 +67,7 @@ impl Default for Builder {
         Self {
             seed: 1,
             nodes: 3,
+            step: clock::STEP,
             has_staging: false,
             partitions: 1,
             boundaries: Vec::new(),
@@ -242,7 +244,7 @@ impl Builder {
         failure.deterministic = interpose::begin(Some(self.seed));
         panics::note();
         let story = Arc::new(Story::new(false));
-        let ended = self.stage(&story).and_then(|(mut stage, shared)| {
+        let ended = self.stage(&story, failure.deterministic).and_then(|(mut stage, shared)| {
             stage.start()?;
             let ended = Rc::new(RefCell::new(None));
             let (put, within) = (Rc::clone(&ended), self.within);
@@ -263,15 +265,22 @@ impl Builder {
         })
     }
 
-    fn stage(&self, story: &Arc<Story>) -> Result<(Stage, Arc<Shared>), String> {
+    fn stage(&self, story: &Arc<Story>, is_deterministic: bool) -> Result<(Stage, Arc<Shared>), String> {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             return Err(format!("a cluster of {} nodes; give 1 to {NODES_MAX}", self.nodes));
         }
         let machines = if self.has_staging { 2 * self.nodes } else { self.nodes };
         let hosts = (1..=machines).map(|machine| self.host(machine, story)).collect();
         let members = self.nodes as usize;
-        let shared = Arc::new(Shared { seed: self.seed, hosts, members, story: Arc::clone(story), orders: Mutex::default() });
-        Ok((Stage::new(Arc::clone(&shared), self.latency_ms_max), shared))
+        let shared = Arc::new(Shared {
+            seed: self.seed,
+            is_deterministic,
+            hosts,
+            members,
+            story: Arc::clone(story),
+            orders: Mutex::default(),
+        });
+        Ok((Stage::new(Arc::clone(&shared), self.latency_ms_max, self.step), shared))
     }
 
     fn host(&self, machine: u64, story: &Arc<Story>) -> Arc<Host> {
@@ -304,12 +313,12 @@ impl Builder {
     }
 }
 
-fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// An error with its sources, as text.
-fn with_sources(error: &dyn Error) -> String {
+pub(crate) fn with_sources(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(behind) = source {

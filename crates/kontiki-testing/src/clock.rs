@@ -46,7 +46,7 @@ impl Wall {
         (EPOCH_MS + now_ms()).saturating_add_signed(ahead_ms)
     }
 
-    fn ahead_us(&self) -> i64 {
+    pub(crate) fn ahead_us(&self) -> i64 {
         let drifted = (now_us() - self.drifts_since_us.load(Ordering::Relaxed)) as i64;
         self.ahead_us.load(Ordering::Relaxed) + drifted / 1_000_000 * self.drift_ppm.load(Ordering::Relaxed)
     }

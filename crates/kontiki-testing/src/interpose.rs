@@ -16,7 +16,7 @@
 use std::cell::Cell;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::clock;
+use crate::{clock, process};
 
 /// Re-exported for the functions that the macro defines.
 #[doc(hidden)]
@@ -75,8 +75,12 @@ pub fn time(clock: libc::clockid_t) -> Option<(u64, u64)> {
     let real = matches!(clock, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
     #[cfg(not(target_os = "linux"))]
     let real = clock == libc::CLOCK_REALTIME;
-    let now_us = clock::now_us();
-    Some((now_us / 1_000_000 + if real { REAL_S } else { MONOTONIC_S }, now_us % 1_000_000 * 1000))
+    let now_us = if real {
+        (REAL_S * 1_000_000 + clock::now_us()).saturating_add_signed(process::wall_ahead_us())
+    } else {
+        MONOTONIC_S * 1_000_000 + process::monotonic_us()
+    };
+    Some((now_us / 1_000_000, now_us % 1_000_000 * 1000))
 }
 
 /// Makes runs reproducible: the same seed gives exactly the same run. Replaces `getrandom`, `getentropy` and
@@ -91,6 +95,8 @@ pub fn time(clock: libc::clockid_t) -> Option<(u64, u64)> {
 /// kontiki_testing::deterministic!();
 /// # fn main() {}
 /// ```
+///
+/// Pauses of a process need it too, and so does a service that is to see its machine's wall clock jump.
 ///
 /// On systems other than Linux it does nothing. Works under `forbid(unsafe_code)`.
 #[macro_export]

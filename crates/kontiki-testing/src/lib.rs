@@ -19,7 +19,6 @@
 //! ```
 //!
 //! Applications use it as `kontiki::testing`, by enabling the `testing` feature of `kontiki` in their `dev-dependencies`.
-//! See `docs/develop/testing.md` for a guide, and start at [`Cluster::builder`].
 //!
 //! A test that injects no faults needs only [`node()`], which starts one node in memory in an ordinary `#[tokio::test]`. The rest of
 //! this page describes the simulated cluster.
@@ -54,6 +53,7 @@
 //!   stage       the driver: advances time, and runs the test's closures between steps
 //!   machines    turmoil's hosts: step, kill, revive
 //!     links     network faults between them
+//!     process   pauses, and the clocks that one process reads
 //!     host      what a machine keeps when its process dies: disks, engine, clock
 //!       env     the production node's environment, built on these parts
 //!       applies stalled replicas, and the initial state of each child of a split
@@ -81,6 +81,7 @@ pub mod look;
 pub mod machines;
 mod node;
 pub mod panics;
+mod process;
 mod stage;
 pub mod story;
 mod tags;

@@ -14,7 +14,7 @@ use turmoil::Sim;
 
 use crate::host::{Death, Host};
 use crate::links::{Links, Trouble};
-use crate::{clock, env};
+use crate::{clock, env, process};
 
 /// The length of one step.
 pub const STEP: Duration = clock::STEP;
@@ -76,6 +76,26 @@ impl Machines {
                 Ok(())
             }
         });
+        self.seat(host);
+    }
+
+    /// Like [`Machines::add_host`], but the process can be paused, and all its code reads the machine's wall clock.
+    pub(crate) fn add_application_host(&mut self, host: Arc<Host>, step: Duration) {
+        let running = Arc::clone(&host);
+        self.sim.host(host.name.as_str(), move || {
+            let host = Arc::clone(&running);
+            async move {
+                tokio::select! {
+                    biased;
+                    never = process::run(Arc::clone(&host), step.as_micros() as u64) => match never {},
+                    () = host.live(env::of) => Ok(()),
+                }
+            }
+        });
+        self.seat(host);
+    }
+
+    fn seat(&mut self, host: Arc<Host>) {
         self.seats.push(self.links.add(host.name.clone()));
         self.alive.push(true);
         self.hosts.push(host);
@@ -108,6 +128,7 @@ impl Machines {
         let _ = stepped;
         self.steps += 1;
         clock::set_now_us(u64::try_from(self.sim.elapsed().as_micros()).unwrap_or(u64::MAX));
+        process::resume_due();
         Ok(())
     }
 

@@ -27,6 +27,8 @@ pub(crate) type Order = Box<dyn FnOnce(&mut Stage) + Send>;
 /// The state that the test and the driver share.
 pub(crate) struct Shared {
     pub(crate) seed: u64,
+    /// Whether the program has replaced libc's clocks and entropy.
+    pub(crate) is_deterministic: bool,
     pub(crate) hosts: Vec<Arc<Host>>,
     /// The number of hosts that form the cluster. Any others form a staging cluster.
     pub(crate) members: usize,
@@ -43,9 +45,9 @@ pub(crate) struct Stage {
 
 impl Stage {
     /// Makes the machines, and switches all nodes on.
-    pub(crate) fn new(shared: Arc<Shared>, latency_ms_max: u64) -> Self {
-        let mut machines = Machines::new(shared.seed, latency_ms_max);
-        shared.hosts.iter().for_each(|host| machines.add_host(Arc::clone(host)));
+    pub(crate) fn new(shared: Arc<Shared>, latency_ms_max: u64, step: Duration) -> Self {
+        let mut machines = Machines::with_step(shared.seed, latency_ms_max, step);
+        shared.hosts.iter().for_each(|host| machines.add_application_host(Arc::clone(host), step));
         Self { machines, troubles: Vec::new(), shared }
     }
 

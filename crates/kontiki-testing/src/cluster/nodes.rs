@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use kontiki_types::{Error, NodeId};
+use kontiki_types::{Error, ErrorKind, NodeId};
 use tokio::time::sleep;
 
 use super::Cluster;
-use crate::clock;
 use crate::host::{Death, Hang, Pace};
 use crate::links::{How, Trouble};
+use crate::{clock, process};
 
 /// The call that fails after [`Cluster::fail_disk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl Cluster {
     }
 
     /// Freezes a node's machine for `duration`, in whole milliseconds. It neither sends nor receives, and its disk does not
-    /// respond, but its timers keep running. Resolves when the freeze ends.
+    /// respond, but its timers keep running. Resolves when the freeze ends. To stop its code too, use [`Cluster::pause`].
     ///
     /// # Errors
     /// There is no such node.
@@ -93,6 +93,32 @@ impl Cluster {
         .await;
         sleep(duration).await;
         self.order(move |stage| stage.end_trouble(trouble)).await;
+        Ok(())
+    }
+
+    /// Pauses a node's process for `duration`, as SIGSTOP or a stalled virtual machine would. No code of the node or of your service
+    /// runs. Afterwards the process finds that its clocks have advanced, its timers are due and messages are waiting. Resolves when
+    /// the pause ends.
+    ///
+    /// # Errors
+    /// There is no such node, or it is not running. The program must call [`deterministic!`](crate::deterministic), on Linux.
+    pub async fn pause(&self, node: impl Into<NodeId>, duration: Duration) -> Result<(), Error> {
+        let host = self.host(node)?;
+        if !self.shared.is_deterministic {
+            let why = "a pause needs Linux, and `kontiki::testing::deterministic!();` in the test's program";
+            return Err(Error::new(ErrorKind::Config, why));
+        }
+
+        self.order(move |stage| {
+            let until_us = clock::now_us().saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
+            if !process::pause(&host, until_us) {
+                return Err(Error::new(ErrorKind::Unavailable, format!("{} does not run; restart it first", host.node)));
+            }
+            stage.tell(format!("{} is paused for {duration:?}", host.node));
+            Ok(())
+        })
+        .await?;
+        sleep(duration).await;
         Ok(())
     }
 
@@ -209,7 +235,8 @@ impl Cluster {
 }
 
 /// Wall clock faults. None of Kontiki's guarantees depend on wall clocks, and these methods let you test that your service does
-/// not depend on them either.
+/// not depend on them either. In a program that calls [`deterministic!`](crate::deterministic), `SystemTime::now` shows the
+/// machine's clock to all code in the node's process. Otherwise only the node sees the fault.
 impl Cluster {
     /// Moves a node's wall clock forward by `by_ms`, or back if `by_ms` is negative.
     ///
