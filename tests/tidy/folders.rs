@@ -111,6 +111,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-testing",
         &[
+            "shrink",
             "node",
             "builder",
             "cluster",

@@ -82,6 +82,7 @@ pub mod machines;
 mod node;
 pub mod panics;
 mod process;
+pub mod shrink;
 mod stage;
 pub mod story;
 mod tags;

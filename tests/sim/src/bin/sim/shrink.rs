@@ -1,14 +1,14 @@
 //! `sim shrink`: finds a smaller run that fails in the same way, with a shorter faulty phase and fewer faults, clients,
 //! partitions and nodes.
 //!
-//! It uses delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002) on the faults, and
-//! shrinks the other parameters by halving. Leaving a fault out changes the timing of everything after it, so the result is
-//! small, but not necessarily the smallest.
+//! It uses the test kit's delta debugging on the faults, and shrinks the other parameters by halving. Leaving a fault out changes
+//! the timing of everything after it, so the result is small, but not necessarily the smallest.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use kontiki_sim::plan::{Cuts, Plan};
+use kontiki_testing::shrink::fewest;
 
 use crate::args;
 use crate::sweep::one;
@@ -93,25 +93,8 @@ impl Shrinking {
     }
 
     fn fewer_faults(&mut self) {
-        let mut kept: Vec<usize> = self.plan().faults.iter().map(|(number, _)| *number).collect();
-        if kept.is_empty() {
-            return;
-        }
-        let mut piece = kept.len();
-        while piece > 0 {
-            let mut from = 0;
-            while from < kept.len() {
-                let to = (from + piece).min(kept.len());
-                let rest: Vec<usize> = kept[..from].iter().chain(&kept[to..]).copied().collect();
-                let keep: BTreeSet<usize> = rest.iter().copied().collect();
-                if self.keeps(Cuts { keep: Some(keep), ..self.cuts.clone() }) {
-                    kept = rest;
-                } else {
-                    from = to;
-                }
-            }
-            piece /= 2;
-        }
+        let faults = self.plan().faults.iter().map(|(number, _)| *number).collect();
+        fewest(faults, |kept| self.keeps(Cuts { keep: Some(kept.iter().copied().collect()), ..self.cuts.clone() }));
     }
 
     /// Reduces the number of clients, partitions or nodes. It stops at `least`, because a rejected command line would look like a
