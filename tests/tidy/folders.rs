@@ -111,6 +111,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-testing",
         &[
+            "chaos",
             "shrink",
             "node",
             "builder",

@@ -49,6 +49,8 @@ const SEAMS: &[&str] = &[
     "crates/kontiki-storage/src/disk.rs",
     "crates/kontiki-storage/src/engine/rocks/",
     "crates/kontiki-testing/src/builder.rs", // a run's thread, and its seed from the environment
+    "crates/kontiki-testing/src/chaos/child.rs", // each run has a process of its own
+    "crates/kontiki-testing/src/chaos/search.rs", // takes seeds from the environment, and saves the page
     "crates/kontiki-testing/src/interpose.rs", // asks whether the real clock is reached
 ];
 

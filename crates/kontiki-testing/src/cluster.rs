@@ -44,7 +44,7 @@ const COMPARE_EVERY: Duration = Duration::from_millis(100);
 /// Methods that take a node fail with `ErrorKind::Config` if the cluster has no such node.
 #[derive(Clone)]
 pub struct Cluster {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     /// Counts the clients, so that each gets a different seed.
     clients: Arc<AtomicU64>,
 }
@@ -233,7 +233,7 @@ impl Cluster {
 /// Communication between the test and the simulation driver.
 impl Cluster {
     /// Asks the simulation driver to run the closure `order` between two steps of simulated time, and returns its result.
-    async fn order<T: Send + 'static>(&self, order: impl FnOnce(&mut Stage) -> T + Send + 'static) -> T {
+    pub(crate) async fn order<T: Send + 'static>(&self, order: impl FnOnce(&mut Stage) -> T + Send + 'static) -> T {
         let (done, ended) = oneshot::channel();
         self.shared.orders.lock().push(Box::new(move |stage| {
             // The closure runs even if the test has stopped waiting for its result.

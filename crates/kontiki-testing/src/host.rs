@@ -69,6 +69,8 @@ pub enum Hang {
 pub type Work = Box<dyn FnOnce(Arc<Node>) -> BoxFuture<'static, ()> + Send>;
 /// A service that runs beside the node in every process.
 pub type Service = Arc<dyn Fn(Arc<Node>) -> BoxFuture<'static, ()> + Send + Sync>;
+/// Takes each node that has started, before anything else can use it. It may spawn tasks that are not `Send`.
+pub(crate) type Embed = Box<dyn Fn(Node) -> Arc<Node> + Send>;
 
 /// A simulated machine that runs a node, with the disks, engine and wall clock that outlive the node's process.
 pub struct Host {
@@ -85,6 +87,7 @@ pub struct Host {
     /// The hooks that stall and observe its replicas as they apply log entries.
     pub applies: Applies,
     pub(crate) story: Arc<Story>,
+    pub(crate) embed: Mutex<Embed>,
     pub(crate) periods: Mutex<Periods>,
     pub(crate) millicores: Mutex<u32>,
     pub(crate) check_period: Mutex<Duration>,
@@ -150,6 +153,7 @@ impl Host {
             wall: Wall::default(),
             applies: Applies::default(),
             story,
+            embed: Mutex::new(Box::new(Arc::new)),
             periods: Mutex::default(),
             millicores: Mutex::new(4000),
             check_period: Mutex::new(CHECK_PERIOD),
@@ -186,7 +190,7 @@ impl Host {
         }
         match Node::start_in(env_of(&self, self.seed.wrapping_add(start)), options).await {
             Ok(node) => {
-                let node = Arc::new(node);
+                let node = (self.embed.lock())(node);
                 let NodeInfo { id, store, incarnation, .. } = node.status().node;
                 *self.who.lock() = Who { node: id, store, incarnation };
                 *self.running.lock() = Arc::downgrade(&node);

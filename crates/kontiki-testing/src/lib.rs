@@ -19,6 +19,8 @@
 //! ```
 //!
 //! Applications use it as `kontiki::testing`, by enabling the `testing` feature of `kontiki` in their `dev-dependencies`.
+//! See `docs/develop/testing.md` for a guide, and start at [`Cluster::builder`]. [`Chaos`] draws the faults for you, and
+//! searches many seeds for a bug in your service.
 //!
 //! A test that injects no faults needs only [`node()`], which starts one node in memory in an ordinary `#[tokio::test]`. The rest of
 //! this page describes the simulated cluster.
@@ -49,6 +51,7 @@
 //! The modules are public for simulators that need more than [`Cluster`] offers.
 //!
 //! ```text
+//!   chaos       runs a workload under drawn faults                shrink    finds the faults that a failure needs
 //!   builder     configures a cluster and runs the test            cluster   the cluster, as the test uses it
 //!   stage       the driver: advances time, and runs the test's closures between steps
 //!   machines    turmoil's hosts: step, kill, revive
@@ -69,6 +72,7 @@
 
 pub mod applies;
 mod builder;
+pub mod chaos;
 pub mod clock;
 mod cluster;
 pub mod dice;
@@ -88,6 +92,7 @@ pub mod story;
 mod tags;
 
 pub use builder::{Builder, Outcome};
+pub use chaos::Chaos;
 pub use cluster::{Cluster, DiskFault, Machine};
 pub use env::{SimulatedDial, SimulatedListen};
 pub use failure::{Failure, SEED_VARIABLE};
