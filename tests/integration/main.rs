@@ -18,6 +18,7 @@ mod nodes;
 mod recipes;
 mod replication;
 mod security;
+mod service_chaos;
 mod testing;
 mod transient_faults;
 
