@@ -56,7 +56,7 @@ fn is_doc_test(page: &str, fence: &Fence) -> bool {
     let start = match fence.info.as_str() {
         "rust" | "rust,standalone_crate" => "fn main(",
         "rust,test_harness" if fence.text.contains("#[tokio::test") => "async fn",
-        "rust,test_harness" => "#[test]",
+        "rust,test_harness" | "rust,test_harness,should_panic" => "#[test]",
         _ => return false,
     };
     let has_hidden_lines = fence.text.lines().any(|line| line.split_whitespace().next() == Some("#"));

@@ -13,6 +13,9 @@ struct Keys;
 #[doc = include_str!("../../../docs/develop/testing.md")]
 struct Testing;
 
+#[doc = include_str!("../../../docs/develop/chaos.md")]
+struct Chaos;
+
 #[doc = include_str!("../../../docs/operate/security.md")]
 struct Security;
 
