@@ -21,6 +21,10 @@ async fn number(client: &Client, key: &'static str) -> Outcome<u64> {
 }
 
 async fn all_differ<S>(run: Run<u64, S>) -> Outcome {
+    if let Some(op) = run.operations().iter().find(|op| op.error_kind() == Some(ErrorKind::Invalid)) {
+        return Err(format!("a fault has made a valid request invalid: {op:?}").into());
+    }
+
     let mut seen = BTreeSet::new();
     for number in run.values() {
         assert!(seen.insert(number), "{number} was given twice");

@@ -58,7 +58,10 @@ pub(super) struct Traps {
 impl Traps {
     pub(super) fn note_write(&mut self, txn: &Txn) -> Option<Call> {
         for op in txn.ops() {
-            self.note_key(op.key());
+            // The key of an append lies behind all that it can create, so a split there would fail every later append.
+            if !matches!(op, Op::Append { .. } | Op::DeleteRange { .. }) {
+                self.note_key(op.key());
+            }
             if let (Op::Grant { ttl_ms, .. }, _) | (_, Some(Life::Ms(ttl_ms))) = (op, op.life())
                 && *ttl_ms <= TTL_MS_MAX
             {
@@ -70,11 +73,10 @@ impl Traps {
 
     pub(super) fn note_read(&mut self, read: &Read) -> Option<Call> {
         let key = match read {
-            Read::Get { keys } => keys.first()?,
+            Read::Get { keys } => keys.first().inspect(|key| self.note_key(key))?,
             Read::Scan(scan) => &scan.range.start,
             Read::Clock | Read::Changes(_) => return None,
         };
-        self.note_key(key);
         Some(self.note_call(false, key))
     }
 
