@@ -115,6 +115,47 @@ fn reads_and_transactions_succeed_on_every_node() {
     });
 }
 
+/// Lets a caller on each node add to its counters in one write, several times. No call may fail, and each must count once.
+fn contend(round_trips: RoundTrips, counters: [&'static [&'static str]; 3]) {
+    const WRITES: usize = 4;
+    run(round_trips, async move |cluster| {
+        let callers = NODES.into_iter().zip(counters).map(|(node, keys)| {
+            cluster.on(node, async move |node| {
+                for _ in 0..WRITES {
+                    let since = Instant::now();
+                    node.client().write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.add(*key, 1))).await?;
+                    println!("{} took {:?}", node.id(), since.elapsed());
+                }
+                Ok::<_, Error>(())
+            })
+        });
+        try_join_all(callers).await?.into_iter().collect::<Result<(), _>>()?;
+
+        let client = cluster.client().await?;
+        let keys = counters.concat();
+        for key in &keys {
+            let expected = WRITES * keys.iter().filter(|other| *other == key).count();
+            assert_eq!(client.add(*key, 0).await?, expected as i64, "{key}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn contended_writes_across_three_partitions_commit() {
+    contend(FAR, [&["b", "n", "y"]; 3]);
+}
+
+#[test]
+fn contended_writes_with_different_coordinators_commit() {
+    contend(FAR, [&["b", "n", "y"], &["n", "y"], &["c", "y"]]);
+}
+
+#[test]
+fn contended_writes_commit_over_jittering_links() {
+    contend([100..=300, 100..=300, 100..=300], [&["b", "n", "y"]; 3]);
+}
+
 #[test]
 fn a_short_lease_is_kept_from_afar_and_a_ttl_expires_on_time() {
     run(FAR, async |cluster| {

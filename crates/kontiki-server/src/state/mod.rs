@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod buffers;
+pub(crate) mod commit_queue;
 pub(crate) mod feeds;
 pub(crate) mod fitness;
 pub(crate) mod links;

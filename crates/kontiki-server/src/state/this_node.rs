@@ -313,7 +313,12 @@ impl ThisNode {
     /// Returns the timeout for a step that may take `base` without a network, and needs this many round trips between nodes. A
     /// request on a new connection needs three.
     pub(crate) fn allow(&self, base: Duration, round_trips: u32) -> Duration {
-        base + self.groups().map_or(Duration::ZERO, |groups| groups.round_trip()) * round_trips
+        base + self.round_trip() * round_trips
+    }
+
+    /// The round trip to the farthest peer that responds.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.groups().map_or(Duration::ZERO, |groups| groups.round_trip())
     }
 
     /// Returns a client for polling individual nodes once. A call times out after `silence`, unless its response is still

@@ -10,12 +10,15 @@ use kontiki_types::txn::TxnId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::commit_queue::CommitQueue;
+
 /// The node's in-memory transaction state.
 #[derive(Default)]
 pub(crate) struct Transactions {
     /// The client that sends transaction steps while the node runs. It has its own connections, so that forwarded calls that wait
     /// for a lock cannot delay the step that releases the lock.
     pub(crate) client: ArcSwapOption<Client>,
+    pub(crate) queue: CommitQueue,
     /// Committed transactions that all participants have resolved. The resolver can delete their commit decisions.
     pub(crate) resolved: Mutex<BTreeSet<TxnId>>,
     /// Large transactions whose coordinators on this node are waiting for the participants' votes. Their locks may be old, but

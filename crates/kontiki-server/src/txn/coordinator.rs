@@ -3,6 +3,7 @@
 //! decides the outcome) is final.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -13,11 +14,12 @@ use kontiki_types::report::Stage;
 use kontiki_types::txn::{
     Branch, BranchRefusals, Commit, Decision, LeaseUses, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote,
 };
-use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, PartitionId, Reject, RequestId, Version, WriteReply, limits};
-use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
+use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, Op, PartitionId, Reject, RequestId, Version, limits};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
 use super::steps::{LOCK_TIMEOUT, Steps};
+use crate::state::commit_queue::{CommitResult, Entered, Phase, QueuedCommit};
 use crate::state::this_node::ThisNode;
 
 /// A coordinator counts as a write of at least this size, so that admission control also bounds the number of coordinator
@@ -28,8 +30,14 @@ const ADMITTED_BYTES_MIN: usize = 16 * 1024;
 const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// The maximum running time of a coordinator. A coordinator outlives its caller, whose timeout may be unbounded.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// Commits use the `CommitQueue` from this round trip on. Below it, a conflict is cheap, and fits into one attempt of the caller.
+const QUEUED_FROM: Duration = Duration::from_millis(50);
+/// After a conflict, the timeout of a queued commit is at least this many round trips.
+const CONFLICT_ROUND_TRIPS: u32 = 40;
+/// How long a caller may take between two attempts, not counting its round trips.
+const RETRIED_WITHIN: Duration = Duration::from_secs(1);
 
-type CommitResult = Result<(Branch, WriteReply), CallError>;
+const BLOCKED: &str = "other transactions hold keys that this one needs; `kontiki txn list` shows them";
 
 /// Commits a transaction. It runs in its own task, so that a cancelled caller leaves no locks behind. `expected` lists the
 /// participants according to the caller's map, if the caller has supplied them.
@@ -44,11 +52,13 @@ pub(crate) async fn commit(
     let within = within.min(TIMEOUT_MAX);
     let id = TxnId { session: request.session, sequence: request.sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 };
     let anchor = Bytes::copy_from_slice(txn.anchor());
-    let (phase, mut phases) = watch::channel(Phase::Preparing);
-    let coordinator = Coordinator {
+    let (phase, phases) = watch::channel(Phase::Preparing);
+    let mut coordinator = Coordinator {
+        queued: None,
         phase,
         this: this.clone(),
         home: home.id,
+        home_range: home.range.clone(),
         expected,
         contended: None,
         txn,
@@ -58,43 +68,43 @@ pub(crate) async fn commit(
         within,
         started: Instant::now(),
     };
-    let (caller, mut answer) = oneshot::channel();
-    let run = this.cut().clone().run_until_cancelled_owned(Box::pin(coordinator.run(caller)));
+    if let Some(earlier) = coordinator.enter_queue() {
+        return answer(this, earlier).await;
+    }
+
+    let run = this.cut().clone().run_until_cancelled_owned(Box::pin(coordinator.run()));
     // The coordinator has its own span, because it resolves the locks after the call has ended.
     tokio::spawn(tracing::debug_span!(target: TRACE_TARGET, "coordinate").in_scope(|| inherit(run)));
+    answer(this, phases).await
+}
+
+/// Waits for a coordinator's result.
+async fn answer(this: &ThisNode, mut phases: watch::Receiver<Phase>) -> CommitResult {
     loop {
-        let phase = *phases.borrow_and_update();
-        let answered = async {
-            match phase {
-                Phase::Preparing => waiting(Stage::Prepare, &mut answer).await,
-                Phase::Blocked(partition) => blocked(Some(Blocker::In(partition)), &mut answer).await,
-                Phase::Deciding => waiting(Stage::Decide, &mut answer).await,
-            }
+        let phase = phases.borrow_and_update().clone();
+        let changed = match phase {
+            Phase::Preparing => waiting(Stage::Prepare, phases.changed()).await,
+            Phase::Blocked(partition) => blocked(Some(Blocker::In(partition)), phases.changed()).await,
+            Phase::Deciding => waiting(Stage::Decide, phases.changed()).await,
+            Phase::Answered(result) => return result,
         };
-        tokio::select! {
-            biased;
-            answer = answered => {
-                return answer.unwrap_or_else(|_| Err(CallError::ambiguous(format!("{} was stopped meanwhile", this.node()))));
-            }
-            Ok(()) = phases.changed() => {}
-        }
+        changed.map_err(|_| CallError::ambiguous(format!("{} was stopped meanwhile", this.node())))?;
     }
 }
 
-/// What a coordinator is waiting for. `commit` attributes the time to the corresponding stage in the call's report.
-#[derive(Clone, Copy)]
-enum Phase {
-    Preparing,
-    /// An attempt has run into a lock in this partition, and no later attempt has all votes yet.
-    Blocked(PartitionId),
-    Deciding,
+/// Returns how long a caller may take to retry, if another node redirects it first.
+fn retried_within(this: &ThisNode) -> Duration {
+    this.allow(RETRIED_WITHIN, 3)
 }
 
 struct Coordinator {
     this: ThisNode,
+    /// The commit's place in the queue, if the network is slow.
+    queued: Option<Arc<QueuedCommit>>,
     phase: watch::Sender<Phase>,
     /// The partition that decides the outcome. It holds the anchor, the smallest key that the transaction writes.
     home: PartitionId,
+    home_range: KeyRange,
     /// The participants that the caller will record in its read token, or empty if the caller did not supply them.
     expected: Vec<PartitionId>,
     /// The participant on which an attempt most recently ran into a lock.
@@ -186,18 +196,29 @@ impl Drop for Preparing<'_> {
 }
 
 impl Coordinator {
-    async fn run(mut self, caller: oneshot::Sender<CommitResult>) {
+    async fn run(mut self) {
+        if let Err(error) = self.coordinate().await {
+            self.phase.send_replace(Phase::Answered(Err(error)));
+        }
+
+        // The caller may be between two attempts, so keep the result for its next one.
+        if let Some(_place) = self.queued.take() {
+            let kept_for = retried_within(&self.this);
+            drop(self);
+            sleep(kept_for).await;
+        }
+    }
+
+    /// Makes attempts until one has a result, answers the caller, and releases the locks. After an error, the caller has no answer yet.
+    async fn coordinate(&mut self) -> Result<(), CallError> {
         let this = self.this.clone();
-        let _admitted = match this.admission().write(self.txn.size_bytes().max(ADMITTED_BYTES_MIN)) {
-            Ok(admitted) => admitted,
-            Err(full) => return drop(caller.send(Err(full.into()))),
-        };
-        let (mut claim, mut contention) = (None, Contention::default());
+        let _admitted = this.admission().write(self.txn.size_bytes().max(ADMITTED_BYTES_MIN))?;
+        self.wait_for_turn().await?;
+
+        let mut claim = None;
+        let mut contention = Contention::default();
         loop {
-            let Ended { decision, outcome, ranges, error, is_in_doubt } = match self.attempt().await {
-                Ok(ended) => ended,
-                Err(error) => return drop(caller.send(Err(error))),
-            };
+            let Ended { decision, outcome, ranges, error, is_in_doubt } = self.attempt().await?;
             let answer = match outcome {
                 Outcome::Applied(reply) => Ok((Branch::Then, reply)),
                 Outcome::Otherwise(reply) => Ok((Branch::Else, reply)),
@@ -212,10 +233,18 @@ impl Coordinator {
                 }
                 Outcome::Aborted(attempt) => {
                     this.metrics().txn().aborts.inc();
-                    if error.is_none() && !caller.is_closed() && self.started.elapsed() < self.within / 2 {
+                    // The network may have become slow during the attempt.
+                    self.enter_queue();
+                    if self.queued.is_some() {
+                        self.within = self.within.max(this.round_trip() * CONFLICT_ROUND_TRIPS);
+                    }
+
+                    if error.is_none() && self.is_awaited() && self.started.elapsed() < self.within / 2 {
                         self.phase.send_replace(Phase::Blocked(self.contended.unwrap_or(self.home)));
                         self.resolve(decision, &ranges).await;
-                        if let Ok(steps) = Steps::of(&this, self.within) {
+                        if self.queued.is_some() {
+                            self.wait_for_turn().await?;
+                        } else if let Ok(steps) = Steps::of(&this, self.within) {
                             contention
                                 .wait(
                                     &steps.client,
@@ -228,16 +257,59 @@ impl Coordinator {
                         self.id.attempt = attempt.saturating_add(1);
                         continue;
                     }
-                    Err(error.unwrap_or_else(|| {
-                        CallError::unavailable("other transactions hold keys that this one needs; `kontiki txn list` shows them")
-                    }))
+                    Err(error.unwrap_or_else(|| CallError::unavailable(BLOCKED)))
                 }
             };
+
             this.metrics().txn().commits.inc_by(answer.is_ok().into());
-            let _ = caller.send(answer);
+            self.phase.send_replace(Phase::Answered(answer));
             drop((claim, contention));
-            return self.resolve(decision, &ranges).await;
+            self.resolve(decision, &ranges).await;
+            return Ok(());
         }
+    }
+
+    /// Takes a place in the queue if the network is slow. If another coordinator has one for the same request, returns its phase instead.
+    fn enter_queue(&mut self) -> Option<watch::Receiver<Phase>> {
+        if self.queued.is_some() || self.this.round_trip() < QUEUED_FROM {
+            return None;
+        }
+
+        let entered = self.this.transactions().queue.enter(QueuedCommit {
+            id: TxnId { attempt: 0, ..self.id },
+            expected: self.expected.clone(),
+            keys: self.txn.ops().map(Op::span).filter(|span| !self.home_range.contains_range(span)).collect(),
+            phase: self.phase.subscribe(),
+            awaited_until: (self.started + self.within + retried_within(&self.this)).into(),
+        });
+        match entered {
+            Entered::New(place) => self.queued = Some(place),
+            Entered::Retry(earlier) => return Some(earlier),
+        }
+        None
+    }
+
+    /// Waits for the conflicting commits that are ahead in the queue. The timeout begins afterwards.
+    async fn wait_for_turn(&mut self) -> Result<(), CallError> {
+        let queue = &self.this.transactions().queue;
+        let Some(queued) = self.queued.as_ref().filter(|queued| queue.blocker_of(queued).is_some()) else { return Ok(()) };
+
+        self.phase.send_replace(Phase::Blocked(self.home));
+        queue.wait_for_turn(queued).await;
+        if !queued.is_awaited() {
+            return Err(CallError::unavailable(BLOCKED));
+        }
+
+        // The previous commit is sending its `Resolve` now. A head start lets that arrive first, and is two round trips quicker than
+        // waiting for its reply.
+        sleep(self.this.round_trip() / 4).await;
+        self.phase.send_replace(Phase::Preparing);
+        self.started = Instant::now();
+        Ok(())
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.queued.as_ref().map_or(!self.phase.is_closed(), |queued| queued.is_awaited())
     }
 
     /// Runs one attempt. After an error, the attempt's outcome is unknown, and any locks are left to the transaction resolvers.
