@@ -81,6 +81,8 @@ pub fn replicating<F: Future>(queued_at: Instant, reply: F) -> impl Future<Outpu
         STAGE.set(Stage::Commit);
         QUEUED_AT.set(Some(queued_at));
     };
+    // If this thread is preempted, the reply may be ready at the first poll.
+    QUEUED_AT.set(Some(queued_at));
     Marked { work: reply, mark }
 }
 
@@ -134,11 +136,14 @@ impl Stopwatch {
     #[inline]
     pub fn poll<F: Future>(&mut self, work: Pin<&mut F>, cx: &mut Context<'_>) -> Poll<F::Output> {
         STAGE.set(Stage::Other);
+        QUEUED_AT.set(None);
         let entered = self.span().map(Span::enter);
         let polled = work.poll(cx);
         drop(entered);
         if polled.is_pending() {
             self.enter(STAGE.get());
+        } else if QUEUED_AT.get().is_some() {
+            self.enter(Stage::Commit);
         }
         polled
     }
@@ -226,6 +231,17 @@ mod tests {
         let queued_at = Instant::now();
         let (stages, stopwatch) = timed(ms(500), replicating(queued_at, std::future::pending::<()>())).await;
         assert_eq!((stages, stopwatch.queued_at()), (vec![(Stage::Commit, ms(500))], Some(queued_at)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_that_is_ready_at_once_is_still_a_stage() {
+        let queued_at = Instant::now();
+        let (stages, stopwatch) = timed(ms(1), async { replicating(queued_at, async {}).await }).await;
+        assert_eq!(stages, [(Stage::Commit, ms(0))]);
+        assert_eq!(stopwatch.queued_at(), Some(queued_at));
+
+        let (stages, _) = timed(ms(1), async {}).await;
+        assert_eq!(stages, [(Stage::Other, ms(0))]);
     }
 
     #[tokio::test(start_paused = true)]
