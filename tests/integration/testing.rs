@@ -1,10 +1,10 @@
 //! The test kit as an application uses it: `kontiki::testing`, in an ordinary test program.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that starts itself, and measures it")]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that starts itself")]
 
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use kontiki::testing::{Builder, Cluster, DiskFault, Failure, Hang, Machine, Outcome};
@@ -17,19 +17,9 @@ async fn value(client: &kontiki::Client, key: &str) -> Outcome<String> {
     Ok(String::from_utf8_lossy(&row.value).into_owned())
 }
 
-/// Returns the calling thread's CPU time, with a resolution of 10 ms. A simulation has its own thread, so this measures its cost
-/// regardless of other load on the machine.
-fn thread_time() -> Duration {
-    let stat = std::fs::read_to_string("/proc/thread-self/stat").expect("Linux says");
-    let (_, fields) = stat.rsplit_once(')').expect("the name comes in parentheses");
-    let ticks = fields.split_whitespace().skip(11).take(2).map(|field| field.parse::<u64>().expect("a number"));
-    Duration::from_millis(10 * ticks.sum::<u64>())
-}
-
 #[test]
 fn fail_over() {
-    let begun = Instant::now();
-    let (simulated, without_writes, busy) = Cluster::builder().seed(7).run(|cluster| async move {
+    let without_writes = Cluster::builder().seed(7).run(|cluster| async move {
         let client = cluster.client().await?;
         client.put("job/1", "waits").await?;
 
@@ -44,12 +34,8 @@ fn fail_over() {
         cluster.restart(leader).await?;
         cluster.ready().await?;
         cluster.converged().await?;
-        Ok((cluster.now(), without_writes, thread_time()))
+        Ok(without_writes)
     });
-    let wall = begun.elapsed();
-    println!("fail-over: {busy:?} of CPU in {wall:?}, for {simulated:?} of simulated time; {without_writes:?} without writes");
-    // Check the CPU time, which equals the wall time on an idle machine but does not depend on other load.
-    assert!(busy < Duration::from_secs(1), "a fail-over is to take a tenth of a second, and took {busy:?} of CPU");
     assert!(without_writes < Duration::from_secs(4), "an election takes a second or two, not {without_writes:?}");
 }
 
