@@ -201,7 +201,8 @@ def idle(store: Store) -> Result:
         # Groups quiesce only after a pause, and new partitions are measured at first.
         time.sleep(20)
 
-    seconds = 10
+    # This covers the longest interval at which nodes fetch the map.
+    seconds = 21
     before = store.network.sent_bytes()
     time.sleep(seconds)
     rate = (store.network.sent_bytes() - before) / seconds / 1000

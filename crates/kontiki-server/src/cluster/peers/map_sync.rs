@@ -32,8 +32,11 @@ use crate::state::this_node::ThisNode;
 
 /// The polling interval of a node without a replica of the system partition.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// The polling interval of a node that has a replica of the system partition.
-const ASK_SELDOM: Duration = Duration::from_secs(5);
+/// The polling interval of a node that has a replica of the system partition. It grows with the map, which would otherwise be a large
+/// part of an idle cluster's traffic.
+const ASK_SELDOM_PER_PARTITION: Duration = Duration::from_millis(200);
+const ASK_SELDOM_MIN: Duration = Duration::from_secs(5);
+const ASK_SELDOM_MAX: Duration = Duration::from_secs(20);
 /// The minimum pause between rounds. Messages that suggest a stale map can arrive by the thousand.
 const ASK_RETRY_AFTER: Duration = Duration::from_millis(250);
 /// The number of maps after which a node with a suspicion asks only the replicas of the system partition. If it asked every
@@ -57,13 +60,20 @@ pub(crate) async fn run(this: ThisNode) {
             () = ask(&this, suspected, turn) => {}
             () = this.stopping().cancelled() => return,
         }
-        let has_own = this.replica(PartitionId::SYSTEM).is_some();
-        next = Instant::now() + if has_own { ASK_SELDOM } else { ASK_EVERY };
+        next = Instant::now() + polling_interval(&this);
         tokio::select! {
             () = sleep(ASK_RETRY_AFTER) => {}
             () = this.stopping().cancelled() => return,
         }
     }
+}
+
+fn polling_interval(this: &ThisNode) -> Duration {
+    if this.replica(PartitionId::SYSTEM).is_none() {
+        return ASK_EVERY;
+    }
+    let partitions = this.map_copy().current().partitions.len() as u32;
+    (ASK_SELDOM_PER_PARTITION * partitions).clamp(ASK_SELDOM_MIN, ASK_SELDOM_MAX)
 }
 
 /// Notifies the node's own clients of splits and merges, which saves each client a rejected request. Runs until the node
