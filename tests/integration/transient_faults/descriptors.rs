@@ -9,6 +9,7 @@ use futures::future::join_all;
 use kontiki_tests::processes::Server;
 use kontiki_tests::program;
 use tokio::net::TcpStream;
+use tokio::time::{Duration, Instant, sleep};
 
 use super::Alone;
 
@@ -39,6 +40,19 @@ async fn none_is_left() {
     alone.write_until_refused().await;
     allow(&alone.server, 1024);
     alone.goes_on().await;
+}
+
+/// Waits until the port is listed as a problem, or until it is not.
+async fn await_listing(alone: &Alone, is_listed: bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        let problems = alone.client.problems().await.expect("an open connection is served");
+        if problems.iter().any(|problem| problem.code == "port-unavailable") == is_listed {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{problems:#?}");
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Writes a script that starts the server with low limits on open files.
@@ -72,6 +86,9 @@ async fn connections_leave_some_for_the_data() {
     }
     let (code, body) = alone.server.http_get("/livez").await.expect("probes have places of their own");
     assert_eq!(code, 200, "{body}");
+
+    await_listing(&alone, true).await;
     drop(leaked);
+    await_listing(&alone, false).await;
     alone.goes_on().await;
 }

@@ -235,6 +235,7 @@ impl Assembled {
             let acceptor = acceptor(this.access().guard.clone(), this, options);
             let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
             let incoming = Incoming::new(sockets.grpc, acceptor, places, this.cut().clone());
+            this.monitor_port(incoming.limit.clone());
             self.run([
                 tokio::spawn(grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)),
                 tokio::spawn(services.serve(incoming, this.stopping().clone())),

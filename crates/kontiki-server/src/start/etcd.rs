@@ -172,8 +172,9 @@ pub(super) fn start(
         let share = if served.is_monitoring_only { reserved / for_metrics } else { (places - reserved) / for_api };
         let is_tls_only = served.scheme == Scheme::Https;
         let acceptor = acceptor(guard.clone(), this, options).map(|acceptor| Acceptor { is_tls_only, ..acceptor });
-        let connections = Incoming::new(listener, acceptor, share, this.cut().clone()).into_stream();
-        incoming.push(connections.map_ok(move |connection| (connection, served)).boxed());
+        let connections = Incoming::new(listener, acceptor, share, this.cut().clone());
+        this.monitor_port(connections.limit.clone());
+        incoming.push(connections.into_stream().map_ok(move |connection| (connection, served)).boxed());
     }
     let (this, own_guard) = (this.clone(), guard.filter(|_| options.etcd.certificates.is_some()));
     Ok(async move {

@@ -12,6 +12,7 @@ pub(crate) mod meters;
 pub(crate) mod metrics;
 pub(crate) mod origin;
 pub(crate) mod paused;
+pub(crate) mod port_limit;
 pub(crate) mod redundancy;
 pub(crate) mod refusals;
 pub(crate) mod reshaping;

@@ -26,6 +26,7 @@ use super::connection::Connection;
 use super::handshake::Acceptor;
 use crate::base::env::{Accepted, Listener};
 use crate::state::origin::{Link, Origin};
+use crate::state::port_limit::PortLimit;
 
 /// The pause after a failed accept, which usually means too many open files. An immediate retry would only burn a core.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -54,7 +55,10 @@ pub(crate) async fn turn_away(listener: &mut dyn Listener) -> Infallible {
 }
 
 /// The connections made to one address.
-pub(crate) struct Incoming(BoxStream<'static, Connection>);
+pub(crate) struct Incoming {
+    connections: BoxStream<'static, Connection>,
+    pub(crate) limit: Arc<PortLimit>,
+}
 
 impl Incoming {
     /// Accepts connections from `listener`, with at most `connections_max` open at a time. All of them close when `cut` is
@@ -67,7 +71,8 @@ impl Incoming {
     ) -> Self {
         let places_max = usize::try_from(connections_max).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
         let places = Arc::new(Semaphore::new(places_max));
-        let port = Port { listener, cut: cut.clone(), places, places_max, warned_at: None, newcomers: VecDeque::new() };
+        let limit = Arc::new(PortLimit::new(listener.local_addr().unwrap_or_default(), places_max));
+        let port = Port { listener, cut: cut.clone(), places, limit: limit.clone(), warned_at: None, newcomers: VecDeque::new() };
         let connections = match acceptor.map(Arc::new) {
             None => stream::unfold(port, |mut port| async { Some((port.next_plain().await, port)) }).boxed(),
             Some(acceptor) => {
@@ -78,12 +83,12 @@ impl Incoming {
                 handshakes.buffer_unordered(2 * NEWCOMERS_MAX).filter_map(|done| future::ready(done.ok().flatten())).boxed()
             }
         };
-        Self(connections.take_until(cut.cancelled_owned()).boxed())
+        Self { connections: connections.take_until(cut.cancelled_owned()).boxed(), limit }
     }
 
     /// Returns the connections as a stream. It ends when `cut` is cancelled.
     pub(crate) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> + Send {
-        self.0.map(Ok)
+        self.connections.map(Ok)
     }
 }
 
@@ -112,7 +117,7 @@ struct Port {
     cut: CancellationToken,
     /// One permit for each connection that may be open.
     places: Arc<Semaphore>,
-    places_max: usize,
+    limit: Arc<PortLimit>,
     warned_at: Option<Instant>,
     newcomers: VecDeque<Newcomer>,
 }
@@ -168,11 +173,13 @@ impl Port {
         }
         if self.should_warn() {
             tracing::warn!(
-                open = self.places_max,
+                open = self.limit.connections_max,
                 "new connections wait until others close: this process has reached its limit of open files; raise it (ulimit \
                  -n, LimitNOFILE), or close connections that are not used"
             );
         }
+
+        self.limit.set_reached(true);
         loop {
             while self.newcomers.front().is_some_and(|oldest| oldest.since.elapsed() >= NEWCOMER_TIME) {
                 if self.newcomers.pop_front().is_some_and(Newcomer::evict) {
@@ -180,6 +187,7 @@ impl Port {
                 }
             }
             if let Ok(place) = timeout(NEWCOMER_TIME / 4, self.places.clone().acquire_owned()).await {
+                self.limit.set_reached(false);
                 return place.ok();
             }
         }
@@ -200,7 +208,7 @@ impl axum::serve::Listener for Incoming {
     type Addr = ();
 
     async fn accept(&mut self) -> (Connection, ()) {
-        match self.0.next().await {
+        match self.connections.next().await {
             Some(connection) => (connection, ()),
             None => future::pending().await,
         }

@@ -1,6 +1,7 @@
 //! This node's part in the list of problems: those that only it can see, and the whole list for its metrics.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::problem::{NodeProblems, Problem, Severity, code};
@@ -13,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::ThisNode;
 use crate::state::fitness::Fitness;
 use crate::state::links::PeerLinks;
+use crate::state::port_limit::PortLimit;
 
 /// The interval between surveys of the cluster while the metrics are being scraped.
 const SURVEY_EVERY: Duration = Duration::from_secs(10);
@@ -34,6 +36,7 @@ pub(super) struct Noted {
     surveyed: Mutex<Option<Vec<Problem>>>,
     scraped: Notify,
     links: Mutex<PeerLinks>,
+    ports: Mutex<Vec<Arc<PortLimit>>>,
     /// The partition, term and time of the unplanned elections in which this node has taken part, the newest first.
     elections: Mutex<VecDeque<(PartitionId, u64, Instant)>>,
 }
@@ -47,6 +50,11 @@ impl ThisNode {
     /// The state of the links to the other members.
     pub(crate) fn links(&self) -> MutexGuard<'_, PeerLinks> {
         self.inner.problems.links.lock()
+    }
+
+    /// Lists a problem whenever this port is at its limit of connections.
+    pub(crate) fn monitor_port(&self, limit: Arc<PortLimit>) {
+        self.inner.problems.ports.lock().push(limit);
     }
 
     /// Records an unplanned election.
@@ -79,6 +87,7 @@ impl ThisNode {
         let mut problems: Vec<_> = self.inner.problems.by_finder.lock().values().flatten().cloned().collect();
         problems.extend(self.too_few_replicas());
         problems.extend(self.stale_rules());
+        problems.extend(self.inner.problems.ports.lock().iter().filter_map(|port| port.problem(self.node())));
 
         let backups = self.metrics().backups();
         let mut own = backups.with_findings(NodeProblems::new(self.node(), problems, self.wall_ms(), backups.get_ms()));
