@@ -243,7 +243,7 @@ pub type Usages = BTreeMap<NamespaceId, Usage>;
 pub struct UsageQuery {
     /// Whether to report only namespaces that have a quota.
     pub only_limited: bool,
-    /// The namespaces for which the node must refresh its size estimate before it responds, if their size may have changed.
+    /// The namespaces for which the node reports counted bytes instead of an estimate.
     pub fresh: Vec<NamespaceId>,
 }
 

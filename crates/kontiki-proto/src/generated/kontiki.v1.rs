@@ -9644,7 +9644,7 @@ pub struct UsageRequest {
     /// Reports only the namespaces that have a limit.
     #[prost(bool, tag = "1")]
     pub only_limited: bool,
-    /// The namespaces whose size is estimated again if it may have changed.
+    /// The namespaces for which the node reports counted bytes instead of an estimate.
     #[prost(uint32, repeated, tag = "2")]
     pub fresh_namespace_ids: ::prost::alloc::vec::Vec<u32>,
 }
