@@ -26,6 +26,7 @@ pub(super) struct Lent {
 }
 
 /// The outcome of trying to apply one group's entries.
+#[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(super) enum Outcome {
     Applied(Result<Result<Applied, Held>, Fault>),
     /// The entries were not applied, because the pre-scan of their ranges for tombstones is unfinished. See [`Applier::resume`].
