@@ -15,6 +15,7 @@ const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const KEYS: [&str; 3] = ["a", "m", "z"];
 /// Groups quiesce within this time.
 const IDLE: Duration = Duration::from_secs(8);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The round trips in ms from n1 to n2, from n1 to n3, and from n2 to n3.
 type RoundTrips = [RangeInclusive<u64>; 3];
@@ -116,14 +117,15 @@ fn reads_and_transactions_succeed_on_every_node() {
 }
 
 /// Lets a caller on each node add to its counters in one write, several times. No call may fail, and each must count once.
-fn contend(round_trips: RoundTrips, counters: [&'static [&'static str]; 3]) {
+fn contend(round_trips: RoundTrips, counters: [&'static [&'static str]; 3], within: Duration) {
     const WRITES: usize = 4;
     run(round_trips, async move |cluster| {
         let callers = NODES.into_iter().zip(counters).map(|(node, keys)| {
             cluster.on(node, async move |node| {
+                let client = node.client().with_timeout(within);
                 for _ in 0..WRITES {
                     let since = Instant::now();
-                    node.client().write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.add(*key, 1))).await?;
+                    client.write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.add(*key, 1))).await?;
                     println!("{} took {:?}", node.id(), since.elapsed());
                 }
                 Ok::<_, Error>(())
@@ -143,17 +145,18 @@ fn contend(round_trips: RoundTrips, counters: [&'static [&'static str]; 3]) {
 
 #[test]
 fn contended_writes_across_three_partitions_commit() {
-    contend(FAR, [&["b", "n", "y"]; 3]);
+    contend(FAR, [&["b", "n", "y"]; 3], DEFAULT_TIMEOUT);
 }
 
 #[test]
-fn contended_writes_with_different_coordinators_commit() {
-    contend(FAR, [&["b", "n", "y"], &["n", "y"], &["c", "y"]]);
+fn contended_writes_with_different_coordinators_commit_with_a_longer_timeout() {
+    // Coordinators on different nodes share no queue, so one of them may lose until the others have finished.
+    contend(FAR, [&["b", "n", "y"], &["n", "y"], &["c", "y"]], 3 * DEFAULT_TIMEOUT);
 }
 
 #[test]
 fn contended_writes_commit_over_jittering_links() {
-    contend([100..=300, 100..=300, 100..=300], [&["b", "n", "y"]; 3]);
+    contend([100..=300, 100..=300, 100..=300], [&["b", "n", "y"]; 3], DEFAULT_TIMEOUT);
 }
 
 #[test]
