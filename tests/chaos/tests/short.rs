@@ -7,7 +7,7 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use kontiki_chaos::nemesis::draw::Plan;
@@ -39,6 +39,19 @@ fn left(folder: &Path) -> Vec<String> {
     lines.map(|line| String::from_utf8_lossy(&line).replace('\0', " ")).filter(|line| line.contains(&folder)).collect()
 }
 
+/// Asserts that a run broke no guarantee, and that its cluster recovered. A run this short may leave a check undecided, so each test
+/// asserts what it needs to have happened.
+fn assert_nothing_wrong(folder: &TempDir, said: &Output) {
+    let out = String::from_utf8_lossy(&said.stdout);
+    let err = String::from_utf8_lossy(&said.stderr);
+    let is_undecided = said.status.code() == Some(1) && out.contains("undecided") && !out.contains("FAIL");
+    assert!(said.status.success() || is_undecided, "{out}\n{err}");
+
+    let run = std::fs::read(folder.path().join("report/run.json")).expect("it was written");
+    let outcome: Outcome = serde_json::from_slice(&run).expect("its own form");
+    assert!(outcome.troubles.is_empty(), "{out}");
+}
+
 #[test]
 #[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
@@ -53,8 +66,9 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
         kontiki_tests::skip::skip("its power cuts need file systems of their own; the other faults are tested");
         said = run("kill,pause,partition,clock,reshape");
     }
-    let (out, err) = (String::from_utf8_lossy(&said.stdout), String::from_utf8_lossy(&said.stderr));
-    assert_eq!(said.status.code(), Some(0), "{out}\n{err}");
+    assert_nothing_wrong(&folder, &said);
+
+    let out = String::from_utf8_lossy(&said.stdout);
     let report = folder.path().join("report");
     let read = |name: &str| std::fs::read_to_string(report.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
     let page = read("report.html");
@@ -81,7 +95,7 @@ fn a_short_run_finds_nothing_wrong_and_leaves_a_report() {
     assert_eq!(left(folder.path()), Vec::<String>::new());
     // Checking the recorded history again produces the same report.
     let again = Command::new(env!("CARGO_BIN_EXE_kontiki-chaos")).arg("judge").arg(&report).output().expect("it runs");
-    assert_eq!(again.status.code(), Some(0));
+    assert_eq!(again.status.code(), said.status.code());
     assert_eq!(read("report.html"), page);
 }
 
@@ -99,8 +113,8 @@ fn without_a_room_networks_are_cut_all_the_same() {
     let seed = (1..).find(begins_with).expect("one of seven").to_string();
     let args = ["--no-room", "--time", "9s", "--seed", &seed, "--rate", "150", "--nemesis", "partition"];
     let said = chaos(&folder, &args).output().expect("it runs");
-    let (out, err) = (String::from_utf8_lossy(&said.stdout), String::from_utf8_lossy(&said.stderr));
-    assert_eq!(said.status.code(), Some(0), "{out}\n{err}");
+    assert_nothing_wrong(&folder, &said);
+
     let open = |name: &str| BufReader::new(std::fs::File::open(folder.path().join("report").join(name)).expect("it was written"));
     let outcome: Outcome = serde_json::from_reader(open("run.json")).expect("its own form");
     let history = read_json(open("history.jsonl")).expect("its own form");
