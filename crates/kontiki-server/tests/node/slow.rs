@@ -13,7 +13,7 @@ use kontiki_server::{Node, NodeOptions};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::sleep;
 
-use crate::{PATIENCE, leading, stop, three_options};
+use crate::{PATIENCE, eventually, leading, stop, three_options};
 
 /// The one-way delay of a slow link. A round trip takes twice as long, which is far above the minimum latency at which a node can
 /// count as slow.
@@ -110,10 +110,12 @@ async fn a_node_whose_disk_was_slow_leads_again_though_nothing_is_written() {
     }
     leading("each node leads something", &nodes, |led| led.iter().all(|count| *count > 0)).await;
     slower_ms.store(60, Ordering::Relaxed);
-    // These writes make the slow node measure its disk's latency.
-    for _ in 0..16 {
+    // A fixed number of writes would not do, because they can all share one slow fsync.
+    eventually("the slow node has measured its disk", async || {
         nodes[0].client().put("k", "v").await.expect("put");
-    }
+        nodes[2].status().fsync_us >= 60_000
+    })
+    .await;
     leading("the node on the slow disk leads nothing", &nodes, |led| led[2] == 0).await;
     slower_ms.store(0, Ordering::Relaxed);
     leading("it leads again", &nodes, |led| led[2] > 0).await;
