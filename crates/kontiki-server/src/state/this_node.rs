@@ -3,6 +3,7 @@
 
 mod authorize;
 mod namespaces;
+mod peers;
 mod problems;
 mod status;
 mod verification;
@@ -13,7 +14,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use kontiki_client::{Client, ClientOptions, Dial, Remote};
+use kontiki_client::{Client, Dial};
 use kontiki_placement::View;
 use kontiki_raft::{DiskHang, Exec, Group, Groups};
 use kontiki_storage::engine::Engine;
@@ -32,7 +33,6 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::verification::SNAPSHOT_RECIPES;
 use crate::base::blocking::blocking;
 use crate::base::env::DataDir;
-use crate::base::remote::{QUESTION_TIME_MAX, remote};
 use crate::directory::cluster_ids::is_derived;
 use crate::directory::identity::Identity;
 use crate::state::access::Access;
@@ -303,28 +303,6 @@ impl ThisNode {
     /// Opens outgoing connections.
     pub(crate) fn dial(&self) -> &Arc<dyn Dial> {
         &self.inner.parts.dial
-    }
-
-    /// Returns a handle to the member of this cluster at an address.
-    pub(crate) fn member_at(&self, addr: &str) -> Result<Remote, CallError> {
-        remote(self.dial(), addr, Some(self.identity().cluster), &ClientOptions::default())
-    }
-
-    /// Returns the timeout for a step that may take `base` without a network, and needs this many round trips between nodes. A
-    /// request on a new connection needs three.
-    pub(crate) fn allow(&self, base: Duration, round_trips: u32) -> Duration {
-        base + self.round_trip() * round_trips
-    }
-
-    /// The round trip to the farthest peer that responds.
-    pub(crate) fn round_trip(&self) -> Duration {
-        self.groups().map_or(Duration::ZERO, |groups| groups.round_trip())
-    }
-
-    /// Returns a client for polling individual nodes once. A call times out after `silence`, unless its response is still
-    /// arriving.
-    pub(crate) fn poller(&self, silence: Duration) -> Result<Client, CallError> {
-        Ok(self.client(QUESTION_TIME_MAX)?.with_attempts_of(self.allow(silence, 3)))
     }
 
     /// The current incarnation of this node.
