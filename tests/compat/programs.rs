@@ -34,6 +34,7 @@ macro_rules! implements {
 mod at_0_1_3;
 mod at_0_1_5;
 mod at_0_1_6;
+mod at_0_1_7;
 mod at_2b37cc0;
 mod at_49fecbd;
 mod at_9499897;
