@@ -53,18 +53,22 @@ impl Leader {
                 resume = self.ends.load_chunk(&*self.engine, &from, &mut read).expect("reads");
             }
 
-            let mut table = self.ends.lock();
-            table.soon.as_mut().expect("an index").prune();
-            let mut batch = Batch::new();
-            for (_, key) in table.timed_over(minute * MINUTE_MS).cloned().collect::<Vec<_>>() {
-                assert_eq!(self.minutes.remove(&key), Some(minute));
-                table.note_soon(&key, None);
-                batch.delete(&Key::Timed { key }.encode());
-            }
-            self.engine.write(&batch).expect("writes");
+            self.ends.lock().soon.as_mut().expect("an index").prune();
+            self.delete_expired(minute);
         }
         assert!(self.minutes.values().all(|due| *due > minute), "a key was missed in minute {minute}");
         read
+    }
+
+    fn delete_expired(&mut self, minute: u64) {
+        let mut table = self.ends.lock();
+        let mut batch = Batch::new();
+        for (_, key) in table.timed_over(minute * MINUTE_MS).cloned().collect::<Vec<_>>() {
+            assert_eq!(self.minutes.remove(&key), Some(minute));
+            table.note_soon(&key, None);
+            batch.delete(&Key::Timed { key }.encode());
+        }
+        self.engine.write(&batch).expect("writes");
     }
 }
 
@@ -109,6 +113,22 @@ fn more_keys_than_fit_in_memory_expire_at_once() {
     (0..20_000).for_each(|number| leader.put(number, 2));
     leader.expire(1);
     assert!(leader.expire(2) < 21_000);
+}
+
+#[test]
+fn keys_that_earlier_deadlines_evict_from_memory_are_found_again() {
+    let mut leader = Leader::new(4000);
+    leader.put(0, 1);
+    leader.expire(1);
+
+    // No deadline lies beyond the index, so only the evictions can make a chunk due.
+    leader.ends.lock().keep_soon(5 * MINUTE_MS);
+    (0..1000).for_each(|number| leader.put(number, 5));
+    (1000..8500).for_each(|number| leader.put(number, 3));
+    assert!(leader.ends.lock().timed_over(5 * MINUTE_MS).count() < 8500, "none was evicted");
+
+    leader.delete_expired(3);
+    assert_eq!(leader.expire(5), 1001);
 }
 
 #[test]
