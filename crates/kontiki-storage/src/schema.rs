@@ -379,15 +379,19 @@ pub fn data(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
 /// Appends the key prefix of an internal key: the bytes that the engine keys of all its versions share.
 pub fn put_data_prefix(out: &mut Vec<u8>, key: &[u8]) {
     debug_assert!(key.len() >= NAMESPACE_PREFIX_BYTES, "an internal key starts with its namespace");
-    let (namespace, user) = key.split_at(NAMESPACE_PREFIX_BYTES.min(key.len()));
     out.push(DATA);
-    out.extend_from_slice(namespace);
-    let mut pieces = user.split(|byte| *byte == 0);
-    out.extend_from_slice(pieces.next().unwrap_or_default());
-    for piece in pieces {
-        out.extend([0, ESCAPED_ZERO]);
+
+    // Only the zeros of the user's key are escaped, not those of its namespace.
+    let mut rest = key;
+    let mut unescaped = NAMESPACE_PREFIX_BYTES;
+    while let Some(zero) = rest.get(unescaped..).and_then(first_zero) {
+        let (piece, after) = rest.split_at(unescaped + zero + 1);
         out.extend_from_slice(piece);
+        out.push(ESCAPED_ZERO);
+        rest = after;
+        unescaped = 0;
     }
+    out.extend_from_slice(rest);
     out.extend([0, END]);
 }
 
