@@ -180,8 +180,11 @@ impl<'a> Rebuild<'a> {
         for cut in cuts {
             if let Some((namespace, user)) = key::split_internal(cut)
                 && let Some(client) = targets.known(namespace)
+                && let Err(error) = client.split_at(Bytes::copy_from_slice(user)).await
+                // An earlier release may have accepted a split key that breaks appends. The data does not depend on it.
+                && error.kind() != ErrorKind::Invalid
             {
-                client.split_at(Bytes::copy_from_slice(user)).await?;
+                return Err(error);
             }
         }
         Ok(())

@@ -12,7 +12,7 @@ use super::keys::internal;
 /// Splits and merges.
 impl Client {
     /// Splits a partition so that a new partition starts at `key`. The split key may be at most
-    /// `limits::SPLIT_KEY_BYTES_MAX` bytes long.
+    /// `limits::SPLIT_KEY_BYTES_MAX` bytes long. A key among the future entries of a lock or a queue is refused as `Invalid`.
     ///
     /// Automatic merges never remove this boundary. Reads and writes continue during the split, and the call is idempotent.
     pub async fn split_at(&self, key: impl Into<Bytes>) -> Result<Reshaped, Error> {

@@ -9,6 +9,7 @@
 //! **Invariant:** each command carries a range epoch (a partition's split and merge counter) that was read from the map. So a
 //! partition is at most one split or merge ahead of the map, and a partition that leaves the map has been absorbed.
 
+mod appends;
 mod by_hand;
 pub(crate) mod map_update;
 pub(crate) mod reports;
@@ -64,10 +65,11 @@ impl<'a> Reshaper<'a> {
     pub(crate) async fn split(
         &self,
         parent: &Descriptor,
-        how: (Bytes, bool, NodeId),
+        (at, child_is_left, first): (Bytes, bool, NodeId),
         reason: BoundaryReason,
     ) -> Result<Vec<Descriptor>, CallError> {
-        self.bear(parent, how, reason, ReshapeStep::Split).await
+        let at = appends::avoid(at, self.this.wall_ms());
+        self.bear(parent, (at, child_is_left, first), reason, ReshapeStep::Split).await
     }
 
     async fn bear(

@@ -30,6 +30,7 @@ mod queue;
 mod quotas;
 mod removal;
 mod slow;
+mod split_keys;
 mod three;
 mod tunnel;
 

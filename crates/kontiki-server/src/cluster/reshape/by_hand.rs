@@ -10,7 +10,7 @@ use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, Reject, key, limits};
 use tokio::time::{Instant, sleep};
 
-use super::{Reshaper, map_update, reports};
+use super::{Reshaper, appends, map_update, reports};
 use crate::cluster::system::{audit, system_write};
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
@@ -89,6 +89,7 @@ impl Reshaper<'_> {
         Ok(if around.before.is_some() {
             Reshaped::new(false, around.both().cloned().collect())
         } else {
+            appends::check(at, self.this.wall_ms())?;
             let parent = &around.own;
             let of_parent = reports.iter().filter(|report| report.descriptor.id == parent.id);
             let writes_at_end = of_parent
