@@ -145,7 +145,7 @@ pub const SWEEP_TOMBSTONES_MIN: usize = 1024;
 /// range, a later scan of that range finds the tombstones again.
 pub const SWEEP_RANGES_MAX: usize = 256;
 /// The number of short runs of deleted keys that one replica still remembers when the node's memory for such runs is scarce.
-/// Runs of 256 keys or more are always remembered. Each run keeps two keys in memory.
+/// Runs of 256 keys or more are evicted last. Each run keeps two keys in memory.
 pub const GAPS_MAX: usize = 64;
 /// The maximum number of bytes that the proposer batches into one log entry. It is large enough to amortise the cost of an
 /// entry (about 10 us), and small enough for entries to pipeline.

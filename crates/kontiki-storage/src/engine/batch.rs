@@ -40,6 +40,11 @@ impl Batch {
         Self::default()
     }
 
+    /// An empty batch with room for keys and values of `bytes` in all.
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
+        Self { bytes: Vec::with_capacity(bytes), changes: Vec::new() }
+    }
+
     /// Sets a key.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
         self.put_with(|bytes| bytes.extend_from_slice(key), |bytes| bytes.extend_from_slice(value));
@@ -85,9 +90,9 @@ impl Batch {
         })
     }
 
-    /// The keys of the changes, in order.
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.changes.iter().map(|span| &self.bytes[span.key.clone()])
+    /// The key of each change, in order, with the size of its key and value.
+    pub(crate) fn keys_and_sizes(&self) -> impl Iterator<Item = (&[u8], usize)> {
+        self.changes.iter().map(|Span { key, value }| (&self.bytes[key.clone()], value.as_ref().unwrap_or(key).end - key.start))
     }
 
     /// Removes all changes, but keeps the allocated memory.

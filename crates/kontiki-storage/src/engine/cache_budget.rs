@@ -149,7 +149,7 @@ impl CacheBudget {
 
     /// Returns whether the caches of deleted keys take more than `percent` of their share.
     pub(crate) fn gaps_exceed(&self, percent: usize) -> bool {
-        self.gap_bytes.load(Ordering::Relaxed) > self.bytes_max.load(Ordering::Relaxed) / 4 / 100 * percent
+        self.gap_bytes.load(Ordering::Relaxed) > self.bytes_max.load(Ordering::Relaxed) / 2 / 100 * percent
     }
 
     /// Frees the cache contents that were passed to `discard`.

@@ -121,6 +121,29 @@ fn every_kind_of_read_pays_for_a_run_of_deleted_keys_once() {
 }
 
 #[test]
+fn short_runs_between_live_keys_cost_at_most_three_times_as_much() {
+    const LIVE: u64 = 50;
+    let second_reads = |run: u64| {
+        let engine = Arc::new(Counting::default());
+        let mut machine = machine(&engine);
+        fill(&mut machine, LIVE * (run + 1));
+        apply(&mut machine, &[deletes((0..LIVE * (run + 1)).filter(|number| number % (run + 1) > 0))]);
+        [false, true].map(|reverse| {
+            forget_hints(&machine);
+            let scan_all = || read(&machine, Read::Scan(scan(keys(0, END), reverse)), None);
+            scan_all();
+            engine.examined(scan_all)
+        })
+    };
+
+    assert_eq!(second_reads(0), [1 + LIVE; 2]);
+    assert_eq!(second_reads(1), [1 + 3 * LIVE; 2]);
+    for run in 2..10 {
+        assert_eq!(second_reads(run), [1 + 2 * LIVE; 2], "runs of {run}");
+    }
+}
+
+#[test]
 fn the_head_of_a_queue_stays_cheap_for_winners_and_losers() {
     let engine = Arc::new(Counting::default());
     let mut machine = machine(&engine);

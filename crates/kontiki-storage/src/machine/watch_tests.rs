@@ -47,6 +47,15 @@ fn scatter(machine: &mut Machine, count: u64) {
 }
 
 #[test]
+fn the_journal_counts_the_bytes_by_which_a_range_can_have_grown() {
+    let engine = Arc::new(Counting::default());
+    let mut machine = machine(&engine);
+    scatter(&mut machine, 100);
+    let size = crate::size::estimate(&*engine, &descriptor(2).range).expect("measures");
+    assert_eq!(machine.reader().written_bytes(), size.live_bytes);
+}
+
+#[test]
 fn a_watch_that_resumes_a_little_behind_reads_only_its_events() {
     let engine = Arc::new(Counting::default());
     let mut machine = machine(&engine);
@@ -71,8 +80,42 @@ fn an_ordered_watch_catches_up_in_linear_time_without_the_journal() {
         let mut delivered = Vec::new();
         let cost = engine.examined(|| delivered = events(&machine, &since(&machine, Version::ZERO), Some(&backlog)));
         assert!(delivered.len() as u64 == count && delivered.is_sorted_by_key(|event| event.version));
-        assert!(cost <= 4 * count + 10, "{cost} records for {count} events");
+        assert!(cost <= 3 * count + 10, "{cost} records for {count} events");
         assert_eq!(backlog.size_bytes(), 0);
+    }
+}
+
+/// Returns the records examined for each event, if memory holds about 350 keys and a page about 50. `key` maps the number of a
+/// write to that of its key.
+fn cost_beyond_memory(count: u64, key: impl Fn(u64) -> u64) -> f64 {
+    simulation::install(Hooks { count: |_| (), factor: |name| (name == "watch-page-records").then_some(8) });
+    let engine = Arc::new(Counting::default());
+    let mut machine = machine(&engine);
+    apply(&mut machine, &(0..count).map(|number| write(vec![], vec![put(name(key(number)), "v")])).collect::<Vec<_>>());
+    forget_hints(&machine);
+
+    let backlog = BacklogBudget::new(10_000).backlog(descriptor(2).range);
+    let mut delivered = Vec::new();
+    let cost = engine.examined(|| delivered = events(&machine, &since(&machine, Version::ZERO), Some(&backlog)));
+    assert!(delivered.len() as u64 == count && delivered.is_sorted_by(|one, next| one.version < next.version));
+    cost as f64 / count as f64
+}
+
+#[test]
+fn a_backlog_beyond_memory_is_linear_for_logs_and_otherwise_costs_one_step_per_pass() {
+    for count in [1000, 10_000] {
+        let one_log = cost_beyond_memory(count, |number| number);
+        let four_logs = cost_beyond_memory(count, |number| number % 4 * 10_000 + number / 4);
+        let scattered = cost_beyond_memory(count, |number| number * 7919 % count);
+        println!("{count} events, records for each: {one_log} in one log, {four_logs} in four, {scattered} if scattered");
+        assert!(one_log < 7.0 && four_logs < 11.0 && scattered < 3.0 + count as f64 / 250.0);
+    }
+}
+
+#[test]
+fn an_ordered_watch_gets_every_version_of_hot_keys() {
+    for versions in 7..13 {
+        assert!(cost_beyond_memory(10 * versions, |number| number % 10) < 3.5);
     }
 }
 

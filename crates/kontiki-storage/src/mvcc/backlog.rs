@@ -9,6 +9,7 @@
 //! follows the watcher's position. So each of its pages advances that position, and the client sees that the replica is working.
 //!
 //! **Invariant:** a heap is only a cache. If memory runs short, it gives up its newest versions, and another pass collects them.
+//! That pass reads only the `zones` that have such versions, so a log or a queue of any length takes linear time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -23,6 +24,7 @@ use parking_lot::Mutex;
 use super::hints::Hints;
 use super::history::{Between, Events, Filling};
 use super::scan::{Forward, at, key_of, version_here};
+use super::zones::Zones;
 use crate::engine::Engine;
 use crate::{schema, simulation};
 
@@ -99,9 +101,12 @@ impl Backlog {
 
         let before = self.size_bytes();
         let page = self.change(|kept| {
+            if let Some(heap) = kept.as_mut().filter(|_| asked.range == self.range) {
+                heap.restart_if_used_up(asked);
+            }
             let Some(mut heap) = kept.take().filter(|heap| is_in_order && heap.covers(asked)) else { return Ok(None) };
             let page = if heap.is_collected { heap.merge(engine, asked)? } else { heap.collect(engine, hints, asked)? };
-            *kept = (page.reached.lowest() < heap.upto).then_some(heap);
+            *kept = (page.reached.lowest() < heap.goal).then_some(heap);
             Ok(Some(page))
         });
         if self.size_bytes() > before {
@@ -143,11 +148,30 @@ struct Heap {
     upto: Version,
     /// Whether the pass over the range is complete.
     is_collected: bool,
+    /// The version up to which the first pass has looked, and so up to which the zones are valid.
+    goal: Version,
+    zones: Zones,
 }
 
 impl Heap {
     fn new(asked: &Between) -> Self {
-        Self { entries: BinaryHeap::new(), parts: Vec::new(), next: start_of(asked), upto: asked.upto, is_collected: false }
+        Self {
+            entries: BinaryHeap::new(),
+            parts: Vec::new(),
+            next: start_of(asked),
+            upto: asked.upto,
+            is_collected: false,
+            goal: asked.upto,
+            zones: Zones::default(),
+        }
+    }
+
+    /// Begins a pass for the versions that the heap has given up, once the watcher has reached them.
+    fn restart_if_used_up(&mut self, asked: &Between) {
+        if self.is_collected && (self.upto..self.goal).contains(&asked.after) {
+            let zones = std::mem::take(&mut self.zones);
+            *self = Self { upto: self.goal, goal: self.goal, zones, ..Self::new(asked) };
+        }
     }
 
     fn size_bytes(&self) -> usize {
@@ -162,40 +186,51 @@ impl Heap {
     /// Continues the pass. The page has the events of the version that follows `asked.after`.
     fn collect(&mut self, engine: &dyn Engine, hints: &Hints, asked: &Between) -> Result<Events, Fault> {
         let first = following(asked.after);
-        let (from, to) = schema::data(&asked.range);
-        let mut walk = Forward::skipping(engine, Some(hints), &asked.range, Version::MAX, asked.after)?;
-        let mut versions = engine.cursor(&from, &to)?;
         let mut page = Filling::new(Some(engine), asked.filters);
-
-        let mut read_bytes = 0;
-        let mut has_more = true;
-        while has_more && read_bytes < read_bytes_max() && !page.is_full() {
-            read_bytes += RECORD_BYTES_MIN;
-            has_more = walk.pass(|cursor, part, newest| {
-                read_bytes += part.len() + cursor.value().len();
-                if newest < first {
-                    return Ok(());
-                }
-
-                versions.seek_for_prev(&at(part, first))?;
-                if version_here(&*versions, part)? == Some(first) {
-                    page.push_record(&key_of(part)?, first, &*versions)?;
-                    versions.prev()?;
-                }
-                if let Some(version) = version_here(&*versions, part)?.filter(|version| *version <= self.upto) {
-                    self.push(part, version);
-                }
-                Ok(())
-            })?;
+        if let Some(zone) = self.zones.first_due(&asked.range, self.upto) {
+            let end = self.read_zone(engine, hints, zone, asked.after, &mut page)?;
+            if end != asked.range.end {
+                self.next = (first, end.clone());
+                return Ok(page.end_at(&asked.range, first, &end, asked.after));
+            }
         }
 
-        if let Some(key) = walk.resume()? {
-            self.next = (first, key.clone());
-            return Ok(page.end_at(&asked.range, first, &key, asked.after));
-        }
         self.next = (following(first), Bytes::new());
         self.is_collected = true;
         Ok(page.end_even(first))
+    }
+
+    /// Collects as many keys of a zone as one page may read, and returns where they end.
+    fn read_zone(
+        &mut self,
+        engine: &dyn Engine,
+        hints: &Hints,
+        zone: KeyRange,
+        after: Version,
+        page: &mut Filling<'_>,
+    ) -> Result<Bytes, Fault> {
+        let (from, to) = schema::data(&zone);
+        let mut walk = Forward::skipping(engine, Some(hints), &zone, following(after), after)?;
+        let mut spare = engine.cursor(&from, &to)?;
+
+        let mut lowest = Version::MAX;
+        let mut read_bytes = 0;
+        while let Some(bytes) = walk.next_record_bytes().filter(|_| read_bytes < read_bytes_max() && !page.is_full()) {
+            read_bytes += RECORD_BYTES_MIN + bytes;
+            walk.pass(
+                |cursor, part, version| if version > after { page.push_record(&key_of(part)?, version, cursor) } else { Ok(()) },
+            )?;
+
+            let Some((part, version)) = walk.next_version(spare.as_mut())? else { continue };
+            lowest = lowest.min(version);
+            if version <= self.upto {
+                self.push(part, version);
+            }
+        }
+
+        let end = walk.resume()?.unwrap_or(zone.end);
+        self.zones.note(KeyRange::new(zone.start, end.clone()), lowest);
+        Ok(end)
     }
 
     /// Reads the next events, by version and then by key.

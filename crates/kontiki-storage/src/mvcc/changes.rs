@@ -21,11 +21,6 @@ use crate::engine::Engine;
 
 /// Returns one page of the changes visible at version `at`, and where the next page starts. `rows_max` must be at least 1. The
 /// caller must ensure that no tombstone newer than `asked.after` has been dropped.
-pub fn changes(engine: &dyn Engine, asked: &Changes, at: Version) -> Result<(Vec<Change>, Option<Bytes>), Fault> {
-    changes_with(engine, None, asked, at)
-}
-
-/// Like [`changes`], but skips the known runs of keys that were already deleted at `asked.after`.
 pub(crate) fn changes_with(
     engine: &dyn Engine,
     hints: Option<&Hints>,

@@ -27,6 +27,11 @@ use crate::{record, schema, simulation};
 /// The number of gaps at the end of a chain that a new shortcut leaves out. In a queue they have the newest tombstones, which
 /// would make the shortcut useless to readers that are slightly behind.
 const SHORTCUT_MARGIN: usize = 16;
+/// For a new run of at least so many tombstones, the percentage of the gaps' memory that may be in use. Short runs thus never
+/// displace longer ones. A single deleted key is stepped over, which takes less time than a seek.
+const ADMISSION: [(usize, usize); 2] = [(2, 20), (8, 50)];
+/// The percentage of the gaps' memory above which an apply evicts short runs.
+const TRIM_PERCENT: usize = 25;
 
 /// The gaps and the journal of one replica.
 pub(crate) struct Hints {
@@ -59,6 +64,8 @@ pub(super) struct Found {
 pub(super) struct Run {
     pub(super) entry: Vec<u8>,
     pub(super) exit: Vec<u8>,
+    /// An upper bound on the versions of the tombstones at its entry.
+    pub(super) newest: Version,
 }
 
 impl Hints {
@@ -86,7 +93,7 @@ impl Hints {
     }
 
     fn update_gaps(&self, known: &mut Known, batch: &Batch, emptied: &[Gap]) {
-        emptied.iter().filter(|gap| gap.is_worth_a_seek()).for_each(|gap| known.gaps.insert_and_merge(gap.clone()));
+        emptied.iter().filter(|gap| self.wants(gap)).for_each(|gap| known.gaps.insert_and_merge(gap.clone()));
 
         for change in batch.changes() {
             let Change::Put { key, value } = change else { continue };
@@ -100,13 +107,13 @@ impl Hints {
             }
         }
 
-        // Evict only here, so that entries can use every gap that their pre-scan has found.
-        if known.gaps.len() > GAPS_MAX + 2 * known.trimmed_len && self.budget.gaps_exceed(50) {
+        // Evict short runs only here, so that entries can use every gap that their pre-scan has found.
+        if known.gaps.len() > GAPS_MAX + 2 * known.trimmed_len && self.budget.gaps_exceed(TRIM_PERCENT) {
             known.gaps.trim();
             known.shortcuts.trim();
             known.trimmed_len = known.gaps.len();
         }
-        self.note_size(known);
+        self.enforce_limit(known);
     }
 
     /// Adapts to the replica's range after a split or a merge.
@@ -141,6 +148,10 @@ impl Hints {
         self.known.read().journal.between(after, upto)
     }
 
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.known.read().journal.written_bytes
+    }
+
     pub(super) fn position(&self) -> Position {
         self.known.read().journal.position()
     }
@@ -159,12 +170,13 @@ impl Hints {
         if chain.len() > 2 * margin {
             found.shortcuts.insert(Gap::covering(&chain[..chain.len() - margin]));
         }
-        Some(Run { entry: first.entry(direction).to_vec(), exit: chain.last()?.exit(direction).to_vec() })
+        Some(Run { entry: first.entry(direction).to_vec(), exit: chain.last()?.exit(direction).to_vec(), newest: first.newest })
     }
 
     /// Returns whether a new run is worth its memory.
     pub(super) fn wants(&self, run: &Gap) -> bool {
-        run.tombstones >= TOMBSTONES_KEPT || (run.is_worth_a_seek() && !self.budget.gaps_exceed(100))
+        let admits = |(tombstones, percent)| run.tombstones >= tombstones && !self.budget.gaps_exceed(percent);
+        run.tombstones >= TOMBSTONES_KEPT || ADMISSION.into_iter().any(admits)
     }
 
     /// Adds what a scan has found with a cursor that it opened after the journal was at `began`.
@@ -180,7 +192,21 @@ impl Hints {
 
         found.gaps.into_gaps().filter(|gap| lies_in(gap, &known.own)).for_each(|gap| known.gaps.insert_and_merge(gap));
         found.shortcuts.into_gaps().filter(|gap| lies_in(gap, &known.own)).for_each(|gap| known.shortcuts.insert(gap));
+        self.enforce_limit(known);
+    }
+
+    /// Evicts gaps while the node's memory for them is exceeded. A replica always keeps its `GAPS_MAX` longest runs.
+    fn enforce_limit(&self, known: &mut Known) {
         self.note_size(known);
+        while known.gaps.len().max(known.shortcuts.len()) > 2 * GAPS_MAX && self.budget.gaps_exceed(100) {
+            if known.shortcuts.is_empty() {
+                known.gaps.halve();
+            } else {
+                known.shortcuts = Gaps::default();
+            }
+            known.trimmed_len = known.trimmed_len.min(known.gaps.len());
+            self.note_size(known);
+        }
     }
 
     fn retain(&self, known: &mut Known, keeps: impl Fn(&Gap) -> bool) {

@@ -14,6 +14,8 @@ use crate::{schema, simulation};
 
 /// The size at which a chunk is full. The keys of one batch are never divided.
 const CHUNK_BYTES: usize = 4096;
+/// Records that appear without a batch count as more bytes than any partition holds.
+const UNKNOWN_BYTES: u64 = 1 << 44;
 
 /// The number of bytes that had been appended to a journal at some moment.
 #[derive(Clone, Copy, Debug)]
@@ -48,17 +50,20 @@ pub(super) struct Journal {
     start: u64,
     /// Every record above this version is in one of the chunks.
     since: Version,
+    /// The bytes of all records so far, with their values. It wraps around.
+    pub(super) written_bytes: u64,
 }
 
 impl Journal {
     pub(super) fn new(clock: Version) -> Self {
-        Self { full: VecDeque::new(), open: Vec::new(), open_at: 0, start: 0, since: clock }
+        Self { full: VecDeque::new(), open: Vec::new(), open_at: 0, start: 0, since: clock, written_bytes: 0 }
     }
 
     /// Empties the journal, because records have appeared without a batch. Earlier positions become invalid.
     pub(super) fn reset(&mut self, clock: Version) {
         let start = self.position().0 + 1;
-        *self = Self { open_at: start, start, ..Self::new(clock) };
+        let written_bytes = self.written_bytes.wrapping_add(UNKNOWN_BYTES);
+        *self = Self { open_at: start, start, written_bytes, ..Self::new(clock) };
     }
 
     pub(super) fn position(&self) -> Position {
@@ -67,7 +72,8 @@ impl Journal {
 
     /// Appends the keys of a batch. `clock` and `closed` are the replica's versions after the batch.
     pub(super) fn append(&mut self, batch: &Batch, clock: Version, closed: impl FnOnce() -> Version, budget: &CacheBudget) {
-        for key in batch.keys().filter(|key| schema::is_data(key)) {
+        for (key, bytes) in batch.keys_and_sizes().filter(|(key, _)| schema::is_data(key)) {
+            self.written_bytes = self.written_bytes.wrapping_add(bytes as u64);
             self.open.extend_from_slice(&(key.len() as u32).to_le_bytes());
             self.open.extend_from_slice(key);
         }

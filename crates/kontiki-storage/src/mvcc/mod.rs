@@ -20,6 +20,8 @@ mod prefetch;
 mod recent;
 mod scan;
 mod skipping;
+mod unhinted;
+mod zones;
 
 use bytes::Bytes;
 use kontiki_types::{Fault, Version};
@@ -29,17 +31,17 @@ use crate::schema;
 
 pub use crate::record::{Flags, HEADER_BYTES, Kind, RECORD_FORMAT, delete_into, flags, kind, pair, put_into, record_into, value};
 pub use backlog::{Backlog, BacklogBudget};
-pub use changes::changes;
 pub(crate) use changes::changes_with;
 pub(crate) use gaps::Gap;
 pub(crate) use hints::Hints;
-pub use history::{Between, Events, history, lifetimes, page_of_rows};
+pub use history::{Between, Events, page_of_rows};
 pub(crate) use history::{history_with, lifetimes_with};
 pub(crate) use prefetch::PointReads;
 pub use prefetch::{Prefetch, Prefetcher};
 pub(crate) use recent::recent_events;
 pub(crate) use scan::page_with;
-pub use scan::{Forward, Page, page};
+pub use scan::{Forward, Page};
+pub use unhinted::{changes, history, lifetimes, page};
 
 /// Returns the value of an internal key as of version `at`, with the version that wrote it. Returns `None` if the key is absent
 /// at `at`.

@@ -32,6 +32,8 @@ pub struct Forward<'a> {
     part: Vec<u8>,
     /// The number of cursor steps so far. A seek counts as `STEPS_MAX` steps.
     steps: usize,
+    /// How many records of the last key were passed above the read version, and the version of the last of them.
+    newer: (usize, Version),
     tally: Tally<'a>,
     skipping: Option<Skipping<'a>>,
 }
@@ -54,7 +56,7 @@ impl<'a> Forward<'a> {
         let (from, to) = schema::data(range);
         let mut cursor = engine.cursor(&from, &to)?;
         cursor.seek(&from)?;
-        Ok(Self { cursor, at, part: Vec::new(), steps: 0, tally: Tally::new(engine), skipping })
+        Ok(Self { cursor, at, part: Vec::new(), steps: 0, newer: (0, at), tally: Tally::new(engine), skipping })
     }
 
     /// The next key that has a value.
@@ -85,6 +87,7 @@ impl<'a> Forward<'a> {
     /// Advances past the next key, and calls `take` with its record that is visible at the read version, if any. Returns
     /// `false` at the end of the range. A known run of deleted keys counts as one key without a record.
     pub(crate) fn pass(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<bool, Fault> {
+        self.newer.0 = 0;
         if !self.cursor.valid() {
             return Ok(false);
         }
@@ -101,7 +104,9 @@ impl<'a> Forward<'a> {
         let mut steps = 0;
         let (mut found, mut tombstone) = (false, None);
         while let Some(version) = version_here(&*self.cursor, &self.part)? {
-            if !found && version <= self.at {
+            if version > self.at {
+                self.newer = (self.newer.0 + 1, version);
+            } else if !found {
                 found = true;
                 steps = 0;
                 tombstone = if version == newest { deleted } else { is_tombstone(self.cursor.value()).then_some(version) };
@@ -120,6 +125,25 @@ impl<'a> Forward<'a> {
         }
         self.tally.passed(&self.part, tombstone);
         Ok(true)
+    }
+
+    /// Returns the prefix of the key that was just passed, and its lowest version above the read version. The `spare` cursor is
+    /// used only for a key with many such versions.
+    pub(super) fn next_version(&self, spare: &mut dyn Cursor) -> Result<Option<(&[u8], Version)>, Fault> {
+        let version = match self.newer {
+            (0, _) => None,
+            (1..=STEPS_MAX, version) => Some(version),
+            _ => {
+                spare.seek_for_prev(&at(&self.part, Version(self.at.0 + 1)))?;
+                version_here(spare, &self.part)?
+            }
+        };
+        Ok(version.map(|version| (self.part.as_slice(), version)))
+    }
+
+    /// Returns the size of the next key's newest record, or `None` at the end of the range.
+    pub(super) fn next_record_bytes(&self) -> Option<usize> {
+        self.cursor.valid().then(|| self.cursor.key().len() + self.cursor.value().len())
     }
 
     pub(crate) fn resume(&self) -> Result<Option<Bytes>, Fault> {
@@ -154,8 +178,19 @@ impl<'a> Reverse<'a> {
     /// Moves backwards past the current key, from its oldest version to its newest. Calls `take` with records at or below
     /// the read version, of which the last is the visible one. Returns `false` at the start of the range.
     fn pass(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<bool, Fault> {
+        if !self.cursor.valid() {
+            return Ok(false);
+        }
+        split(self.cursor.key())?.0.clone_into(&mut self.part);
+
+        // A key's tombstone is the last of its records in this direction, so ask the hints before reading any.
+        if let Some(exit) = self.skipping.as_mut().and_then(|skipping| skipping.skip(&self.part)) {
+            self.cursor.seek_for_prev(&exit)?;
+            return Ok(true);
+        }
+
         let mut tombstone = None;
-        let there = self.pass_versions(|cursor, part, version| {
+        self.pass_versions(|cursor, part, version| {
             tombstone = is_tombstone(cursor.value()).then_some(version);
             take(cursor, part, version)
         })?;
@@ -165,18 +200,12 @@ impl<'a> Reverse<'a> {
         if let Some(exit) = self.skipping.as_mut().and_then(|skipping| skipping.visit(&self.part, deleted)) {
             self.cursor.seek_for_prev(&exit)?;
         }
-        Ok(there)
+        Ok(true)
     }
 
-    fn pass_versions(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<bool, Fault> {
-        if !self.cursor.valid() {
-            return Ok(false);
-        }
-        let (part, _) = split(self.cursor.key())?;
-        self.part.clear();
-        self.part.extend_from_slice(part);
+    fn pass_versions(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<(), Fault> {
         for _ in 0..STEPS_MAX {
-            let Some(version) = version_here(&*self.cursor, &self.part)? else { return Ok(true) };
+            let Some(version) = version_here(&*self.cursor, &self.part)? else { return Ok(()) };
             self.newest = version;
             if version <= self.at {
                 take(&*self.cursor, &self.part, version)?;
@@ -195,7 +224,7 @@ impl<'a> Reverse<'a> {
             // Every record's key has a version after its key prefix, so this lands just before the key's newest version.
             self.cursor.seek_for_prev(&self.part)?;
         }
-        Ok(true)
+        Ok(())
     }
 
     fn resume(&self) -> Result<Option<Bytes>, Fault> {
@@ -218,11 +247,6 @@ pub struct Page {
 }
 
 /// One page of a scan at a version. `rows_max` is at least 1.
-pub fn page(engine: &dyn Engine, scan: &Scan, at: Version) -> Result<Page, Fault> {
-    page_with(engine, None, scan, at)
-}
-
-/// Like [`page`], but skips the known runs of deleted keys.
 pub(crate) fn page_with(engine: &dyn Engine, hints: Option<&Hints>, scan: &Scan, at: Version) -> Result<Page, Fault> {
     if scan.range.is_empty() {
         return Ok(Page::default());

@@ -44,19 +44,27 @@ impl<'a> Skipping<'a> {
         None
     }
 
-    fn visit_deleted(&mut self, part: &[u8], version: Version) -> Option<Vec<u8>> {
-        if let Some(Run { entry, exit }) = self.hints.run_at(part, self.direction, self.upto, &mut self.found) {
-            simulation::probe("gap-is-skipped", true);
-            if self.is_in_run() {
-                match self.direction {
-                    Direction::Forward => self.passed.to = entry,
-                    Direction::Reverse => self.passed.from = entry,
-                }
-                // A gap that only links two others has no tombstone, and would be forgotten before them.
-                self.passed.newest = self.passed.newest.max(version);
-                self.adjoins = true;
+    /// If a key lies in a known run, returns the engine key to which the scan must skip. Otherwise the key must still be visited.
+    pub(super) fn skip(&mut self, part: &[u8]) -> Option<Vec<u8>> {
+        let Run { entry, exit, newest } = self.hints.run_at(part, self.direction, self.upto, &mut self.found)?;
+        simulation::probe("gap-is-skipped", true);
+        if self.is_in_run() {
+            match self.direction {
+                Direction::Forward => self.passed.to = entry,
+                Direction::Reverse => self.passed.from = entry,
             }
-            self.continue_at(&exit);
+            // A gap that only links two others has no tombstone, and would be forgotten before them.
+            if self.passed.tombstones == 0 {
+                self.passed.newest = newest;
+            }
+            self.adjoins = true;
+        }
+        self.continue_at(&exit);
+        Some(exit)
+    }
+
+    fn visit_deleted(&mut self, part: &[u8], version: Version) -> Option<Vec<u8>> {
+        if let Some(exit) = self.skip(part) {
             return Some(exit);
         }
 

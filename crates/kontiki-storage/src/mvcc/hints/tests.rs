@@ -98,7 +98,7 @@ fn short_runs_give_way_when_memory_is_scarce() {
     let hints = hints(400_000);
     (0..1000).for_each(|run| drop(scan(&hints, run * 20..run * 20 + 10)));
     drop(scan(&hints, 50_000..50_300));
-    assert!(hints.budget.gaps_exceed(99) && !hints.budget.gaps_exceed(101));
+    assert!(hints.budget.gaps_exceed(49) && !hints.budget.gaps_exceed(51));
 
     put(&hints, [60_000]);
     assert_eq!(hints.known.read().gaps.len(), GAPS_MAX + 1);
@@ -107,4 +107,28 @@ fn short_runs_give_way_when_memory_is_scarce() {
     let budget = Arc::clone(&hints.budget);
     drop(hints);
     assert!(!budget.gaps_exceed(0));
+}
+
+#[test]
+fn the_shortest_runs_leave_room_for_longer_ones() {
+    let hints = hints(400_000);
+    (0..1000).for_each(|run| drop(scan(&hints, run * 3..run * 3 + 2)));
+    drop(scan(&hints, 5000..5008));
+    put(&hints, [6000]);
+    assert_eq!([0, 2997, 5000].map(|number| exit(&hints, number).is_some()), [true, false, true]);
+}
+
+#[test]
+fn long_runs_stay_within_the_limit_and_the_longest_survives() {
+    let hints = hints(80_000);
+    drop(scan(&hints, 500_000..510_000));
+    for run in 0..400 {
+        drop(scan(&hints, run * 300..run * 300 + 256));
+        assert!(!hints.budget.gaps_exceed(100), "after {run} runs");
+    }
+    assert_eq!(exit(&hints, 500_000), Some(schema::past(&part(509_999))));
+
+    // Each of these puts divides a gap.
+    put(&hints, (500_000..510_000).step_by(10));
+    assert!(!hints.budget.gaps_exceed(100));
 }
