@@ -11,6 +11,9 @@
 //!
 //! A sample is conclusive if its standard error is small, and if what it may have missed altogether cannot matter. The fewer live
 //! bytes it finds for each stored byte, the more draws the second condition takes.
+//!
+//! A quick sample has too few draws to rule out missed data by itself. But a range cannot hold more than its last thorough size
+//! plus the bytes written since. A quick sample that comes close to this ceiling has missed nothing that matters.
 
 mod tally;
 
@@ -80,9 +83,34 @@ pub struct Size {
     /// The live bytes of the latest measurement that was better than quick, and whether a small sample misjudged the range then.
     verified_bytes: u64,
     is_misleading: bool,
+    baseline: Option<Baseline>,
+}
+
+/// A thorough size, and the replica's counter of written bytes when its measurement began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Baseline {
+    live_bytes: u64,
+    written_bytes: u64,
 }
 
 impl Size {
+    /// Raises a new, conclusive quick sample to [`Precision::Thorough`] if it is within an eighth of the most that the range can
+    /// hold. `written_bytes` is `MachineReader::written_bytes` from before the measurement, and `previous` is the last result.
+    #[must_use]
+    pub fn confirmed_by(mut self, written_bytes: u64, previous: Option<&Self>) -> Self {
+        if self.precision > Precision::Quick {
+            self.baseline = Some(Baseline { live_bytes: self.live_bytes, written_bytes });
+            return self;
+        }
+        let Some(&Self { baseline: Some(baseline), is_misleading, .. }) = previous else { return self };
+
+        let ceiling = baseline.live_bytes.saturating_add(written_bytes.wrapping_sub(baseline.written_bytes));
+        if self.doubt_bytes.is_some() || self.live_bytes.abs_diff(ceiling) > ceiling / 8 {
+            return self;
+        }
+        Self { precision: Precision::Thorough, verified_bytes: self.live_bytes, is_misleading, baseline: Some(baseline), ..self }
+    }
+
     /// Combines this size with the previous one of the same range. The last thorough size stays until a quick sample clearly
     /// contradicts it. If the range is known to mislead small samples, they cannot lower its size at all.
     #[must_use]
@@ -92,6 +120,7 @@ impl Size {
         }
         self.verified_bytes = previous.verified_bytes;
         self.is_misleading = previous.is_misleading;
+        self.baseline = previous.baseline;
 
         let doubt_bytes = self.doubt_bytes.unwrap_or(0);
         let has_grown = self.live_bytes > self.verified_bytes + 2 * doubt_bytes;
@@ -147,6 +176,7 @@ pub fn measure(
             doubt_bytes,
             verified_bytes: if precision > Precision::Quick { live_bytes } else { 0 },
             is_misleading,
+            baseline: None,
         })
     })
 }

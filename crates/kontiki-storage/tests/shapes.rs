@@ -31,6 +31,9 @@ const SHAPES: [(&str, Shape); 9] = [
 struct Store {
     engine: Arc<RocksEngine>,
     live: BTreeMap<Bytes, u64>,
+    written_bytes: u64,
+    /// The size that a node would have reported last.
+    reported: Option<Size>,
     prefix: usize,
     version: u64,
     random: u64,
@@ -47,6 +50,8 @@ impl Store {
         let mut store = Self {
             engine,
             live: BTreeMap::new(),
+            written_bytes: 0,
+            reported: None,
             prefix: 0,
             version: 0,
             random: seed,
@@ -83,6 +88,7 @@ impl Store {
         let mut batch = Batch::new();
         batch.put(&on_disk, &record);
         self.engine.write(&batch).expect("writes");
+        self.written_bytes += batch.size_bytes() as u64;
         self.live.insert(key, value.map_or(0, |_| (on_disk.len() + record.len()) as u64));
     }
 
@@ -90,6 +96,21 @@ impl Store {
         if self.below(3) > 0 {
             self.engine.flush().expect("flushes");
         }
+    }
+
+    /// Measures as a node does, and checks the result. Returns whether a quick measurement was enough.
+    fn report(&mut self) -> bool {
+        let mut size = self.measure(Precision::Quick).confirmed_by(self.written_bytes, self.reported.as_ref());
+        let is_enough = size.precision > Precision::Quick;
+        if !is_enough {
+            size = self.measure(Precision::Thorough).confirmed_by(self.written_bytes, None);
+        }
+
+        let truth: u64 = self.live.values().sum();
+        println!("  reported: {} % of {truth} bytes, {:?}", (size.live_bytes + 1) * 100 / (truth + 1), size.precision);
+        assert!(size.live_bytes.abs_diff(truth) <= truth / 5, "{size:?}, in truth {truth}");
+        self.reported = Some(size);
+        is_enough
     }
 
     fn measure(&mut self, precision: Precision) -> Size {
@@ -204,6 +225,8 @@ fn check_sizes(store: &mut Store) {
     let largest = store.live.values().copied().max().unwrap_or(0);
     assert_eq!(store.measure(Precision::Exact).live_bytes, truth);
 
+    store.report();
+
     let thorough = store.measure(Precision::Thorough);
     let quick = store.measure(Precision::Quick);
     let percent = |size: &Size| (size.live_bytes + 1) * 100 / (truth + 1);
@@ -251,6 +274,21 @@ fn a_thorough_measurement_of_much_even_data_is_a_sample() {
 }
 
 #[test]
+fn even_growth_needs_one_thorough_measurement_and_hidden_growth_another() {
+    let mut store = Store::new(0);
+    let grow = |round| {
+        (0..2000).for_each(|file| store.put(&format!("file/{round}/{file}"), 4000, 0));
+        store.engine.flush().expect("flushes");
+        store.report()
+    };
+    assert_eq!([0, 1, 2, 3, 4].map(grow), [false, true, true, true, true]);
+
+    (0..20).for_each(|blank| store.put(&format!("file/2/1000/{blank}"), 0, MIB));
+    store.engine.flush().expect("flushes");
+    assert!(!store.report());
+}
+
+#[test]
 fn sizes_and_garbage_match_the_truth_for_drawn_shapes() {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().expect("a number"));
     let kinds = SHAPES.len() as u64;
@@ -262,6 +300,7 @@ fn sizes_and_garbage_match_the_truth_for_drawn_shapes() {
         for (prefix, shape) in shapes.into_iter().take(count as usize).enumerate() {
             let (name, write) = SHAPES[shape as usize];
             println!("seed {seed}: {name}");
+            store.report();
             store.prefix = prefix;
             write(&mut store, setting("SHAPE_MIB", 24) * MIB / count);
         }

@@ -189,6 +189,23 @@ fn a_quick_sample_replaces_a_thorough_size_only_if_it_clearly_differs() {
 }
 
 #[test]
+fn a_quick_sample_is_confirmed_only_near_the_most_that_the_range_can_hold() {
+    let counted = Size { live_bytes: 100, ..Size::default() }.confirmed_by(1000, None);
+    let quick = |live_bytes| Size { live_bytes, precision: Precision::Quick, ..Size::default() };
+    let is_confirmed = |size: Size, previous| size.confirmed_by(1100, previous).precision == Precision::Thorough;
+    assert_eq!(
+        [100, 174, 175, 225, 226].map(|bytes| is_confirmed(quick(bytes), Some(&counted))),
+        [false, false, true, true, false]
+    );
+    assert!(!is_confirmed(quick(200), None));
+    assert!(!is_confirmed(Size { doubt_bytes: Some(50), ..quick(200) }, Some(&counted)));
+
+    // The errors of successive samples do not add up.
+    let low = quick(175).confirmed_by(1100, Some(&counted));
+    assert!(!is_confirmed(quick(170), Some(&low)));
+}
+
+#[test]
 fn a_cancelled_count_stops_between_two_pages() {
     on_both_engines(|data| {
         data.put(0..ROWS, 0);
