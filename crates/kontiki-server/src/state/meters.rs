@@ -18,6 +18,8 @@ use kontiki_types::txn::TxnStep;
 use kontiki_types::{Bytes, Op, PartitionId, Read, Write};
 use parking_lot::Mutex;
 
+use super::allowance::Allowance;
+
 /// The target number of key samples per tick. The actual number may be up to twice this.
 const SAMPLES_PER_TICK: u64 = 64;
 /// The maximum number of samples kept per tick, in case the load jumps.
@@ -31,6 +33,8 @@ pub(crate) struct Meters {
     led: ArcSwap<BTreeMap<PartitionId, Arc<Meter>>>,
     /// The resources of this node.
     pub(crate) capacity: Mutex<Capacity>,
+    /// Limits the thorough measurements of partitions.
+    pub(crate) allowance: Allowance,
 }
 
 /// Counts a call as in flight on its partition until this value is dropped.

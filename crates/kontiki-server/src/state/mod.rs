@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod admission;
+pub(crate) mod allowance;
 pub(crate) mod buffers;
 pub(crate) mod commit_queue;
 pub(crate) mod feeds;

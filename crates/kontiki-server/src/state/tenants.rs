@@ -31,6 +31,7 @@ use tokio::time::{Instant, timeout};
 pub(crate) use self::counts::{Counts, Kind, Limit};
 use self::rate::Rate;
 use self::shares::{Charge, Entry, Shares};
+use super::usage::INCOMPLETE;
 
 /// A read uses one unit of its rate quota per this many bytes.
 const READ_UNIT_BYTES: u64 = 4096;
@@ -43,6 +44,8 @@ const RETRY_AFTER_MS: u64 = 100;
 /// The maximum number of rows assumed when estimating the cost of a scan page. The actual number is not known before the page is
 /// read.
 const PRICED_ROWS_MAX: u32 = 1000;
+/// How long a full namespace stays full while its counts are incomplete. A count of damaged data may never end.
+const INCOMPLETE_FOR_MAX: Duration = Duration::from_secs(300);
 
 /// The quotas, fair shares and counters of all namespaces on this node.
 #[derive(Default)]
@@ -65,6 +68,8 @@ struct Tenant {
     estimated_bytes: u64,
     /// The bytes that the nodes have counted. They count only once the estimate has reached the quota.
     bytes: u64,
+    /// Since when all polls have found keys that are in no count.
+    incomplete_since: Option<Instant>,
     reads: Rate,
     writes: Rate,
     /// A separate token bucket that admits deletes while the balance of the `writes` bucket is negative after a large write.
@@ -234,11 +239,20 @@ impl Tenants {
         }
     }
 
-    /// Records the counted sizes on all nodes.
+    /// Records the counted sizes on all nodes. An incomplete count can show that a namespace is full, but not that it has room.
     pub(crate) fn hear_counts(&self, total: &Usages) {
         for (id, tenant) in &mut self.state.lock().all {
-            tenant.bytes = total.get(id).map_or(0, |usage| usage.bytes);
+            let total = total.get(id).copied().unwrap_or_default();
+            tenant.incomplete_since = (total.load_us == INCOMPLETE).then(|| tenant.incomplete_since.unwrap_or_else(Instant::now));
+            if !tenant.awaits_count() {
+                tenant.bytes = total.bytes;
+            }
         }
+    }
+
+    /// Returns whether a namespace is full by an earlier count, because the latest one is incomplete.
+    pub(crate) fn awaits_count(&self, id: NamespaceId) -> bool {
+        self.with(id, |tenant| tenant.awaits_count()).unwrap_or(false)
     }
 
     /// The name and the counts of each namespace.
@@ -254,6 +268,10 @@ impl Tenants {
 impl Tenant {
     fn is_full(&self) -> bool {
         self.bytes >= self.quotas.bytes
+    }
+
+    fn awaits_count(&self) -> bool {
+        self.is_full() && self.incomplete_since.is_some_and(|since| since.elapsed() < INCOMPLETE_FOR_MAX)
     }
 
     /// Adds a call to the namespace's demand, and charges it to the namespace's rate quota.

@@ -5,6 +5,7 @@ mod authorize;
 mod namespaces;
 mod peers;
 mod problems;
+mod sizes;
 mod status;
 mod verification;
 

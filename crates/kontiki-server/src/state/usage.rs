@@ -10,6 +10,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::allowance::Allowance;
+
+/// As the `load_us` in an answer to a poll for counts, says that some of the namespace's keys are in no count. No release reads
+/// the load from such an answer, and sums saturate, so the mark carries over to the total.
+pub(crate) const INCOMPLETE: u64 = u64::MAX;
+
 /// For each other node, when it was last polled and what it reported.
 pub(crate) type Reports = Mutex<BTreeMap<NodeId, (Instant, Usages)>>;
 
@@ -18,8 +24,12 @@ pub(crate) type Reports = Mutex<BTreeMap<NodeId, (Instant, Usages)>>;
 pub(crate) struct UsageBook {
     /// The size estimates, keyed by partition, range epoch and namespace.
     pub(crate) estimates: Mutex<BTreeMap<(PartitionId, u64, NamespaceId), Estimate>>,
+    /// Limits the thorough measurements of namespaces.
+    pub(crate) allowance: Allowance,
     /// The latest exact sizes, with the same keys.
     pub(crate) counts: Mutex<BTreeMap<(PartitionId, u64, NamespaceId), Estimate>>,
+    /// When a count of a namespace was last dropped, because its partition has another leader or range.
+    pub(crate) handed_over: Mutex<BTreeMap<NamespaceId, Instant>>,
     /// The namespaces whose exact size a node has recently asked for, and when.
     pub(crate) wanted: Mutex<BTreeMap<NamespaceId, Instant>>,
     /// Starts a round of counting those namespaces.

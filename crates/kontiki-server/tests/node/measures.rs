@@ -2,11 +2,12 @@
 
 use futures::future::try_join_all;
 use kontiki_client::{Client, WriteBatch};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeOptions, RocksOptions};
 use kontiki_types::PartitionId;
 use kontiki_types::partitioning::{BoundaryReason, Figures, ReplicaReport, SPLIT_BYTES_MIN, SettingsChange, SplitLimit};
 
-use crate::{PATIENCE, eventually, free_addrs, http_get, stop, three_options};
+use crate::forgets::value;
+use crate::{PATIENCE, eventually, free_addrs, http_get, start_when_free, stop, three_options};
 
 const ROWS: u64 = 3000;
 const VALUE_BYTES: u64 = 1000;
@@ -77,4 +78,39 @@ async fn a_cluster_without_cuts_splits_by_size_and_spreads_the_leaders() {
     assert!(sum("kontiki_partition_stored_bytes") >= sum("kontiki_partition_size_bytes"), "{metrics}");
     assert!(sum("kontiki_partition_load_ratio") > 0.0 && sum("kontiki_partition_birth_seconds_count") >= 3.0, "{metrics}");
     stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_reported_sizes_include_values_that_a_small_sample_misses() {
+    const PREFIXES: [&str; 3] = ["a", "b", "c"];
+    const BLANK_BYTES: usize = 1_000_000;
+    let root = tempfile::tempdir().expect("a folder");
+    let engine = RocksOptions { memtable_bytes: 4 << 20, ..RocksOptions::default() };
+    let options = NodeOptions { data_dir: root.path().join("node"), partitions: 1, engine, ..NodeOptions::default() };
+    let node = start_when_free(&options).await;
+    node.ready(PATIENCE).await.expect("ready");
+
+    // The blank values are a third of each partition, but take almost no space.
+    let client = node.client().with_timeout(PATIENCE);
+    for prefix in PREFIXES {
+        client.split_at(prefix).await.expect("split");
+        for round in 0..8_u64 {
+            let put = |batch: WriteBatch, row: u64| batch.put(format!("{prefix}/{round}/{row}"), value(round * 120 + row, 0));
+            client.write((0..120).fold(WriteBatch::new(), put)).await.expect("written");
+            client.put(format!("{prefix}/4/50/{round}"), vec![0; BLANK_BYTES]).await.expect("written");
+        }
+    }
+    node.stop().await;
+
+    let truth = 8 * (120 * value(0, 0).len() + BLANK_BYTES) as u64;
+    let node = start_when_free(&options).await;
+    node.ready(PATIENCE).await.expect("ready");
+    eventually("all partitions are measured", async || {
+        let reports = measured(&node.client()).await;
+        let sizes: Vec<_> = reports.iter().map(|(_, figures)| figures.size_bytes).filter(|bytes| *bytes > 0).collect();
+        assert!(sizes.iter().all(|bytes| bytes.abs_diff(truth) <= truth / 5), "{sizes:?}, in truth {truth}");
+        sizes.len() == PREFIXES.len()
+    })
+    .await;
+    node.stop().await;
 }

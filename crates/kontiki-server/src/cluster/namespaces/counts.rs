@@ -1,6 +1,9 @@
 //! Counts the exact size of the namespaces that seem to have reached their byte quota, in the partitions that this node leads.
 //!
 //! A large count outlasts the poll that asks for it, so it runs in the background, and a later poll gets its result.
+//!
+//! After a change of leader, a split or a merge, some keys are in no node's count for a while. The nodes involved then mark their
+//! answers as incomplete: the former leader, the replicas that know no leader, and the new leader until it has counted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,9 +13,9 @@ use kontiki_types::NamespaceId;
 use kontiki_types::namespace::Usages;
 use tokio::time::{Instant, timeout_at};
 
-use super::sizes::{Piece, pieces};
+use super::sizes::{Piece, forget_all_but, pieces};
 use crate::state::this_node::ThisNode;
-use crate::state::usage::Estimate;
+use crate::state::usage::{Estimate, INCOMPLETE};
 
 /// The counts of one namespace take at most one part in this many of the time.
 const REST_TIMES: u64 = 10;
@@ -43,7 +46,7 @@ pub(super) async fn follow(this: &ThisNode) {
 
         for piece in pieces(this) {
             if wanted.contains_key(&piece.name.2) && is_due(this, &piece) {
-                let effort_ns = piece.measure(this, Precision::Exact).await;
+                let effort_ns = piece.measure(this, Precision::Exact, None).await;
                 *rested_at.entry(piece.name.2).or_insert(began) += Duration::from_nanos(effort_ns * REST_TIMES);
             }
         }
@@ -61,8 +64,8 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
 
     let is_cheap = |last: Estimate| last.size.precision == Precision::Exact && last.size.effort_bytes <= INLINE_EFFORT_BYTES_MAX;
     for piece in &pieces {
-        if began.elapsed() < WAIT_MAX && is_due(this, piece) && piece.last(this).is_none_or(is_cheap) {
-            piece.measure(this, Precision::Quick).await;
+        if began.elapsed() < WAIT_MAX && is_due(this, piece) && piece.last(this).is_some_and(is_cheap) {
+            piece.measure(this, Precision::Quick, None).await;
         }
     }
 
@@ -76,16 +79,41 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
         }
     }
 
+    let mut sums = sums(this);
+    sums.retain(|id, _| asked.contains(id));
+    sums
+}
+
+/// Adds up the counts of each namespace, and marks the incomplete sums.
+fn sums(this: &ThisNode) -> Usages {
+    // An election that ends meanwhile must show in one of the two steps, so look for elections first.
+    let policy = this.access().policy();
+    let mut incomplete = BTreeSet::new();
+    for group in this.replicas().iter().filter(|group| group.leader().is_none()) {
+        incomplete.extend(policy.namespaces().within(&group.descriptor().range).map(|namespace| namespace.id));
+    }
+
+    let pieces = pieces(this);
     let mut sums = Usages::new();
     for piece in &pieces {
-        sums.entry(piece.name.2).or_default().bytes += counted_bytes(this, piece);
+        if let Some(bytes) = counted_bytes(this, piece) {
+            sums.entry(piece.name.2).or_default().bytes += bytes;
+        } else {
+            incomplete.insert(piece.name.2);
+        }
+    }
+
+    forget_all_but(this, &pieces);
+    incomplete.extend(this.usage().handed_over.lock().keys());
+    for id in incomplete {
+        sums.entry(id).or_default().load_us = INCOMPLETE;
     }
     sums
 }
 
 /// Returns the last count, or a later estimate that is clearly lower. A large delete thus makes room before the next count.
-fn counted_bytes(this: &ThisNode, piece: &Piece) -> u64 {
-    let counted = last_count(this, piece).map_or(0, |count| count.size.live_bytes);
+fn counted_bytes(this: &ThisNode, piece: &Piece) -> Option<u64> {
+    let counted = last_count(this, piece)?.size.live_bytes;
     let estimated = piece.last(this).map_or(counted, |last| last.size.live_bytes);
-    if estimated < counted - counted / 5 { estimated } else { counted }
+    Some(if estimated < counted - counted / 5 { estimated } else { counted })
 }

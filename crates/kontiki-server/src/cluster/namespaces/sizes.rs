@@ -7,22 +7,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kontiki_raft::Group;
-use kontiki_storage::size::{self, Precision};
+use kontiki_storage::size::Precision;
 use kontiki_types::namespace::{Quotas, Usages};
 use kontiki_types::{KeyRange, NamespaceId, PartitionId};
 use tokio::time::{Instant, sleep};
 
+use crate::state::allowance::Allowance;
 use crate::state::this_node::ThisNode;
 use crate::state::usage::Estimate;
 
 /// The loop sleeps this many times as long as it has worked, so estimates use at most 4% of a core.
 const REST_TIMES: u64 = 25;
-/// The same for thorough measurements, which use at most 1%.
-const THOROUGH_REST_TIMES: u64 = 100;
-/// The cost in ns that is assumed for a thorough measurement or a count that has failed.
+/// The cost in ns that is assumed for a count that has failed.
 const FAILED_EFFORT_NS: u64 = 500_000_000;
 /// How long a namespace's counts are kept after a node has last asked for them.
 const WANTED_FOR: Duration = Duration::from_secs(30);
+/// How long a node reports that it has dropped a count. The answers to one poll are at most this far apart, so a poll cannot miss
+/// both the former leader and its successor.
+const HAND_OVER_TIME: Duration = Duration::from_millis(500);
 /// A write is assumed to be in the engine this long after this node last saw the write. The delay exists because a transaction is
 /// resolved after its response is sent.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
@@ -64,19 +66,13 @@ impl Piece {
         })
     }
 
-    /// Measures the size, and returns the cost in ns.
-    pub(super) async fn measure(&self, this: &ThisNode, precision: Precision) -> u64 {
-        let Some(engine) = this.engine() else { return 0 };
-        let range = self.range.clone();
-        let seed = this.wall_ms();
-        let stopping = this.stopping().clone();
-        let measure = move || size::measure(engine.as_ref(), &range, precision, seed, &|| stopping.is_cancelled());
-
+    /// Measures the size, and returns the cost in ns. Only with an allowance is a doubtful sample verified at once.
+    pub(super) async fn measure(&self, this: &ThisNode, precision: Precision, allowance: Option<&Allowance>) -> u64 {
         let at = Instant::now();
         let clock = self.group.reader().clock();
-        match this.blocking(measure).await.and_then(|size| size) {
-            Ok(size) => {
-                let effort_ns = size.effort_bytes;
+        let last = self.last(this).map(|last| last.size);
+        match this.measure(&self.group, &self.range, precision, last.as_ref(), allowance).await {
+            Ok((size, effort_ns)) => {
                 self.record(this, Estimate { size, at, clock });
                 effort_ns
             }
@@ -110,14 +106,24 @@ impl Piece {
     }
 }
 
+/// Drops the sizes of the pieces that this node no longer leads, and notes the namespaces whose counts this affects.
+pub(super) fn forget_all_but(this: &ThisNode, led: &[Piece]) {
+    let led: BTreeSet<_> = led.iter().map(|piece| piece.name).collect();
+    this.usage().estimates.lock().retain(|name, _| led.contains(name));
+
+    let mut handed_over = this.usage().handed_over.lock();
+    handed_over.retain(|_, at| at.elapsed() < HAND_OVER_TIME);
+    let mut counts = this.usage().counts.lock();
+    handed_over.extend(counts.keys().filter(|name| !led.contains(name)).map(|name| (name.2, Instant::now())));
+    counts.retain(|name, _| led.contains(name));
+}
+
 /// Keeps the estimates up to date. Never returns.
 pub(super) async fn follow(this: &ThisNode, tick: Duration) {
     loop {
         sleep(tick / 2).await;
         let mut due = pieces(this);
-        let led: BTreeSet<_> = due.iter().map(|piece| piece.name).collect();
-        this.usage().estimates.lock().retain(|name, _| led.contains(name));
-        this.usage().counts.lock().retain(|name, _| led.contains(name));
+        forget_all_but(this, &due);
         this.usage().wanted.lock().retain(|_, asked| asked.elapsed() < WANTED_FOR);
 
         due.retain(|piece| piece.has_changed(this, piece.last(this)));
@@ -126,7 +132,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         due.sort_by_cached_key(waited);
         let mut rest = Duration::ZERO;
         for piece in due {
-            rest += Duration::from_nanos(piece.measure(this, Precision::Quick).await * REST_TIMES);
+            rest += Duration::from_nanos(piece.measure(this, Precision::Quick, Some(&this.usage().allowance)).await * REST_TIMES);
             if rest >= tick / 2 {
                 break;
             }
@@ -135,7 +141,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
     }
 }
 
-/// Measures thoroughly, in turn, the sizes that come from a quick sample. Never returns.
+/// Measures thoroughly, in turn, the sizes that come from a doubtful sample. Never returns.
 pub(super) async fn verify(this: &ThisNode, tick: Duration) {
     let mut verified_at = BTreeMap::new();
     loop {
@@ -143,13 +149,10 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
         verified_at.retain(|name, _| this.usage().estimates.lock().contains_key(name));
         let is_unverified = |piece: &Piece| piece.last(this).is_some_and(|last| last.size.precision == Precision::Quick);
         let next = pieces(this).into_iter().filter(is_unverified).min_by_key(|piece| verified_at.get(&piece.name).copied());
-        let Some(piece) = next else { continue };
+        let Some(piece) = next.filter(|_| this.usage().allowance.allows_in_turn()) else { continue };
 
         verified_at.insert(piece.name, Instant::now());
-        let effort_ns = piece.measure(this, Precision::Thorough).await;
-        // The replica must be free to close during the pause.
-        drop(piece);
-        sleep(Duration::from_nanos(effort_ns * THOROUGH_REST_TIMES)).await;
+        piece.measure(this, Precision::Thorough, Some(&this.usage().allowance)).await;
     }
 }
 

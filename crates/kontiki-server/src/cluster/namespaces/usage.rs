@@ -98,22 +98,30 @@ async fn poll(this: &ThisNode, fresh: Vec<NamespaceId>, reports: &Reports) -> (U
     (sum(reports.values().map(|(_, usages)| usages).chain([&own])), reports.len() + 1)
 }
 
+/// Waits for a poll of the counts that begins after this call.
+async fn remeasure(this: &ThisNode) {
+    let arrived = Instant::now();
+    let mut last = this.usage().remeasured.lock().await;
+    if last.is_none_or(|(began, _)| began <= arrived) {
+        sleep_until(last.map_or(arrived, |(_, next)| next)).await;
+        let began = Instant::now();
+        // Set the pause first, so that the next caller honours the pause even if this caller is cancelled.
+        *last = Some((last.map_or(arrived, |(before, _)| before), began + REMEASURE_PAUSE));
+        poll_counts(this).await;
+        *last = Some((began, Instant::now() + REMEASURE_PAUSE.max(3 * began.elapsed())));
+    }
+}
+
 /// Checks that a namespace has room for a put. A full namespace is measured again before the put is refused, so a delete
 /// makes room immediately. Concurrent puts share one measurement.
 pub(crate) async fn check_room(this: &ThisNode, id: NamespaceId) -> Result<(), CallError> {
     if this.tenants().full(id).is_none() {
         return Ok(());
     }
-    let arrived = Instant::now();
     let again = async {
-        let mut last = this.usage().remeasured.lock().await;
-        if last.is_none_or(|(began, _)| began <= arrived) {
-            sleep_until(last.map_or(arrived, |(_, next)| next)).await;
-            let began = Instant::now();
-            // Set the pause first, so that the next caller honours the pause even if this caller is cancelled.
-            *last = Some((last.map_or(arrived, |(before, _)| before), began + REMEASURE_PAUSE));
-            poll_counts(this).await;
-            *last = Some((began, Instant::now() + REMEASURE_PAUSE.max(3 * began.elapsed())));
+        remeasure(this).await;
+        while this.tenants().awaits_count(id) {
+            remeasure(this).await;
         }
     };
     // If too many puts are waiting, or the measurement times out, the last count decides.

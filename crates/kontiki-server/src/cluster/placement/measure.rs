@@ -10,7 +10,7 @@
 //! of all other partitions share about 1% of a CPU core. An estimate is urgent, and skips the queue, only after a split or merge,
 //! or after writes that may have taken the partition over the size limit.
 //!
-//! These estimates are quick samples. With another 1% of a core, the partitions take turns at a thorough measurement.
+//! These estimates are quick samples. A doubtful one is verified at once or, if the allowance for that is spent, in turn.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use kontiki_placement::load::{Gauge, Periods, price};
 use kontiki_placement::{LEASE_PERCENT_MAX, adaptive_settings, least_split_bytes};
 use kontiki_raft::Group;
-use kontiki_storage::size::{self, Precision, Size};
+use kontiki_storage::size::{Precision, Size};
 use kontiki_types::partitioning::{Figures, Hot, PartitionSettings};
 use kontiki_types::{Fault, PartitionId, Version};
 use tokio::time::{Instant, sleep};
@@ -161,6 +161,8 @@ struct Estimate {
     clock: Version,
     written_bytes: u64,
     size: Size,
+    /// The cost in bytes read, without that of verifying a doubtful sample.
+    effort_bytes: u64,
     /// When the last measurement ended that was better than a quick sample.
     verified_at: Option<Instant>,
 }
@@ -181,7 +183,6 @@ impl Estimate {
 
 async fn follow_sizes(this: &ThisNode, periods: Periods) {
     let (mut estimates, mut debt_bytes) = (BTreeMap::<PartitionId, Estimate>::new(), 0_u64);
-    let mut thorough_debt_bytes = 0_u64;
     loop {
         // Run more often than the load loop, so that a new meter has a size by its first tick.
         sleep(periods.tick / 2).await;
@@ -207,14 +208,13 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
             debt_bytes += if since.is_some() { effort_bytes } else { 0 };
         }
 
-        thorough_debt_bytes = thorough_debt_bytes.saturating_sub(EFFORT_BYTES_PER_TICK / 2);
         let unverified = estimates.iter().filter(|(_, last)| last.size.precision == Precision::Quick);
         let next = unverified.min_by_key(|(_, last)| last.verified_at).map(|(id, last)| (*id, last.meter.clone()));
-        if thorough_debt_bytes == 0
+        if this.meters().allowance.allows_in_turn()
             && let Some((partition, meter)) = next
             && let Some(group) = this.replica(partition)
         {
-            thorough_debt_bytes = update(this, &group, &meter, Precision::Thorough, &mut estimates).await;
+            update(this, &group, &meter, Precision::Thorough, &mut estimates).await;
         }
     }
 }
@@ -230,15 +230,14 @@ async fn update(
     let partition = group.partition();
     match estimate(this, group, meter, precision, estimates.get(&partition)).await {
         Ok(Some(estimate)) => {
-            let effort_bytes = estimate.size.effort_bytes;
+            let effort_bytes = estimate.effort_bytes;
             estimates.insert(partition, estimate);
             effort_bytes
         }
         Ok(None) => 0,
         Err(fault) => {
             tracing::debug!(%partition, %fault, "the size could not be estimated");
-            // A thorough measurement may have read much before it failed.
-            if precision == Precision::Quick { 0 } else { EFFORT_BYTES_PER_TICK * u64::from(SLOW_TICKS) }
+            0
         }
     }
 }
@@ -253,19 +252,22 @@ async fn estimate(
     last: Option<&Estimate>,
 ) -> Result<Option<Estimate>, Fault> {
     let (descriptor, clock, written_bytes) = (group.descriptor(), group.reader().clock(), meter.written_bytes());
-    let Some(engine) = this.engine().filter(|_| descriptor.epoch.bounds == meter.bounds) else { return Ok(None) };
-    let crowded = (lease_percent(group) > LEASE_PERCENT_MAX).then(|| group.reader().ends());
-    let seed = this.wall_ms();
-    let stopping = this.stopping().clone();
-    let survey = move || {
-        let size = size::measure(engine.as_ref(), &descriptor.range, precision, seed, &|| stopping.is_cancelled());
-        (size, crowded.and_then(|ends| ends.middle()))
-    };
-    let (size, lease_cut) = this.blocking(survey).await?;
-    let size = match last {
-        Some(last) => size?.after(&last.size),
-        None => size?,
-    };
+    if descriptor.epoch.bounds != meter.bounds {
+        return Ok(None);
+    }
+
+    let last_size = last.map(|last| &last.size);
+    let allowance = Some(&this.meters().allowance);
+    let (mut size, effort_bytes) = this.measure(group, &descriptor.range, precision, last_size, allowance).await?;
+    if let Some(last_size) = last_size {
+        size = size.after(last_size);
+    }
+
+    let mut lease_cut = None;
+    if lease_percent(group) > LEASE_PERCENT_MAX {
+        let ends = group.reader().ends();
+        lease_cut = this.blocking(move || ends.middle()).await?;
+    }
 
     *meter.size.lock() = Some(SizeFigures {
         bytes: size.live_bytes,
@@ -277,5 +279,5 @@ async fn estimate(
     });
     let at = Instant::now();
     let verified_at = if size.precision == Precision::Quick { last.and_then(|last| last.verified_at) } else { Some(at) };
-    Ok(Some(Estimate { meter: meter.clone(), at, clock, written_bytes, size, verified_at }))
+    Ok(Some(Estimate { meter: meter.clone(), at, clock, written_bytes, size, effort_bytes, verified_at }))
 }
