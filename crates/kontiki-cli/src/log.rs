@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use kontiki::TRACE_TARGET;
 use tracing::Dispatch;
+use tracing::level_filters::LevelFilter;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -52,7 +53,7 @@ pub fn start(filter: &str, format: LogFormat, never_blocks: bool, server: Option
 /// Parses a log filter. The filter always excludes the spans used for tracing, which would otherwise appear as the context of log
 /// lines.
 fn parse(filter: &str) -> Result<EnvFilter, Failure> {
-    EnvFilter::builder().parse(format!("{},{TRACE_TARGET}=off", directives(filter))).map_err(|error| {
+    EnvFilter::builder().parse(format!("{},{TRACE_TARGET}=off", quiet_openraft(directives(filter)))).map_err(|error| {
         Failure::usage(format!("the log filter `{filter}` does not parse ({error}); give a level (error, warn, info, debug, trace) or info,kontiki_raft=debug"))
     })
 }
@@ -89,6 +90,18 @@ fn directives(filter: &str) -> String {
             known => known,
         });
     each.collect::<Vec<_>>().join(",")
+}
+
+/// Keeps the levels `info` and `warn` from enabling openraft's messages, unless the filter names openraft. That library reports
+/// every vote and every unanswered message of each group.
+fn quiet_openraft(directives: String) -> String {
+    let general_level = directives.rsplit(',').find_map(|directive| directive.parse::<LevelFilter>().ok());
+    let names_openraft = directives.split(',').any(|directive| directive.split('=').next() == Some("openraft"));
+
+    match general_level {
+        Some(LevelFilter::INFO | LevelFilter::WARN) if !names_openraft => directives + ",openraft=error",
+        _ => directives,
+    }
 }
 
 fn lost(lines: u64) {

@@ -35,16 +35,17 @@ fn of_openraft(log: &str) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_threads_of_a_cluster_log_to_the_host_without_the_routine_of_openraft() {
-    let log = log_of("info", 3, |builder| builder).await;
+async fn the_threads_of_a_cluster_log_to_the_host() {
+    let log = log_of("info,openraft=error", 3, |builder| builder).await;
     println!("{log}");
     assert!(log.lines().any(|line| line.contains("kontiki-node") && line.contains("the cluster has reached a new level")));
     assert_eq!(of_openraft(&log), [""; 0]);
 }
 
+/// The node could filter them only with a thread-local subscriber, which would hide the current span from the host's layers.
 #[tokio::test]
-async fn a_filter_can_ask_for_the_messages_of_openraft() {
-    for (filter, shows) in [("info", false), ("warn,openraft=info", true), ("info,kontiki_raft=debug", true)] {
+async fn the_filter_of_the_host_alone_decides_about_the_messages_of_openraft() {
+    for (filter, shows) in [("info", true), ("info,openraft=error", false)] {
         let log = log_of(filter, 1, |builder| builder).await;
         assert_eq!(!of_openraft(&log).is_empty(), shows, "{filter}: {log}");
         assert!(!log.contains("kontiki-node"), "a current-thread runtime is shared");
@@ -71,7 +72,6 @@ fn a_global_subscriber_gets_the_log_whether_it_is_set_before_or_after_the_start(
     let log = String::from_utf8_lossy(&output.stdout);
     let (early, late) = log.split_once("the node has stopped").unwrap_or_else(|| panic!("{output:?}"));
     assert!(output.status.success() && early.contains("kontiki-node") && late.contains("kontiki-node"), "{log}");
-    assert_eq!(of_openraft(late), [""; 0]);
     Ok(())
 }
 

@@ -52,6 +52,18 @@ async fn a_server_runs_with_a_longer_heartbeat_and_refuses_one_out_of_range() {
 }
 
 #[tokio::test]
+async fn a_log_level_shows_the_routine_of_openraft_only_on_request() {
+    for (filter, shows) in [("info", false), ("info,openraft=info", true)] {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let server = Server::start(&[], &[("KONTIKI_LOG", filter)], file.reopen().expect("it opens").into()).await;
+        assert!(server.stop().await.success());
+
+        let log = std::fs::read_to_string(file.path()).expect("it is text");
+        assert_eq!(log.lines().any(|line| line.contains("INFO") && line.contains(" openraft::")), shows, "{filter}: {log}");
+    }
+}
+
+#[tokio::test]
 async fn a_mistake_in_a_variable_names_it() {
     let (code, _, err) = run(command(&["server", "--data", "d"]).env("KONTIKI_DEAD_AFTER", "soon")).await;
     assert!(code == Some(2) && err.contains("the variable KONTIKI_DEAD_AFTER is `soon`"), "{err}");

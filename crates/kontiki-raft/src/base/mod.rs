@@ -6,7 +6,6 @@
 pub(crate) mod codec;
 pub(crate) mod identity;
 pub(crate) mod latency;
-pub(crate) mod log_filter;
 pub(crate) mod options;
 pub(crate) mod runtime;
 pub(crate) mod transport;

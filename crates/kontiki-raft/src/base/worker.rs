@@ -27,8 +27,6 @@ use tokio::sync::mpsc;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Duration, Instant};
 
-use crate::base::log_filter::LogFilter;
-
 /// A worker iteration that has run this long stops polling its tasks after the current pass, so that its batched output is not
 /// delayed.
 const TURN_TIME_MAX: Duration = Duration::from_millis(2);
@@ -55,7 +53,6 @@ pub(crate) struct Worker {
     /// Unbounded, like tokio's own run queue. Callers limit the number of their tasks.
     spawned: mpsc::UnboundedSender<Task>,
     ticks: Ticks,
-    pub(crate) logs: LogFilter,
 }
 
 /// The schedule on which the timers of all groups fire together.
@@ -67,12 +64,12 @@ struct Ticks {
 
 impl Worker {
     pub(crate) fn start(tick: Duration) -> Self {
-        let (ticks, logs) = (Ticks { first: Instant::now(), every: tick }, LogFilter::current());
+        let ticks = Ticks { first: Instant::now(), every: tick };
         let (spawned, arriving) = mpsc::unbounded_channel();
         // Tokio's cooperative budget is disabled, because all of the worker's tasks would be woken once some of them had used up
         // the budget's 128 operations. A worker iteration has its own limits.
-        tokio::spawn(WORKER.scope((spawned.downgrade(), ticks), unconstrained(logs.around(run(arriving)))));
-        Self { spawned, ticks, logs }
+        tokio::spawn(WORKER.scope((spawned.downgrade(), ticks), unconstrained(run(arriving))));
+        Self { spawned, ticks }
     }
 
     /// Spawns a task on the worker. A panic terminates only that task.
@@ -82,7 +79,7 @@ impl Worker {
 
     /// Runs `future` in the caller's task, and lets it [`spawn`] on this worker.
     pub(crate) async fn enter<T>(&self, future: impl Future<Output = T>) -> T {
-        WORKER.scope((self.spawned.downgrade(), self.ticks), self.logs.around(future)).await
+        WORKER.scope((self.spawned.downgrade(), self.ticks), future).await
     }
 }
 

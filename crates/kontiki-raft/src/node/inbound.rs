@@ -42,19 +42,14 @@ impl Groups {
                 let (request, _) = codec::decode_vote_request(&message.payload)?;
                 let reply = match group.elections().refuses_to_elect(&self.config().options) {
                     Some(refusal) => refusal,
-                    None => group.shared().logs.around(group.raft().pre_vote(request)).await.map_err(|error| stopped(&error))?,
+                    None => group.raft().pre_vote(request).await.map_err(|error| stopped(&error))?,
                 };
                 (kind::VOTE_REPLY, codec::encode_vote_reply(&reply))
             }
             kind::TRANSFER_LEADER => {
                 let request = codec::decode_transfer(&message.payload)?;
                 group.elections().note_transfer(request.from_leader().leader_id.term);
-                let reply = group
-                    .shared()
-                    .logs
-                    .around(group.raft().handle_transfer_leader(request))
-                    .await
-                    .map_err(|error| stopped(&error))?;
+                let reply = group.raft().handle_transfer_leader(request).await.map_err(|error| stopped(&error))?;
                 group.quiescence().note_heard();
                 (kind::TRANSFER_LEADER_REPLY, codec::encode_transfer_reply(&reply))
             }

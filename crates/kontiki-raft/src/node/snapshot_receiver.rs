@@ -316,7 +316,7 @@ impl Session {
         let meta = SnapshotMeta { last_log_id: Some(offer.last), last_membership: offer.membership.clone() };
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(received) };
         let (group, vote) = (self.group.clone(), offer.vote);
-        let installing = Box::pin(group.shared().logs.around(group.raft().install_full_snapshot(vote, snapshot)));
+        let installing = Box::pin(group.raft().install_full_snapshot(vote, snapshot));
         let installed = self.meanwhile(installing).await?;
         let response = installed.map_err(|fatal| TransportError::Unreachable(format!("the replica has stopped: {fatal}")))?;
         count(&self.groups.snapshots().counts.installed, 1);

@@ -34,7 +34,7 @@ impl Elections {
         } else {
             self.shared.leadership.unplanned.lock().note_campaign(request.vote.leader_id.term);
         }
-        let reply = self.shared.logs.around(self.shared.raft.vote(request)).await;
+        let reply = self.shared.raft.vote(request).await;
         self.shared.quiescence.note_heard();
         reply
     }

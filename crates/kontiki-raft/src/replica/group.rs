@@ -33,7 +33,6 @@ use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 use crate::adapter::raft::Raft;
 use crate::base::latency::Latency;
-use crate::base::log_filter::LogFilter;
 use crate::base::type_config::{ReplicaNode, TypeConfig};
 use crate::log::disk_watch::DiskWatch;
 use crate::log::flush::{FlushBarrier, ReplicaProgress};
@@ -100,7 +99,6 @@ pub(crate) struct Parts {
     pub(crate) partition: PartitionId,
     pub(crate) replica: ReplicaId,
     pub(crate) raft: Raft,
-    pub(crate) logs: LogFilter,
     pub(crate) reader: MachineReader,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) applied: watch::Receiver<u64>,
@@ -122,8 +120,7 @@ pub(crate) struct Parts {
 
 impl Group {
     pub(crate) fn start(parts: Parts) -> Self {
-        let Parts { node, partition, replica, raft, reader, applied, acknowledged, log, logs, disk, quiescence, wall_ms, .. } =
-            parts;
+        let Parts { node, partition, replica, raft, reader, applied, acknowledged, log, disk, quiescence, wall_ms, .. } = parts;
         let bypass = Bypass::default();
         let timeline = Arc::new(Timeline::new(acknowledged.clone(), log.clone()));
         let (level, wall) = (parts.level, wall_ms.clone());
@@ -158,7 +155,6 @@ impl Group {
             partition,
             replica,
             raft,
-            logs,
             log,
             reader,
             applied,
@@ -423,7 +419,7 @@ impl Group {
     /// shutdown waits only for its core, while the state machine may still be applying. This function therefore also waits
     /// for the watch of the applied index, which closes when the state machine is dropped.
     pub(crate) async fn shutdown(&self) {
-        if let Err(error) = self.shared().logs.around(self.shared().raft.shutdown()).await {
+        if let Err(error) = self.shared().raft.shutdown().await {
             tracing::warn!(partition = %self.shared().partition, %error, "the replica did not stop cleanly");
         }
         let mut applied = self.shared().applied.clone();

@@ -173,7 +173,7 @@ impl MembershipChanges {
                 Precondition::LastMembershipLogId { last_membership_log_id: seen.membership },
                 Precondition::CommittedLeaderId { committed_leader_id: turn.leader },
             ];
-            match shared.logs.around(shared.raft.change_membership_if(changes, retain, guards)).await {
+            match shared.raft.change_membership_if(changes, retain, guards).await {
                 Ok(_) => Ok(()),
                 Err(RaftError::APIError(error)) => Err(change_error(partition, error)),
                 Err(RaftError::Fatal(fatal)) => Err(shared.stopped(&fatal)),

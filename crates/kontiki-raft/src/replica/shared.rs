@@ -19,7 +19,6 @@ use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 use crate::adapter::raft::Raft;
 use crate::base::latency::Latency;
-use crate::base::log_filter::LogFilter;
 use crate::base::type_config::{LeaderId, TypeConfig};
 use crate::log::disk_watch::DiskWatch;
 use crate::replica::bypass::Bypass;
@@ -41,8 +40,6 @@ pub(crate) struct Shared {
     pub(super) partition: PartitionId,
     pub(super) replica: ReplicaId,
     pub(super) raft: Raft,
-    /// The filter for calls of openraft that log in the caller's task.
-    pub(crate) logs: LogFilter,
     pub(super) log: GroupLog,
     pub(super) reader: MachineReader,
     /// The next index to apply.

@@ -73,7 +73,7 @@ async fn campaign(group: &Group, leader: u64, vote: Vote) {
         let is_next = tried >= group.elections().turn();
         let raft = group.raft();
         let told = async move {
-            let _ = group.shared().logs.around(raft.handle_transfer_leader(no_lease)).await?;
+            let _ = raft.handle_transfer_leader(no_lease).await?;
             // Read the vote from the core itself, which may still be saving it. A replica that has just voted for
             // another candidate must not campaign against it.
             let now = raft.with_raft_state(|state| *state.vote_ref()).await?;

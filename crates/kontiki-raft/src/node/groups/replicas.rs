@@ -246,7 +246,6 @@ impl Groups {
             partition,
             replica,
             raft,
-            logs: self.worker.logs.clone(),
             reader,
             disk: self.disk.clone(),
             applied,
