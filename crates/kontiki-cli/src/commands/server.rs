@@ -16,15 +16,6 @@ use crate::signals::{Received, Signals};
 
 fn options(settings: ServerSettings) -> NodeOptions {
     let mut options = NodeOptions::default();
-    if let Some(bytes) = settings.snapshot_rate {
-        // A node treats the default rate as a soft limit and any other rate as a hard limit. A rate that the user has set must be
-        // a hard limit, so lower it by one byte per second if it equals the default.
-        options.snapshots.bytes_per_second = bytes - u64::from(bytes == options.snapshots.bytes_per_second);
-    }
-    if let Some(bytes) = settings.disk_reserve {
-        // In the same way, only a reserve that differs from the default counts as set.
-        options.snapshots.disk_reserve_bytes = bytes - u64::from(bytes == options.snapshots.disk_reserve_bytes);
-    }
     options.engine.background_jobs_max = settings.background_jobs.unwrap_or_else(machine::default_background_jobs);
     let (partitions, boundaries) = match settings.cut {
         None => (1, Vec::new()),
@@ -195,6 +186,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     }
     let etcd =
         settings.etcd_credentials.certificates()?.into_iter().fold(settings.etcd.clone(), kontiki::EtcdOptions::certificates);
+    let ServerSettings { snapshot_rate, disk_reserve, .. } = settings;
     let options = NodeOptions { security, etcd, ..options(settings) };
     if options.raft != RaftOptions::default() {
         let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = options.raft;
@@ -203,6 +195,13 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         );
     }
     *builder.options() = options.clone();
+    if let Some(bytes_per_second) = snapshot_rate {
+        builder = builder.snapshot_rate(bytes_per_second);
+    }
+    if let Some(bytes) = disk_reserve {
+        builder = builder.disk_reserve(bytes);
+    }
+
     let (node, scheduler, name) = loop {
         let node = tokio::select! {
             started = builder.clone().start() => started.map_err(by_flags)?,

@@ -411,6 +411,11 @@ impl Groups {
         self.snapshots.stats()
     }
 
+    /// Makes the configured rate of snapshots a hard cap, even if it equals the default.
+    pub fn cap_snapshot_rate(&self) {
+        self.snapshots.rate.cap();
+    }
+
     /// The state that all snapshot transfers of this node share.
     pub(crate) fn snapshots(&self) -> &snapshot::Shared {
         &self.snapshots

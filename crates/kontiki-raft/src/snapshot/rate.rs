@@ -10,6 +10,7 @@
 //! the log's growth rate, unless an operator has configured a rate, which is then a hard cap.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -47,7 +48,7 @@ pub(crate) type LogLook = Arc<dyn Fn() -> LogLoad + Send + Sync>;
 pub(crate) struct Rate {
     bytes_per_second: u64,
     /// Whether `bytes_per_second` is a hard cap, no matter how fast the log grows.
-    is_capped: bool,
+    is_capped: AtomicBool,
     log: LogLook,
     state: Mutex<RateState>,
 }
@@ -66,7 +67,12 @@ struct RateState {
 
 impl Rate {
     pub(crate) fn new(bytes_per_second: u64, is_capped: bool, log: LogLook) -> Self {
-        Self { bytes_per_second, is_capped, log, state: Mutex::default() }
+        Self { bytes_per_second, is_capped: is_capped.into(), log, state: Mutex::default() }
+    }
+
+    /// Makes the rate a hard cap.
+    pub(crate) fn cap(&self) {
+        self.is_capped.store(true, Ordering::Relaxed);
     }
 
     /// Waits until `bytes` may be sent.
@@ -81,7 +87,8 @@ impl Rate {
         state.sample(now, &self.log);
         let part = (self.bytes_per_second / u64::from(BESIDE_WRITES)).max(BYTES_PER_SECOND_MIN);
         let rate = if state.gives_way { part } else { self.bytes_per_second };
-        let rate = if self.is_capped { rate } else { rate.max(state.growth.saturating_mul(TIMES_GROWTH)) };
+        let rate =
+            if self.is_capped.load(Ordering::Relaxed) { rate } else { rate.max(state.growth.saturating_mul(TIMES_GROWTH)) };
         let at = state.free_at.map_or(now, |free| free.max(now));
         state.free_at = Some(at + Duration::from_secs_f64(bytes as f64 / rate as f64).min(PAUSE_MAX));
         at
@@ -150,7 +157,10 @@ mod tests {
         let lasts_ms = |is_capped: bool| {
             let (log, start) = (Arc::new(Mutex::new(LogLoad::default())), Instant::now());
             let read = log.clone();
-            let rate = Rate::new(RATE, is_capped, Arc::new(move || *read.lock()));
+            let rate = Rate::new(RATE, false, Arc::new(move || *read.lock()));
+            if is_capped {
+                rate.cap();
+            }
             for second in 0..=30 {
                 *log.lock() = LogLoad { requests: 1000 * second, bytes: RATE * second, is_full: false };
                 rate.book(start + Duration::from_secs(second), 0);

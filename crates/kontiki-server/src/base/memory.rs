@@ -25,6 +25,8 @@ pub(crate) struct MemorySettings {
     /// Whether the caller supplied the engine's options as a whole. If not, only the options that differ from their defaults
     /// count as set explicitly.
     pub(crate) is_engine_given: bool,
+    /// The same for the limits of admission.
+    pub(crate) is_admission_given: bool,
 }
 
 /// The shares of the memory budget that have no field in [`NodeOptions`].
@@ -73,11 +75,13 @@ impl MemorySettings {
             tracing::warn!("the cache and the memtables are set above their share of the memory budget; the node may exceed it");
         }
 
-        let usual = AdmissionOptions::default();
-        lower(&mut admission.write_bytes_max, usual.write_bytes_max, (divided / 8).max(REQUEST_BYTES_MAX));
-        lower(&mut admission.scans_max, usual.scans_max, shares.response_bytes / SCAN_PAGE_BYTES_MAX as usize);
-        lower(&mut admission.reads_max, usual.reads_max, divided / BYTES_PER_CALL);
-        lower(&mut admission.forwards_max, usual.forwards_max, divided / BYTES_PER_CALL);
+        if !self.is_admission_given {
+            let usual = AdmissionOptions::default();
+            lower(&mut admission.write_bytes_max, usual.write_bytes_max, (divided / 8).max(REQUEST_BYTES_MAX));
+            lower(&mut admission.scans_max, usual.scans_max, shares.response_bytes / SCAN_PAGE_BYTES_MAX as usize);
+            lower(&mut admission.reads_max, usual.reads_max, divided / BYTES_PER_CALL);
+            lower(&mut admission.forwards_max, usual.forwards_max, divided / BYTES_PER_CALL);
+        }
         Ok(Some(shares))
     }
 }

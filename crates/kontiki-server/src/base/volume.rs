@@ -1,5 +1,6 @@
 //! Fits a node's use of disk space to the size of its volume. The defaults assume gigabytes: the log alone may take one.
 
+use super::explicit::Explicit;
 use super::options::NodeOptions;
 
 const MIB: u64 = 1 << 20;
@@ -10,17 +11,17 @@ const RESERVE_BYTES_MAX: u64 = 2048 * MIB;
 /// The room above the reserve that even a small store should have, if its volume is large enough.
 const WARNING_BYTES_SMALL: u64 = 5120 * MIB;
 
-/// Lowers the sizes that a volume of `bytes` cannot afford. The log's sizes stay if they differ from their defaults. A
+/// Lowers the sizes that a volume of `bytes` cannot afford. The log's sizes and the reserve stay if they are set. A
 /// memtable is always capped, because its flush must fit into the reserve.
-pub(crate) fn fit(options: &mut NodeOptions, bytes: u64) {
+pub(crate) fn fit(options: &mut NodeOptions, explicit: Explicit, bytes: u64) {
     let (usual, share) = (NodeOptions::default(), |parts: u64| (bytes / parts).max(MIB) / MIB * MIB);
-    for (size, usual, parts) in [
-        (&mut options.log.segment_bytes, usual.log.segment_bytes, 64),
-        (&mut options.log_retention.bytes_per_group, usual.log_retention.bytes_per_group, 32),
-        (&mut options.log_retention.node_bytes, usual.log_retention.node_bytes, 8),
-        (&mut options.snapshots.disk_reserve_bytes, usual.snapshots.disk_reserve_bytes, 4),
+    for (size, usual, is_explicit, parts) in [
+        (&mut options.log.segment_bytes, usual.log.segment_bytes, explicit.log, 64),
+        (&mut options.log_retention.bytes_per_group, usual.log_retention.bytes_per_group, explicit.log_retention, 32),
+        (&mut options.log_retention.node_bytes, usual.log_retention.node_bytes, explicit.log_retention, 8),
+        (&mut options.snapshots.disk_reserve_bytes, usual.snapshots.disk_reserve_bytes, explicit.disk_reserve, 4),
     ] {
-        if *size == usual {
+        if !is_explicit && *size == usual {
             *size = usual.min(share(parts));
         }
     }

@@ -98,7 +98,7 @@ async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender
     let map = Arc::new(MapCopy::new(identity.members_now(addr, options)).with(last_members).with(&identity.members));
     let (changed, changes) = watch::channel(0);
     let peers = Arc::new(Peers::new(map.clone(), env.dial.clone(), ended));
-    let ground = Ground::open(env, options, (identity, lineage, *had_log), level, dir.clone(), (&map, &peers), changed).await?;
+    let ground = Ground::open(settings, (identity, lineage, *had_log), level, dir.clone(), (&map, &peers), changed).await?;
     if !had_log {
         let (store, dir) = (identity.store, dir.clone());
         // A failure is not fatal. The disk may be full now, and the next start tries again.

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use kontiki_client::Dial;
-use kontiki_raft::RaftOptions;
+use kontiki_raft::{LogRetention, RaftOptions};
 use kontiki_storage::engine::RocksOptions;
+use kontiki_storage::log::LogOptions;
 use kontiki_tls::{Certificates, Secret};
 use kontiki_types::{Bytes, Error, Level, NodeId};
 
 use crate::base::env::threads::Threads;
-use crate::base::options::NodeOptions;
+use crate::base::options::{AdmissionOptions, NodeOptions};
 use crate::start::member_list::Naming;
 use crate::start::node::Node;
 use crate::start::site::BuilderOptions;
@@ -182,8 +183,8 @@ impl NodeBuilder {
     /// its caches, memtables and buffers derive from it, and large calls that do not fit get `Overloaded`. Nothing is allocated
     /// in advance.
     ///
-    /// Explicit settings win: [`NodeBuilder::engine`], [`NodeBuilder::cache_size`], and fields of [`NodeOptions`] that
-    /// differ from their defaults. A memtable never exceeds a 64th of the volume, though.
+    /// Explicit settings win: [`NodeBuilder::engine`], [`NodeBuilder::cache_size`], [`NodeBuilder::admission`], and fields of
+    /// [`NodeOptions`] that differ from their defaults. A memtable never exceeds a 64th of the volume, though.
     /// Default: no budget, and the fixed sizes of [`NodeOptions`].
     pub fn memory(mut self, bytes: usize) -> Self {
         self.more.memory.budget_bytes = Some(bytes);
@@ -227,6 +228,43 @@ impl NodeBuilder {
     pub fn engine(mut self, engine: RocksOptions) -> Self {
         self.options.engine = engine;
         self.more.memory.is_engine_given = true;
+        self
+    }
+
+    /// Limits on concurrent requests. They override those that follow from [`NodeBuilder::memory`].
+    pub fn admission(mut self, admission: AdmissionOptions) -> Self {
+        self.options.admission = admission;
+        self.more.memory.is_admission_given = true;
+        self
+    }
+
+    /// How the Raft log is divided into segments. By default, a segment takes at most a 64th of the volume.
+    pub fn log(mut self, log: LogOptions) -> Self {
+        self.options.log = log;
+        self.more.explicit.log = true;
+        self
+    }
+
+    /// How much of the Raft log is kept. By default, a node keeps less on a small volume, and more while another node is down.
+    pub fn log_retention(mut self, retention: LogRetention) -> Self {
+        self.options.log_retention = retention;
+        self.more.explicit.log_retention = true;
+        self
+    }
+
+    /// The most bytes of snapshots that the node sends in a second, at least 256 KiB. A quarter of it applies while clients write.
+    /// Default: 64 MiB, or four times the rate of writes if that is more.
+    pub fn snapshot_rate(mut self, bytes_per_second: u64) -> Self {
+        self.options.snapshots.bytes_per_second = bytes_per_second;
+        self.more.explicit.snapshot_rate = true;
+        self
+    }
+
+    /// With less free disk space than this, the node receives no snapshots. If set, it also caps the reserve below which writes are
+    /// refused. Default: 256 MiB, or a quarter of the volume if that is less.
+    pub fn disk_reserve(mut self, bytes: u64) -> Self {
+        self.options.snapshots.disk_reserve_bytes = bytes;
+        self.more.explicit.disk_reserve = true;
         self
     }
 
@@ -280,7 +318,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Returns the options, for settings that have no builder method.
+    /// Returns the options, for settings that have no builder method. A field counts as set only if it differs from its default.
     pub fn options(&mut self) -> &mut NodeOptions {
         &mut self.options
     }
@@ -288,5 +326,41 @@ impl NodeBuilder {
     /// Starts the node. See [`Node::start`].
     pub async fn start(self) -> Result<Node, Error> {
         Node::start_with(self.options, self.more).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::volume;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Returns, for each setting, whether it keeps its default value on a small machine.
+    fn kept(builder: NodeBuilder) -> [bool; 6] {
+        let NodeBuilder { mut options, more } = builder.memory(256 << 20);
+        let limits_log = more.explicit.limits_log(&options);
+        let reserve = more.explicit.disk_reserve_bytes(&options);
+
+        more.memory.apply(&mut options).expect("valid");
+        volume::fit(&mut options, more.explicit, 512 * MIB);
+
+        [
+            options.admission == AdmissionOptions::default(),
+            options.log.segment_bytes == LogOptions::default().segment_bytes,
+            options.log_retention == LogRetention::default(),
+            limits_log,
+            options.snapshots.disk_reserve_bytes == 256 * MIB,
+            reserve == Some(256 * MIB),
+        ]
+    }
+
+    #[test]
+    fn a_setting_that_equals_its_default_is_still_set() {
+        let unset = Node::builder("data");
+        assert_eq!(kept(unset.clone()), [false; 6]);
+
+        let set = unset.admission(AdmissionOptions::default()).log(LogOptions::default());
+        assert_eq!(kept(set.log_retention(LogRetention::default()).disk_reserve(256 * MIB)), [true; 6]);
     }
 }

@@ -77,7 +77,7 @@ impl Loops<'_> {
             spawn(level::follow(this.clone(), env.clone(), dir.clone())),
             spawn(map_sync::keep_members(this.clone(), dir.clone(), member.last_members.clone())),
             spawn(measure::run(this.clone(), env.data_dirs.clone())),
-            spawn(disk_space::run(this.clone(), dir.clone(), options.snapshots.disk_reserve_bytes)),
+            spawn(disk_space::run(this.clone(), dir.clone(), settings.more.explicit.disk_reserve_bytes(options))),
             spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
             spawn(watchdog::run(this.clone(), dir.clone(), settings.finds_itself)),
             spawn(readmission::run(this.clone(), dir.clone())),

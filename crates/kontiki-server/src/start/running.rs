@@ -24,11 +24,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::base::counted_exec::CountedExec;
-use crate::base::env::{DataDir, Env};
-use crate::base::options::NodeOptions;
+use crate::base::env::DataDir;
 use crate::base::volume;
 use crate::directory::identity::Identity;
 use crate::start::ending;
+use crate::start::site::Settings;
 use crate::state::map::MapCopy;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
@@ -76,19 +76,20 @@ pub(crate) struct Ground {
 }
 
 impl Ground {
-    pub(crate) async fn open(
-        env: &Env,
-        options: &NodeOptions,
+    pub(super) async fn open(
+        settings: &Settings,
         (identity, lineage, had_log): (&Identity, &Lineage, bool),
         level: &ClusterLevel,
         dir: Arc<dyn DataDir>,
         (map, peers): (&Arc<MapCopy>, &Arc<Peers>),
         changed: watch::Sender<u64>,
     ) -> Result<Self, Error> {
-        let (has_usual_retention, mut options, measured) =
-            (options.log_retention == LogRetention::default(), options.clone(), dir.clone());
+        let env = &settings.env;
+        let explicit = settings.more.explicit;
+        let mut options = settings.options.clone();
+        let measured = dir.clone();
         if let Ok(Some(bytes @ 1..)) = env.blocking(move || measured.root()?.total_bytes()).await? {
-            volume::fit(&mut options, bytes);
+            volume::fit(&mut options, explicit, bytes);
         }
         let memtable_bytes = staggered(identity.node, options.engine.memtable_bytes);
         let (opening, engine_options) = (dir.clone(), RocksOptions { memtable_bytes, ..options.engine.clone() });
@@ -140,8 +141,11 @@ impl Ground {
         let groups = Groups::open(config).await;
         let groups = groups.map_err(|fault| in_dir(dir.as_ref(), "the replicas cannot be opened", fault))?;
         // Keep extra log for lagging nodes only with the default retention, so that limits set by an operator are never exceeded.
-        if has_usual_retention {
+        if !explicit.limits_log(&settings.options) {
             groups.keep_log_for_catch_up(options.dead_after);
+        }
+        if explicit.snapshot_rate {
+            groups.cap_snapshot_rate();
         }
         Ok(Self { groups, exec, engine: (engine, engine_holders), log: (log, log_holders), dir })
     }
@@ -327,8 +331,10 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::Node;
+    use crate::base::env::Env;
     use crate::cluster::members::level;
+    use crate::start::site::BuilderOptions;
+    use crate::{Node, NodeOptions};
 
     /// Tests what a start opens before any task runs.
     #[tokio::test(flavor = "multi_thread")]
@@ -357,7 +363,8 @@ mod tests {
         let start = (&identity, &lineage, true);
         let level = level::open(dir.as_ref(), Level::NEWEST).expect("known");
         let level = ClusterLevel::new(level, Level::NEWEST);
-        let ground = Ground::open(&env, &options, start, &level, dir, (&map, &peers), changed).await.expect("opens");
+        let settings = Settings::check(env, options, BuilderOptions::default()).expect("valid");
+        let ground = Ground::open(&settings, start, &level, dir, (&map, &peers), changed).await.expect("opens");
         let known: Vec<Option<StoreId>> = map.current().nodes.iter().map(|info| info.store).collect();
         assert_eq!(known, [Some(identity.store)]);
         ground.close().await;

@@ -12,6 +12,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::base::env::threads::Threads;
 use crate::base::env::{DataDir, Env};
 use crate::base::etcd::WriteSnapshot;
+use crate::base::explicit::Explicit;
 use crate::base::memory::{MemorySettings, Shares};
 use crate::base::options::{NodeOptions, TlsOnly};
 use crate::cluster::members::level;
@@ -31,6 +32,7 @@ use crate::transport::incoming::{HTTP_SHARE, Incoming, turn_away};
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BuilderOptions {
     pub(super) memory: MemorySettings,
+    pub(super) explicit: Explicit,
     pub(super) threads: Threads,
     pub(super) inherits_cuts: bool,
     pub(super) slow_call: Option<Duration>,

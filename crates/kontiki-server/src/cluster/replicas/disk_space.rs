@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_raft::SnapshotOptions;
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, Denial, Descriptor, NodeId};
 use tokio::time::sleep;
@@ -25,8 +24,8 @@ const REMEDY: &str = "enlarge the disk, or delete keys; deleted and overwritten 
                       restart the nodes with `--retention 10s`, or run `etcdctl compact REVISION` for etcd's keys";
 
 /// Measures the disk until the node stops. If the operator has set a reserve, writes need no more than that.
-pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: u64) {
-    let reserve_max = if set_reserve == SnapshotOptions::default().disk_reserve_bytes { u64::MAX } else { set_reserve };
+pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: Option<u64>) {
+    let reserve_max = set_reserve.unwrap_or(u64::MAX);
     let measuring = async {
         loop {
             let dir = dir.clone();
