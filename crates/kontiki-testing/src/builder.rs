@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use crate::cluster::Cluster;
 use crate::failure::{Failure, SEED_VARIABLE};
-use crate::host::{Host, Pace, Service};
+use crate::host::{Death, Host, Pace, Service};
 use crate::machines::PORT;
 use crate::stage::{Shared, Stage};
 use crate::story::Story;
@@ -52,6 +52,7 @@ pub struct Builder {
     nodes: u64,
     pub(crate) step: Duration,
     has_staging: bool,
+    spares: u64,
     partitions: u32,
     boundaries: Vec<Bytes>,
     latency_ms_max: u64,
@@ -69,6 +70,7 @@ impl Default for Builder {
             nodes: 3,
             step: clock::STEP,
             has_staging: false,
+            spares: 0,
             partitions: 1,
             boundaries: Vec::new(),
             latency_ms_max: 2,
@@ -174,6 +176,14 @@ impl Builder {
         self.has_staging = true;
         self
     }
+
+    /// Adds machines that are switched off, with the last numbers. [`Host::join_through`] and [`Cluster::restart`] make one join.
+    /// For Kontiki's own tests.
+    #[doc(hidden)]
+    pub fn with_spares(mut self, count: u64) -> Self {
+        self.spares = count;
+        self
+    }
 }
 
 /// Running the test.
@@ -270,7 +280,7 @@ impl Builder {
             return Err(format!("a cluster of {} nodes; give 1 to {NODES_MAX}", self.nodes));
         }
         let machines = if self.has_staging { 2 * self.nodes } else { self.nodes };
-        let hosts = (1..=machines).map(|machine| self.host(machine, story)).collect();
+        let hosts = (1..=machines + self.spares).map(|machine| self.host(machine, machine > machines, story)).collect();
         let members = self.nodes as usize;
         let shared = Arc::new(Shared {
             seed: self.seed,
@@ -280,11 +290,17 @@ impl Builder {
             story: Arc::clone(story),
             orders: Mutex::default(),
         });
-        Ok((Stage::new(Arc::clone(&shared), self.latency_ms_max, self.step), shared))
+
+        let mut stage = Stage::new(Arc::clone(&shared), self.latency_ms_max, self.step);
+        for spare in machines as usize..shared.hosts.len() {
+            stage.machines.kill(spare, Death::Killed, false);
+        }
+        Ok((stage, shared))
     }
 
-    fn host(&self, machine: u64, story: &Arc<Story>) -> Arc<Host> {
-        let (prefix, number) = if machine > self.nodes { ("staging", machine - self.nodes) } else { ("node", machine) };
+    fn host(&self, machine: u64, is_spare: bool, story: &Arc<Story>) -> Arc<Host> {
+        let (prefix, number) =
+            if machine > self.nodes && !is_spare { ("staging", machine - self.nodes) } else { ("node", machine) };
         let name = |number| format!("{prefix}-{number}");
         let log = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() };
         let mut options = NodeOptions { log, ..NodeOptions::default() };
@@ -296,7 +312,7 @@ impl Builder {
             members: (1..=self.nodes).map(|number| (NodeId(number), format!("{}:{PORT}", name(number)))).collect(),
             partitions: self.partitions,
             boundaries: self.boundaries.clone(),
-            advertise: None,
+            advertise: is_spare.then(|| format!("{}:{PORT}", name(number))),
             http_listen: None,
             join: Vec::new(),
             ..options

@@ -30,7 +30,7 @@ pub(crate) struct Shared {
     /// Whether the program has replaced libc's clocks and entropy.
     pub(crate) is_deterministic: bool,
     pub(crate) hosts: Vec<Arc<Host>>,
-    /// The number of hosts that form the cluster. Any others form a staging cluster.
+    /// The number of hosts that form the cluster. Any others form a staging cluster, or are spares.
     pub(crate) members: usize,
     pub(crate) story: Arc<Story>,
     pub(crate) orders: Mutex<Vec<Order>>,
@@ -69,7 +69,8 @@ impl Stage {
 
     fn has_started(&self) -> bool {
         let status = |host: &Arc<Host>| Some(host.running()?.status()).filter(|status| status.ready);
-        let Some(all) = self.shared.hosts.iter().map(status).collect::<Option<Vec<_>>>() else { return false };
+        let switched_on = self.shared.hosts.iter().enumerate().filter(|(at, _)| self.machines.is_alive(*at));
+        let Some(all) = switched_on.map(|(_, host)| status(host)).collect::<Option<Vec<_>>>() else { return false };
         all.iter().map(|status| status.cluster_level).min() >= all.iter().map(|status| status.known_level).min()
     }
 

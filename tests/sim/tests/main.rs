@@ -4,6 +4,7 @@ mod budgets;
 mod distance;
 mod focused;
 mod health;
+mod leaving;
 mod older_copy;
 mod overload;
 mod replica_checks;

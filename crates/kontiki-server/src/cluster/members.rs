@@ -2,6 +2,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod given_up;
+pub(crate) mod leave;
 pub(crate) mod level;
 pub(crate) mod readmission;
 pub(crate) mod replication;

@@ -24,6 +24,7 @@ use crate::base::env::Env;
 use crate::base::env::threads::{self, OwnRuntime, Threads};
 use crate::base::options::NodeOptions;
 use crate::cluster::access::access_change;
+use crate::cluster::members::leave;
 use crate::start::assembly::{Assembled, assemble};
 use crate::start::ending;
 use crate::start::site::BuilderOptions;
@@ -123,6 +124,8 @@ impl Node {
     }
 
     /// Checks whether the cluster would keep serving without this node. See [`Client::can_stop`].
+    ///
+    /// That is never so for a node that holds the only replica of a partition. Stop a single node without waiting for this check.
     pub async fn can_stop(&self) -> Result<StopCheck, Error> {
         self.parts.clients.host.can_stop(&[self.id()]).await
     }
@@ -137,6 +140,32 @@ impl Node {
         if running.stop().await.is_ok() {
             tracing::info!(node = %self.id(), "the node has stopped");
         }
+    }
+
+    /// Leaves the cluster for good: moves this node's replicas to other nodes, waits until it is no longer a member, and stops.
+    /// Call it instead of [`Node::stop`] if the data directory will not come back. Afterwards, the directory can be deleted.
+    ///
+    /// If the other nodes cannot hold the replicas, the node serves on, and waits for a replacement to join. Several nodes may leave
+    /// at once. Finish your own calls first, because a cluster with a secret refuses the client of a node that has left.
+    ///
+    /// # Errors
+    ///
+    /// An error does not stop the node, so call this again or call [`Node::stop`]. Once the cluster has accepted the request, it
+    /// goes on moving the replicas, even if this call fails or is dropped.
+    ///
+    /// - `Unavailable` if the node has not left `within` this time. The message says what it was waiting for.
+    /// - `Stopped` if the node was stopped first.
+    /// - `Storage` if its data directory is [lost](Node::lost), or is not the one that the cluster knows.
+    #[doc(alias = "decommission", alias = "drain")]
+    pub async fn leave(&self, within: Duration) -> Result<(), Error> {
+        let this = &self.parts.this;
+        let _until_stopped = this.leave_calls().token();
+
+        Box::pin(leave::run(this, &self.parts.clients.host, within)).await?;
+        tracing::info!(node = %self.id(), "the node has left its cluster");
+
+        self.stop().await;
+        Ok(())
     }
 }
 

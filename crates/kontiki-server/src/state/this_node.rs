@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 pub(crate) use self::verification::SNAPSHOT_RECIPES;
 use crate::base::blocking::blocking;
@@ -70,6 +71,7 @@ struct Inner {
     excluded: Mutex<Option<String>>,
     /// Set once the node is excluded from the cluster and the map that shows this has been published.
     refused: CancellationToken,
+    leave_calls: TaskTracker,
     /// The current value of the incarnation's start counter, which also grows while the node runs.
     counted: AtomicU64,
     /// Set when the data directory has been deleted, moved or replaced.
@@ -169,6 +171,7 @@ impl ThisNode {
             counted: AtomicU64::new(starts),
             excluded: Mutex::default(),
             refused: CancellationToken::new(),
+            leave_calls: TaskTracker::new(),
             lost: CancellationToken::new(),
             may_start_again: AtomicBool::new(false),
             unannounced: Mutex::default(),

@@ -160,9 +160,10 @@ fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
         return;
     }
     let Some(known) = map.node(this.node()) else { return };
+    let has_left_by_itself = known.state == NodeState::Gone && !this.leave_calls().is_empty();
     if let Some(why) = not_as_known(this, known) {
         this.note_rejected(why);
-    } else if let Some(why) = former_member(known) {
+    } else if let Some(why) = former_member(known).filter(|_| !has_left_by_itself) {
         this.note_excluded(why);
     }
 }

@@ -7,6 +7,7 @@ use kontiki_client::{NodeStatus, PartitionStatus};
 use kontiki_raft::{DiskHang, Group, Groups};
 use kontiki_types::partition::Replica;
 use kontiki_types::{Descriptor, PartitionId, Version};
+use tokio_util::task::TaskTracker;
 
 use super::ThisNode;
 use crate::state::metrics::{Form, HealthMetrics};
@@ -42,6 +43,11 @@ impl ThisNode {
             state.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|found| found.id == group.replica()))
         };
         self.fitness().own().is_damaged || self.replicas().iter().any(is_blamed)
+    }
+
+    /// The running calls of `Node::leave`. While there is one, it is no fault that the node has been decommissioned.
+    pub(crate) fn leave_calls(&self) -> &TaskTracker {
+        &self.inner.leave_calls
     }
 
     /// Records what the node is still waiting for after its start, or `None` if nothing.
