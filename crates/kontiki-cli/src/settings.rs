@@ -117,6 +117,8 @@ pub struct ServerSettings {
     pub http_open: bool,
     /// The maximum age of the node's copy of the access rules.
     pub rules_max_age: Option<Duration>,
+    /// How long the node may take to leave its cluster after SIGTERM. With `None`, it stays a member.
+    pub leave_timeout: Option<Duration>,
     /// The settings for slow calls and traces.
     pub diagnostics: Diagnostics,
     /// The settings for scheduled backups.
@@ -264,6 +266,7 @@ impl ServerSettings {
             credentials,
             http_open: read(from.one("http_open", args.http_open, file.http_open), amounts::switch)?.unwrap_or(false),
             rules_max_age,
+            leave_timeout: read(from.one("leave_timeout", args.leave_timeout, file.leave_timeout), amounts::duration)?,
             diagnostics,
             doubts: [&zone, &cluster_name].into_iter().flatten().filter_map(quoted).collect(),
             problems: Vec::new(),

@@ -1,5 +1,7 @@
 //! `server`: runs a node until a signal asks it to stop. The first SIGINT or SIGTERM stops it cleanly; a second one
-//! does not wait. SIGHUP, SIGUSR1 and SIGUSR2 do not stop it.
+//! does not wait. SIGHUP, SIGUSR1 and SIGUSR2 do not stop it. With `--leave-timeout`, SIGTERM makes it leave its cluster first.
+
+use std::time::Duration;
 
 use kontiki::console::Console;
 use kontiki::{Error, HistoryOptions, Node, NodeBuilder, NodeOptions, Problem, RaftOptions, SecurityOptions, Severity};
@@ -140,12 +142,27 @@ fn serve_console(node: &Node, options: &NodeOptions, hosts: &[String]) {
     node.serve_pages(move |request| console.respond(request));
 }
 
-/// Stops the backup scheduler before the node, because the scheduler needs the node to resign from its leader election.
-async fn stop(node: &Node, scheduler: Option<kontiki_backup::Scheduler>) {
+/// Stops the backup scheduler before the node, because the scheduler needs the node to resign from its leader election. With a
+/// `leave_timeout`, the node first tries to leave its cluster. It stops even if that fails.
+async fn stop(node: &Node, scheduler: Option<kontiki_backup::Scheduler>, leave_timeout: Option<Duration>) -> Result<(), Failure> {
     if let Some(scheduler) = scheduler {
         scheduler.stop().await;
     }
+
+    let left = match leave_timeout {
+        Some(within) => node.leave(within).await,
+        None => Ok(()),
+    };
     node.stop().await;
+
+    left.map_err(|error| {
+        let has_timed_out = error.kind() == kontiki::ErrorKind::Unavailable;
+        let mut failure = Failure::from(error);
+        if has_timed_out {
+            failure.message += "; it has stopped as a member: keep its data directory until `kontiki node list` shows it as gone";
+        }
+        failure
+    })
 }
 
 /// Runs a node.
@@ -186,7 +203,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     }
     let etcd =
         settings.etcd_credentials.certificates()?.into_iter().fold(settings.etcd.clone(), kontiki::EtcdOptions::certificates);
-    let ServerSettings { snapshot_rate, disk_reserve, .. } = settings;
+    let ServerSettings { snapshot_rate, disk_reserve, leave_timeout, .. } = settings;
     let options = NodeOptions { security, etcd, ..options(settings) };
     if options.raft != RaftOptions::default() {
         let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = options.raft;
@@ -222,16 +239,19 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
             lost = node.lost() => lost,
         };
         settled.abort();
-        stop(&node, scheduler).await;
+        stop(&node, scheduler, None).await?;
         if lost.kind() != kontiki::ErrorKind::Unavailable {
             return Err(Failure::from(lost).into());
         }
         tracing::info!("starting again, to join the cluster as a new node");
     };
+
+    // Leaving cannot be undone, so Ctrl-C only stops the node.
+    let leave_timeout = leave_timeout.filter(|_| name == Signal::SIGTERM);
     systemd.send("STOPPING=1\nSTATUS=stopping");
     tracing::info!("{name}: stopping the node; a second one ends the process at once");
     tokio::select! {
-        stopped = stop(&node, scheduler) => stopped,
+        stopped = stop(&node, scheduler, leave_timeout) => stopped?,
         Received { signal: name, .. } = signals.next() => {
             return Err(Failure::interrupted(format!("{name} again: ended before everything was flushed; the next start replays the log")).into());
         }

@@ -203,6 +203,9 @@ server_settings! {
     /// its last known rules]
     #[arg(long, env = "KONTIKI_RULES_MAX_AGE", hide_env_values = true, value_name = "TIME")]
     pub rules_max_age: Option<String> => SettingValue or "rules-max-age",
+    /// On SIGTERM, leave the cluster for good: wait up to this long for the node's replicas to move to other nodes, and then stop. For nodes whose data directory does not come back [default: the node stops, and stays a member]
+    #[arg(long, env = "KONTIKI_LEAVE_TIMEOUT", hide_env_values = true, value_name = "TIME")]
+    pub leave_timeout: Option<String> => SettingValue or "leave-timeout",
     /// A call that takes this long is logged with its stages, and listed by `kontiki slow`; off disables both [default: 250ms]
     #[arg(long, env = "KONTIKI_SLOW_CALL", hide_env_values = true, value_name = "TIME")]
     pub slow_call: Option<String> => SettingValue or "slow-call",

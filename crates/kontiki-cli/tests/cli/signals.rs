@@ -41,6 +41,24 @@ async fn a_server_outlives_the_signals_of_log_rotation() {
     assert_eq!(server.end().await.code(), Some(0));
 }
 
+#[tokio::test]
+async fn a_server_with_a_leave_timeout_hands_its_data_over_on_sigterm() {
+    let old = Server::start(&["--leave-timeout", "60s"], &[], Stdio::null()).await;
+    old.ok(&["put", "k", "kept"]).await;
+    let new = Server::start(&["--join", &old.addr], &[("KONTIKI_LEAVE_TIMEOUT", "1s")], Stdio::null()).await;
+
+    assert!(old.stop().await.success());
+    assert!(new.ok(&["get", "k"]).await.contains("kept"));
+    assert_eq!(new.stop().await.code(), Some(3), "the last node cannot leave");
+}
+
+#[tokio::test]
+async fn sigint_never_makes_a_server_leave() {
+    let mut server = Server::start(&["--leave-timeout", "1s"], &[], Stdio::null()).await;
+    server.process.signal(Signal::SIGINT).expect("own children can be signalled");
+    assert!(server.process.ended(DEADLINE).await.expect("it ends").success());
+}
+
 /// Waits for a notification that contains `text`, and returns the earlier notifications.
 async fn notified(systemd: &UnixDatagram, text: &str) -> String {
     let (mut before, mut buffer) = (String::new(), [0; 4096]);
