@@ -15,10 +15,11 @@ macro_rules! example {
 type Program = fn() -> Result<(), kontiki::Error>;
 
 /// The examples that end by themselves.
-const PROGRAMS: [(&str, Program); 6] = [
+const PROGRAMS: [(&str, Program); 7] = [
     ("one_node", one_node::run),
     ("three_nodes", three_nodes::run),
     ("first_link", first_link::run),
+    ("replaced", replaced::run),
     ("remote_client", remote_client::run),
     ("secret", secret::run),
     ("console", console::run),
@@ -91,8 +92,18 @@ mod member {
     }
 }
 
-mod remote_client {
+mod replaced {
     example!("docs/develop/embedding.md", 2);
+
+    #[tokio::main]
+    pub(crate) async fn run() -> Result<(), Error> {
+        let _nodes = super::member::start_three().await?;
+        instance("10.0.0.1:7602", "10.0.0.2:7601", async |client| assert!(client.put("k", "v").await.is_ok())).await
+    }
+}
+
+mod remote_client {
+    example!("docs/develop/embedding.md", 3);
 
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), Error> {
@@ -115,7 +126,7 @@ mod secret {
 }
 
 mod console {
-    example!("docs/develop/embedding.md", 3);
+    example!("docs/develop/embedding.md", 4);
 
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), kontiki::Error> {
