@@ -5,11 +5,25 @@
 //!   transaction                             reads and one write, retried on a conflict
 //!   access admin namespace partitioning     groups of methods, each an `impl Client`
 //!   watch lease
-//!   scan changes reads writes
-//!     Client                                connection setup, the token, the partition map
+//!   scan changes reads writes connect tokens
+//!     Client                                the shared state, the partition map
 //!   key tuple                               keys from borrowed data and from tuples
 //! ```
 
+// The reference lists the methods of `Client` in the order of these modules. The blank lines keep rustfmt from sorting them.
+mod connect;
+mod reads;
+pub(crate) mod writes;
+
+pub(crate) mod scan;
+pub(crate) mod transaction;
+pub(crate) mod watch;
+
+pub(crate) mod lease;
+mod namespace;
+mod tokens;
+
+// The calls of operators and tools, and the modules without public methods of `Client`.
 pub(crate) mod access;
 mod admin;
 pub(crate) mod batch;
@@ -20,20 +34,13 @@ pub(crate) mod contention;
 pub mod health;
 pub(crate) mod key;
 mod keys;
-pub(crate) mod lease;
 mod map_updates;
 mod member;
-mod namespace;
 mod partitioning;
 mod problems;
 mod public_error;
 mod quorum;
-mod reads;
-pub(crate) mod scan;
-pub(crate) mod transaction;
 pub(crate) mod tuple;
-pub(crate) mod watch;
-pub(crate) mod writes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,7 +53,7 @@ use parking_lot::Mutex;
 use self::lease::renewer::Renewer;
 use self::map_updates::with_map_updates;
 use self::public_error::public;
-use crate::dial::{Dial, TcpDial, rotated, secured};
+use crate::dial::{Dial, rotated, secured};
 use crate::endpoint::Endpoint;
 use crate::endpoint::interceptor::Interceptor;
 use crate::options::ClientOptions;
@@ -92,6 +99,18 @@ impl Shared {
 ///
 /// It is cheap to clone, and clones share their connections, partition map, sessions and read token. It can be used from any
 /// tokio runtime. If the runtime in which it was created shuts down, the client reconnects.
+///
+/// | to | call |
+/// |---|---|
+/// | get a client | [`connect`](Self::connect), or `client` of an embedded node |
+/// | read keys | [`get`](Self::get), [`get_many`](Self::get_many), [`scan`](Self::scan) |
+/// | write keys | [`put`](Self::put), [`delete`](Self::delete), [`add`](Self::add), [`delete_range`](Self::delete_range) |
+/// | write several keys atomically, on a condition, or with a TTL | [`write`](Self::write) |
+/// | read, decide and write atomically | [`update`](Self::update), [`transact`](Self::transact) |
+/// | follow changes | [`watch`](Self::watch) |
+/// | keep keys only while this process lives | [`lease`](Self::lease) |
+/// | separate applications | [`namespace`](Self::namespace), [`acting_as`](Self::acting_as) |
+/// | check the cluster | [`problems`](Self::problems), [`status`](Self::status) |
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -114,21 +133,8 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// Creating clients.
+/// Custom transports.
 impl Client {
-    /// Connects to a cluster, given the address of any of its nodes as `host:port` or as a URL. Pass several addresses, so
-    /// that the client can connect while some nodes are down. An address may also be a load balancer, or a name for several nodes.
-    ///
-    /// Waits until it has fetched the partition map. Fails with `ErrorKind::Unavailable` if no address responds in time.
-    pub async fn connect(addrs: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, Error> {
-        Self::connect_with(addrs, ClientOptions::default()).await
-    }
-
-    /// Like [`Client::connect`], but with options.
-    pub async fn connect_with(addrs: impl IntoIterator<Item = impl Into<String>>, options: ClientOptions) -> Result<Self, Error> {
-        Self::connect_by(Arc::new(TcpDial), addrs, options).await
-    }
-
     /// Like [`Client::connect_with`], but opens connections through a custom `Dial`.
     pub async fn connect_by(
         dial: Arc<dyn Dial>,
@@ -170,6 +176,7 @@ impl Client {
     ///
     /// Invalid options are replaced by the defaults. The credentials in the options are ignored, because `dial` is
     /// responsible for securing the connections.
+    #[doc(hidden)]
     pub fn embedded(node: NodeId, local: Arc<dyn Endpoint>, dial: Arc<dyn Dial>, options: ClientOptions) -> Self {
         let options = if options.check().is_ok() { options } else { ClientOptions::default() };
         // The cluster id is looked up for each new connection. A node of a new cluster learns the id only after it starts, but
@@ -205,11 +212,6 @@ impl Client {
             named_at: Version::ZERO,
             on_behalf: None,
         }
-    }
-
-    /// Returns a clone with a different timeout. The timeout covers a whole call, including its retries.
-    pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { timeout, ..self.clone() }
     }
 
     /// Returns a clone that waits at most `attempt_max` per attempt for an unresponsive node. Nodes use it for polling.
@@ -272,26 +274,8 @@ fn remotes(dial: Arc<dyn Dial>, options: ClientOptions, known: impl Fn() -> Know
     })
 }
 
-/// Read tokens, the cluster id and the partition map.
+/// The cluster id and the partition map.
 impl Client {
-    /// Returns the client's read token: the highest version that it has read or written in each partition.
-    pub fn token(&self) -> Token {
-        Token { cluster: self.cluster(), ..self.shared.token.lock().clone() }
-    }
-
-    /// Merges another client's read token into this client's. Afterwards, reads at `ReadLevel::AtLeast(client.token())` see
-    /// everything that the other token covers, and this client's writes get higher versions than any in that token. The guarantee
-    /// for writes does not hold for a version that is too far in the future for the cluster to adopt.
-    ///
-    /// Fails with `ErrorKind::HistoryChanged` if the token is from another cluster.
-    pub fn merge_token(&self, other: &Token) -> Result<(), Error> {
-        let mut token = self.shared.token.lock();
-        token.cluster = self.cluster();
-        token.merge(other)?;
-        self.shared.merged.fetch_max(other.seen.values().max().map_or(0, |version| version.0), Ordering::Relaxed);
-        Ok(())
-    }
-
     /// Returns the id of the cluster that this client is connected to, or `None` before the first response.
     ///
     /// The id never changes. If another cluster replaces this one, for example after a restore, the new cluster rejects this

@@ -82,17 +82,21 @@ pub use dial::{
     monitor::{KeepAlive, Monitored},
     rotated,
 };
+#[doc(hidden)]
 pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
+#[doc(hidden)]
 pub use endpoint::delivery::Delivery;
 #[doc(hidden)]
 pub use endpoint::interceptor::Interceptor;
 #[doc(hidden)]
 pub use endpoint::request::{NodeRequest, NodeResponse};
 pub use endpoint::status::{NodeStatus, PartitionStatus};
+#[doc(hidden)]
 pub use endpoint::{Answer, Answers, Contact, Endpoint};
 pub use kontiki_observe::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_tls::{Certificates, Credentials, Io, Issued, Pem, Secret, UserToken};
 pub use kontiki_types::check::{CheckedSpan, Finding};
+#[doc(hidden)]
 pub use kontiki_types::command::Route;
 pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
 pub use kontiki_types::lease::Ttl;
@@ -113,6 +117,7 @@ pub use kontiki_types::{
     ReplicaId, RequestId, Retry, Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
 };
 pub use options::ClientOptions;
+#[doc(hidden)]
 pub use remote::Remote;
 #[doc(hidden)]
 pub use router::retry::backoff;

@@ -60,17 +60,19 @@
 //! tests, and runs a whole cluster inside one test, with simulated time and fault injection.
 
 pub use kontiki_client::{
-    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, DecodeKey, Deletion, Delivery, Dial,
-    EncodeKey, Endpoint, Fence, Io, Issued, Join, Joined, Key, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem,
-    ReplicaCheck, ScanOptions, ScanStream, Secret, Seen, StopCheck, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions,
-    WriteBatch, copied,
+    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, DecodeKey, Deletion, Dial, EncodeKey, Fence,
+    Io, Issued, Key, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem, ReplicaCheck, ScanOptions, ScanStream, Secret,
+    Seen, StopCheck, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch, copied,
 };
+#[doc(hidden)]
+pub use kontiki_client::{Delivery, Endpoint, Join, Joined};
 pub use kontiki_client::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_server::{
     AdmissionOptions, EtcdOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions,
     RaftOptions, RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
 };
 pub use kontiki_types::check::{CheckedSpan, Finding};
+#[doc(hidden)]
 pub use kontiki_types::command::Route;
 pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
 pub use kontiki_types::lease::Ttl;

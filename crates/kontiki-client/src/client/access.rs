@@ -44,6 +44,7 @@ impl Client {
 
     /// Returns a clone for requests that a node forwards on behalf of `callers`. If this client already acts for other callers,
     /// `callers` are appended to that list.
+    #[doc(hidden)]
     pub fn on_behalf(&self, mut callers: OnBehalf) -> Self {
         if let Some(before) = &self.on_behalf {
             callers.callers.splice(..0, before.callers.iter().cloned());
@@ -58,6 +59,7 @@ impl Client {
 
     /// Returns the fingerprints of the certificate keys that were revoked because their nodes were removed. Requires the admin
     /// permission and cluster level 10.
+    #[doc(hidden)]
     pub async fn revoked_node_keys(&self) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
         self.router().revoked_node_keys(self.call()).await.map_err(|error| self.failed(error))
     }

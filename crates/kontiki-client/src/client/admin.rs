@@ -76,6 +76,7 @@ impl Client {
 /// Membership changes.
 impl Client {
     /// Adds a node to the cluster.
+    #[doc(hidden)]
     pub async fn join(&self, join: Join) -> Result<Joined, Error> {
         let joined =
             self.router().change_cluster(ClusterChange::Join(join), self.call()).await.map_err(|error| self.failed(error))?;

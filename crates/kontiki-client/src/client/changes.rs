@@ -63,6 +63,7 @@ impl ChangesOptions {
     }
 
     /// Builds the options from a gRPC `Kv.Changes` request that is not addressed to a particular partition.
+    #[doc(hidden)]
     pub fn from_request(request: v1::ChangesRequest) -> Result<Self, Reject> {
         let (at, changes) = convert::read_of_changes(v1::ChangesRequest { route: None, ..request })?.body;
         let Changes { range, after, rows_max, bytes_max } = changes;

@@ -37,6 +37,7 @@ impl Client {
     }
 
     /// Returns a client for a namespace that `Client::namespaces` has listed for this cluster.
+    #[doc(hidden)]
     pub fn namespace_of(&self, listed: &Namespace) -> Self {
         self.in_namespace(listed.id)
     }

@@ -26,6 +26,7 @@ const CLOCK_OFFSET_MS_MAX: u64 = 5000;
 /// A backup is overdue after two intervals and this time, which allows for electing the node that takes it.
 const BACKUP_GRACE_MS: u64 = 15_000;
 
+/// Health.
 impl Client {
     /// Returns what is wrong with the cluster, the most urgent first. All members are queried as by [`Client::status`], so this
     /// works without a quorum. Requires the permission `observe`.

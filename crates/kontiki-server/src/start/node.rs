@@ -275,6 +275,7 @@ impl Node {
 
     /// The replicas, for tools that observe a node from inside its process; `None` once it has stopped. Holding them
     /// keeps the data directory open.
+    #[doc(hidden)]
     pub fn groups(&self) -> Option<Arc<Groups>> {
         self.parts.this.groups()
     }
@@ -296,6 +297,7 @@ impl Node {
     }
 
     /// This node as an endpoint, for tests and tools that do their own routing.
+    #[doc(hidden)]
     pub fn endpoint(&self) -> Arc<dyn Endpoint> {
         self.parts.clients.endpoint.clone()
     }

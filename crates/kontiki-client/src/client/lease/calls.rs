@@ -96,6 +96,7 @@ impl Client {
     ///
     /// In a partition that has ever had such keys, this examines every key in the range. Pass only the range of one scan
     /// page at a time.
+    #[doc(hidden)]
     pub async fn lifetimes(
         &self,
         start: impl Into<Bytes>,

@@ -131,6 +131,7 @@ impl WatchOptions {
     }
 
     /// Builds the options from a gRPC watch request that is not addressed to a particular partition.
+    #[doc(hidden)]
     pub fn from_request(create: &v1::CreateWatch) -> Result<Self, Reject> {
         if create.until_version != 0 {
             return Err(Reject::invalid(
