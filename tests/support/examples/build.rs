@@ -1,11 +1,46 @@
-//! Extracts from the manual the code blocks that `manual.rs` names with `example!`.
+//! Extracts from the manual the code blocks that `manual.rs` names with `example!`, and from the client's sources the examples
+//! that `reference.rs` runs.
 #![allow(clippy::disallowed_methods, reason = "a build script reads its environment and writes files")]
 
 use std::error::Error;
 use std::fs;
 use std::path::Path;
 
+/// The hidden line that marks an example in the client's reference as one to run.
+const SIGNATURE: &str = "# async fn example(client: Client) -> Result<(), Error> {";
+
 fn main() -> Result<(), Box<dyn Error>> {
+    extract_manual()?;
+
+    let sources = "../../../crates/kontiki-client/src/client";
+    println!("cargo:rerun-if-changed={sources}");
+    let examples = examples_below(Path::new(sources))?;
+    fs::write(Path::new(&std::env::var("OUT_DIR")?).join("reference.rs"), format!("examples! {{\n{examples}}}\n"))?;
+    Ok(())
+}
+
+/// Returns `METHOD { CODE }` for each example in the source files at or below a path.
+fn examples_below(path: &Path) -> Result<String, Box<dyn Error>> {
+    if path.is_dir() {
+        return fs::read_dir(path)?.map(|entry| examples_below(&entry?.path())).collect();
+    }
+    if path.extension().is_none_or(|extension| extension != "rs") {
+        return Ok(String::new());
+    }
+
+    let source = fs::read_to_string(path)?;
+    let parts: Vec<_> = source.split("/// ```\n").collect();
+    let mut examples = String::new();
+    for pair in parts.windows(2).filter(|pair| pair[0].contains(SIGNATURE)) {
+        let (_, signature) = pair[1].split_once(" fn ").ok_or("an example must precede its method")?;
+        let method = signature.split(['(', '<']).next().unwrap_or_default();
+        let lines: Vec<_> = pair[0].lines().map(|line| line.trim().trim_start_matches("///").trim_start_matches(" # ")).collect();
+        examples += &format!("{method} {{\n{}}}\n", lines.join("\n").replace("kontiki_client::", "kontiki::"));
+    }
+    Ok(examples)
+}
+
+fn extract_manual() -> Result<(), Box<dyn Error>> {
     for call in include_str!("manual.rs").lines().filter_map(|line| line.trim().strip_prefix("example!(\"")) {
         let (page, number) = call.trim_end_matches(");").split_once("\", ").ok_or("example! takes a page and a number")?;
         let path = format!("../../../{page}");

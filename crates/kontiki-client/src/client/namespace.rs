@@ -17,6 +17,17 @@ impl Client {
     ///
     /// If the name previously belonged to another namespace, the returned client rejects versions (`ErrorKind::Version`) and
     /// sessions (`ErrorKind::Session`) that date from the time of that other namespace.
+    ///
+    /// ```
+    /// # use kontiki_client::*;
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// client.create_namespace("billing", QuotaChange::default()).await?;
+    ///
+    /// let billing = client.namespace("billing").await?;
+    /// billing.put("invoice/7", "paid").await?;
+    /// assert_eq!(client.get("invoice/7").await?, None);
+    /// # Ok(()) }
+    /// ```
     #[doc(alias = "keyspace", alias = "tenant")]
     pub async fn namespace(&self, name: &str) -> Result<Self, Error> {
         if name == DEFAULT_NAME {

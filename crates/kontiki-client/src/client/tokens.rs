@@ -9,6 +9,18 @@ use super::Client;
 /// Read tokens.
 impl Client {
     /// Returns the client's read token: the highest version that it has read or written in each partition.
+    ///
+    /// ```
+    /// # use kontiki_client::*;
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// # let other_client = client.clone();
+    /// client.put("user/7", "Anna").await?;
+    /// let header = client.token().to_string();
+    ///
+    /// let seen = other_client.get_with("user/7", ReadLevel::AtLeast(header.parse()?)).await?;
+    /// assert!(seen.value.is_some());
+    /// # Ok(()) }
+    /// ```
     pub fn token(&self) -> Token {
         Token { cluster: self.cluster(), ..self.shared.token.lock().clone() }
     }

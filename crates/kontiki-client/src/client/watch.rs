@@ -88,10 +88,10 @@ impl Client {
     /// - `Stopped` if the client's embedded node has stopped.
     /// - `Unavailable`, only if the watch cannot start.
     ///
-    /// ```no_run
-    /// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_types::Error> {
-    /// use kontiki_client::WatchOptions;
-    ///
+    /// ```
+    /// # use kontiki_client::*;
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// # client.put("orders/1", "paid").await?;
     /// let mut copy = std::collections::BTreeMap::new();
     /// let mut watch = client.watch(WatchOptions::prefix("orders/").rows_first());
     /// while let Some(update) = watch.next().await.transpose()? {
@@ -104,9 +104,10 @@ impl Client {
     ///             None => copy.remove(&event.key),
     ///         };
     ///     }
+    /// #   if !copy.is_empty() { break; }
     /// }
-    /// # Ok(())
-    /// # }
+    /// # assert_eq!(copy.len(), 1);
+    /// # Ok(()) }
     /// ```
     #[doc(alias = "subscribe", alias = "change_feed")]
     pub fn watch(&self, options: WatchOptions) -> Watch {

@@ -21,6 +21,18 @@ impl Client {
     ///
     /// `at` is the home key, which selects the partition that stores the lease. That key is not read or written. Choose one
     /// close to the keys that you will attach to the lease.
+    ///
+    /// ```
+    /// # use kontiki_client::*;
+    /// # use std::time::Duration;
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let lease = client.lease("worker/7", Duration::from_secs(10)).await?;
+    /// client.write(WriteBatch::new().put_with(&lease, "worker/7", "10.0.0.7")).await?;
+    ///
+    /// lease.end().await?;
+    /// assert_eq!(client.get("worker/7").await?, None);
+    /// # Ok(()) }
+    /// ```
     #[doc(alias = "lease_grant", alias = "keep_alive")]
     pub async fn lease(&self, at: impl Into<Bytes>, ttl: Duration) -> Result<Lease, Error> {
         let lease = self.new_lease(at, ttl);
@@ -73,6 +85,15 @@ impl Client {
 
     /// Returns when a key expires, or `None` if it does not exist. The result reflects every write acknowledged before the call.
     /// For a leased key, [`Client::lease_status`] returns the time that the lease has left. Needs cluster level 12.
+    ///
+    /// ```
+    /// # use kontiki_client::*;
+    /// # use std::time::Duration;
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// client.write(WriteBatch::new().put_for(Duration::from_secs(60), "session/7", "Anna")).await?;
+    /// assert!(matches!(client.ttl("session/7").await?, Some(Ttl::Remaining(_))));
+    /// # Ok(()) }
+    /// ```
     #[doc(alias = "expiry", alias = "time_to_live", alias = "get_key_ttl")]
     pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>, Error> {
         let key = internal(self.namespace, &key.into())?;
