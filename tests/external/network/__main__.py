@@ -1,4 +1,4 @@
-"""Measures Kontiki beside etcd over slow links, and fails if Kontiki misses a target. Needs root, cc, ip and nsenter.
+"""Measures Kontiki beside etcd over slow links, and fails if Kontiki exceeds a limit. Needs root, cc, ip and nsenter.
 
 KONTIKI or KONTIKI_BIN names the program. ETCD names an etcd 3.5, which is left out if there is none.
 """
@@ -40,7 +40,8 @@ def verdict(results: dict[str, Result]) -> str:
     theirs = results.get("etcd")
     if theirs is None or theirs.rate is None:
         return "not compared"
-    return "met" if ours.rate >= theirs.rate else MISSED
+    # A rate depends on the build and the machine, so it is reported and fails no run, as in the benchmarks.
+    return "met" if ours.rate >= theirs.rate else f"only {ours.rate / theirs.rate:.2f} times etcd"
 
 
 def print_table(stores: list[str], table: dict[str, dict[str, Result]]) -> None:
