@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo cluster check fix generate doc build test test-all drill upgrade sim chaos bench package
+.PHONY: help setup demo cluster check fix generate doc build test test-all drill upgrade sim chaos dist bench package
 
 # scripts/cxx and ccache stand in for the build tools by coming first in PATH; where ccache is not installed, its folder is not there.
 # CC and CXX stay unset on purpose: cargo would see a change of theirs as a reason to build RocksDB again.
@@ -20,7 +20,7 @@ SEED ?= 1
 ARGS ?=
 # Only the command line sets this, because some systems export a variable of the same name.
 NAME :=
-RELEASES ?= d5c9ecd ba4aaac
+RELEASES ?= d5c9ecd 14e09b8
 
 help: ## Print this list
 	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/:.*## /:/' | while IFS=: read -r name text; do printf '  make %-9s %s\n' "$$name" "$$text"; done
@@ -76,7 +76,7 @@ test-all: $(if $(ARGS),,test) ## Run `make test`, and then the other tests in th
 	@scripts/setup test
 	$(RUN_TESTS) $(or $(ARGS),--tier second)
 
-drill: ## Run all that `make test-all` leaves out, for hours, and say what was skipped (NAME=backup for one; NAME=--list)
+drill: ## Run all that `make test-all` leaves out, for hours, and say what was skipped (NAME=backup for one; NAME=version before a version; NAME=--list)
 	@scripts/drill $(NAME)
 
 upgrade: build ## Upgrade a cluster from released programs under load, and roll it back (RELEASES=COMMIT for another)
@@ -96,6 +96,9 @@ chaos: build ## Inject real faults into real processes for a minute (ARGS="--tim
 
 # Naming the same packages for all benchmarks gives their libraries the same features, so that they are compiled once.
 BENCH_BUILD = $(CARGO) build --locked --profile dist --package kontiki-cli --package kontiki-bench --package kontiki-micro
+
+dist: setup ## Build the program and the benchmarks, optimised as a whole
+	$(BENCH_BUILD) --bin kontiki --bin bench --bin micro
 
 bench: setup ## Compare with etcd, or run the benchmark that ARGS names (ARGS=--help; ARGS="micro guard" counts instructions)
 ifeq ($(firstword $(ARGS)),micro)
