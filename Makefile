@@ -13,8 +13,6 @@ export PATH := $(CURDIR)/scripts/cxx:/usr/lib/ccache:$(PATH):/usr/sbin:/sbin
 CARGO ?= cargo
 OPTIMISED := $(CARGO) --config .cargo/optimised.toml
 TARGET := "$${CARGO_TARGET_DIR:-target}"
-# A workspace build merges the features of all crates, and would hide one that a crate uses without asking for it.
-PUBLIC := kontiki-types kontiki-client kontiki-recipes kontiki-console kontiki-testing kontiki kontiki-backup
 
 SEED ?= 1
 ARGS ?=
@@ -36,15 +34,16 @@ demo: setup ## Start three nodes, kill the leader during writes, and check that 
 cluster: ## Start three nodes on loopback, which scripts/local-cluster can break and stop
 	scripts/local-cluster up
 
+# The Python checks use one processor, and so does rustdoc while it waits for the largest crates. They therefore run side by side.
 check: ## Check format, lints, types, API documentation, layers and the released API; changes no file
 	@scripts/setup test
 	scripts/version --check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
-	for crate in $(PUBLIC); do $(CARGO) check --locked --package $$crate; done
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items
+	scripts/python check & code=0; \
+	    RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items || code=$$?; \
+	    wait $$! && exit $$code
 	$(OPTIMISED) test --locked --workspace --test layering
-	scripts/python check
 
 fix: setup ## Format, and apply what the linters can repair
 	$(CARGO) fmt --all

@@ -33,6 +33,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - run: .ci/run
+      - run: make drill NAME=features
 
   seeds:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
