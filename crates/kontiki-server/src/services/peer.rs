@@ -140,7 +140,9 @@ implement!(
         }
 
         async fn append(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
-            self.serve(request, Groups::receive_stream)
+            let metrics = self.this.metrics().clone();
+            let count = move |_: &Envelope| metrics.append_message();
+            self.serve(request, |groups, messages| groups.receive_stream(messages.inspect(count).boxed()))
         }
 
         async fn snapshot(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {

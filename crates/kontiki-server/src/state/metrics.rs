@@ -90,6 +90,7 @@ struct Inner {
     frequent_grpc: [OnceLock<Counter>; 3],
     follower_reads: Counter,
     follower_redirects: Counter,
+    append_messages: Counter,
     node: NodeGauges,
     partition: PartitionGauges,
     raft: RaftMetrics,
@@ -139,6 +140,9 @@ impl Metrics {
         registry.register("follower_reads", "Linearizable reads served by followers", Counter::clone(&follower_reads));
         let help = "Linearizable reads that followers left to the leader";
         registry.register("follower_read_redirects", help, Counter::clone(&follower_redirects));
+        let append_messages = Counter::default();
+        let help = "Messages received from leaders, each with the appends of one or more partitions";
+        registry.register("raft_append_messages", help, Counter::clone(&append_messages));
         let (node, partition, raft) = (NodeGauges::default(), PartitionGauges::default(), RaftMetrics::default());
         node.register(&mut registry);
         partition.register(&mut registry);
@@ -164,6 +168,7 @@ impl Metrics {
             frequent_grpc: Default::default(),
             follower_reads,
             follower_redirects,
+            append_messages,
             node,
             partition,
             raft,
@@ -269,6 +274,11 @@ impl Metrics {
         };
         count.inc();
         duration.observe(took.as_secs_f64());
+    }
+
+    /// Counts one message that has arrived on a stream of appends.
+    pub(crate) fn append_message(&self) {
+        self.inner.append_messages.inc();
     }
 
     /// Counts one linearizable read that a follower was asked to serve.
