@@ -5,37 +5,50 @@
 //!   round 2   Kontiki ...                                             │ etcd           │ ...
 //!     matrix, cell   the configurations to measure    store           a running cluster of either system
 //!     kill, idle     failover time and idle cost      report, page    the results and the targets
+//!     counters       fsyncs and messages              summary         the chart of the manual
 //! ```
 //!
 //! Only one system runs at a time, and each round begins with empty disks. Ratios compare the two systems within one round,
-//! at most minutes apart, because the speed of a shared machine varies over time.
+//! at most minutes apart, because the speed of a shared machine varies over time. ZooKeeper alone keeps its processes, which
+//! are idle between its turns, because a new JVM would need another warm-up.
 
 mod cell;
+mod counters;
 mod idle;
 mod kill;
 mod matrix;
 mod page;
 mod report;
 mod store;
+mod summary;
 mod targets;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 pub use cell::{Cell, Measurement, Row, Way};
 pub use idle::Idle;
-pub use matrix::{CONNECTIONS, Choices, of_slow_disk, of_targets, once};
+pub use matrix::{CONNECTIONS, Choices, of_manual, of_slow_disk, of_targets, once, sustained};
 pub use report::{After, Report, Wait};
 
 use crate::disk::Device;
 use crate::etcd::Etcd;
 use crate::load::Load;
 use crate::machine::Machine;
+use crate::zookeeper::ZooKeeper;
 use crate::{Failure, workload};
 use cell::Home;
 use store::Store;
+
+/// How many times as long as the others a sustained configuration is measured.
+const SUSTAINED_WINDOWS: u32 = 8;
+/// How long the end of a turn may be overdue. The turn then fails, and the run continues.
+const OVERDUE_MAX: Duration = Duration::from_secs(30);
+/// The partition counts with which failover is measured.
+const FAILOVER_PARTITIONS: [u32; 2] = [1, 8];
 
 /// The settings of a run.
 #[derive(Clone, Debug)]
@@ -44,6 +57,12 @@ pub struct Plan {
     pub server: PathBuf,
     /// The etcd to compare with, if any.
     pub etcd: Option<Etcd>,
+    /// Another Kontiki program to compare with, if any.
+    pub baseline: Option<PathBuf>,
+    /// The ZooKeeper to compare with, if any.
+    pub zookeeper: Option<ZooKeeper>,
+    /// The path of the reports, which are written with the extensions `json`, `html` and `svg`.
+    pub out: PathBuf,
     /// The directory in which the run creates a temporary subdirectory for its data. Only that subdirectory is removed at the
     /// end.
     pub directory: PathBuf,
@@ -67,6 +86,18 @@ pub struct Plan {
     pub seed: u64,
 }
 
+impl Plan {
+    /// Returns whether the system behind an access path is available.
+    pub fn has(&self, way: Way) -> bool {
+        match way {
+            Way::Etcd => self.etcd.is_some(),
+            Way::Baseline => self.baseline.is_some(),
+            Way::Zookeeper => self.zookeeper.is_some(),
+            Way::Grpc | Way::Client | Way::Embedded | Way::Floor => true,
+        }
+    }
+}
+
 /// Cells (benchmark configurations) that are measured on the same cluster.
 struct Block {
     home: Home,
@@ -77,8 +108,10 @@ struct Block {
 
 impl Block {
     /// Returns whether this cluster is also used to measure leader failover.
-    fn is_plain(&self) -> bool {
-        matches!(self.home, Home::Servers | Home::Etcd) && self.partitions == 1 && self.value_bytes == workload::VALUE_BYTES
+    fn has_failover(&self) -> bool {
+        matches!(self.home, Home::Servers | Home::Baseline | Home::Etcd)
+            && FAILOVER_PARTITIONS.contains(&self.partitions)
+            && self.value_bytes == workload::VALUE_BYTES
     }
 }
 
@@ -98,95 +131,137 @@ fn blocks(cells: impl Iterator<Item = Cell>) -> Vec<Block> {
     blocks
 }
 
-/// Runs the comparison. If a cluster fails, the failure is reported and the run continues with the next one.
+/// Runs the comparison. A failure is reported, and the run continues. The reports are written after each cluster, so an
+/// interrupted run keeps its results.
 pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report, Failure> {
     let started = Instant::now();
     let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&plan.directory);
     let directory = directory.map_err(Failure::doing(format!("making a directory in {}", plan.directory.display())))?;
-    let mut report = Report::new(plan, Machine::look(directory.path(), &plan.server)?);
+    let report = Report::new(plan, Machine::look(directory.path(), &plan.server)?);
+    let mut run = Run { plan, progress, directory: directory.path(), started, report, zookeepers: BTreeMap::new() };
+    run.save()?;
+
     for round in 1..=plan.rounds {
         let once = plan.once.iter().filter(|_| round == 1);
-        let asked = plan.cells.iter().chain(once).filter(|cell| cell.way != Way::Etcd || plan.etcd.is_some());
+        let asked = plan.cells.iter().chain(once).filter(|cell| plan.has(cell.way));
         for block in blocks(asked.copied()) {
-            let measured = measure(plan, &block, (round, directory.path()), &mut report, progress).await;
-            report.note_failure(&format!("round {round}, {}", block.cells[0].answered_by()), measured, progress);
+            let measured = run.block(&block, round).await;
+            run.report.note_failure(&format!("round {round}, {}", block.cells[0].answered_by()), measured, progress);
+            run.save()?;
         }
     }
+    run.zookeepers.clear();
+
     for partitions in &plan.idle {
         progress(&format!("three idle nodes with {partitions} partitions"));
         let directory = tempfile::tempdir_in(directory.path()).map_err(Failure::doing("making a directory for a cluster"))?;
-        let measured = idle::measure(plan, *partitions, directory.path()).await.map(|idle| report.idle.push(idle));
-        report.note_failure(&format!("idle with {partitions} partitions"), measured, progress);
+        let measured = idle::measure(plan, *partitions, directory.path()).await.map(|idle| run.report.idle.push(idle));
+        run.report.note_failure(&format!("idle with {partitions} partitions"), measured, progress);
+        run.save()?;
     }
-    report.finish(started.elapsed());
-    Ok(report)
+    Ok(run.report)
 }
 
-async fn measure(
-    plan: &Plan,
-    block: &Block,
-    (round, directory): (u32, &Path),
-    report: &mut Report,
-    progress: &dyn Fn(&str),
-) -> Result<(), Failure> {
-    // The directory is removed with all its files when this function returns.
-    let directory = tempfile::tempdir_in(directory).map_err(Failure::doing("making a directory for a cluster"))?;
-    let mut store = Store::start(plan, block, directory.path()).await?;
-    let device = Device::under(directory.path());
-    if let Some(ms) = store.first_put_ms {
-        report.waits.push(Wait { way: block.cells[0].way, after: After::Start, ms });
+/// A comparison in progress.
+struct Run<'a> {
+    plan: &'a Plan,
+    progress: &'a dyn Fn(&str),
+    directory: &'a Path,
+    started: Instant,
+    report: Report,
+    /// The ZooKeeper clusters that are warmed up, by the size of their values.
+    zookeepers: BTreeMap<usize, Store>,
+}
+
+impl Run<'_> {
+    fn save(&mut self) -> Result<(), Failure> {
+        self.report.finish(self.started.elapsed());
+        self.report.write_json(&self.plan.out.with_extension("json"))?;
+        self.report.write_page(&self.plan.out.with_extension("html"))?;
+        self.report.write_summary(&self.plan.out.with_extension("svg"))
     }
-    // Sync now, or the kernel would write back the loaded keys during the first measurements.
-    tokio::task::spawn_blocking(nix::unistd::sync).await.map_err(Failure::doing("waiting for the disk"))?;
-    let measured = async {
-        for cell in &block.cells {
-            let measurement = one(plan, (&mut store, device.as_ref()), cell, round).await?;
-            progress(&format!(
-                "round {round} of {}: {}, {}: {}",
-                plan.rounds,
-                cell.answered_by(),
-                cell.question(),
-                measurement.line()
-            ));
-            report.add(*cell, measurement);
+
+    /// Measures all configurations of one cluster.
+    async fn block(&mut self, block: &Block, round: u32) -> Result<(), Failure> {
+        let mut store = self.store(block).await?;
+        if let Some(ms) = store.first_put_ms {
+            self.report.waits.push(Wait { way: block.cells[0].way, partitions: block.partitions, after: After::Start, ms });
         }
-        for _ in 0..if block.is_plain() { plan.kills } else { 0 } {
+        // Sync now, or the kernel would write back the loaded keys during the first measurements.
+        tokio::task::spawn_blocking(nix::unistd::sync).await.map_err(Failure::doing("waiting for the disk"))?;
+
+        for cell in &block.cells {
+            let what = format!("round {round} of {}: {}, {}", self.plan.rounds, cell.answered_by(), cell.question());
+            let window = self.plan.window * if cell.is_sustained { SUSTAINED_WINDOWS } else { 1 };
+            let measured = self.turn(&mut store, cell, round, window).await.map(|measurement| {
+                (self.progress)(&format!("{what}: {}", measurement.line()));
+                self.report.add(*cell, measurement);
+            });
+            self.report.note_failure(&what, measured, self.progress);
+        }
+
+        let result = if block.has_failover() { self.kills(&mut store, &block.cells[0]).await } else { Ok(()) };
+        if block.home == Home::Zookeeper {
+            self.zookeepers.insert(block.value_bytes, store);
+        } else {
+            store.stop().await;
+        }
+        result
+    }
+
+    /// Returns a cluster that is ready to be measured.
+    async fn store(&mut self, block: &Block) -> Result<Store, Failure> {
+        let Some(zookeeper) = self.plan.zookeeper.as_ref().filter(|_| block.home == Home::Zookeeper) else {
+            return Store::start(self.plan, block, self.directory).await;
+        };
+        if let Some(store) = self.zookeepers.remove(&block.value_bytes) {
+            return Ok(store);
+        }
+
+        // Many callers make the code hot quickly, and a single one takes other branches.
+        let mut store = Store::start(self.plan, block, self.directory).await?;
+        let steps = [64, 1, 64, 64, 1];
+        for clients in steps {
+            let cell = Cell { clients, rate: None, ..block.cells[0] };
+            let measurement = self.turn(&mut store, &cell, 0, zookeeper.warm_up / steps.len() as u32).await?;
+            (self.progress)(&format!("warm-up of ZooKeeper, {}: {}", cell.question(), measurement.line()));
+        }
+        Ok(store)
+    }
+
+    async fn turn(&self, store: &mut Store, cell: &Cell, round: u32, window: Duration) -> Result<Measurement, Failure> {
+        let connections = timeout(OVERDUE_MAX, store.connect(cell)).await.map_err(Failure::doing("connecting"))??;
+        let device = Device::under(self.directory);
+        let load = Load {
+            connections: &connections,
+            keyspace: &store.keyspace,
+            operation: cell.operation,
+            distribution: cell.distribution,
+            callers: cell.clients,
+            rate: cell.rate.map(f64::from),
+            warm_up: self.plan.warm_up,
+            window,
+            servers: &store.pids(),
+            device: device.as_ref(),
+            seed: self.plan.seed.wrapping_add(u64::from(round)),
+        };
+
+        // The counters are read while no call is in flight, so they match the number of completed calls.
+        let before = store.counters().await;
+        let tally = timeout(load.warm_up + window + OVERDUE_MAX, load.run()).await;
+        let tally = tally.map_err(Failure::doing("waiting for the last calls"))??;
+        let counted = store.counters().await.since(before);
+        Ok(Measurement::new(round, &tally, counted, store.leading_nodes().await))
+    }
+
+    async fn kills(&mut self, store: &mut Store, cell: &Cell) -> Result<(), Failure> {
+        for _ in 0..self.plan.kills {
             let ms = store.kill_leader().await?;
-            progress(&format!(
-                "round {round} of {}: {}: no writes for {ms:.0} ms after SIGKILL of the leader",
-                plan.rounds,
-                block.cells[0].way.name()
-            ));
-            report.waits.push(Wait { way: block.cells[0].way, after: After::Kill, ms });
+            (self.progress)(&format!("{}: no writes for {ms:.0} ms after SIGKILL of a leader", cell.answered_by()));
+            self.report.waits.push(Wait { way: cell.way, partitions: cell.partitions, after: After::Kill, ms });
         }
         Ok(())
-    };
-    let result = measured.await;
-    store.stop().await;
-    result
-}
-
-async fn one(
-    plan: &Plan,
-    (store, device): (&mut Store, Option<&Device>),
-    cell: &Cell,
-    round: u32,
-) -> Result<Measurement, Failure> {
-    let connections = store.connect(cell).await?;
-    let load = Load {
-        connections: &connections,
-        keyspace: &store.keyspace,
-        operation: cell.operation,
-        distribution: cell.distribution,
-        callers: cell.clients,
-        rate: cell.rate.map(f64::from),
-        warm_up: plan.warm_up,
-        window: plan.window,
-        servers: &store.pids(),
-        device,
-        seed: plan.seed.wrapping_add(u64::from(round)),
-    };
-    Ok(Measurement::new(round, &load.run().await?))
+    }
 }
 
 #[cfg(test)]
@@ -196,12 +271,12 @@ mod tests {
 
     #[test]
     fn each_cluster_is_started_once_in_a_round_and_theirs_lies_between_ours() {
-        let blocks = blocks(of_targets().into_iter());
+        let blocks = blocks(of_targets().into_iter().filter(|cell| !matches!(cell.way, Way::Baseline | Way::Zookeeper)));
         let homes: Vec<Home> = blocks.iter().map(|block| block.home).collect();
         assert_eq!(homes[..4], [Home::Floor, Home::Servers, Home::Etcd, Home::Embedded]);
         let others: Vec<_> = blocks[4..].iter().map(|block| (block.home, block.partitions)).collect();
         assert_eq!(others, [(Home::Servers, 8), (Home::Servers, 64), (Home::Etcd, 1), (Home::Servers, 8)]);
         let puts = blocks[2].cells.iter().filter(|cell| cell.operation == Operation::Put);
-        assert_eq!(puts.count(), 4);
+        assert_eq!(puts.count(), 5);
     }
 }

@@ -3,19 +3,27 @@
 //! ```text
 //!   Library   kontiki-client: over gRPC, or as function calls to the node in this process
 //!   Grpc      the code that tonic generates from Kontiki's proto files, one HTTP/2 connection
-//!   Etcd      the same from etcd's
+//!   Routed    the same, with one connection to each node that leads; a call goes to the leader of its key
+//!   Etcd      the code that tonic generates from etcd's proto files, one HTTP/2 connection
+//!   ZooKeeper one session, for puts only
 //! ```
 //!
 //! **Invariant:** plain gRPC and etcd are called through the same library with the same settings, so only the server
 //! differs.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use kontiki::{NamespaceId, PartitionId, PartitionMap, key};
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::Failure;
+use crate::processes::Members;
+use crate::zookeeper::Session;
+use crate::{Failure, leaders};
 
 /// Code generated from Kontiki's proto files, as any user would generate it.
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated; documented in the proto files")]
@@ -59,6 +67,8 @@ use kontiki_v1::kv_client::KvClient;
 /// The maximum response size, which fits a scan of 100 large rows.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+const ZOOKEEPER_READS: &str = "ZooKeeper's reads are not measured, because they are not linearizable";
+
 /// A connection to a store.
 #[derive(Clone)]
 pub enum Connection {
@@ -66,8 +76,26 @@ pub enum Connection {
     Library(Client),
     /// Kontiki, over plain gRPC.
     Grpc(KvClient<Channel>),
+    /// Kontiki, over plain gRPC, where several nodes lead.
+    Routed(Arc<Routes>),
     /// etcd.
     Etcd(EtcdClient<Channel>),
+    /// ZooKeeper.
+    ZooKeeper(Session),
+}
+
+/// A plain gRPC connection to the leader of each partition.
+pub struct Routes {
+    map: Arc<PartitionMap>,
+    leaders: BTreeMap<PartitionId, Connection>,
+}
+
+impl Routes {
+    fn leader_of(&self, user_key: &[u8]) -> Result<Connection, String> {
+        let partition = self.map.lookup(&key::internal(NamespaceId::DEFAULT, user_key));
+        let leader = partition.and_then(|partition| self.leaders.get(&partition.id));
+        leader.cloned().ok_or_else(|| "a partition had no leader when the connections were opened".to_owned())
+    }
 }
 
 /// Opens one HTTP/2 connection.
@@ -83,6 +111,27 @@ impl Connection {
         Ok(Self::Grpc(KvClient::new(channel(addr).await?).max_decoding_message_size(ANSWER_BYTES_MAX)))
     }
 
+    /// Opens a dedicated connection to each Kontiki node that leads a user partition, so that no call needs forwarding.
+    pub async fn grpc_at_leaders(client: &Client, members: &Members) -> Result<Self, Failure> {
+        let led_by = leaders::by_partition(client).await?;
+        let mut leaders = BTreeMap::new();
+        for (node, addr) in members.all() {
+            let led: Vec<PartitionId> = led_by.keys().copied().filter(|partition| led_by[partition] == *node).collect();
+            if led.is_empty() {
+                continue;
+            }
+
+            let connection = Self::grpc(addr).await?;
+            if led.len() == led_by.len() {
+                return Ok(connection);
+            }
+            leaders.extend(led.into_iter().map(|partition| (partition, connection.clone())));
+        }
+
+        let map = client.refresh_map().await.map_err(Failure::doing("asking for the partitions"))?;
+        Ok(Self::Routed(Arc::new(Routes { map, leaders })))
+    }
+
     /// Opens a dedicated connection to an etcd node.
     pub async fn etcd(addr: &str) -> Result<Self, Failure> {
         Ok(Self::Etcd(EtcdClient::new(channel(addr).await?).max_decoding_message_size(ANSWER_BYTES_MAX)))
@@ -96,11 +145,13 @@ impl Connection {
                 let request = kontiki_v1::PutRequest { key, value, ..Default::default() };
                 client.put(request).await.map(drop).map_err(refused)
             }
+            Self::Routed(routes) => Box::pin(routes.leader_of(&key)?.put(key, value)).await,
+            Self::ZooKeeper(session) => session.put(&key, &value).await,
             Self::Etcd(client) => client.put(etcd_v3::PutRequest::new(key, value)).await.map(drop).map_err(refused),
         }
     }
 
-    /// Sets several keys in one call. Not supported on plain gRPC connections.
+    /// Sets several keys in one call. Only the client library and etcd support this.
     pub async fn put_all(&mut self, rows: &[(Bytes, Bytes)]) -> Result<(), String> {
         let rows = rows.iter().cloned();
         match self {
@@ -108,7 +159,9 @@ impl Connection {
                 let batch = rows.fold(WriteBatch::new(), |batch, (key, value)| batch.put(key, value));
                 client.write(batch).await.map(drop).map_err(|error| error.to_string())
             }
-            Self::Grpc(_) => Err("batches are written through the client library".to_owned()),
+            Self::Grpc(_) | Self::Routed(_) | Self::ZooKeeper(_) => {
+                Err("batches are written through the client library".to_owned())
+            }
             Self::Etcd(client) => {
                 let puts = rows.map(|(key, value)| etcd_v3::PutRequest::new(key, value));
                 let success = puts.map(|put| etcd_v3::request_op::Request::RequestPut(put).into()).collect();
@@ -126,6 +179,8 @@ impl Connection {
                 let answer = client.get(request).await.map_err(refused)?;
                 Ok(answer.into_inner().row.map(|row| row.value))
             }
+            Self::Routed(routes) => Box::pin(routes.leader_of(&key)?.get(key)).await,
+            Self::ZooKeeper(_) => Err(ZOOKEEPER_READS.to_owned()),
             Self::Etcd(client) => {
                 let request = etcd_v3::RangeRequest { key, ..Default::default() };
                 let answer = client.range(request).await.map_err(refused)?;
@@ -134,23 +189,28 @@ impl Connection {
         }
     }
 
-    /// Scans up to `limit` rows of a range linearizably. Returns the number of rows and the total size of their values.
+    /// Reads the next `limit` rows from `start` linearizably. Returns the number of rows and the total size of their values.
+    ///
+    /// `end` is the key after those rows. An application does not know it, so Kontiki is not told. etcd is, because it counts all
+    /// keys of a range regardless of the limit, and its result would otherwise depend mainly on the size of the store.
     pub async fn scan(&mut self, (start, end): (Bytes, Bytes), limit: u32) -> Result<(usize, usize), String> {
         let mut values: Vec<Bytes> = Vec::with_capacity(limit as usize);
         match self {
             Self::Library(client) => {
-                let mut rows = client.scan(ScanOptions::range(start, end).limit(limit.into()));
+                let mut rows = client.scan(ScanOptions::range(start, Bytes::new()).limit(limit.into()));
                 while let Some(row) = rows.try_next().await.map_err(|error| error.to_string())? {
                     values.push(row.value);
                 }
             }
             Self::Grpc(client) => {
-                let request = kontiki_v1::ScanRequest { start, end, limit: limit.into(), ..Default::default() };
+                let request = kontiki_v1::ScanRequest { start, limit: limit.into(), ..Default::default() };
                 let mut pages = client.scan(request).await.map_err(refused)?.into_inner();
                 while let Some(page) = pages.message().await.map_err(refused)? {
                     values.extend(page.rows.into_iter().map(|row| row.value));
                 }
             }
+            Self::Routed(routes) => return Box::pin(routes.leader_of(&start)?.scan((start, end), limit)).await,
+            Self::ZooKeeper(_) => return Err(ZOOKEEPER_READS.to_owned()),
             Self::Etcd(client) => {
                 let request = etcd_v3::RangeRequest { key: start, range_end: end, limit: limit.into(), ..Default::default() };
                 let answer = client.range(request).await.map_err(refused)?;

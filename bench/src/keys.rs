@@ -43,8 +43,7 @@ impl Keyspace {
     }
 
     /// Returns the start and end key of a range that holds `rows` loaded keys. `rows` must be less than the number of loaded
-    /// keys. A scan needs the end key because a store may examine the whole range regardless of the limit, as etcd does to count
-    /// its keys.
+    /// keys.
     pub fn range(&self, chosen: u64, rows: usize) -> (Bytes, Bytes) {
         // Hash the choice, so that popular ranges are spread over the key space like popular keys.
         let ordered = self.ordered();

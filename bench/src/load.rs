@@ -60,7 +60,9 @@ pub struct Load<'a> {
 pub struct Tally {
     /// The number of operations that succeeded within the measurement window.
     pub operations: u64,
-    /// The bytes of keys and values that these operations wrote.
+    /// The number of operations that succeeded at any time, warm-up included.
+    pub completed: u64,
+    /// The bytes of keys and values that the operations within the window wrote.
     pub payload_bytes: u64,
     /// Operations that failed, warm-up included.
     pub errors: u64,
@@ -77,6 +79,8 @@ pub struct Tally {
     pub window: Duration,
     /// The CPU time and memory that the servers used in the measurement window.
     pub servers: Usage,
+    /// The same for the one server that used the most CPU time.
+    pub busiest: Usage,
     /// The CPU time and memory that this process used in the measurement window.
     pub own: Usage,
     /// Bytes that were written to the device in the window.
@@ -123,18 +127,28 @@ impl Load<'_> {
         for caller in 0..self.callers {
             callers.spawn(call(work(caller), schedule.clone(), times, answered.clone()));
         }
+
         let own = [std::process::id()];
-        sleep_until(times.opens).await;
         let written = || self.device.and_then(Device::written_bytes);
-        let (servers_before, own_before, written_before) = (Usage::of(self.servers)?, Usage::of(&own)?, written());
+        let each_server = || self.servers.iter().map(|pid| Usage::of(&[*pid])).collect::<Result<Vec<_>, _>>();
+
+        sleep_until(times.opens).await;
+        let servers_before = each_server()?;
+        let own_before = Usage::of(&own)?;
+        let written_before = written();
+
         sleep_until(times.closes).await;
-        let (servers_after, own_after, written_after) = (Usage::of(self.servers)?, Usage::of(&own)?, written());
+        let servers: Vec<_> = each_server()?.into_iter().zip(servers_before).map(|(after, before)| after.since(before)).collect();
+        let own_after = Usage::of(&own)?;
+        let written_after = written();
+
         let mut all = Part::new();
         while let Some(part) = callers.join_next().await {
             all.add(part.map_err(Failure::doing("a caller ended early"))?);
         }
         Ok(Tally {
             operations: all.operations,
+            completed: all.completed,
             payload_bytes: all.payload_bytes,
             errors: all.errors,
             first_error: all.first_error,
@@ -142,7 +156,8 @@ impl Load<'_> {
             latency: all.latency,
             longest_gap: answered.longest_gap(times.closes),
             window: self.window,
-            servers: servers_after.since(servers_before),
+            servers: servers.iter().copied().sum(),
+            busiest: servers.into_iter().max_by_key(|usage| usage.cpu).unwrap_or_default(),
             own: own_after.since(own_before),
             written_bytes: written_after.zip(written_before).map(|(after, before)| after - before),
         })
@@ -176,6 +191,7 @@ struct Times {
 /// The results of one caller, or the sum of several.
 struct Part {
     operations: u64,
+    completed: u64,
     payload_bytes: u64,
     errors: u64,
     first_error: Option<String>,
@@ -185,11 +201,12 @@ struct Part {
 
 impl Part {
     fn new() -> Self {
-        Self { operations: 0, payload_bytes: 0, errors: 0, first_error: None, unsent: 0, latency: histogram() }
+        Self { operations: 0, completed: 0, payload_bytes: 0, errors: 0, first_error: None, unsent: 0, latency: histogram() }
     }
 
     fn add(&mut self, other: Self) {
         self.operations += other.operations;
+        self.completed += other.completed;
         self.payload_bytes += other.payload_bytes;
         self.errors += other.errors;
         self.first_error = self.first_error.take().or(other.first_error);
@@ -226,6 +243,7 @@ async fn call(mut work: impl Work, schedule: Option<Arc<Schedule>>, times: Times
         }
         match work.next().await {
             Ok(payload_bytes) => {
+                part.completed += 1;
                 part.note_latency(due, times);
                 let now = Instant::now();
                 if (times.opens..times.closes).contains(&now) {

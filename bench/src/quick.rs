@@ -108,7 +108,7 @@ impl Bench<'_> {
         let first = processes::connect(&mut servers, &addrs, &self.client_options()).await?;
         processes::wait_until_served(&mut servers, &first, addrs.len()).await?;
         self.report.cold_start_ms = Some(start.elapsed().as_secs_f64() * 1000.0);
-        self.report.grpc_leaders = leaders::wait_until_spread(&first, NODES).await?;
+        self.report.grpc_leaders = leaders::wait_until_placed(&first, servers.settings()).await?;
         let mut clients = vec![first];
         while clients.len() < self.plan.connections {
             clients.push(processes::connect(&mut servers, &addrs, &self.client_options()).await?);

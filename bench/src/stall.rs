@@ -138,7 +138,7 @@ fn start_writers(client: &Client, noted: &Arc<Mutex<Acknowledged>>, stop: &Arc<A
 }
 
 /// Groups the loaded keys by user partition, according to the client's map.
-fn keys_by_partition(client: &Client) -> BTreeMap<u64, Arc<Vec<u64>>> {
+pub(crate) fn keys_by_partition(client: &Client) -> BTreeMap<u64, Arc<Vec<u64>>> {
     let map = client.map();
     let mut keys: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for n in 0..workload::KEYS_LOADED {

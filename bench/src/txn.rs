@@ -1,4 +1,5 @@
-//! Measures transactions: one caller's latency compared with a put, and transfers between accounts compared with etcd.
+//! Measures transactions: one caller's latency compared with a put, and transfers between accounts compared with etcd or
+//! with another Kontiki program.
 //!
 //! A transfer on etcd makes the fewest calls that its STM allows, as with `WithPrefetch`: one `Txn` reads both accounts,
 //! and a second compares their revisions and puts. On both stores, a scan checks the sum four times a second.
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki::{Bytes, Client, ClientOptions, ReadLevel, ScanOptions, WriteBatch};
+use kontiki::{Bytes, Client, ClientOptions, ErrorKind, ReadLevel, ScanOptions, WriteBatch};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
@@ -25,7 +26,8 @@ use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::workload::{key, mix};
 use crate::{Failure, leaders};
 
-const ACCOUNTS: u64 = 10_000;
+/// The number of accounts.
+pub const ACCOUNTS: u64 = 10_000;
 const BALANCE: i64 = 1000;
 const CALLERS: u64 = 64;
 const WINDOW: Duration = Duration::from_secs(4);
@@ -43,6 +45,10 @@ pub struct Plan {
     pub directory: PathBuf,
     /// The etcd to compare with, if any.
     pub etcd: Option<Etcd>,
+    /// Another Kontiki program. If it is given, only transfers are measured, and compared with it instead of etcd.
+    pub baseline: Option<PathBuf>,
+    /// How many of the accounts take part in transfers, at least two.
+    pub accounts: u64,
     /// The number of rounds for each benchmark configuration.
     pub rounds: u64,
     /// The number of Kontiki partitions, at least two.
@@ -53,6 +59,20 @@ pub struct Plan {
 enum Bank {
     Kontiki(Client),
     Etcd(KvClient<Channel>),
+}
+
+/// The result of one turn of transfers.
+#[derive(Default)]
+struct Transfers {
+    committed: u32,
+    /// The transfers that conflicted until their timeout.
+    starved: u32,
+}
+
+impl Transfers {
+    fn per_second(&self) -> f64 {
+        f64::from(self.committed) / WINDOW.as_secs_f64()
+    }
 }
 
 /// Returns the key of an account. Accounts are spread over all partitions, between the keys of other workloads.
@@ -121,19 +141,25 @@ impl Bank {
         check_total(balances.iter().sum())
     }
 
-    /// Measures the transfers per second. With `scans`, the total balance is checked during the transfers, and the store must
+    /// Runs one turn of transfers. With `scans`, the total balance is checked during the transfers, and the store must
     /// hold no keys other than the accounts.
-    async fn transfers_per_second(&self, round: u64, scans: bool) -> Outcome<f64> {
+    async fn transfers(&self, round: u64, accounts: u64, scans: bool) -> Outcome<Transfers> {
         let until = Instant::now() + WINDOW;
         let caller = |number: u64| {
             let mut bank = self.clone();
             tokio::spawn(async move {
-                let (mut dice, mut done) = (mix(round * CALLERS + number), 0_u32);
+                let mut dice = mix(round * CALLERS + number);
+                let mut done = Transfers::default();
                 while Instant::now() < until {
                     dice = mix(dice);
-                    let (from, distance) = (dice % ACCOUNTS, 1 + (dice >> 32) % (ACCOUNTS - 1));
-                    bank.transfer([from, (from + distance) % ACCOUNTS].map(account_key)).await?;
-                    done += u32::from(Instant::now() < until);
+                    let (from, distance) = (dice % accounts, 1 + (dice >> 32) % (accounts - 1));
+                    match bank.transfer([from, (from + distance) % accounts].map(account_key)).await {
+                        Ok(()) => done.committed += u32::from(Instant::now() < until),
+                        Err(error) if error.downcast_ref().map(kontiki::Error::kind) == Some(ErrorKind::Conflict) => {
+                            done.starved += 1
+                        }
+                        Err(error) => return Err(error),
+                    }
                 }
                 Outcome::Ok(done)
             })
@@ -142,8 +168,14 @@ impl Bank {
         while scans && Instant::now() < until {
             tokio::join!(self.check_sum(), sleep(SCAN_EVERY)).0?;
         }
-        let done = try_join_all(callers).await?.into_iter().sum::<Outcome<u32>>()?;
-        Ok(f64::from(done) / WINDOW.as_secs_f64())
+
+        let mut all = Transfers::default();
+        for done in try_join_all(callers).await? {
+            let done = done?;
+            all.committed += done.committed;
+            all.starved += done.starved;
+        }
+        Ok(all)
     }
 }
 
@@ -176,10 +208,10 @@ pub(crate) async fn among_other_keys(
     }
     let (mut rates, mut ratios) = (Vec::new(), Vec::new());
     for round in 0..rounds {
-        let rate = ours.transfers_per_second(round, false).await?;
+        let rate = ours.transfers(round, ACCOUNTS, false).await?.per_second();
         rates.push(rate);
         if let Some((_, theirs)) = &theirs {
-            ratios.push(rate / theirs.transfers_per_second(round, false).await?);
+            ratios.push(rate / theirs.transfers(round, ACCOUNTS, false).await?.per_second());
         }
     }
     let mut sum = 0;
@@ -217,23 +249,58 @@ pub async fn run(plan: &Plan, say: &dyn Fn(&str)) -> Result<(), Failure> {
     measure(plan, say).await.map_err(Failure::doing("measuring transactions"))
 }
 
-async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
-    let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&plan.directory)?;
-    let (members, partitions) = (Members::on_loopback(3)?, plan.partitions);
+async fn start(program: &Path, name: &str, partitions: u32, directory: &Path) -> Outcome<(Servers, Client)> {
+    let members = Members::on_loopback(3)?;
     let addrs = members.addrs();
     let settings = ClusterSettings {
-        binary: plan.server.clone(),
-        directory: directory.path().into(),
-        name: "txn".to_owned(),
+        binary: program.to_owned(),
+        directory: directory.to_owned(),
+        name: name.to_owned(),
         members,
         partitions,
         http: None,
         flags: vec![],
     };
+
     let mut servers = Servers::start(settings, &[1, 2, 3])?;
     let client = processes::connect(&mut servers, &addrs, &ClientOptions::default()).await?;
     processes::wait_until_served(&mut servers, &client, addrs.len()).await?;
-    leaders::wait_until_spread(&client, 3).await?;
+    leaders::wait_until_placed(&client, servers.settings()).await?;
+    Ok((servers, client))
+}
+
+/// Measures the transfers of two stores in turns, and describes the result.
+async fn compare_transfers(plan: &Plan, ours: &Bank, theirs: &Bank, their_name: &str) -> Outcome<String> {
+    let Plan { accounts, partitions, .. } = *plan;
+    let mut pairs = Vec::new();
+    let mut starved = [0, 0];
+    for round in 0..plan.rounds {
+        let our_turn = ours.transfers(round, accounts, true).await?;
+        let their_turn = theirs.transfers(round, accounts, true).await.map_err(Failure::doing(their_name))?;
+        pairs.push((our_turn.per_second(), their_turn.per_second()));
+        starved[0] += our_turn.starved;
+        starved[1] += their_turn.starved;
+    }
+
+    let (ours, theirs, ratio) = compared(&pairs);
+    let case = format!("{CALLERS} callers, {accounts} accounts, {partitions} partitions");
+    let starved = format!("{} and {} conflicted until their timeout", starved[0], starved[1]);
+    Ok(format!("{case}: {ours:.0} transfers per second, {their_name} {theirs:.0}: {ratio}; {starved}"))
+}
+
+async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
+    let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&plan.directory)?;
+    let (_servers, client) = start(&plan.server, "txn", plan.partitions, directory.path()).await?;
+    let ours = Bank::Kontiki(client.clone());
+
+    if let Some(program) = &plan.baseline {
+        let (_servers, client) = start(program, "baseline", plan.partitions, directory.path()).await?;
+        let theirs = Bank::Kontiki(client);
+        tokio::try_join!(ours.fill(), theirs.fill())?;
+        say(&compare_transfers(plan, &ours, &theirs, "baseline").await?);
+        return Ok(());
+    }
+
     let mut pairs = Vec::new();
     for _ in 0..plan.rounds {
         pairs.push((latency_us(&client, &[0, u8::MAX]).await?, latency_us(&client, &[0]).await?));
@@ -242,21 +309,13 @@ async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
     say(&format!("one caller: a write over two partitions {txn:.0} us, a put {put:.0} us: {ratio}; target under 2.5"));
     client.delete_range("", "").await?;
 
-    let ours = Bank::Kontiki(client);
     ours.fill().await?;
     let Some(etcd) = &plan.etcd else {
-        say(&format!("{:.0} transfers per second; {HOW_TO_INSTALL}", ours.transfers_per_second(0, true).await?));
+        let turn = ours.transfers(0, plan.accounts, true).await?;
+        say(&format!("{:.0} transfers per second, and {} timeouts; {HOW_TO_INSTALL}", turn.per_second(), turn.starved));
         return Ok(());
     };
     let (_nodes, theirs) = etcd_bank(etcd, directory.path()).await?;
-    pairs.clear();
-    for round in 0..plan.rounds {
-        pairs.push((ours.transfers_per_second(round, true).await?, theirs.transfers_per_second(round, true).await?));
-    }
-    let (ours, theirs, ratio) = compared(&pairs);
-    say(&format!(
-        "{CALLERS} callers: {ours:.0} transfers per second over {partitions} partitions, etcd {} {theirs:.0}: {ratio}; target 3",
-        etcd.version
-    ));
+    say(&compare_transfers(plan, &ours, &theirs, &format!("etcd {}", etcd.version)).await?);
     Ok(())
 }

@@ -51,6 +51,14 @@ fn of_process(pid: u32) -> Result<Usage, Failure> {
     Ok(Usage { cpu: TICK * ticks, resident_bytes: resident_bytes(pid)? })
 }
 
+/// Returns the CPU time of a process's threads whose names begin with `name`.
+pub(crate) fn threads_ms(pid: u32, name: &str) -> Option<f64> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().map(|thread| thread.path());
+    let named = threads.filter(|thread| std::fs::read_to_string(thread.join("comm")).is_ok_and(|comm| comm.starts_with(name)));
+    let ns = named.filter_map(|thread| std::fs::read_to_string(thread.join("schedstat")).ok()?.split(' ').next()?.parse().ok());
+    ns.reduce(|all: f64, one| all + one).map(|ns| ns / 1e6)
+}
+
 /// Resident memory of a process.
 pub fn resident_bytes(pid: u32) -> Result<u64, Failure> {
     Ok(1024 * read(pid, "status", |text| number_after(text, "VmRSS:"))?)

@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 use serde::Serialize;
 
+use super::counters::Counters;
 use crate::figure::Spread;
 use crate::keys::Distribution;
 use crate::load::Tally;
@@ -21,7 +22,11 @@ pub enum Way {
     Embedded,
     /// etcd, plain unary gRPC
     Etcd,
-    /// A baseline for this machine: only the gRPC library and three fsynced files, without a store
+    /// The Kontiki program of --baseline, through this build's client library
+    Baseline,
+    /// ZooKeeper, for puts only; needs --zookeeper
+    Zookeeper,
+    /// The best that this machine allows: only the gRPC library and three fsynced files, without a store
     Floor,
 }
 
@@ -30,7 +35,9 @@ pub enum Way {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Home {
     Floor,
+    Baseline,
     Servers,
+    Zookeeper,
     Etcd,
     Embedded,
 }
@@ -43,6 +50,8 @@ impl Way {
             Self::Client => "client library",
             Self::Embedded => "embedded",
             Self::Etcd => "etcd",
+            Self::Baseline => "baseline",
+            Self::Zookeeper => "ZooKeeper",
             Self::Floor => "floor",
         }
     }
@@ -52,6 +61,8 @@ impl Way {
             Self::Grpc | Self::Client => Home::Servers,
             Self::Embedded => Home::Embedded,
             Self::Etcd => Home::Etcd,
+            Self::Baseline => Home::Baseline,
+            Self::Zookeeper => Home::Zookeeper,
             Self::Floor => Home::Floor,
         }
     }
@@ -76,12 +87,15 @@ pub struct Cell {
     pub value_bytes: usize,
     /// The requests per second of an open loop, or `None` for a closed loop.
     pub rate: Option<u32>,
+    /// Whether it is measured several times as long as the others, so that flushes and compactions count.
+    pub is_sustained: bool,
 }
 
 impl Cell {
     /// Describes the workload without the access path, so that comparable configurations get the same text.
     pub fn question(&self) -> String {
-        let mut text = format!("{}, {} clients", self.operation.name(), self.clients);
+        let plural = if self.clients == 1 { "" } else { "s" };
+        let mut text = format!("{}, {} client{plural}", self.operation.name(), self.clients);
         if self.distribution == Distribution::Zipfian && !self.operation.is_mix() {
             text.push_str(", zipfian");
         }
@@ -90,6 +104,9 @@ impl Cell {
         }
         if let Some(rate) = self.rate {
             text.push_str(&format!(", {rate}/s asked"));
+        }
+        if self.is_sustained {
+            text.push_str(", sustained");
         }
         text
     }
@@ -104,7 +121,8 @@ impl Cell {
 
     /// Returns whether `other` has the same workload but a different access path.
     pub(super) fn is_beside(&self, other: &Self) -> bool {
-        let question = |cell: &Self| (cell.operation, cell.distribution, cell.clients, cell.value_bytes, cell.rate);
+        let question =
+            |cell: &Self| (cell.operation, cell.distribution, cell.clients, cell.value_bytes, cell.rate, cell.is_sustained);
         self.way != other.way && question(self) == question(other)
     }
 }
@@ -129,6 +147,16 @@ pub struct Measurement {
     /// CPU time of all server processes for one operation, in us. For `Way::Embedded` it includes the callers, because they share
     /// a process with one of the three nodes.
     pub server_cpu_us: Option<f64>,
+    /// The part of that time that the busiest node used. On separate machines, this node would limit the throughput.
+    pub busiest_cpu_us: Option<f64>,
+    /// The part that Kontiki's compactions used.
+    pub compaction_cpu_us: Option<f64>,
+    /// The fsyncs of Kontiki's Raft logs on all nodes, for one operation.
+    pub fsyncs: Option<f64>,
+    /// The messages with appends between Kontiki's nodes, for one operation.
+    pub append_messages: Option<f64>,
+    /// How many of Kontiki's nodes led user partitions at the end.
+    pub leading_nodes: Option<usize>,
     /// CPU time of the load generator's process for one operation, in us.
     pub client_cpu_us: Option<f64>,
     /// Write amplification: the bytes written to the data's disk, divided by the bytes of keys and values written in the same
@@ -145,7 +173,9 @@ pub struct Measurement {
 }
 
 impl Measurement {
-    pub(super) fn new(round: u32, tally: &Tally) -> Self {
+    pub(super) fn new(round: u32, tally: &Tally, counted: Counters, leading_nodes: Option<usize>) -> Self {
+        let per_operation =
+            |total: Option<f64>| total.filter(|_| tally.completed > 0).map(|total| total / tally.completed as f64);
         let payload = tally.payload_bytes as f64;
         Self {
             round,
@@ -156,6 +186,11 @@ impl Measurement {
             max_us: tally.latency.max() as f64 / 1000.0,
             gap_ms: tally.longest_gap.as_secs_f64() * 1000.0,
             server_cpu_us: tally.cpu_us(tally.servers),
+            busiest_cpu_us: tally.cpu_us(tally.busiest),
+            compaction_cpu_us: per_operation(counted.compaction_ms).map(|ms| ms * 1000.0),
+            fsyncs: per_operation(counted.fsyncs),
+            append_messages: per_operation(counted.append_messages),
+            leading_nodes,
             client_cpu_us: tally.cpu_us(tally.own),
             disk_per_payload: tally.written_bytes.filter(|_| payload > 0.0).map(|bytes| bytes as f64 / payload),
             resident_bytes: tally.servers.resident_bytes,
@@ -210,6 +245,7 @@ pub(super) mod tests {
             partitions: 1,
             value_bytes: workload::VALUE_BYTES,
             rate: None,
+            is_sustained: false,
         };
         let rounds = (1..).zip(per_second).map(|(round, per_second)| Measurement {
             round,
@@ -220,6 +256,11 @@ pub(super) mod tests {
             max_us: 1100.0,
             gap_ms: 3.0,
             server_cpu_us: Some(1e6 / per_second),
+            busiest_cpu_us: None,
+            compaction_cpu_us: None,
+            fsyncs: Some(0.11),
+            append_messages: Some(0.2),
+            leading_nodes: None,
             client_cpu_us: None,
             disk_per_payload: Some(4.0),
             resident_bytes: 300_000_000,

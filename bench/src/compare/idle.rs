@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use super::Plan;
-use super::store::{NODES, settings};
+use super::store::settings;
 use crate::processes::{self, Servers};
 use crate::usage::Usage;
 use crate::{Failure, leaders};
@@ -36,7 +36,7 @@ pub(super) async fn measure(plan: &Plan, partitions: u32, directory: &Path) -> R
     let mut servers = Servers::start(cluster, &ids)?;
     let client = processes::connect(&mut servers, &addrs, &ClientOptions::default()).await?;
     processes::wait_until_served(&mut servers, &client, ids.len()).await?;
-    leaders::wait_until_spread(&client, NODES).await?;
+    leaders::wait_until_placed(&client, servers.settings()).await?;
     drop(client);
     sleep(SETTLES).await;
     let look = || servers.pids().into_iter().map(|pid| Usage::of(&[pid])).collect::<Result<Vec<_>, _>>();

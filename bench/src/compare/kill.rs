@@ -1,9 +1,10 @@
 //! Measures the write outage after a leader dies, from SIGKILL to the first acknowledged put that was sent after it. Both
 //! systems are probed in the same way: with a put every few milliseconds to each surviving node, over connections opened
-//! beforehand.
+//! beforehand. With several partitions, the outage lasts until each has taken a put.
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
 
@@ -11,7 +12,7 @@ use super::store::{NODES, Running, Store};
 use crate::connection::Connection;
 use crate::processes;
 use crate::workload::{self, Source};
-use crate::{Failure, leaders};
+use crate::{Failure, leaders, stall};
 
 /// The interval between puts to the same node, and therefore the precision of the result.
 const PUT_EVERY: Duration = Duration::from_millis(10);
@@ -24,15 +25,19 @@ impl Store {
     pub(super) async fn kill_leader(&mut self) -> Result<f64, Failure> {
         match &mut self.running {
             Running::Servers { servers, client } => {
-                let leader = leaders::of_user_partitions(client).await?.first().copied();
+                let leader = leaders::wait_until_placed(client, servers.settings()).await?.first().copied();
                 let leader = leader.ok_or_else(|| Failure::new("no node leads a user partition"))?;
                 let mut left = Vec::new();
                 for (_, addr) in servers.settings().members.all().iter().filter(|(node, _)| *node != leader) {
                     left.push(Connection::grpc(addr).await?);
                 }
+                let keys = stall::keys_by_partition(client);
+
                 let killed = Instant::now();
                 servers.kill(leader)?;
-                let took_ms = first_put(killed, left).await?;
+                let outages_ms = try_join_all(keys.values().map(|keys| first_put(killed, &left, keys[0]))).await?;
+                let took_ms = outages_ms.into_iter().fold(0.0, f64::max);
+
                 servers.start_node(leader)?;
                 processes::wait_until_served(servers, client, NODES as usize).await?;
                 Ok(took_ms)
@@ -45,24 +50,26 @@ impl Store {
                 }
                 let killed = Instant::now();
                 etcd.kill(leader)?;
-                let took_ms = first_put(killed, left).await?;
+                let took_ms = first_put(killed, &left, 0).await?;
                 etcd.start_node(leader)?;
                 etcd.leader().await?;
                 Ok(took_ms)
             }
-            Running::Embedded(_) | Running::Floor { .. } => Err(Failure::new("leaders are killed only where others take over")),
+            Running::Embedded(_) | Running::ZooKeeper(_) | Running::Floor { .. } => {
+                Err(Failure::new("failover is measured only for Kontiki's servers and etcd"))
+            }
         }
     }
 }
 
-async fn first_put(killed: Instant, left: Vec<Connection>) -> Result<f64, Failure> {
+async fn first_put(killed: Instant, left: &[Connection], key: u64) -> Result<f64, Failure> {
     let value = Source::pool(0).slice(..workload::VALUE_BYTES);
     let (mut puts, mut next, mut last_error) = (JoinSet::new(), interval(PUT_EVERY), String::new());
     while killed.elapsed() < BACK_WITHIN {
         tokio::select! {
-            _ = next.tick() => for connection in &left {
+            _ = next.tick() => for connection in left {
                 let (mut connection, value) = (connection.clone(), value.clone());
-                puts.spawn(async move { connection.put(workload::key(0), value).await });
+                puts.spawn(async move { connection.put(workload::key(key), value).await });
             },
             Some(put) = puts.join_next() => match put {
                 Ok(Ok(())) => return Ok(killed.elapsed().as_secs_f64() * 1000.0),

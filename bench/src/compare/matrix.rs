@@ -39,7 +39,7 @@ pub struct Choices {
 impl Default for Choices {
     fn default() -> Self {
         Self {
-            ways: vec![Way::Grpc, Way::Client, Way::Embedded, Way::Etcd],
+            ways: vec![Way::Grpc, Way::Client, Way::Embedded, Way::Etcd, Way::Baseline, Way::Zookeeper],
             operations: vec![Operation::Put],
             distributions: vec![Distribution::Uniform],
             clients: vec![64],
@@ -64,6 +64,7 @@ impl Choices {
             partitions: 1,
             value_bytes: 0,
             rate: None,
+            is_sustained: false,
         };
         let cells = vary(vec![any], &self.ways, |cell, way| cell.way = way);
         let cells = vary(cells, &self.operations, |cell, operation| cell.operation = operation);
@@ -76,6 +77,7 @@ impl Choices {
         let mut cells: Vec<Cell> =
             vary(cells, &rates, |cell, rate| cell.rate = rate).into_iter().map(|cell| self.sensible(cell)).collect();
         let mut seen = BTreeSet::new();
+        cells.retain(|cell| cell.way != Way::Zookeeper || cell.operation == Operation::Put);
         cells.retain(|cell| seen.insert(*cell));
         cells
     }
@@ -83,10 +85,10 @@ impl Choices {
     fn sensible(&self, cell: Cell) -> Cell {
         let (connections, partitions) = match cell.way {
             Way::Grpc => (self.connections, cell.partitions),
-            Way::Client => (self.library_clients, cell.partitions),
-            // The embedded cluster has one user partition, and etcd and the baseline (`Floor`) have no partitions.
+            Way::Client | Way::Baseline => (self.library_clients, cell.partitions),
+            // The embedded cluster has one user partition, and the other systems have no partitions.
             Way::Embedded => (1, 1),
-            Way::Etcd | Way::Floor => (self.connections, 1),
+            Way::Etcd | Way::Zookeeper | Way::Floor => (self.connections, 1),
         };
         let distribution = if cell.operation.is_mix() { Distribution::Zipfian } else { cell.distribution };
         Cell { connections, partitions, distribution, ..cell }
@@ -104,43 +106,56 @@ fn vary<T: Copy>(cells: Vec<Cell>, values: &[T], set: impl Fn(&mut Cell, T)) -> 
     varied
 }
 
-/// Returns the configurations that the performance targets need. They are measured in every round.
-pub fn of_targets() -> Vec<Cell> {
-    let of = |ways: &[Way], operation, clients: &[usize]| {
-        let clients = clients.to_vec();
-        Choices { ways: ways.to_vec(), operations: vec![operation], clients, ..Choices::default() }.cells()
+fn of(ways: &[Way], operation: Operation, clients: &[usize], partitions: &[u32]) -> Vec<Cell> {
+    let choices = Choices {
+        ways: ways.to_vec(),
+        operations: vec![operation],
+        clients: clients.to_vec(),
+        partitions: partitions.to_vec(),
+        ..Choices::default()
     };
-    let over_partitions = |operation, clients| {
-        Choices {
-            ways: vec![Way::Client],
-            operations: vec![operation],
-            clients: vec![clients],
-            partitions: vec![8, 64],
-            ..Choices::default()
-        }
-        .cells()
-    };
+    choices.cells()
+}
+
+/// Returns the configurations of the manual's main tables. They are measured in every round.
+pub fn of_manual() -> Vec<Cell> {
+    let main = [Way::Grpc, Way::Client, Way::Etcd];
     [
-        of(&[Way::Grpc, Way::Etcd, Way::Floor], Operation::Put, &[1, 16, 64, 256]),
-        of(&[Way::Client], Operation::Put, &[64, 256]),
-        of(&[Way::Embedded], Operation::Put, &[1, 64, 256]),
-        of(&[Way::Grpc, Way::Client, Way::Etcd, Way::Floor], Operation::Get, &[64, 256]),
-        of(&[Way::Embedded], Operation::Get, &[64]),
-        of(&[Way::Grpc, Way::Client, Way::Etcd], Operation::Scan, &[16]),
-        of(&[Way::Grpc, Way::Etcd, Way::Floor], Operation::Service, &[64]),
-        over_partitions(Operation::Put, 64),
-        over_partitions(Operation::Get, 64),
-        over_partitions(Operation::Scan, 16),
-        Choices {
-            ways: vec![Way::Grpc, Way::Client, Way::Etcd],
-            operations: vec![Operation::Service],
-            partitions: vec![8],
-            value_bytes: vec![1024],
-            ..Choices::default()
-        }
-        .cells(),
+        of(&main, Operation::Put, &[1, 64, 1024], &[1]),
+        of(&main, Operation::Get, &[64], &[1]),
+        of(&main, Operation::Scan, &[16], &[1]),
+        of(&[Way::Embedded], Operation::Put, &[64], &[1]),
+        of(&[Way::Embedded], Operation::Get, &[64], &[1]),
+        of(&[Way::Zookeeper], Operation::Put, &[1, 64], &[1]),
+        of(&[Way::Client, Way::Baseline], Operation::Put, &[64], &[8, 64]),
+        of(&[Way::Client], Operation::Put, &[1024], &[8]),
+        of(&main, Operation::Service, &[64], &[8]).into_iter().map(|cell| Cell { value_bytes: 1024, ..cell }).collect(),
     ]
     .concat()
+}
+
+/// Returns the configurations that the performance targets need. They are measured in every round.
+pub fn of_targets() -> Vec<Cell> {
+    [
+        of_manual(),
+        of(&[Way::Grpc, Way::Etcd], Operation::Put, &[16, 256], &[1]),
+        of(&[Way::Floor], Operation::Put, &[1, 16, 64, 256], &[1]),
+        of(&[Way::Client], Operation::Put, &[256], &[1]),
+        of(&[Way::Embedded], Operation::Put, &[1, 256], &[1]),
+        of(&[Way::Grpc, Way::Client, Way::Etcd], Operation::Get, &[256], &[1]),
+        of(&[Way::Floor], Operation::Get, &[64, 256], &[1]),
+        of(&[Way::Grpc, Way::Etcd, Way::Floor], Operation::Service, &[64], &[1]),
+        of(&[Way::Client], Operation::Get, &[64], &[8, 64]),
+        of(&[Way::Client], Operation::Scan, &[16], &[8, 64]),
+    ]
+    .concat()
+}
+
+/// Returns puts that are large enough, and last long enough, to cause compactions. They are measured in the first round only.
+pub fn sustained() -> Vec<Cell> {
+    let puts = of(&[Way::Grpc, Way::Etcd], Operation::Put, &[64], &[1]);
+    // From 2 KiB on, a node would take the puts for an import, and defer its compactions.
+    puts.into_iter().map(|cell| Cell { value_bytes: 2000, is_sustained: true, ..cell }).collect()
 }
 
 /// Returns the configurations that are measured when syncs are delayed.
@@ -159,6 +174,7 @@ pub fn once() -> Vec<Cell> {
     ]
     .iter()
     .flat_map(Choices::cells)
+    .chain(sustained())
     .collect()
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::cell::{Measurement, Row, Way};
-use super::report::{Report, number, write};
+use super::report::{COLUMNS, Column, Report, number, write};
 use crate::Failure;
 use crate::figure::{Figure, Limit, Spread};
 use crate::operation::Operation;
@@ -54,7 +54,7 @@ fn page(report: &Report) -> String {
     .into_string()
 }
 
-const WAYS: [Way; 5] = [Way::Grpc, Way::Client, Way::Embedded, Way::Etcd, Way::Floor];
+const WAYS: [Way; 7] = [Way::Grpc, Way::Client, Way::Embedded, Way::Etcd, Way::Baseline, Way::Zookeeper, Way::Floor];
 
 /// Returns the CSS class that sets the colour of an access path.
 fn class(way: Way) -> &'static str {
@@ -63,6 +63,8 @@ fn class(way: Way) -> &'static str {
         Way::Client => "client",
         Way::Embedded => "embedded",
         Way::Etcd => "etcd",
+        Way::Baseline => "baseline",
+        Way::Zookeeper => "zookeeper",
         Way::Floor => "floor",
     }
 }
@@ -103,10 +105,7 @@ fn limit(figure: &Figure) -> f64 {
     }
 }
 
-/// A chart's title, and the function that extracts its figure from a measurement.
-type Drawn = (&'static str, fn(&Measurement) -> Option<f64>);
-
-const DRAWN: [Drawn; 3] = [
+const DRAWN: [Column; 3] = [
     ("operations per second", |round| Some(round.per_second)),
     ("99th percentile of latency, us", |round| Some(round.p99_us)),
     ("CPU of all servers for one operation, us", |round| round.server_cpu_us),
@@ -173,8 +172,9 @@ fn everything(report: &Report) -> Markup {
             table class="numbers" {
                 thead {
                     tr {
-                        th { "what" } th { "by" } th { "a second" } th { "x etcd" } th { "p50 us" } th { "p99 us" } th { "p99.9 us" } th { "gap ms" } th { "server CPU us" }
-                        th { "client CPU us" } th { "disk bytes per byte" } th { "MB" } th { "errors" }
+                        th { "what" } th { "by" } th { "a second" } th { "x etcd" }
+                        @for (heading, _) in COLUMNS { th { (heading) } }
+                        th { "errors" }
                     }
                 }
                 tbody {
@@ -183,11 +183,7 @@ fn everything(report: &Report) -> Markup {
                             td { (row.cell.question()) } td { span class={ "key " (class(row.cell.way)) } {} (row.cell.answered_by()) }
                             td { (range(row.spread(|round| Some(round.per_second)).unwrap_or_default())) }
                             td { (number(report.times_etcd(row).map(|times| times.median))) }
-                            td { (median(row, |round| Some(round.p50_us))) } td { (median(row, |round| Some(round.p99_us))) }
-                            td { (median(row, |round| Some(round.p999_us))) } td { (median(row, |round| Some(round.gap_ms))) }
-                            td { (median(row, |round| round.server_cpu_us)) }
-                            td { (median(row, |round| round.client_cpu_us)) } td { (median(row, |round| round.disk_per_payload)) }
-                            td { (median(row, |round| Some(round.resident_bytes as f64 / 1e6))) }
+                            @for (_, figure) in COLUMNS { td { (median(row, figure)) } }
                             td { (row.rounds.iter().map(|round| round.errors).sum::<u64>()) }
                         }
                     }

@@ -15,11 +15,33 @@ use crate::Failure;
 use crate::figure::{self, Figure, Spread};
 use crate::machine::Machine;
 
+/// A heading, and the function that extracts its figure from a measurement.
+pub(super) type Column = (&'static str, fn(&Measurement) -> Option<f64>);
+
+/// The columns that follow the throughput, in the text and on the page.
+pub(super) const COLUMNS: [Column; 13] = [
+    ("p50 us", |round| Some(round.p50_us)),
+    ("p99 us", |round| Some(round.p99_us)),
+    ("p99.9 us", |round| Some(round.p999_us)),
+    ("gap ms", |round| Some(round.gap_ms)),
+    ("server CPU us", |round| round.server_cpu_us),
+    ("busiest us", |round| round.busiest_cpu_us),
+    ("compaction us", |round| round.compaction_cpu_us),
+    ("client CPU us", |round| round.client_cpu_us),
+    ("fsyncs", |round| round.fsyncs),
+    ("appends", |round| round.append_messages),
+    ("leading nodes", |round| round.leading_nodes.map(|count| count as f64)),
+    ("disk B/B", |round| round.disk_per_payload),
+    ("MB", |round| Some(round.resident_bytes as f64 / 1e6)),
+];
+
 /// A write outage.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Wait {
     /// The measured system, identified by one of the access paths (`Way`) that lead to it.
     pub way: Way,
+    /// The number of user partitions.
+    pub partitions: u32,
     /// The event that began the outage.
     pub after: After,
     /// The time from that event to the first acknowledged put that was sent after it.
@@ -44,6 +66,10 @@ pub struct Report {
     pub machine: Machine,
     /// The version of etcd, or `None` if it was not installed.
     pub etcd: Option<String>,
+    /// The version of ZooKeeper, if it was compared.
+    pub zookeeper: Option<String>,
+    /// The other Kontiki program, if one was compared.
+    pub baseline: Option<String>,
     /// How many times each benchmark configuration was measured.
     pub rounds: u32,
     /// How long each benchmark configuration was measured.
@@ -85,6 +111,8 @@ impl Report {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Self {
             etcd: plan.etcd.as_ref().map(|etcd| etcd.version.clone()),
+            zookeeper: plan.zookeeper.as_ref().map(|zookeeper| zookeeper.version.clone()),
+            baseline: plan.baseline.as_ref().map(|program| program.display().to_string()),
             rounds: plan.rounds,
             window_ms: ms(plan.window),
             warm_up_ms: ms(plan.warm_up),
@@ -97,6 +125,8 @@ impl Report {
         Self {
             machine,
             etcd: None,
+            zookeeper: None,
+            baseline: None,
             rounds: 0,
             window_ms: 0,
             warm_up_ms: 0,
@@ -139,8 +169,11 @@ impl Report {
     }
 
     /// Returns the median and range of the write outages of the system behind the access path `way`.
-    pub(super) fn waited_ms(&self, way: Way, after: After) -> Option<Spread> {
-        let same = self.waits.iter().filter(|wait| wait.way.home() == way.home() && wait.after == after);
+    pub(super) fn waited_ms(&self, way: Way, partitions: u32, after: After) -> Option<Spread> {
+        let same = self
+            .waits
+            .iter()
+            .filter(|wait| wait.way.home() == way.home() && wait.partitions == partitions && wait.after == after);
         let all: Vec<f64> = same.map(|wait| wait.ms).collect();
         (!all.is_empty()).then(|| Spread::of(&all))
     }
@@ -151,7 +184,7 @@ impl Report {
             || crate::etcd::HOW_TO_INSTALL.to_owned(),
             |version| format!("etcd {version}: three nodes with its defaults, which sync its log before a write is acknowledged"),
         );
-        vec![
+        let mut lines = vec![
             etcd,
             format!(
                 "{} rounds, ours and theirs in turns, on empty disks each time; only one system runs at a time; {} keys, {} ms counted after {} ms \
@@ -160,12 +193,20 @@ impl Report {
             ),
             "figures are medians of the rounds, with the range; a ratio is the median of the ratios of pairs of one round"
                 .to_owned(),
-            "all reads are linearizable; connections go to the nodes that lead".to_owned(),
+            "all reads are linearizable; each call goes to its leader; only etcd is told the end key of a scan".to_owned(),
             "floor: the same gRPC library with a file on each of three nodes, synced, and no Raft and no store between them"
                 .to_owned(),
             "server CPU is that of all three nodes; embedded, that of the callers too, who share a process with one of them"
                 .to_owned(),
-        ]
+        ];
+
+        if let Some(version) = &self.zookeeper {
+            lines.push(format!("ZooKeeper {version}: three nodes with its defaults, warmed up once, and idle between its turns"));
+        }
+        if let Some(program) = &self.baseline {
+            lines.push(format!("baseline: {program}, called through the client library of this build"));
+        }
+        lines
     }
 
     /// Formats the report as text.
@@ -196,40 +237,22 @@ impl Report {
     fn table(&self) -> Table {
         let mut table = Table::new();
         table.load_preset(presets::ASCII_MARKDOWN);
-        table.set_header([
-            "what",
-            "by",
-            "ops/s",
-            "range",
-            "x etcd",
-            "p50 us",
-            "p99 us",
-            "p99.9 us",
-            "gap ms",
-            "server CPU us",
-            "client CPU us",
-            "disk B/B",
-            "MB",
-        ]);
+        table.set_header(
+            ["what", "by", "ops/s", "range", "x etcd"].into_iter().chain(COLUMNS.map(|(heading, _)| heading)).collect::<Vec<_>>(),
+        );
         for row in &self.rows {
-            let median = |figure: fn(&Measurement) -> Option<f64>| row.spread(figure).map(|spread| spread.median);
             let rate = row.spread(|round| Some(round.per_second)).unwrap_or_default();
-            table.add_row([
+            let first = [
                 row.cell.question(),
                 row.cell.answered_by(),
                 format!("{:.0}", rate.median),
                 format!("{:.0}-{:.0}", rate.least, rate.most),
                 self.times_etcd(row).map_or_else(String::new, |times| format!("{:.2}", times.median)),
-                number(median(|round| Some(round.p50_us))),
-                number(median(|round| Some(round.p99_us))),
-                number(median(|round| Some(round.p999_us))),
-                number(median(|round| Some(round.gap_ms))),
-                number(median(|round| round.server_cpu_us)),
-                number(median(|round| round.client_cpu_us)),
-                number(median(|round| round.disk_per_payload)),
-                number(median(|round| Some(round.resident_bytes as f64 / 1e6))),
-            ]);
+            ];
+            let medians = COLUMNS.map(|(_, figure)| number(row.spread(figure).map(|spread| spread.median)));
+            table.add_row(first.into_iter().chain(medians).collect::<Vec<_>>());
         }
+
         for column in table.column_iter_mut().skip(2) {
             column.set_cell_alignment(CellAlignment::Right);
         }
@@ -272,7 +295,7 @@ pub(super) mod tests {
         report.rows.push(row(Way::Floor, &[300.0, 200.0, 240.0]));
         report.rows[0].rounds[1].errors = 7;
         report.rows[0].rounds[1].first_error = Some("no quorum".into());
-        report.waits = vec![Wait { way: Way::Grpc, after: After::Start, ms: 700.0 }];
+        report.waits = vec![Wait { way: Way::Grpc, partitions: 1, after: After::Start, ms: 700.0 }];
         report.failures.push("round 2, etcd: gone".into());
         report.finish(Duration::from_secs(9));
         report

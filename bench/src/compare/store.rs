@@ -1,4 +1,4 @@
-//! A running three-node cluster of Kontiki or etcd, loaded with keys. Each group of benchmark configurations (`Block`) starts one
+//! A running three-node cluster of one of the compared systems, loaded with keys. Each group of benchmark configurations (`Block`) starts one
 //! on empty disks and removes it afterwards.
 
 use std::path::Path;
@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::{Client, ClientOptions};
+use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cell::{Cell, Home, Way};
+use super::counters::Counters;
 use super::{Block, Plan};
 use crate::children::Children;
 use crate::connection::Connection;
@@ -19,6 +21,7 @@ use crate::keys::Keyspace;
 use crate::load::{self, SCAN_ROWS};
 use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::workload::{self, Source};
+use crate::zookeeper::{Ensemble, Session};
 use crate::{Failure, leaders};
 
 /// The number of nodes in a cluster.
@@ -39,6 +42,7 @@ pub(super) enum Running {
     Servers { servers: Servers, client: Client },
     Embedded(Box<EmbeddedLeader>),
     Etcd(EtcdServers),
+    ZooKeeper(Ensemble),
     Floor { children: Children, addr: String },
 }
 
@@ -47,16 +51,27 @@ pub(super) struct Store {
     pub(super) running: Running,
     seed: u64,
     pub(super) keyspace: Arc<Keyspace>,
-    /// The time from starting three processes on empty disks to the first acknowledged put. It is not measured for the embedded
-    /// node or for the baseline in `floor.rs`.
+    /// The time from starting three processes on empty disks to the first acknowledged put. It is measured only for Kontiki's
+    /// servers and etcd.
     pub(super) first_put_ms: Option<f64>,
+    _directory: TempDir,
 }
 
 impl Store {
     /// Starts a cluster and writes its keys.
-    pub(super) async fn start(plan: &Plan, block: &Block, directory: &Path) -> Result<Self, Failure> {
+    pub(super) async fn start(plan: &Plan, block: &Block, parent: &Path) -> Result<Self, Failure> {
+        let temporary = tempfile::tempdir_in(parent).map_err(Failure::doing("making a directory for a cluster"))?;
+        let directory = temporary.path();
         let (mut running, first_put_ms) = match block.home {
-            Home::Servers => servers(plan, block.partitions, directory).await?,
+            Home::Servers => servers(plan, &plan.server, block, directory).await?,
+            Home::Baseline => {
+                let program = plan.baseline.as_ref().ok_or_else(|| Failure::new("name the other program with --baseline"))?;
+                servers(plan, program, block, directory).await?
+            }
+            Home::Zookeeper => {
+                let zookeeper = plan.zookeeper.as_ref().ok_or_else(|| Failure::new("add --zookeeper"))?;
+                (Running::ZooKeeper(zookeeper.start(directory)?), None)
+            }
             Home::Embedded => {
                 let cluster = settings(plan, 1, directory)?;
                 (Running::Embedded(Box::new(EmbeddedLeader::start(cluster).await?)), None)
@@ -64,21 +79,16 @@ impl Store {
             Home::Etcd => etcd(plan, directory).await?,
             Home::Floor => floor(block.value_bytes, directory).await?,
         };
+
         let row_bytes = (workload::KEY_BYTES + block.value_bytes) as u64;
         let keys = plan.keys.unwrap_or(KEYS.min(LOADED_BYTES_MAX / row_bytes)).max(2 * u64::from(SCAN_ROWS));
         let keyspace = Arc::new(Keyspace::new(keys, block.value_bytes));
-        let way = match block.home {
-            Home::Servers => Way::Grpc,
-            Home::Embedded => Way::Embedded,
-            Home::Etcd => Way::Etcd,
-            Home::Floor => Way::Floor,
-        };
         let filled = async {
-            let connections = connect(&mut running, way, FILL_CONNECTIONS, plan.seed).await?;
+            let connections = connect(&mut running, Way::Grpc, FILL_CONNECTIONS, plan.seed).await?;
             load::fill(&connections, &keyspace, plan.seed).await
         };
         match filled.await {
-            Ok(()) => Ok(Self { running, seed: plan.seed, keyspace, first_put_ms }),
+            Ok(()) => Ok(Self { running, seed: plan.seed, keyspace, first_put_ms, _directory: temporary }),
             Err(failure) => {
                 stop(running).await;
                 Err(failure)
@@ -97,8 +107,21 @@ impl Store {
             Running::Servers { servers, .. } => servers.pids(),
             Running::Embedded(node) => node.pids(),
             Running::Etcd(etcd) => etcd.pids(),
+            Running::ZooKeeper(nodes) => nodes.pids(),
             Running::Floor { children, .. } => children.pids(),
         }
+    }
+
+    /// Reads the counters of Kontiki's servers. Other systems have none.
+    pub(super) async fn counters(&self) -> Counters {
+        let Running::Servers { servers, .. } = &self.running else { return Counters::default() };
+        Counters::read(servers).await
+    }
+
+    /// Returns how many of Kontiki's servers lead user partitions.
+    pub(super) async fn leading_nodes(&self) -> Option<usize> {
+        let Running::Servers { client, .. } = &self.running else { return None };
+        Some(leaders::node_count(&leaders::of_user_partitions(client).await.ok()?))
     }
 
     /// Stops all three nodes.
@@ -131,15 +154,21 @@ fn options(seed: u64) -> ClientOptions {
     ClientOptions { seed: Some(seed), ..ClientOptions::default() }
 }
 
-async fn servers(plan: &Plan, partitions: u32, directory: &Path) -> Result<(Running, Option<f64>), Failure> {
-    let cluster = settings(plan, partitions, directory)?;
+async fn servers(plan: &Plan, program: &Path, block: &Block, directory: &Path) -> Result<(Running, Option<f64>), Failure> {
+    let http = Some(Members::on_loopback(NODES)?);
+    let mut cluster = ClusterSettings { binary: program.to_owned(), http, ..settings(plan, block.partitions, directory)? };
+    if block.cells.iter().any(|cell| cell.is_sustained) {
+        // This halves the memtables, so that compactions begin within the turn.
+        cluster.flags.push("--memory=512MiB".to_owned());
+    }
+
     let (addrs, ids) = (cluster.members.addrs(), cluster.members.all().iter().map(|(id, _)| *id).collect::<Vec<_>>());
     let start = Instant::now();
     let mut servers = Servers::start(cluster, &ids)?;
     let first_put_ms = first_put(start, || servers.check(), || Connection::grpc(&addrs[0])).await?;
     let client = processes::connect(&mut servers, &addrs, &options(plan.seed)).await?;
     processes::wait_until_served(&mut servers, &client, ids.len()).await?;
-    leaders::wait_until_spread(&client, NODES).await?;
+    leaders::wait_until_placed(&client, servers.settings()).await?;
     Ok((Running::Servers { servers, client }, Some(first_put_ms)))
 }
 
@@ -167,7 +196,7 @@ async fn floor(value_bytes: usize, directory: &Path) -> Result<(Running, Option<
         children.spawn(*node, &mut command, file.with_extension("log"))?;
     }
     first_put(Instant::now(), || children.check(), || Connection::etcd(&leader)).await?;
-    // The baseline (`Floor`) has no elections, and no catalogue or store to open, so its startup time is meaningless.
+    // The floor has no elections, and no catalogue or store to open, so its startup time is meaningless.
     Ok((Running::Floor { children, addr: leader }, None))
 }
 
@@ -195,18 +224,20 @@ where
     }
 }
 
+/// Opens connections to a cluster. `way` matters only for Kontiki's servers, which have two access paths.
 async fn connect(running: &mut Running, way: Way, count: usize, seed: u64) -> Result<Vec<Connection>, Failure> {
     let mut connections = Vec::with_capacity(count);
     match running {
         Running::Embedded(node) => connections.push(Connection::Library(node.client())),
         Running::Servers { servers, client } if way == Way::Grpc => {
-            let mut leading = leaders::of_user_partitions(client).await?;
-            leading.sort_unstable();
-            leading.dedup();
-            let members = &servers.settings().members;
-            let addrs: Vec<&str> = leading.into_iter().filter_map(|node| members.addr(node)).collect();
-            for addr in addrs.iter().cycle().take(count) {
-                connections.push(Connection::grpc(addr).await?);
+            for _ in 0..count {
+                connections.push(Connection::grpc_at_leaders(client, &servers.settings().members).await?);
+            }
+        }
+        Running::ZooKeeper(nodes) => {
+            let leader = nodes.leader().await?;
+            for _ in 0..count {
+                connections.push(Connection::ZooKeeper(Session::open(&leader).await?));
             }
         }
         Running::Servers { servers, .. } => {
@@ -228,5 +259,5 @@ async fn connect(running: &mut Running, way: Way, count: usize, seed: u64) -> Re
             }
         }
     }
-    if connections.is_empty() { Err(Failure::new("no node leads a user partition")) } else { Ok(connections) }
+    Ok(connections)
 }

@@ -1,8 +1,7 @@
 //! The performance targets. Most are ratios to etcd or to the floor in the same run, because absolute figures depend on the
 //! machine. When a target is met, raise it here.
 //!
-//! `bench nodes` measures the targets for leader transfers and for restarts with much data. Nothing measures the ratio to
-//! bare openraft, or to ZooKeeper 3.8, whose put throughput is 1.3 to 1.8 times etcd's.
+//! `bench nodes` measures the targets for leader transfers and for restarts with much data.
 
 use std::time::Duration;
 
@@ -49,7 +48,14 @@ const RATIOS: &[Ratio] = &[
     (Way::Grpc, Operation::Put, &[64], Of::PerSecond, Way::Etcd, Limit::None),
     (Way::Grpc, Operation::Put, &[64], Of::ServerCpu, Way::Etcd, Limit::None),
     (Way::Grpc, Operation::Put, &[64], Of::Disk, Way::Etcd, Limit::None),
+    (Way::Client, Operation::Put, &[1], Of::PerSecond, Way::Zookeeper, Limit::AtLeast(1.0)),
+    (Way::Client, Operation::Put, &[64], Of::PerSecond, Way::Zookeeper, Limit::None),
 ];
+/// The target for the service mix over several partitions in plain gRPC, as a ratio to etcd.
+const SERVICE_MIX_MIN: f64 = 1.2;
+/// The limits for one put of 64 callers over 8 partitions.
+const FSYNCS_MAX: f64 = 0.12;
+const APPEND_MESSAGES_MAX: f64 = 0.10;
 /// The targets for `--slow-sync 3`.
 const SLOW_DISK_RATIOS: &[Ratio] = &[
     (Way::Client, Operation::Put, &[8], Of::PerSecond, Way::Etcd, Limit::AtLeast(1.5)),
@@ -97,6 +103,8 @@ fn held_against(report: &Report) -> Vec<Figure> {
         }
     }
     figures.extend(report.rows.iter().filter_map(|row| over_partitions(report, row)));
+    figures.extend(report.rows.iter().filter_map(|row| over_baseline(report, row)));
+    figures.extend(report.rows.iter().flat_map(counts));
     figures.extend(embedded(report));
     figures.extend(steady(report));
     figures.extend(waits(report));
@@ -115,6 +123,8 @@ fn ratio(ours: &Row, theirs: &Row, of: Of, limit: Limit) -> Option<Figure> {
         unit: match theirs.cell.way {
             Way::Floor => "x floor",
             Way::Etcd => "x etcd",
+            Way::Baseline => "x baseline",
+            Way::Zookeeper => "x ZooKeeper",
             Way::Grpc | Way::Client | Way::Embedded => "x one",
         },
         limit,
@@ -130,12 +140,45 @@ fn over_partitions(report: &Report, ours: &Row) -> Option<Figure> {
         Cell { operation: Operation::Service, .. } => report.beside(ours, Way::Etcd),
         cell => report.rows.iter().find(|row| row.cell == Cell { partitions: 1, ..cell }),
     };
-    ratio(ours, theirs?, Of::PerSecond, Limit::None)
+    let has_target = ours.cell.way == Way::Grpc && ours.cell.operation == Operation::Service;
+    ratio(ours, theirs?, Of::PerSecond, if has_target { Limit::AtLeast(SERVICE_MIX_MIN) } else { Limit::None })
+}
+
+/// Compares a result with that of the other Kontiki program, on as many partitions.
+fn over_baseline(report: &Report, ours: &Row) -> Option<Figure> {
+    if ours.cell.way != Way::Client {
+        return None;
+    }
+    let theirs = report.rows.iter().find(|row| row.cell == Cell { way: Way::Baseline, ..ours.cell })?;
+    ratio(ours, theirs, Of::PerSecond, Limit::None)
+}
+
+/// Shows how well the puts to several partitions share their fsyncs and messages.
+fn counts(row: &Row) -> Vec<Figure> {
+    if !matches!(row.cell, Cell { way: Way::Client, operation: Operation::Put, clients: 64, partitions: 8, rate: None, .. }) {
+        return Vec::new();
+    }
+
+    let figure = |unit, count: Option<Spread>, most| {
+        count.map(|count| Figure {
+            experiment: row.cell.way.name(),
+            name: format!("{}, 8 partitions: for one", row.cell.question()),
+            value: count.median,
+            unit,
+            limit: Limit::AtMost(most),
+            note: format!("{:.3} to {:.3}; of all three nodes", count.least, count.most),
+        })
+    };
+    let fsyncs = figure("fsyncs", row.spread(|round| round.fsyncs), FSYNCS_MAX);
+    let messages = figure("append messages", row.spread(|round| round.append_messages), APPEND_MESSAGES_MAX);
+    fsyncs.into_iter().chain(messages).collect()
 }
 
 fn steady(report: &Report) -> Vec<Figure> {
     let is_steady = |row: &&Row| {
-        row.cell.way != Way::Etcd && row.cell.way != Way::Floor && row.cell.operation == Operation::Put && row.cell.rate.is_some()
+        matches!(row.cell.way, Way::Grpc | Way::Client | Way::Embedded)
+            && row.cell.operation == Operation::Put
+            && row.cell.rate.is_some()
     };
     let both = |row: &Row| {
         let figure = |name: &str, (of, most): (fn(&Measurement) -> f64, f64)| Figure {
@@ -156,19 +199,22 @@ fn steady(report: &Report) -> Vec<Figure> {
 
 fn waits(report: &Report) -> Vec<Figure> {
     let asked = [
-        (After::Start, "three nodes on empty disks, to the first put", COLD_START_MS_MAX, false),
-        (After::Kill, "SIGKILL of the leader, to the first put", KILL_MS_MAX, false),
-        (After::Kill, "the same, worst", KILL_WORST_MS_MAX, true),
+        (After::Start, 1, "three nodes on empty disks, to the first put", COLD_START_MS_MAX, false),
+        (After::Kill, 1, "SIGKILL of the leader, to the first put", KILL_MS_MAX, false),
+        (After::Kill, 1, "the same, worst", KILL_WORST_MS_MAX, true),
+        (After::Kill, 8, "SIGKILL of a leader, to a put in each of 8 partitions", KILL_MS_MAX, false),
+        (After::Kill, 8, "the same, worst", KILL_WORST_MS_MAX, true),
     ];
-    let figure = |(after, name, most, is_worst): (After, &str, f64, bool)| {
+    let figure = |(after, partitions, name, most, is_worst): (After, u32, &str, f64, bool)| {
         let value = |spread: Spread| if is_worst { spread.most } else { spread.median };
+        let other = |way: Way| Some(format!("{}: {:.0} ms", way.name(), value(report.waited_ms(way, partitions, after)?)));
         Some(Figure {
             experiment: "no writes",
             name: name.to_owned(),
-            value: value(report.waited_ms(Way::Grpc, after)?),
+            value: value(report.waited_ms(Way::Grpc, partitions, after)?),
             unit: "ms",
             limit: Limit::AtMost(most),
-            note: report.waited_ms(Way::Etcd, after).map(|etcd| format!("etcd: {:.0} ms", value(etcd))).unwrap_or_default(),
+            note: [Way::Etcd, Way::Baseline].into_iter().filter_map(other).collect::<Vec<_>>().join("; "),
         })
     };
     asked.into_iter().filter_map(figure).collect()
@@ -247,6 +293,18 @@ mod tests {
         report.rows[1].cell.partitions = 64;
         let figures: Vec<_> = held_against(&report).iter().map(|figure| (figure.value, figure.is_met())).collect();
         assert_eq!(figures, [(0.5, None)]);
+    }
+
+    #[test]
+    fn the_baseline_is_compared_on_as_many_partitions() {
+        let mut report = Report::empty(Machine::bad());
+        report.rows = vec![row(Way::Baseline, &[10.0]), row(Way::Baseline, &[50.0]), row(Way::Client, &[75.0])];
+        for (row, partitions) in report.rows.iter_mut().zip([4, 8, 8]) {
+            row.cell.partitions = partitions;
+        }
+
+        let figures: Vec<_> = held_against(&report).iter().map(|figure| (figure.value, figure.unit, figure.is_met())).collect();
+        assert_eq!(figures, [(1.5, "x baseline", None), (0.11, "fsyncs", Some(true)), (0.2, "append messages", Some(false))]);
     }
 
     #[test]

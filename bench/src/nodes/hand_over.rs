@@ -10,12 +10,12 @@ use kontiki_client::Client;
 use tokio::time::{Instant, sleep};
 
 use super::writers::Writers;
-use super::{Bench, Limit, NODES, watch};
-use crate::Failure;
+use super::{Bench, Limit, NODES};
 use crate::figure::Spread;
 use crate::processes::{self, Servers};
+use crate::{Failure, leaders};
 
-/// The number of user partitions: one for each node to lead.
+/// The number of user partitions.
 const PARTITIONS: u32 = 3;
 /// The number of clients, and each client's pause between calls. Some call is always in flight, but the CPUs are not saturated.
 const WRITERS: u64 = 16;
@@ -23,8 +23,6 @@ const PAUSE: Duration = Duration::from_millis(4);
 /// How long clients write before the SIGTERM (to measure baseline latency), and how long after the process has exited.
 const BEFORE: Duration = Duration::from_secs(1);
 const AFTER: Duration = Duration::from_millis(500);
-/// The time limit for leaders to become balanced after a restart. After it, the round runs anyway.
-const SPREAD_WITHIN: Duration = Duration::from_secs(20);
 /// The limit on the time to stop.
 const STOP_MS_MAX: f64 = 2000.0;
 /// The limit on any client's latency during a stop.
@@ -77,7 +75,7 @@ async fn one(
     rounds: &mut Rounds,
     round: usize,
 ) -> Result<(), Failure> {
-    let (node, led) = busiest(servers, client, round).await?;
+    let (node, led) = busiest(servers, client).await?;
     let quiet_from = Instant::now();
     sleep(BEFORE).await;
     let asked = Instant::now();
@@ -103,23 +101,12 @@ async fn one(
     Ok(())
 }
 
-/// Waits until leaders are balanced, and returns the node that leads the most partitions. Ties are broken differently in
-/// each round.
-async fn busiest(servers: &mut Servers, client: &Client, round: usize) -> Result<(NodeId, usize), Failure> {
-    let start = Instant::now();
-    loop {
-        servers.check()?;
-        let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for leader in watch::leaders(client).await?.into_values() {
-            *counts.entry(leader).or_default() += 1;
-        }
-        let spread = counts.len() as u64 == NODES;
-        let most = counts.values().max().copied().unwrap_or(0);
-        let busiest: Vec<NodeId> = counts.into_iter().filter(|(_, count)| *count == most).map(|(node, _)| node).collect();
-        match busiest.get(round % busiest.len().max(1)) {
-            Some(node) if spread || start.elapsed() > SPREAD_WITHIN => return Ok((*node, most)),
-            None if start.elapsed() > SPREAD_WITHIN => return Err(Failure::new("no node leads a user partition")),
-            _ => sleep(Duration::from_millis(100)).await,
-        }
+/// Waits until the leaders are placed, and returns the node that leads the most partitions, with their number.
+async fn busiest(servers: &mut Servers, client: &Client) -> Result<(NodeId, usize), Failure> {
+    servers.check()?;
+    let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for leader in leaders::wait_until_placed(client, servers.settings()).await? {
+        *counts.entry(NodeId(leader)).or_default() += 1;
     }
+    counts.into_iter().max_by_key(|(_, count)| *count).ok_or_else(|| Failure::new("no node leads a user partition"))
 }

@@ -48,7 +48,8 @@ pub(crate) async fn gauge(addr: &str, name: &str) -> Result<u64, Failure> {
     gauge_in(&asked.1, name).ok_or_else(|| Failure::new(format!("the metrics of {addr} have no kontiki_{name}")))
 }
 
-fn gauge_in(metrics: &str, name: &str) -> Option<u64> {
+/// Finds a value in the text of a scrape, named without the `kontiki_` prefix.
+pub(crate) fn gauge_in(metrics: &str, name: &str) -> Option<u64> {
     metrics.lines().find_map(|line| {
         let rest = line.strip_prefix("kontiki_")?.strip_prefix(name)?;
         let value = if rest.starts_with('{') { rest.split_once('}')?.1 } else { rest };

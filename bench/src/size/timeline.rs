@@ -17,7 +17,7 @@ use crate::Failure;
 use crate::connection::Connection;
 use crate::load::{Load, Tally, Work};
 use crate::nodes::watch;
-use crate::usage::Usage;
+use crate::usage::{Usage, threads_ms};
 use crate::workload::Source;
 
 const WORST_SECONDS: usize = 10;
@@ -149,14 +149,6 @@ async fn sample(cluster: &Cluster, puts: &Puts, is_done: &Cell<bool>) -> Result<
 /// Returns a field of the first line of `/proc/stat`, which sums all processors in ticks of 10 ms.
 fn machine_ms(stat: &str, field: usize) -> Option<f64> {
     Some(10.0 * stat.lines().next()?.split_whitespace().nth(field)?.parse::<f64>().ok()?)
-}
-
-/// Returns the CPU time of a process's threads with this name.
-fn threads_ms(pid: u32, name: &str) -> Option<f64> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().map(|thread| thread.path());
-    let named = threads.filter(|thread| fs::read_to_string(thread.join("comm")).is_ok_and(|comm| comm.starts_with(name)));
-    let ns = named.filter_map(|thread| fs::read_to_string(thread.join("schedstat")).ok()?.split(' ').next()?.parse().ok());
-    ns.reduce(|all: f64, one| all + one).map(|ns| ns / 1e6)
 }
 
 /// Sums a metric, named without the `kontiki_` prefix, over its labels.

@@ -9,7 +9,7 @@ use kontiki::{Client, SettingsChange, SplitLimit, WriteBatch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Cluster, Led, NODES, Order, Outcome, Run, figure, per_node};
+use super::{Cluster, Led, NODES, Order, Outcome, Run, figure};
 use crate::figure::{Figure, Limit};
 use crate::processes::Members;
 use crate::workload::{Source, mix};
@@ -23,10 +23,9 @@ const WRITE_BYTES: u64 = WRITE_ROWS * VALUE_BYTES as u64;
 /// The number of concurrent writes.
 const LOADERS: u64 = 8;
 const SAY_EVERY: Duration = Duration::from_secs(10);
-/// The time limit for partition sizes and leaders to settle after the import. After it, their current state is reported.
+/// The time limit for partition sizes to settle after the import. After it, their current state is reported.
 const SETTLE_WITHIN: Duration = Duration::from_secs(120);
-/// The wait after the import. Nodes measure load over ten seconds, and balance leaders by count only once the import's load has
-/// left that window.
+/// The wait after the import, in which the nodes measure the sizes of their partitions again.
 const COOL_DOWN: Duration = Duration::from_secs(15);
 /// The number of failed calls after which an import is abandoned.
 const FAILURES_MAX: u64 = 100;
@@ -82,20 +81,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Outcome<Vec<Figure>> {
         of("the largest", in_mib(sizes().max().unwrap_or(0)), "MiB", Limit::AtMost(in_mib(limit_bytes))),
         of("the smallest", in_mib(sizes().min().unwrap_or(0)), "MiB", Limit::None),
         of("all, as estimated", in_mib(sizes().sum()), "MiB", Limit::Beside(in_mib(writes.count * WRITE_BYTES))),
-        of(
-            &format!("most less fewest leaders of {:?}", per_node(&led, |_| 1)),
-            unevenness(&led) as f64,
-            "leaders",
-            Limit::AtMost(2.0),
-        ),
     ])
-}
-
-/// Returns the difference between the most and the fewest user partitions that any node leads. Leader balancing also counts the
-/// system partition, so the difference may be 2 in a balanced cluster.
-fn unevenness(led: &Led) -> u64 {
-    let heads = per_node(led, |_| 1);
-    heads.iter().max().unwrap_or(&0) - heads.iter().min().unwrap_or(&0)
 }
 
 /// Returns the throughput in MB/s, and the number of failed calls.
@@ -143,7 +129,7 @@ async fn settled(cluster: &mut Cluster, limit_bytes: u64) -> Outcome<Led> {
     let start = Instant::now();
     sleep(COOL_DOWN).await;
     loop {
-        let is_settled = |led: &Led| unevenness(led) <= 2 && led.values().all(|(_, figures)| figures.size_bytes <= limit_bytes);
+        let is_settled = |led: &Led| led.values().all(|(_, figures)| figures.size_bytes <= limit_bytes);
         match cluster.led().await? {
             Some(led) if is_settled(&led) || start.elapsed() > SETTLE_WITHIN => return Ok(led),
             None if start.elapsed() > 2 * SETTLE_WITHIN => return Err("some partition has no leader that reports figures".into()),

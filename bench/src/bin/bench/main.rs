@@ -3,19 +3,18 @@
 //! to stderr.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a program: it reads its own path and ends itself")]
 
+mod compare;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use kontiki_bench::compare::{self, Cell, Choices, Way};
 use kontiki_bench::etcd::{self, Etcd};
-use kontiki_bench::keys::Distribution;
 use kontiki_bench::machine::Machine;
 use kontiki_bench::nodes::{self, Experiment};
-use kontiki_bench::operation::Operation;
 use kontiki_bench::quick::{self, Plan};
-use kontiki_bench::{Failure, figure, floor, neighbour, processes, size, slow_sync, splits, tls, txn, watch};
+use kontiki_bench::{Failure, figure, floor, hosts, neighbour, processes, size, slow_sync, splits, tls, token, txn, watch};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Uses the same allocator as the `kontiki` binary, because a node may run in this process.
@@ -35,9 +34,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Measure Kontiki and etcd alternately, and compare each result with its target. About a quarter of an hour; --rounds 1
+    /// Measure Kontiki and etcd alternately, and compare each result with its target. About half an hour; --main --rounds 1
     /// takes four minutes. With --slow-sync, only puts are measured by default
-    Compare(Box<Compare>),
+    Compare(Box<compare::Compare>),
     /// Measure puts and linearizable gets at 1, 16, 64 and 256 clients, over gRPC and embedded, and the outage after a leader is
     /// killed. About two minutes
     Quick(Quick),
@@ -53,16 +52,21 @@ enum Command {
         common: Common,
     },
     /// Compare the latency of transactions with that of a put, and transfers between accounts with those on etcd
-    Txn {
+    Txn(Txn),
+    /// Compare embedded nodes on threads of their own with nodes that share the runtimes of their hosts. About a minute
+    Hosts {
         /// How many times each configuration is measured
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=100))]
         rounds: u64,
-        /// Partitions that the accounts are spread over
-        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(2..=256))]
-        partitions: u32,
-        /// The program etcd [default: the one on the path]
-        #[arg(long, value_name = "PATH")]
-        etcd: Option<PathBuf>,
+        /// Where the data goes while the benchmark runs: a real disk [default: the build directory of this program]
+        #[arg(long, value_name = "DIR")]
+        dir: Option<PathBuf>,
+    },
+    /// Measure the CPU time that a token adds to a call of etcd's API. About a minute
+    Token {
+        /// How many times each configuration is measured
+        #[arg(long, default_value_t = 91, value_parser = clap::value_parser!(u64).range(1..=1000))]
+        rounds: u64,
         #[command(flatten)]
         common: Common,
     },
@@ -112,9 +116,30 @@ enum Command {
         #[arg(long, default_value_t = 3600)]
         give_up_after: u64,
     },
-    /// Run one process of the baseline for `compare`, which shows the minimum cost of a replicated put
+    /// Run one process of the floor for `compare`, which shows the minimum cost of a replicated put
     #[command(hide = true)]
     Floor(Floor),
+}
+
+#[derive(Debug, Args)]
+struct Txn {
+    /// How many times each configuration is measured
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=100))]
+    rounds: u64,
+    /// Partitions that the accounts are spread over
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(2..=256))]
+    partitions: u32,
+    /// How many of the accounts take part in transfers; with fewer, more transfers conflict
+    #[arg(long, default_value_t = txn::ACCOUNTS, value_parser = clap::value_parser!(u64).range(2..=txn::ACCOUNTS))]
+    accounts: u64,
+    /// The program etcd [default: the one on the path]
+    #[arg(long, value_name = "PATH")]
+    etcd: Option<PathBuf>,
+    /// Measure only transfers, and compare them with those of this Kontiki program
+    #[arg(long, value_name = "FILE", conflicts_with = "etcd")]
+    baseline: Option<PathBuf>,
+    #[command(flatten)]
+    common: Common,
 }
 
 #[derive(Debug, Args)]
@@ -175,120 +200,6 @@ struct Nodes {
     /// Give the run up after this many seconds
     #[arg(long, default_value_t = 5400)]
     give_up_after: u64,
-}
-
-#[derive(Debug, Args)]
-struct Compare {
-    #[command(flatten)]
-    common: Common,
-    /// The JSON output file; the HTML report is written next to it [default: bench.json beside this program]
-    #[arg(long, value_name = "FILE")]
-    out: Option<PathBuf>,
-    /// What is printed: tables for people, or the JSON
-    #[arg(long, value_enum, default_value_t = Output::Table)]
-    output: Output,
-    /// etcd's program [default: the one on the path]
-    #[arg(long, value_name = "FILE")]
-    etcd: Option<PathBuf>,
-    /// How often everything is measured
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
-    rounds: u32,
-    /// Number of leaders killed per round and system [default: 4; 0 if any option under "What is measured" is given]
-    #[arg(long)]
-    kills: Option<u32>,
-    /// Also measure the cost of an idle cluster with each of these partition counts [default: 200; none if any option under "What
-    /// is measured" is given]
-    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=1000))]
-    idle: Vec<u32>,
-    /// How many seconds each configuration is measured
-    #[arg(long, default_value_t = 2.0)]
-    seconds: f64,
-    /// Seconds before counting starts
-    #[arg(long, default_value_t = 0.7)]
-    warm_up: f64,
-    /// Number of keys loaded before measuring [default: 20000, or fewer if the data would exceed 128 MiB]
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1000..=10_000_000))]
-    keys: Option<u64>,
-    /// Seed of keys and values
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Give the run up after this many seconds
-    #[arg(long, default_value_t = 7200)]
-    give_up_after: u64,
-    // This field must be last, because its help heading applies to all following options.
-    #[command(flatten)]
-    chosen: Chosen,
-}
-
-/// Every combination of the given values is measured. If none are given, the run measures the configurations that the performance
-/// targets need.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "What is measured [default: what the targets ask for]")]
-struct Chosen {
-    /// How the store is reached
-    #[arg(long, value_enum, value_delimiter = ',')]
-    way: Vec<Way>,
-    /// What clients do
-    #[arg(long, value_enum, value_delimiter = ',')]
-    operation: Vec<Operation>,
-    /// The key distribution; mixed workloads such as YCSB always use zipfian
-    #[arg(long, value_enum, value_delimiter = ',')]
-    distribution: Vec<Distribution>,
-    /// Numbers of clients
-    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=1024))]
-    clients: Vec<u32>,
-    /// Numbers of user partitions of Kontiki
-    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=512))]
-    partitions: Vec<u32>,
-    /// Sizes of a value, in bytes
-    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(0..=262_144))]
-    value_bytes: Vec<u32>,
-    /// Open loop: requests a second, all clients together
-    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
-    rate: Vec<u32>,
-    /// Number of connections that the clients share, for plain gRPC and etcd
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1024))]
-    connections: Option<u32>,
-    /// Number of client library instances that the concurrent clients share
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1024))]
-    library_clients: Option<u32>,
-}
-
-impl Chosen {
-    fn is_all(&self) -> bool {
-        let lists = [self.way.len(), self.operation.len(), self.distribution.len(), self.clients.len(), self.partitions.len()];
-        let others = [self.value_bytes.len(), self.rate.len()];
-        let lists = lists.iter().chain(&others).all(|chosen| *chosen == 0);
-        lists && self.connections.is_none() && self.library_clients.is_none()
-    }
-
-    /// Returns the configurations that are measured in every round, and those that are measured in the first round only.
-    fn cells(&self) -> (Vec<Cell>, Vec<Cell>) {
-        if self.is_all() && slow_sync::delay_ms().is_some() {
-            return (compare::of_slow_disk(), Vec::new());
-        }
-        if self.is_all() {
-            return (compare::of_targets(), compare::once());
-        }
-        let default = Choices::default();
-        let sizes = |chosen: &[u32]| chosen.iter().map(|number| *number as usize).collect();
-        let choices = Choices {
-            ways: or(self.way.clone(), default.ways),
-            operations: or(self.operation.clone(), default.operations),
-            distributions: or(self.distribution.clone(), default.distributions),
-            clients: or(sizes(&self.clients), default.clients),
-            connections: self.connections.map_or(default.connections, |count| count as usize),
-            library_clients: self.library_clients.map_or(default.library_clients, |count| count as usize),
-            partitions: or(self.partitions.clone(), default.partitions),
-            value_bytes: or(sizes(&self.value_bytes), default.value_bytes),
-            rates: self.rate.clone(),
-        };
-        (choices.cells(), Vec::new())
-    }
-}
-
-fn or<T>(chosen: Vec<T>, default: Vec<T>) -> Vec<T> {
-    if chosen.is_empty() { default } else { chosen }
 }
 
 /// What is printed.
@@ -353,10 +264,6 @@ struct Quick {
     give_up_after: u64,
 }
 
-/// The defaults of `compare` if no option in `Chosen` is given: the number of leaders killed per round and system, and the number
-/// of partitions in the idle cluster.
-const KILLS: u32 = 4;
-const IDLE_PARTITIONS: u32 = 200;
 /// How long the exit waits for tasks that an aborted run has left running.
 const END_WITHIN: Duration = Duration::from_secs(2);
 
@@ -375,13 +282,13 @@ fn main() -> ExitCode {
     };
     let result = runtime.block_on(async {
         match &command {
-            Command::Compare(compare) => bounded(compare.give_up_after, run_compare(compare)).await,
+            Command::Compare(asked) => bounded(asked.give_up_after, compare::run(asked)).await,
             Command::Floor(Floor { listen, followers, file, .. }) if followers.is_empty() => floor::follow(listen, file),
             Command::Floor(leader) => floor::lead(&leader.listen, &leader.followers, &leader.file, leader.value_bytes).await,
             Command::Tls { rounds, common } => bounded(3600, run_tls(*rounds, common)).await,
-            Command::Txn { rounds, partitions, etcd, common } => {
-                bounded(3600, run_txn(*rounds, *partitions, etcd.clone(), common)).await
-            }
+            Command::Txn(asked) => bounded(3600, run_txn(asked)).await,
+            Command::Hosts { rounds, dir } => bounded(3600, run_hosts(*rounds, dir.clone())).await,
+            Command::Token { rounds, common } => bounded(3600, run_token(*rounds, common)).await,
             Command::Neighbour { plan, common } => bounded(3600, run_neighbour(plan, common)).await,
             Command::Size { plan, etcd, common, give_up_after } => {
                 bounded(*give_up_after, run_size(plan, etcd.clone(), common)).await
@@ -446,54 +353,41 @@ fn seconds(name: &str, seconds: f64) -> Result<Duration, Failure> {
     Duration::try_from_secs_f64(seconds).map_err(Failure::doing(format!("--{name} {seconds} is no number of seconds")))
 }
 
-async fn run_compare(asked: &Compare) -> Result<(), Failure> {
-    let beside = beside_this_program()?;
-    let (cells, once) = asked.chosen.cells();
-    let etcd = Etcd::find(asked.etcd.clone());
-    if etcd.is_none() && cells.iter().any(|cell| cell.way == Way::Etcd) {
-        eprintln!("{}", etcd::HOW_TO_INSTALL);
-    }
-    let is_all = asked.chosen.is_all() && slow_sync::delay_ms().is_none();
-    let plan = compare::Plan {
-        server: processes::server_binary(asked.common.server.clone())?,
-        etcd,
-        directory: asked.common.dir.clone().unwrap_or_else(|| beside.clone()),
-        cells,
-        once,
-        rounds: asked.rounds,
-        kills: asked.kills.unwrap_or(if is_all { KILLS } else { 0 }),
-        idle: or(asked.idle.clone(), if is_all { vec![IDLE_PARTITIONS] } else { Vec::new() }),
-        keys: asked.keys,
-        warm_up: seconds("warm-up", asked.warm_up)?,
-        window: seconds("seconds", asked.seconds)?,
-        seed: asked.seed,
-    };
-    let report = compare::run(&plan, &|line| eprintln!("{line}")).await?;
-    let out = asked.out.clone().unwrap_or_else(|| beside.join("bench.json"));
-    let page = out.with_extension("html");
-    // If `--out` names the HTML page, write the JSON next to it.
-    let out = if out == page { out.with_extension("json") } else { out };
-    report.write_json(&out)?;
-    report.write_page(&page)?;
-    match asked.output {
-        Output::Table => {
-            let (seconds, json, page) = (report.took_ms / 1000, out.display(), page.display());
-            println!("{}took {seconds} s; page in {page}, JSON in {json}", report.text());
-        }
-        Output::Json => println!("{}", report.json()?),
-    }
-    Ok(())
-}
-
 async fn run_tls(rounds: u64, common: &Common) -> Result<(), Failure> {
     let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
     tls::run(&processes::server_binary(common.server.clone())?, &directory, rounds, &|line| println!("{line}")).await
 }
 
-async fn run_txn(rounds: u64, partitions: u32, etcd: Option<PathBuf>, common: &Common) -> Result<(), Failure> {
-    let (server, directory) =
-        (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
-    txn::run(&txn::Plan { server, directory, etcd: Etcd::find(etcd), rounds, partitions }, &|line| println!("{line}")).await
+/// Checks the value of `--baseline` before anything is measured.
+fn baseline(given: Option<&Path>) -> Result<Option<PathBuf>, Failure> {
+    let find = |path: &Path| path.canonicalize().map_err(Failure::doing(format!("--baseline {}", path.display())));
+    given.map(find).transpose()
+}
+
+async fn run_txn(asked: &Txn) -> Result<(), Failure> {
+    let plan = txn::Plan {
+        server: processes::server_binary(asked.common.server.clone())?,
+        directory: asked.common.dir.clone().map_or_else(beside_this_program, Ok)?,
+        etcd: Etcd::find(asked.etcd.clone()),
+        baseline: baseline(asked.baseline.as_deref())?,
+        accounts: asked.accounts,
+        rounds: asked.rounds,
+        partitions: asked.partitions,
+    };
+    txn::run(&plan, &|line| println!("{line}")).await
+}
+
+async fn run_hosts(rounds: u64, directory: Option<PathBuf>) -> Result<(), Failure> {
+    let directory = directory.map_or_else(beside_this_program, Ok)?;
+    println!("{}", figure::table(&hosts::run(&directory, rounds).await?));
+    Ok(())
+}
+
+async fn run_token(rounds: u64, common: &Common) -> Result<(), Failure> {
+    let server = processes::server_binary(common.server.clone())?;
+    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
+    println!("{}", figure::table(&token::run(&server, &directory, rounds).await?));
+    Ok(())
 }
 
 async fn run_neighbour(plan: &neighbour::Plan, common: &Common) -> Result<(), Failure> {
