@@ -4,8 +4,8 @@
 
 use std::error::Error;
 
-use kontiki_bench::Failure;
 use kontiki_bench::workload::{self, Source};
+use kontiki_bench::{Failure, leaders};
 use kontiki_client::Client;
 use kontiki_testing::Cluster;
 
@@ -69,7 +69,13 @@ fn node(call: Call, count: u64) -> Result<Allocated, Failure> {
 /// Counts calls to three nodes over the network.
 fn cluster(partitions: u32, callers: u64, call: Call, count: u64) -> Result<Allocated, Failure> {
     let run = Cluster::builder().seed(SEED).partitions(partitions).check(move |cluster| async move {
-        let ended = counted(cluster.client().await?, callers, call, count).await;
+        let client = cluster.client().await?;
+        if partitions > 1 {
+            // Leadership transfers must not count as the cost of the calls.
+            leaders::wait_until_gathered(&client).await?;
+        }
+
+        let ended = counted(client, callers, call, count).await;
         ended.map_err(|failure| Box::<dyn Error>::from(failure.to_string()))
     });
     run.map_err(Failure::doing("a simulated cluster"))
