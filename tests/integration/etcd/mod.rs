@@ -10,7 +10,6 @@
 //!   memory      large calls under a memory budget
 //!   copies      the import, backups, and the namespace as Kontiki's own clients see it
 //!   auth        passwords in clusters without TLS
-//!   token_cost  what a token adds to a call; `make drill NAME=token-cost`
 //!   settings    raised limits, addresses, TLS versions, automatic compaction, and the quota that counts history
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
@@ -25,7 +24,6 @@ mod monitoring;
 mod rules;
 mod settings;
 mod snapshots;
-mod token_cost;
 pub(crate) mod wire;
 
 use std::time::Duration;
