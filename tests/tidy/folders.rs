@@ -46,6 +46,8 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-placement",
         &[
+            "policy",
+            "pressure",
             "planner",
             "replicas",
             "leaders",

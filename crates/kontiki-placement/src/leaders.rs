@@ -1,7 +1,7 @@
 //! Balances leaders across nodes. A leaving or slow node leads nothing. All other live nodes lead about the same number of
 //! partitions, because a leader spends more CPU time than a follower, on proposals, replication and reads. Between two equally
 //! even distributions, the descriptor's first voter is preferred as leader. That matches the cluster's initial layout and makes
-//! the outcome predictable.
+//! the outcome predictable. All this applies only among the nodes that `policy` allows, which is often a single one.
 //!
 //! Stability comes from a cost function, not from timers: only steps that lower the cost are taken. The cost of a view is a
 //! list, compared in this order:
@@ -41,6 +41,9 @@ use crate::{Step, View, merges};
 /// transfer. A smaller gain is not worth an election.
 const TAKER_PERCENT_MAX: u128 = 85;
 
+/// The nodes that should lead each partition. Any voter may lead a partition without an entry.
+pub(crate) type Wanted = BTreeMap<PartitionId, BTreeSet<NodeId>>;
+
 /// The benefit of a leader transfer. Fields are compared in order, and larger is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Gain {
@@ -57,6 +60,11 @@ struct Gain {
 /// Returns the best leader transfer away from a node that should not lead.
 pub(crate) fn escape(view: &View) -> Option<Step> {
     best(view, |_, from| !view.is_fit_to_lead(from), |_| true)
+}
+
+/// Returns the best leader transfer away from a node that is not `wanted`. The view must offer only wanted nodes as targets.
+pub(crate) fn by_policy(view: &View, wanted: &Wanted) -> Option<Step> {
+    best(view, |of, from| !of.is_changing() && wanted.get(&of.id).is_some_and(|nodes| !nodes.contains(&from)), |_| true)
 }
 
 /// Returns the leader transfer that most reduces the sum of the nodes' squared loads.

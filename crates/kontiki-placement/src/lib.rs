@@ -4,10 +4,11 @@
 //! ```text
 //!   View (map, leaders; nodes that are alive, dead, slow, caught up)  ──  plan  ──>  one Step, or nothing to do
 //!                                                                          │
-//!        replicas: cancel ─ repair ─ grow ─ shrink ─ zones ─ balance          leaders: off bad nodes ─ by load ─ by count
+//!        replicas: cancel ─ repair ─ grow ─ shrink ─ zones ─ balance          leaders: off bad nodes ─ by policy ─ by load ─ by count
 //!        ranges: split by replication factor ─ by size ─ by load ─ by apply ─ merge
 //!
 //!   requests ── load::Gauge ──> Figures, on each leader ── Classifier ──> View::classes, on the driver
+//!   settings, load, operators ── LeaderPolicy ──> the nodes that should lead each partition
 //!   ChangeReplicas ── change ──> a descriptor with the desired replicas (Joining, Leaving)
 //!   descriptor, Raft membership ── members::next_step ──> one MemberStep, executed by the partition's leader
 //! ```
@@ -29,6 +30,8 @@ mod members;
 mod merges;
 pub mod namespaces;
 mod planner;
+mod policy;
+mod pressure;
 mod refusal;
 mod replicas;
 mod scale;
@@ -41,6 +44,7 @@ pub use class::Classifier;
 pub use limits::{AUTOMATIC_PARTITIONS_MAX, CHANGES_MAX, LEASE_PERCENT_MAX, RESHAPES_MAX, adaptive_settings, least_split_bytes};
 pub use members::{MemberStep, Membership, Progress, next_step};
 pub use planner::{plan, plan_round};
+pub use policy::LeaderPolicy;
 pub use refusal::{Refusal, can_decommission, can_remove};
 pub use replicas::short_of_replicas;
 pub use splits::first_leader;

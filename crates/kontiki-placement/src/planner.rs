@@ -1,11 +1,11 @@
 //! Orders the planning rules by priority, and combines their steps into rounds.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 
 use kontiki_types::PartitionId;
 
+use crate::leaders::Wanted;
 use crate::{Step, View, change, leaders, merges, replicas, splits};
 
 /// A round has at most one step for this many partitions, which limits the share of the keys that it disturbs at once.
@@ -25,13 +25,18 @@ const PARTITIONS_PER_STEP: usize = 32;
 /// 7. Boundaries between neighbours that should be merged, then the nodes that hold only one partition of such a pair.
 /// 8. Pairs of replicas of one partition in the same zone.
 /// 9. The sum over nodes of the squared total weight of each node's replicas. A replica's weight grows with its size.
-/// 10. The sum over nodes of the squared total load of the partitions that each node leads.
+/// 10. Leaders that a [`LeaderPolicy`](crate::LeaderPolicy) wants elsewhere, if one is used. Then the sum over nodes of the squared
+///     total load of the partitions that each node leads.
 /// 11. The sum over nodes of the squared number of partitions that each node leads.
 /// 12. The number of leader transfers needed to lower the previous item.
 /// 13. Partitions not led by their preferred leader, the descriptor's first voter.
 ///
 /// Repeatedly planning and executing steps therefore terminates, as long as nothing else changes the view.
 pub fn plan(view: &View) -> Option<Step> {
+    next(view, &Wanted::new())
+}
+
+fn next(view: &View, wanted: &Wanted) -> Option<Step> {
     replicas::cancel_change(view)
         .or_else(|| replicas::repair(view))
         .or_else(|| replicas::resize(view))
@@ -42,6 +47,7 @@ pub fn plan(view: &View) -> Option<Step> {
         .or_else(|| splits::by_load(view))
         .or_else(|| splits::by_apply(view))
         .or_else(|| replicas::balance(view))
+        .or_else(|| leaders::by_policy(view, wanted))
         .or_else(|| leaders::by_load(view))
         .or_else(|| splits::to_even_out(view))
         .or_else(|| leaders::spread(view))
@@ -54,14 +60,25 @@ pub fn plan(view: &View) -> Option<Step> {
 /// A lost zone calls for a number of steps that grows with the cluster, and so does the cost of observing the cluster. With one
 /// step for each observation, the work would be quadratic.
 pub fn plan_round(view: &View) -> impl Iterator<Item = Step> {
+    round(view.clone(), Wanted::new(), 1)
+}
+
+/// Plans a round. If it transfers leaders, it may have `transfer_factor` times the usual number of steps.
+pub(crate) fn round(mut view: View, wanted: Wanted, transfer_factor: usize) -> impl Iterator<Item = Step> {
     let steps_max = view.map.partitions.len().div_ceil(PARTITIONS_PER_STEP);
-    let (mut view, mut touched, mut last) = (Cow::Borrowed(view), BTreeSet::new(), None::<Step>);
+    let mut touched = BTreeSet::new();
+    let mut last = None::<Step>;
+
     let steps = std::iter::from_fn(move || {
         if let Some(last) = &last {
             touched.insert(concurrent_on(last)?);
-            assume(view.to_mut(), last)?;
+            let factor = if matches!(last, Step::TransferLeader { .. }) { transfer_factor } else { 1 };
+            if touched.len() >= steps_max * factor {
+                return None;
+            }
+            assume(&mut view, last)?;
         }
-        let step = plan(&view)?;
+        let step = next(&view, &wanted)?;
         if let Some(last) = &last
             && (discriminant(last) != discriminant(&step) || touched.contains(&concurrent_on(&step)?))
         {
@@ -70,7 +87,7 @@ pub fn plan_round(view: &View) -> impl Iterator<Item = Step> {
         last = Some(step.clone());
         Some(step)
     });
-    steps.fuse().take(steps_max)
+    steps.fuse()
 }
 
 /// Returns the step's partition, or `None` if the step must run alone. The driver checks each loss of redundancy separately.

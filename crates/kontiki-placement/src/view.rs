@@ -267,6 +267,11 @@ impl View {
         odd(self.map.nodes.iter().filter(|node| self.may_keep(node.id)).take(self.most(descriptor)).count())
     }
 
+    /// Returns all partitions but the system partition.
+    pub(crate) fn user_partitions(&self) -> impl Iterator<Item = &Descriptor> {
+        self.map.partitions.iter().filter(|descriptor| descriptor.id != PartitionId::SYSTEM)
+    }
+
     /// Returns the partitions sorted by id, so that tie-breaking does not depend on their key ranges.
     pub(crate) fn by_id(&self) -> Vec<&Descriptor> {
         let mut descriptors: Vec<_> = self.map.partitions.iter().collect();

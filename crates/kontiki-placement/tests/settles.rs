@@ -3,6 +3,7 @@
 //! must be spread as evenly as the replicas allow.
 
 mod factors;
+mod policy;
 mod reshapes;
 mod rounds;
 
