@@ -132,6 +132,8 @@ pub struct ReplicaReport {
     pub checked_ms: Option<u64>,
     /// What a replica check has found. It is reported until a later check passes the same span.
     pub finding: Option<crate::check::Finding>,
+    /// Whether this replica leads because an operator has recently asked for it. Automatic placement then leaves the leader alone.
+    pub is_requested_leader: bool,
 }
 
 impl ReplicaReport {
@@ -149,6 +151,7 @@ impl ReplicaReport {
             merges_unknown: false,
             checked_ms: None,
             finding: None,
+            is_requested_leader: false,
         }
     }
 }

@@ -67,9 +67,18 @@ impl Client {
     }
 
     /// Transfers the leadership of a partition to another of its replicas.
+    ///
+    /// Automatic placement then leaves the leader alone for ten minutes, unless its node becomes slow or gives up the replica.
+    /// Calling this again renews that time, and an election ends it.
     #[doc(alias = "move_leader")]
     pub async fn transfer_leader(&self, partition: PartitionId, to: NodeId) -> Result<(), Error> {
         self.router().transfer_leader(partition, to, self.call()).await.map_err(|error| self.failed(error))
+    }
+
+    /// Asks the leader `from` for a transfer that automatic placement may undo at any time.
+    #[doc(hidden)]
+    pub async fn place_leader(&self, partition: PartitionId, from: NodeId, to: NodeId) -> Result<(), CallError> {
+        self.router().place_leader(partition, from, to, self.call()).await
     }
 }
 

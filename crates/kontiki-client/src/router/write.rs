@@ -189,11 +189,33 @@ impl Router {
         Ok((partition, session))
     }
 
-    /// Transfers the leadership of a partition.
+    /// Transfers the leadership of a partition for an operator. A leader that is asked to transfer to itself reports that it was
+    /// requested, so the call is repeated at the new leader.
     pub(crate) async fn transfer_leader(&self, partition: PartitionId, to: NodeId, mut call: Call) -> Result<(), CallError> {
         let transfer = |target: &Target, (), time| target.endpoint.transfer_leader(partition, to, time);
         let moved = self.perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), transfer).await;
         moved.map_err(Failure::into_call)?;
+        self.map.set_leader(partition, to);
+
+        // The transfer has succeeded even if the new leader fails right afterwards.
+        let kept = self.perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), transfer).await;
+        if let Err(error) = kept.map_err(Failure::into_call) {
+            tracing::warn!(%partition, %to, %error, "the new leader did not confirm the transfer, so placement may undo it");
+        }
+        Ok(())
+    }
+
+    /// Transfers the leadership of a partition for the placement driver. It never asks `to`, which would take that for a request
+    /// of an operator.
+    pub(crate) async fn place_leader(
+        &self,
+        partition: PartitionId,
+        from: NodeId,
+        to: NodeId,
+        call: Call,
+    ) -> Result<(), CallError> {
+        let map = self.map_with(from, &call).await;
+        self.ask_node(&map, from, &call, |endpoint, time| endpoint.transfer_leader(partition, to, time), |()| from).await?;
         self.map.set_leader(partition, to);
         Ok(())
     }

@@ -92,7 +92,19 @@ impl From<ReplicaReport> for v1::ReplicaReport {
             boundaries.into_iter().map(|(key, reason)| v1::Boundary { key, reason: reason.name().to_owned() }).collect();
         let (descriptor, figures) = (Some(descriptor_to(&descriptor)), figures.map(Into::into));
         let (checked_ms, finding) = (report.checked_ms, report.finding.map(Into::into));
-        Self { node_id: node.0, descriptor, has_state, seal, figures, capacity, boundaries, merges_unknown, checked_ms, finding }
+        Self {
+            node_id: node.0,
+            descriptor,
+            has_state,
+            seal,
+            figures,
+            capacity,
+            boundaries,
+            merges_unknown,
+            checked_ms,
+            finding,
+            is_requested_leader: report.is_requested_leader,
+        }
     }
 }
 
@@ -114,6 +126,7 @@ impl TryFrom<v1::ReplicaReport> for ReplicaReport {
             capacity
         });
         report.boundaries = wire.boundaries.into_iter().map(|wire| (wire.key, BoundaryReason::named(&wire.reason))).collect();
+        report.is_requested_leader = wire.is_requested_leader;
         report.merges_unknown = wire.merges_unknown;
         (report.checked_ms, report.finding) = (wire.checked_ms, wire.finding.map(Into::into));
         Ok(report)

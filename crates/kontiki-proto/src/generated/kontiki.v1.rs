@@ -4420,7 +4420,8 @@ pub mod cluster_client {
         }
         /// Transfers the leadership of a partition to another of its replicas. Returns once the new leader has taken over. Fails with
         /// INVALID_ARGUMENT if the target node has no voting replica, and with UNAVAILABLE if it lags too far behind or no leader is
-        /// known.
+        /// known. Automatic placement leaves a healthy new leader alone for ten minutes. With `local_only`, that takes a second call, to
+        /// the new leader.
         pub async fn transfer_leader(
             &mut self,
             request: impl tonic::IntoRequest<super::TransferLeaderRequest>,
@@ -4686,7 +4687,8 @@ pub mod cluster_server {
         >;
         /// Transfers the leadership of a partition to another of its replicas. Returns once the new leader has taken over. Fails with
         /// INVALID_ARGUMENT if the target node has no voting replica, and with UNAVAILABLE if it lags too far behind or no leader is
-        /// known.
+        /// known. Automatic placement leaves a healthy new leader alone for ten minutes. With `local_only`, that takes a second call, to
+        /// the new leader.
         async fn transfer_leader(
             &self,
             request: tonic::Request<super::TransferLeaderRequest>,
@@ -7526,6 +7528,9 @@ pub struct ReplicaReport {
     /// What a replica check has found. It is reported until a later check passes the same span.
     #[prost(message, optional, tag = "10")]
     pub finding: ::core::option::Option<Finding>,
+    /// Whether this replica leads because an operator has recently asked for it. Automatic placement then leaves the leader alone.
+    #[prost(bool, tag = "11")]
+    pub is_requested_leader: bool,
 }
 /// The resources of a node, as far as they are known.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
