@@ -12,6 +12,7 @@ mod access;
 mod check;
 mod follower;
 mod idle;
+mod leader;
 mod lease;
 mod membership;
 mod namespace;
@@ -45,7 +46,7 @@ use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
-    Reject, Reply, Retry, SessionId, Version, Write, WriteReply, limits,
+    Reject, Reply, SessionId, Version, Write, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -538,15 +539,7 @@ impl Endpoint for Local {
 
     fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {
         let local = self.clone();
-        let work = async move |local: &Self| {
-            local.authorize("Cluster/TransferLeader", Need::Admin)?;
-            let Some(group) = local.this.replica(partition) else {
-                return Err(Retry::UnknownPartition { partition }.into());
-            };
-            group.transfer_leader(to).await?;
-            local.audit_later(format!("transfer the leadership of {partition} to {to}"));
-            Ok(())
-        };
+        let work = async move |local: &Self| local.transfer_leader_now(partition, to).await;
         // A transfer is idempotent, so a timeout is not ambiguous.
         async move { local.bounded("transfer_leader", timeout, work(&local), CallError::unavailable).await }.boxed()
     }

@@ -162,6 +162,12 @@ impl Builder {
         self
     }
 
+    /// Whether leaders are always spread over the nodes. Default true, so that a fault can hit some partitions and spare others.
+    /// With false, they stay on one node until it is busy, which is the default of real nodes.
+    pub fn spread_leaders(self, always: bool) -> Self {
+        self.machines(move |host| host.set_spread_leaders(always))
+    }
+
     /// Changes each simulated machine before its first start. For Kontiki's own tests.
     #[doc(hidden)]
     pub fn machines(mut self, prepare: impl Fn(&Host) + Send + 'static) -> Self {

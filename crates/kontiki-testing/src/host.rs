@@ -91,6 +91,7 @@ pub struct Host {
     pub(crate) periods: Mutex<Periods>,
     pub(crate) millicores: Mutex<u32>,
     pub(crate) check_period: Mutex<Duration>,
+    pub(crate) spreads_leaders: Mutex<bool>,
     options: NodeOptions,
     /// The addresses that replace the configured `members` and `join`.
     join: Mutex<Option<Vec<String>>>,
@@ -157,6 +158,7 @@ impl Host {
             periods: Mutex::default(),
             millicores: Mutex::new(4000),
             check_period: Mutex::new(CHECK_PERIOD),
+            spreads_leaders: Mutex::new(true),
             options,
             join: Mutex::default(),
             engine: Mutex::new(MemoryEngine::new()),
@@ -251,6 +253,11 @@ impl Host {
     /// value, even the few calls of a short test make the node count as busy.
     pub fn set_millicores(&self, millicores: u32) {
         *self.millicores.lock() = millicores;
+    }
+
+    /// Sets whether the node always spreads leaders, from its next start on. Default true.
+    pub fn set_spread_leaders(&self, always: bool) {
+        *self.spreads_leaders.lock() = always;
     }
 
     /// Sets the period of the node's replica checks in the background, from its next start on. Default a week.

@@ -136,6 +136,12 @@ pub trait DataDirs: Send + Sync + 'static {
         Duration::from_secs(7 * 24 * 60 * 60)
     }
 
+    /// Returns the default of [`NodeBuilder::spread_leaders`](crate::NodeBuilder::spread_leaders), for a simulated node, which has
+    /// no builder.
+    fn spreads_leaders(&self) -> bool {
+        false
+    }
+
     /// Returns the number of CPU cores that the node may use, in thousandths, if known. The `auto` load limit for splitting
     /// partitions is derived from it. Called once at each start.
     fn millicores(&self) -> Option<u32> {

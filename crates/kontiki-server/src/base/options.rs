@@ -90,7 +90,7 @@ pub struct NodeOptions {
     pub engine: RocksOptions,
     /// Limits on concurrent requests.
     pub admission: AdmissionOptions,
-    /// Whether the node that leads the system partition spreads leaders and replicas over the nodes, replaces missing replicas, and
+    /// Whether the node that leads the system partition places leaders, spreads replicas, replaces missing replicas, and
     /// splits and merges partitions. Default true.
     pub balance: bool,
     /// The highest cluster level that this node lets its cluster reach. While any node holds the level down, all nodes can
@@ -118,6 +118,14 @@ pub struct AdmissionOptions {
     pub write_bytes_max: usize,
     /// The maximum number of calls that this node forwards to other nodes at a time for its callers. Default 8192.
     pub forwards_max: usize,
+}
+
+/// Checks the value of an option that names a zone.
+pub(crate) fn check_zone(option: &str, zone: &str) -> Result<(), Error> {
+    if zone.len() > ZONE_BYTES_MAX {
+        return Err(config(format!("{option} has {} bytes; give it at most {ZONE_BYTES_MAX}", zone.len())));
+    }
+    Ok(())
 }
 
 /// The ports that refuse plaintext even while the cluster is open (unauthenticated).
@@ -271,10 +279,7 @@ impl NodeOptions {
             return Err(config("the node has no network, and is given other nodes; leave one of the two out"));
         }
         self.join.iter().try_for_each(|address| reachable("join", address))?;
-        let length = self.zone.len();
-        if length > ZONE_BYTES_MAX {
-            return Err(config(format!("zone has {length} bytes; give it at most {ZONE_BYTES_MAX}")));
-        }
+        check_zone("zone", &self.zone)?;
         if !(1..=REPLICAS_MAX).contains(&self.replicas) {
             return Err(config(format!("replicas is {}; give 1 to {REPLICAS_MAX}, preferably 3 or 5", self.replicas)));
         }

@@ -127,6 +127,22 @@ impl NodeBuilder {
         self
     }
 
+    /// The [zone](NodeBuilder::zone) whose nodes lead the partitions, even when they are busy. A partition without a healthy replica
+    /// there is led elsewhere. Give all members the same value. Default: none.
+    pub fn leader_zone(mut self, zone: impl Into<String>) -> Self {
+        self.more.leader_zone = zone.into();
+        self
+    }
+
+    /// Whether leaders are always spread evenly over the nodes. Give all members the same value.
+    ///
+    /// By default, the leaders of a small cluster stay on one node until it is busy. That saves messages and fsyncs, but a crash of
+    /// that node interrupts all their partitions at once.
+    pub fn spread_leaders(mut self, always: bool) -> Self {
+        self.more.spreads_leaders = Some(always);
+        self
+    }
+
     /// The number of replicas per partition, once there are enough nodes. Used only when the cluster is created;
     /// [`Client::set_replicas`](kontiki_client::Client::set_replicas) changes it later.
     pub fn replicas(mut self, count: u32) -> Self {

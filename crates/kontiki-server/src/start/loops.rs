@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::{Client, Endpoint};
+use kontiki_placement::LeaderPolicy;
 use kontiki_types::NodeId;
 use tokio::spawn;
 use tokio::sync::{mpsc, watch};
@@ -98,11 +99,15 @@ impl Loops<'_> {
     pub(super) fn of_the_cluster(&self, opens_system: bool) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, links } = *self;
         let (options, own) = (&settings.options, Arc::new(Local::new(this.clone())));
+        let dirs = &settings.env.data_dirs;
+        let spreads_leaders = settings.more.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());
+        let policy = LeaderPolicy::new(spreads_leaders, settings.more.leader_zone.clone(), dirs.measuring());
         let plan = bootstrap::Plan {
             members: member.identity.members_now(&member.addr, options),
             cuts: options.cuts(),
             inherits_cuts: settings.more.inherits_cuts,
             replicas: options.replicas,
+            gathers_leaders: options.balance && !spreads_leaders,
             is_list_plain: settings.is_list_plain,
         };
         vec![
@@ -119,7 +124,7 @@ impl Loops<'_> {
             spawn(resolver::run(this.clone())),
             spawn(expiry_loop::run(this.clone())),
             spawn(address_discovery::run(this.clone(), address_discovery::configured_addrs(options))),
-            spawn(driver::run(this.clone(), own, clients.services.clone(), options.balance, options.dead_after)),
+            spawn(driver::run(this.clone(), own, clients.services.clone(), options.balance, options.dead_after, policy)),
         ]
     }
 }

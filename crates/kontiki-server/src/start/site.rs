@@ -14,7 +14,7 @@ use crate::base::env::{DataDir, Env};
 use crate::base::etcd::WriteSnapshot;
 use crate::base::explicit::Explicit;
 use crate::base::memory::{MemorySettings, Shares};
-use crate::base::options::{NodeOptions, TlsOnly};
+use crate::base::options::{NodeOptions, TlsOnly, check_zone};
 use crate::cluster::members::level;
 use crate::cluster::replicas::checks;
 use crate::directory::identity::{self, Identity};
@@ -29,7 +29,7 @@ use crate::transport::handshake::{Acceptor, secured};
 use crate::transport::incoming::{HTTP_SHARE, Incoming, turn_away};
 
 /// The options of a `NodeBuilder` that have no field in [`NodeOptions`].
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct BuilderOptions {
     pub(super) memory: MemorySettings,
     pub(super) explicit: Explicit,
@@ -38,6 +38,8 @@ pub(super) struct BuilderOptions {
     pub(super) slow_call: Option<Duration>,
     pub(super) check_period: Option<Duration>,
     pub(super) naming: Naming,
+    pub(super) spreads_leaders: Option<bool>,
+    pub(super) leader_zone: String,
     pub(super) version: Option<&'static str>,
     pub(super) dial: Option<fn() -> Arc<dyn kontiki_client::Dial>>,
     #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the port of etcd serves snapshots"))]
@@ -61,6 +63,7 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn check(env: Env, mut options: NodeOptions, more: BuilderOptions) -> Result<Self, Error> {
+        check_zone("leader_zone", &more.leader_zone)?;
         let tls_only = options.take_tls_only()?;
         let mut options = options.without_urls();
         let shares = more.memory.apply(&mut options)?;

@@ -7,6 +7,7 @@ pub(crate) mod buffers;
 pub(crate) mod commit_queue;
 pub(crate) mod feeds;
 pub(crate) mod fitness;
+pub(crate) mod leaders;
 pub(crate) mod links;
 pub(crate) mod map;
 pub(crate) mod meters;

@@ -42,6 +42,7 @@ use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
 use crate::state::fitness::Fitness;
+use crate::state::leaders::Leaders;
 use crate::state::map::MapCopy;
 use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
@@ -86,6 +87,7 @@ struct Inner {
     held: Mutex<Option<(Version, Held)>>,
     /// The cluster state that the placement driver last observed, while the driver runs on this node.
     view: Mutex<Option<View>>,
+    leaders: Leaders,
     round_trips: RoundTrips,
     transactions: Transactions,
     reshaping: Reshaping,
@@ -178,6 +180,7 @@ impl ThisNode {
             catching_up: Mutex::new(Some("its replicas have not been checked yet".to_owned())),
             held: Mutex::default(),
             view: Mutex::default(),
+            leaders: Leaders::default(),
             round_trips: RoundTrips::default(),
             transactions: Transactions::default(),
             reshaping: Reshaping::default(),
@@ -252,6 +255,11 @@ impl ThisNode {
     /// The wall clock, in ms since the Unix epoch.
     pub(crate) fn wall_ms(&self) -> u64 {
         (self.inner.parts.wall_ms)()
+    }
+
+    /// The state for the placement of leaders.
+    pub(crate) fn leader_placement(&self) -> &Leaders {
+        &self.inner.leaders
     }
 
     /// The state of the splits and merges that this node drives.

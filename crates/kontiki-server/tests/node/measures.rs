@@ -24,7 +24,7 @@ async fn measured(client: &Client) -> Vec<(ReplicaReport, Figures)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_without_cuts_splits_by_size_and_spreads_the_leaders() {
+async fn a_cluster_without_cuts_splits_by_size_and_keeps_the_leaders_together() {
     let root = tempfile::tempdir().expect("a folder");
     let https = free_addrs(3);
     let uncut =
@@ -41,11 +41,11 @@ async fn a_cluster_without_cuts_splits_by_size_and_spreads_the_leaders() {
     let limit = SettingsChange::default().split_size(SplitLimit::At(SPLIT_BYTES_MIN));
     client.change_partition_settings(limit).await.expect("changed");
 
-    eventually("four partitions hold a quarter each, and no node leads more than two", async || {
+    eventually("four partitions hold a quarter each, and one node leads them", async || {
         let measured = measured(&client).await;
         let is_a_quarter = |(_, figures): &(_, Figures)| (24..=28).contains(&(figures.size_bytes * 100 / (ROWS * VALUE_BYTES)));
-        let leads_few = |node: &Node| measured.iter().filter(|(report, _)| report.node == node.id()).count() <= 2;
-        measured.len() == 4 && measured.iter().all(is_a_quarter) && nodes.iter().all(leads_few)
+        let leads_all = |node: &Node| measured.iter().all(|(report, _)| report.node == node.id());
+        measured.len() == 4 && measured.iter().all(is_a_quarter) && nodes.iter().any(leads_all)
     })
     .await;
     eventually("each boundary has its reason, and stored bytes are reported", async || {

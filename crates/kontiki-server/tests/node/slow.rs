@@ -1,6 +1,7 @@
 //! A node with a slow network link or a slow disk leads nothing, and leads again once it has recovered.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,8 +9,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use kontiki_client::{Dial, Io, TcpDial};
 use kontiki_raft::{Exec, LogWriter};
-use kontiki_server::env::Env;
+use kontiki_server::env::{DataDir, DataDirs, Env};
 use kontiki_server::{Node, NodeOptions};
+use kontiki_types::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::sleep;
 
@@ -48,8 +50,26 @@ async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
     }
 }
 
+/// Makes a node spread leaders, so that it shows when a slow node counts as healthy again.
+struct Spreading(Arc<dyn DataDirs>);
+
+impl DataDirs for Spreading {
+    fn open(&self, path: &Path) -> Result<Arc<dyn DataDir>, Error> {
+        self.0.open(path)
+    }
+
+    fn spreads_leaders(&self) -> bool {
+        true
+    }
+}
+
+fn spreading() -> Env {
+    let env = Env::production();
+    Env { data_dirs: Arc::new(Spreading(env.data_dirs)), ..env }
+}
+
 async fn start(options: NodeOptions, slow: Option<Arc<AtomicBool>>) -> Node {
-    let mut env = Env::production();
+    let mut env = spreading();
     if let Some(slow) = slow {
         env.dial = Arc::new(SlowDial(slow));
     }
@@ -99,7 +119,7 @@ async fn a_node_whose_disk_was_slow_leads_again_though_nothing_is_written() {
     let slower_ms = Arc::new(AtomicU64::new(0));
     let mut nodes = Vec::new();
     for (at, options) in three_options(root.path()).into_iter().enumerate() {
-        let mut env = Env::production();
+        let mut env = spreading();
         if at == 2 {
             env.exec = Arc::new(SlowDisk(slower_ms.clone(), env.exec));
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
-use kontiki_server::{LogRetention, Node, NodeOptions, RaftOptions};
+use kontiki_server::{LogRetention, Node, NodeBuilder, NodeOptions, RaftOptions};
 use kontiki_types::command::Route;
 use kontiki_types::read::ReadData;
 use kontiki_types::{Bytes, ErrorKind, NamespaceId, NodeId, PartitionId, Read, ReadLevel, Token, Version, key};
@@ -23,6 +23,16 @@ pub(crate) async fn start(options: &[NodeOptions]) -> Vec<Node> {
         node.ready(PATIENCE).await.expect("ready");
     }
     nodes
+}
+
+/// Starts nodes with settings that only the builder has.
+pub(crate) async fn start_with(options: &[NodeOptions], set: fn(NodeBuilder) -> NodeBuilder) -> Vec<Node> {
+    let starts = options.iter().map(|options| {
+        let mut builder = Node::builder(&options.data_dir).node_id(options.node_id);
+        *builder.options() = options.clone();
+        set(builder).start()
+    });
+    try_join_all(starts).await.expect("all start")
 }
 
 fn leader(node: &Node, partition: PartitionId) -> Option<NodeId> {
@@ -69,10 +79,24 @@ async fn any_node_takes_any_call_and_knows_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn leaders_go_to_the_preferred_zone() {
+    let root = tempfile::tempdir().expect("a folder");
+    let mut options = three_options(root.path());
+    options[2].zone = "near".to_owned();
+    let nodes = start_with(&options, |node| node.leader_zone("near")).await;
+    eventually("n3 leads all user partitions", async || (2..=5).all(|id| leader(&nodes[2], PartitionId(id)) == Some(NodeId(3))))
+        .await;
+    stop(nodes).await;
+
+    let error = Node::builder(root.path().join("other")).leader_zone("z".repeat(129)).start().await.expect_err("too long");
+    assert!(error.to_string().contains("leader_zone has 129 bytes; give it at most 128"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn leaders_spread_and_go_where_they_are_sent() {
     let root = tempfile::tempdir().expect("a folder");
     let options: Vec<_> = three_options(root.path());
-    let nodes = start(&options).await;
+    let nodes = start_with(&options, |node| node.spread_leaders(true)).await;
     leading("no node leads more than two of five", &nodes, |led| led.iter().all(|count| *count <= 2)).await;
     stop(nodes).await;
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, try_join_all};
 use futures::{FutureExt, TryStreamExt};
 use kontiki_client::{Client, ClientOptions, Dial, Io, ScanOptions, TcpDial, WriteBatch};
-use kontiki_server::Node;
 use kontiki_types::{Bytes, Error, NodeId, PartitionId, ReadLevel};
 use parking_lot::Mutex;
 use tokio::io::{copy_bidirectional, duplex};
@@ -63,7 +62,7 @@ async fn write_each_once(client: &Client, tunnel: &Tunnel, first: u8) -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn one_tunnel_to_one_node_is_enough_and_writes_are_applied_once() {
     let root = tempfile::tempdir().expect("a folder");
-    let nodes = try_join_all(three_options(root.path()).into_iter().map(Node::start)).await.expect("they start");
+    let nodes = crate::three::start_with(&three_options(root.path()), |node| node.spread_leaders(true)).await;
     leading("each node leads something", &nodes, |led| led.iter().all(|led| *led > 0)).await;
     let tunnel = Tunnel { node: nodes[0].addr().to_owned(), carrying: Arc::default() };
     let client = Client::connect_by(Arc::new(tunnel.clone()), [TUNNEL], ClientOptions::default()).await.expect("connects");

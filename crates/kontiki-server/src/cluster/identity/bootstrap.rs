@@ -60,12 +60,24 @@ pub(crate) struct Plan {
     pub inherits_cuts: bool,
     /// The target number of replicas per partition.
     pub replicas: u32,
+    /// Whether placement gathers leaders. They then start on one node where possible, which saves the transfers.
+    pub gathers_leaders: bool,
     /// Whether the members were given without ids. If so, the node also joins an existing cluster that was created from a
     /// different member list.
     pub is_list_plain: bool,
 }
 
 impl Plan {
+    /// Returns the partitions of the first map.
+    fn partitions(&self) -> Vec<Descriptor> {
+        let mut partitions = founding_partitions(&self.cuts, &self.members, self.replicas);
+        let nodes: Vec<_> = self.members.iter().map(|(id, _)| *id).collect();
+        for descriptor in partitions.iter_mut().filter(|of| self.gathers_leaders && of.replicas.len() == nodes.len()) {
+            *descriptor = Descriptor::new(descriptor.id, descriptor.range.clone(), &nodes);
+        }
+        partitions
+    }
+
     /// Returns the descriptor of the system partition. All members must compute the same one, so it depends only on their
     /// ids and the number of replicas.
     fn system(&self) -> Option<Descriptor> {
@@ -143,7 +155,7 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     let identity = this.identity();
     let record = ClusterRecord { id: identity.cluster, name: identity.cluster_name.clone(), replicas: plan.replicas };
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
-    ops.extend(founding_partitions(&plan.cuts, &plan.members, plan.replicas).iter().map(put_descriptor));
+    ops.extend(plan.partitions().iter().map(put_descriptor));
     ops.extend(nodes.iter().map(put_node));
     if this.level().known() >= Level::FEW_PARTITIONS && !plan.inherits_cuts {
         ops.extend(merging_by_default(&plan.cuts));

@@ -13,10 +13,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_client::{Client, ClusterChange, Endpoint, PartitionStatus};
 use kontiki_placement::namespaces::kept_bounds;
-use kontiki_placement::{Classifier, Step, View, plan_round};
+use kontiki_placement::{Classifier, LeaderPolicy, Step, View};
 use kontiki_raft::Group;
 use kontiki_types::command::Route;
-use kontiki_types::partitioning::ReplicaReport;
+use kontiki_types::partitioning::{Figures, ReplicaReport};
 use kontiki_types::{Bytes, CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, Role};
 use tokio::time::{Instant, sleep};
 
@@ -68,6 +68,11 @@ struct Driver {
     heard: BTreeMap<NodeId, Instant>,
     slowness: Slowness,
     classifier: Classifier,
+    /// The moment from which the leader policy counts time.
+    started: Instant,
+    /// The leaders that operators have requested.
+    requested: BTreeMap<PartitionId, NodeId>,
+    has_warned_of_zone: bool,
     level: Raising,
     /// The nodes' health in the previous round.
     nodes: Option<Nodes>,
@@ -84,7 +89,15 @@ type Nodes = [BTreeSet<NodeId>; 3];
 
 /// Runs until the node stops, but acts only while this node leads the system partition. Planned steps are executed only if
 /// `moves` is true.
-pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, moves: bool, dead_after: Duration) {
+pub(crate) async fn run(
+    this: ThisNode,
+    own: Arc<dyn Endpoint>,
+    client: Client,
+    moves: bool,
+    dead_after: Duration,
+    policy: LeaderPolicy,
+) {
+    this.leader_placement().policy.lock().clone_from(&policy);
     let client = client.with_timeout(CALL_TIMEOUT);
     let mut driver = Driver {
         this,
@@ -94,6 +107,9 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
         heard: BTreeMap::new(),
         slowness: Slowness::default(),
         classifier: Classifier::default(),
+        started: Instant::now(),
+        requested: BTreeMap::new(),
+        has_warned_of_zone: false,
         level: Raising::default(),
         nodes: None,
         wanted: Vec::new(),
@@ -124,6 +140,7 @@ pub(crate) async fn run(this: ThisNode, own: Arc<dyn Endpoint>, client: Client, 
             }
             None => {
                 driver.this.note_view(None);
+                driver.this.leader_placement().policy.lock().clone_from(&policy);
                 driver.lull = None;
                 (driver.classifier, driver.last_copy) = Default::default();
                 (driver.heard, driver.nodes, driver.wanted) = (BTreeMap::new(), None, Vec::new());
@@ -222,7 +239,8 @@ impl Driver {
     /// Returns the steps of a round, up to the first that would disturb a merge that an operator has requested.
     async fn plan(&self, view: &View) -> Vec<Step> {
         let mut steps = Vec::new();
-        for step in plan_round(view) {
+        let round = self.this.leader_placement().policy.lock().plan_round(view);
+        for step in round {
             if let Step::ChangeReplicas { partition, .. } = step
                 && self.this.reshaping().is_merge_wanted(partition)
                 && view.dead.is_empty()
@@ -244,7 +262,7 @@ impl Driver {
         copied.inspect_err(|error| tracing::info!(%error, "the map could not be brought up to date yet")).unwrap_or(false)
     }
 
-    /// Adds the inputs for split and merge decisions to the placement driver's view of the cluster.
+    /// Adds the inputs for split and merge decisions to the view of the cluster, and updates the leader policy.
     fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
         // Older program versions did not record every split key that a user requested, so the old merge rules still apply to
@@ -268,6 +286,28 @@ impl Driver {
                 class.is_merge_postponed = self.failed_merges.is_postponed(&descriptor.range.start);
             }
         }
+        self.update_policy(view, reports, &figures);
+    }
+
+    fn update_policy(&mut self, view: &View, reports: &[ReplicaReport], figures: &BTreeMap<PartitionId, Figures>) {
+        // A request is remembered while its leader's report is missing.
+        self.requested.retain(|partition, node| view.leaders.get(partition) == Some(node));
+        for report in reports.iter().filter(|report| is_of_leader(view, report)) {
+            if report.is_requested_leader {
+                self.requested.insert(report.descriptor.id, report.node);
+            } else {
+                self.requested.remove(&report.descriptor.id);
+            }
+        }
+
+        let mut policy = self.this.leader_placement().policy.lock();
+        policy.observe(view, figures, self.requested.keys().copied().collect(), self.started.elapsed());
+
+        let unknown_zone = policy.unknown_zone(view);
+        if let Some(zone) = unknown_zone.filter(|_| !self.has_warned_of_zone) {
+            tracing::warn!(zone, "no member is in the leader zone, so it has no effect; compare it with the nodes' zones");
+        }
+        self.has_warned_of_zone = unknown_zone.is_some();
     }
 
     /// Aborts merges that another node's placement driver, or a failed step, has left unfinished.
@@ -337,9 +377,12 @@ impl Driver {
             Step::TransferLeader { partition, from, to } if from == self.this.node() => {
                 self.own.transfer_leader(partition, to, self.this.allow(CALL_TIMEOUT, 6)).await.map_err(Error::from)
             }
-            Step::TransferLeader { partition, from: _, to } => {
-                self.client.with_timeout(self.this.allow(CALL_TIMEOUT, 7)).transfer_leader(partition, to).await
-            }
+            Step::TransferLeader { partition, from, to } => self
+                .client
+                .with_timeout(self.this.allow(CALL_TIMEOUT, 7))
+                .place_leader(partition, from, to)
+                .await
+                .map_err(Error::from),
             Step::ChangeReplicas { partition, conf, add, remove } => {
                 let leads_here = self.this.replica(partition).is_some_and(|group| group.is_leader());
                 if leads_here {

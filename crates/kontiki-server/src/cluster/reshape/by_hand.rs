@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use kontiki_placement::first_leader;
 use kontiki_storage::system::partitioning::{delete_cut, put_cut, put_merges_unknown};
 use kontiki_types::partitioning::{BoundaryReason, PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
@@ -203,7 +202,7 @@ impl Reshaper<'_> {
                 view.leaders.entry(descriptor.id).or_insert(home);
             }
         }
-        Ok(first_leader(&view, parent))
+        Ok(self.this.leader_placement().policy.lock().first_leader(&view, parent))
     }
 
     /// Starts moving the right partition to the nodes of the left one, unless it is already there.

@@ -26,6 +26,7 @@ pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
         (report.has_state, report.seal) = (group.reader().has_state(), group.reader().seal());
         report.figures = this.figures(group).map(|figures| with_usable_cuts(figures, &report.descriptor.range));
         report.capacity = Some(capacity);
+        report.is_requested_leader = this.leader_placement().is_requested(group);
         let checks = group.reader().check_state();
         report.checked_ms = Some(checks.completed_ms).filter(|ms| *ms > 0);
         report.finding = checks.finding.as_ref().map(|(finding, _)| finding.clone());
