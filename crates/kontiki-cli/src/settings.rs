@@ -87,6 +87,10 @@ pub struct ServerSettings {
     pub join: Vec<String>,
     /// The node's zone.
     pub zone: String,
+    /// The preferred zone for leaders, or empty.
+    pub leader_zone: String,
+    /// Whether leaders are spread at any load.
+    pub spread_leaders: bool,
     /// The number of replicas per partition of a new cluster, if given.
     pub replicas: Option<u32>,
     /// The time after which an unresponsive node is declared dead.
@@ -228,6 +232,8 @@ impl ServerSettings {
         let http = from.one("http", args.http, file.http);
         let is_http_tls_only = is_https(&http);
         let zone = from.one("zone", args.zone, file.zone);
+        let leader_zone = from.one("leader_zone", args.leader_zone, file.leader_zone);
+        let spread_leaders = from.one("spread_leaders", args.spread_leaders, file.spread_leaders);
         let cluster_name = from.one("cluster_name", args.cluster_name, file.cluster_name);
         let log_format = from.one("log_format", None, file.log_format);
         let word = |typed: &str| LogFormat::from_str(bare(typed), true).map_err(|_| "give text or json".to_owned());
@@ -268,9 +274,11 @@ impl ServerSettings {
             rules_max_age,
             leave_timeout: read(from.one("leave_timeout", args.leave_timeout, file.leave_timeout), amounts::duration)?,
             diagnostics,
-            doubts: [&zone, &cluster_name].into_iter().flatten().filter_map(quoted).collect(),
+            doubts: [&zone, &leader_zone, &cluster_name].into_iter().flatten().filter_map(quoted).collect(),
             problems: Vec::new(),
             zone: zone.map_or_else(String::new, |zone| zone.line()),
+            leader_zone: leader_zone.map_or_else(String::new, |zone| zone.line()),
+            spread_leaders: read(spread_leaders, amounts::switch)?.unwrap_or(false),
             cluster_name: cluster_name.map_or_else(String::new, |name| name.line()),
             log: file.log.map(|SettingValue(log)| log),
             log_format: read(log_format, word)?,

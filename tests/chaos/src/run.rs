@@ -200,7 +200,8 @@ pub async fn run(
         on_wire: means.wire,
         seed: order.seed,
         serves_etcd: order.load.kinds.contains(&workload::Kind::Etcd),
-        args: Vec::new(),
+        // Half of all runs always spread leaders.
+        args: if order.seed % 4 >= 2 { vec!["--spread-leaders=true".to_owned()] } else { Vec::new() },
     };
     let cluster = Cluster::start(shape, common)?;
     // The long timeout lets the operator's calls reach every node, even one that is just recovering from a fault.

@@ -64,7 +64,7 @@ use case::{Case, cuts, refused};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_moves_to_the_requested_node_and_writes_continue() {
-    let cluster = Cluster::start(3, Cuts::At(cuts("moved/").into())).await;
+    let cluster = Cluster::start_spread(3, Cuts::At(cuts("moved/").into())).await;
     let case = Case { client: cluster.client().await, prefix: "moved/" };
     setups::settle(&case.client).await;
     let (client, partition) = (&case.client, case.partition("a"));

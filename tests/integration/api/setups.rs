@@ -165,7 +165,7 @@ pub async fn embedded_in_one_of_three(check: Check) {
 /// Runs a test case against three processes: with a client that routes its own calls, with unrouted calls to the leader and to a
 /// follower, and in a second namespace.
 pub async fn over_grpc(check: Check) {
-    let cluster = Cluster::start(3, Cuts::At(boundaries(&["follower/", "leader/", "smart/"]))).await;
+    let cluster = Cluster::start_spread(3, Cuts::At(boundaries(&["follower/", "leader/", "smart/"]))).await;
     let addrs = cluster.addrs();
     // One address is enough: the client finds the other nodes by itself.
     let client = Client::connect([addrs[2].clone()]).await.expect("a node answers");
@@ -197,7 +197,7 @@ pub async fn pair_embedded(check: PairCheck) {
 
 /// Runs a case against three processes, in the default namespace and in a second one.
 pub async fn pair_over_grpc(check: PairCheck) {
-    let cluster = Cluster::start(3, Cuts::At(cuts("smart/").into())).await;
+    let cluster = Cluster::start_spread(3, Cuts::At(cuts("smart/").into())).await;
     let (client, other) = (cluster.client().await, cluster.client().await);
     check(&case(client.with_timeout(DEADLINE), "smart/").await, &other).await;
     let second = second_namespace(&client, "second/").await.with_timeout(DEADLINE);
@@ -214,7 +214,7 @@ pub fn pair_in_simulation(check: PairCheck) {
 
 /// Runs a case against the leader of a partition, and then against a follower.
 pub async fn at_both_doors(check: DoorCheck) {
-    let cluster = Cluster::start(3, Cuts::At(boundaries(&["wire-follower/", "wire-leader/"]))).await;
+    let cluster = Cluster::start_spread(3, Cuts::At(boundaries(&["wire-follower/", "wire-leader/"]))).await;
     let client = cluster.client().await;
     for (leads, prefix) in [(true, "wire-leader/"), (false, "wire-follower/")] {
         let case = case(client.clone(), prefix).await;

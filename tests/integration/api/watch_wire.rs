@@ -74,7 +74,7 @@ fn route(case: &Case, name: &str) -> v1::Route {
 
 /// Starts a cluster, and connects to one of its nodes.
 async fn start() -> (Cluster, Case, Channel) {
-    let cluster = Cluster::start(3, Cuts::At(cuts("plain/").into())).await;
+    let cluster = Cluster::start_spread(3, Cuts::At(cuts("plain/").into())).await;
     let case = Case { client: cluster.client().await.with_timeout(DEADLINE), prefix: "plain/" };
     settle(&case.client).await;
     case.warm_up().await;

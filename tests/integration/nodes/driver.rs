@@ -39,11 +39,14 @@ fn is_shared(map: &PartitionMap) -> bool {
 async fn killing_who_leads_the_changes_loses_none_and_repeats_none() {
     let mut cluster = Cluster::prepare(3, cuts());
     cluster.each_with("--snapshot-rate", RATE);
+    cluster.each_with("--spread-leaders", "true");
     cluster.start_all();
     cluster.all_ready().await;
     let load = Load::start(&cluster).await;
     let addrs = cluster.addrs();
-    cluster.add(Server::joining(cluster.folder(), 4, &addrs).with("--snapshot-rate", RATE)).await;
+    cluster
+        .add(Server::joining(cluster.folder(), 4, &addrs).with("--snapshot-rate", RATE).with("--spread-leaders", "true"))
+        .await;
     until("four nodes hold three replicas each", &cluster, &load.client, is_shared).await;
     let bulk = Bulk::put(&load.client, VALUES).await;
 

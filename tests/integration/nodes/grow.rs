@@ -8,6 +8,7 @@ use super::{Load, cuts, holders, is_redundant, until, until_spread, until_tidy};
 #[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn one_node_grows_to_three_and_to_five_while_clients_write() {
     let mut cluster = Cluster::of(|folder| vec![Server::alone_with(folder, &cuts()).with("--replicas", "5")]);
+    cluster.each_with("--spread-leaders", "true");
     cluster.start_all();
     cluster.all_ready().await;
     let load = Load::start(&cluster).await;
@@ -15,7 +16,7 @@ async fn one_node_grows_to_three_and_to_five_while_clients_write() {
         let from_us = load.history().now_us();
         // A node can join through any member, even one that has just joined.
         let known = cluster.addrs().split_off(cluster.addrs().len() - 1);
-        let server = Server::joining(cluster.folder(), id, &known);
+        let server = Server::joining(cluster.folder(), id, &known).with("--spread-leaders", "true");
         cluster.add(server).await;
         until(&format!("{replicas} replicas on {id} nodes"), &cluster, &load.client, |map| {
             map.nodes.len() == id as usize && is_redundant(map, replicas)

@@ -17,7 +17,7 @@ const STALL_MS_MAX: u128 = 700;
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn a_node_that_is_stopped_hands_over_first() {
-    let mut cluster = Cluster::start(3, cuts()).await;
+    let mut cluster = Cluster::start_spread(3, cuts()).await;
     let load = Load::start(&cluster).await;
     let partitions: Vec<u64> = groups().iter().map(|group| group.partition).collect();
     let mut stalls = Vec::new();

@@ -369,7 +369,20 @@ impl Cluster {
     /// # Panics
     /// If that does not happen in time.
     pub async fn start(nodes: u64, cuts: Cuts) -> Self {
+        Self::launch(Self::prepare(nodes, cuts)).await
+    }
+
+    /// Like [`Cluster::start`], with leaders that are always spread.
+    ///
+    /// # Panics
+    /// If a node does not become ready in time.
+    pub async fn start_spread(nodes: u64, cuts: Cuts) -> Self {
         let mut cluster = Self::prepare(nodes, cuts);
+        cluster.each_with("--spread-leaders", "true");
+        Self::launch(cluster).await
+    }
+
+    async fn launch(mut cluster: Self) -> Self {
         cluster.start_all();
         cluster.all_ready().await;
         // Wait for the cluster level (feature version) to rise. Nodes may be ready before it does, and it cannot rise once a test

@@ -232,7 +232,7 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<ReplicasCommand>,
     },
-    /// Transfer the leadership of a partition to another node
+    /// Transfer the leadership of a partition to another node, and keep it there for ten minutes
     TransferLeader(TransferLeaderArgs),
     /// Create, list, rename and delete namespaces, and set their quotas
     #[command(subcommand)]

@@ -195,6 +195,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     if let Some(period) = settings.diagnostics.check_period {
         builder = builder.check_period(period);
     }
+    builder = builder.leader_zone(&settings.leader_zone).spread_leaders(settings.spread_leaders);
     if settings.has_node_id {
         builder = builder.node_id(settings.node_id);
     }

@@ -139,6 +139,12 @@ server_settings! {
     /// Failure domain of the node, such as a rack, or HOST@ZONE: replicas of a partition are placed in different zones where possible
     #[arg(long, env = "KONTIKI_ZONE", hide_env_values = true, value_name = "NAME")]
     pub zone: Option<String> => SettingValue,
+    /// Zone whose nodes lead all partitions that have a healthy replica there; the same on every node [default: none]
+    #[arg(long, env = "KONTIKI_LEADER_ZONE", hide_env_values = true, value_name = "NAME")]
+    pub leader_zone: Option<String> => SettingValue or "leader-zone",
+    /// Always spread leaders evenly, instead of keeping them on one node until it is busy; the same on every node
+    #[arg(long, env = "KONTIKI_SPREAD_LEADERS", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub spread_leaders: Option<String> => SettingValue or "spread-leaders",
     /// Replicas per partition of a new cluster, once it has enough nodes; the same on every node. `kontiki replicas set`
     /// changes it later [default: 3]
     #[arg(long, env = "KONTIKI_REPLICAS", hide_env_values = true, value_name = "N")]

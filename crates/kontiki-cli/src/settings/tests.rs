@@ -163,6 +163,8 @@ const CASES: &[Case] = &[
         expected: "Some(0.0)",
     },
     Case { name: "zone", forms: &["rack 1"], actual: |s| s.zone.clone(), expected: "rack 1" },
+    Case { name: "leader_zone", forms: &["rack 1"], actual: |s| s.leader_zone.clone(), expected: "rack 1" },
+    Case { name: "spread_leaders", forms: &["true", "1"], actual: |s| s.spread_leaders.to_string(), expected: "true" },
     Case { name: "cluster_name", forms: &["prod"], actual: |s| s.cluster_name.clone(), expected: "prod" },
 ];
 
@@ -193,6 +195,8 @@ fn flag(name: &str, value: &str) -> ServerArgs {
         "otlp" => &mut args.otlp,
         "trace_ratio" => &mut args.trace_ratio,
         "zone" => &mut args.zone,
+        "leader_zone" => &mut args.leader_zone,
+        "spread_leaders" => &mut args.spread_leaders,
         "cluster_name" => &mut args.cluster_name,
         other => panic!("{other} is not in the table"),
     };

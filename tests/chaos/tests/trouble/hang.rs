@@ -47,6 +47,7 @@ async fn until_it_leads(client: &Client, node: NodeId, holds: impl Fn(usize) -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_syncs_hang_gives_up_its_leaderships_and_returns_by_itself() {
     let mut cluster = Cluster::prepare(3, Cuts::At(vec!["b".to_owned(), "c".to_owned()]));
+    cluster.each_with("--spread-leaders", "true");
     let folder = cluster.folder().to_owned();
     let told = preloaded(cluster.node(1), &folder);
     cluster.start_all();

@@ -35,6 +35,13 @@ async fn until(what: &str, cluster: &Cluster, client: &Client, holds: impl Fn(&L
     }
 }
 
+/// Returns a cluster in which every healthy node leads something.
+fn spreading(folder: &std::path::Path) -> Shape {
+    let mut shape = shape(folder);
+    shape.args.push("--spread-leaders=true".to_owned());
+    shape
+}
+
 /// Checks that leaderships leave the node that is made slow, and return when it recovers.
 async fn leaders_go_and_come_back(cluster: &mut Cluster, make: impl Fn(&mut Cluster, bool)) {
     let load = Load::of(client(cluster, WITHIN / 6).await, client(cluster, 2 * WITHIN).await).await;
@@ -55,7 +62,7 @@ async fn leaders_go_and_come_back(cluster: &mut Cluster, make: impl Fn(&mut Clus
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_leave_a_node_whose_disk_is_slow_and_come_back() {
     let folder = tempfile::tempdir().expect("a folder");
-    let mut cluster = start(shape(folder.path())).expect("starts");
+    let mut cluster = start(spreading(folder.path())).expect("starts");
     leaders_go_and_come_back(&mut cluster, |cluster, slow| {
         let sync_delay_ms = if slow { SLOW_MS as i64 } else { 0 };
         cluster.node(SLOW).expect("there").suffer(Suffering { sync_delay_ms, ..Suffering::default() }).expect("told");
@@ -70,7 +77,7 @@ fn leaders_leave_a_node_behind_a_slow_line_and_come_back() {
     let own = unshare(CloneFlags::CLONE_NEWNET).map_err(|error| error.to_string());
     let started = own
         .and_then(|()| room::run("ip", &["link", "set", "lo", "up"]))
-        .and_then(|()| start(Shape { on_wire: true, ..shape(folder.path()) }));
+        .and_then(|()| start(Shape { on_wire: true, ..spreading(folder.path()) }));
     let mut cluster = match started {
         Ok(cluster) => cluster,
         Err(why) => return kontiki_tests::skip::skip(format!("it needs a wire between network namespaces: {why}")),

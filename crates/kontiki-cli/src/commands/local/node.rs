@@ -76,6 +76,8 @@ impl Node {
             command.env_remove(name);
         }
         command.env(ROUTE_VARIABLE, serde_json::to_string(&self.route)?);
+        // Breaking any node should show a failover. An older program ignores the variable, but would reject the flag.
+        command.env("KONTIKI_SPREAD_LEADERS", "true");
 
         // In a process group of its own, the node does not get the terminal's Ctrl-C.
         let log = File::options().create(true).append(true).open(layout.log(*number))?;
