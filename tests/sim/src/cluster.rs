@@ -270,6 +270,7 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     if let Some(millicores) = plan.millicores() {
         host.set_millicores(millicores);
     }
+    host.set_spread_leaders(plan.spreads_leaders);
     host.set_check_period(plan.check_period_ms.map_or(Duration::MAX, Duration::from_millis));
     let reading = Arc::clone(shared);
     let watches = plan.extras.contains(&Extra::Watchers);

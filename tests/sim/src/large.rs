@@ -163,6 +163,8 @@ impl Scenario {
             options.join = (0..ZONES).map(address).collect();
         }
         let host = Host::new(self.seed, name, options, Pace { sync_ms_max: 2, work_ms_max: 4 }, Arc::default());
+        // The default policy balances leaders only if no node holds most partitions.
+        host.set_spread_leaders(self.founders < 3 * ZONES);
         let traffic = Traffic::default();
         self.traffic.push(traffic.clone());
         self.machines.add_host_with(host, move |env| traffic.count_in(env));

@@ -154,6 +154,8 @@ pub struct Plan {
     pub raft: RaftOptions,
     /// The period of replica checks. A quarter of the seeds have no checks, so that idle groups stay quiescent.
     pub check_period_ms: Option<u64>,
+    /// Whether leaders are always spread. In the other half of the seeds, they gather until their node is busy.
+    pub spreads_leaders: bool,
     /// The kinds of fault that are enabled in this run.
     pub kinds: BTreeSet<Kind>,
     /// The faults in time order, each with its index in the seed's full plan, before any shrinking.
@@ -413,6 +415,7 @@ impl Plan {
             budgets: None,
             raft: RaftOptions::default(),
             check_period_ms: *Dice::of(seed, "replica checks").pick(&[None, Some(2_000), Some(4_000), Some(8_000)]),
+            spreads_leaders: *Dice::of(seed, "leader placement").pick(&[false, true]),
             kinds: BTreeSet::new(),
             faults: Vec::new(),
             outage: None,
@@ -537,6 +540,9 @@ impl fmt::Display for Plan {
         )?;
         if self.is_closed {
             writeln!(f, "the cluster is closed: nodes have a secret, clients have tokens")?;
+        }
+        if self.spreads_leaders {
+            writeln!(f, "leaders are always spread")?;
         }
         if let Some(period_ms) = self.check_period_ms {
             writeln!(f, "replicas are checked every {period_ms} ms")?;

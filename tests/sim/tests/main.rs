@@ -3,6 +3,7 @@
 mod budgets;
 mod distance;
 mod focused;
+mod gathering;
 mod health;
 mod leaving;
 mod older_copy;

@@ -45,6 +45,12 @@ fn fixed_seeds_find_nothing() {
 }
 
 #[test]
+fn some_fixed_seeds_spread_their_leaders_and_some_gather_them() {
+    let modes: BTreeSet<_> = fixed_plans().iter().map(|plan| plan.spreads_leaders).collect();
+    assert_eq!(modes, [false, true].into());
+}
+
+#[test]
 fn some_fixed_seeds_check_their_replicas_and_some_do_not() {
     let checks: BTreeSet<_> = fixed_plans().iter().map(|plan| plan.check_period_ms.is_some()).collect();
     assert_eq!(checks, [false, true].into());

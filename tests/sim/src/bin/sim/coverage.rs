@@ -48,6 +48,7 @@ impl Coverage {
         let mut features: BTreeSet<_> = plan.kinds.iter().map(|kind| format!("fault {kind}")).collect();
         features.extend(plan.extras.iter().map(|extra| format!("extra {}", extra.name())));
         features.insert(format!("replica checks {}", plan.check_period_ms.is_some()));
+        features.insert(format!("spread leaders {}", plan.spreads_leaders));
 
         let counts = report.lines().find_map(|line| line.strip_prefix(HEADING)).unwrap_or_default();
         for (name, count) in counts.split_whitespace().filter_map(|word| word.split_once('=')) {
