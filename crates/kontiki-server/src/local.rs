@@ -68,9 +68,10 @@ pub(crate) struct Local {
     this: ThisNode,
     /// The caller on whose behalf all calls are made.
     origin: Origin,
-    /// Whether this endpoint serves linearizable reads as a follower (`local/follower.rs`). If so, the endpoint receives no other
-    /// calls.
+    /// Whether this endpoint serves reads as a follower (`local/follower.rs`). If so, the endpoint receives no other calls.
     on_follower: bool,
+    /// Whether the current call is a read that is not linearizable.
+    is_unconfirmed: bool,
     /// Whether only the node's own loops call this endpoint. They get the map before the node is verified, because they are what
     /// verifies a node that has moved.
     is_internal: bool,
@@ -79,7 +80,7 @@ pub(crate) struct Local {
 impl Local {
     /// An endpoint for this process.
     pub(crate) fn new(this: ThisNode) -> Self {
-        Self { this, origin: Origin::EMBEDDED, on_follower: false, is_internal: false }
+        Self { this, origin: Origin::EMBEDDED, on_follower: false, is_unconfirmed: false, is_internal: false }
     }
 
     /// An endpoint for the node's own loops.
@@ -89,7 +90,7 @@ impl Local {
 
     /// Returns an endpoint for the same node and a different caller.
     pub(crate) fn called_from(&self, origin: Origin) -> Self {
-        Self { this: self.this.clone(), origin, on_follower: self.on_follower, is_internal: self.is_internal }
+        Self { this: self.this.clone(), origin, ..*self }
     }
 
     /// The caller.
@@ -137,6 +138,7 @@ impl Local {
         }
         let reply = match follower_rules {
             Some(rules_version) => Box::pin(group.read_as_follower(read, rules_version, wait)).await,
+            None if self.on_follower => Box::pin(group.read_if_ready(level, read)).await,
             None => group.read(level, read, wait).await,
         };
         let reply =
@@ -233,7 +235,7 @@ impl Local {
             () = self.this.cut().cancelled() => Err(late(format!("{} was stopped meanwhile", self.this.node()))),
         };
         let took = timed.end(result.as_ref().err());
-        if self.on_follower {
+        if self.on_follower && !self.is_unconfirmed {
             self.this.metrics().follower_read(result.is_ok());
         }
         // A read that fails on a follower is retried on the leader, and is counted in the metrics there.
@@ -313,7 +315,8 @@ impl Endpoint for Local {
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         let is_page = matches!(read, Read::Scan(_) | Read::Changes(_));
         let (operation, share) = if is_page { ("scan", None) } else { ("read", self.inline_read()) };
-        self.admitted(share, CallError::unavailable, |local, share| {
+        self.admitted(share, CallError::unavailable, |mut local, share| {
+            local.is_unconfirmed = level != ReadLevel::Linearizable;
             Box::pin(async move {
                 let _share = share;
                 let work = pin!(local.read_now(route, &level, &read, timeout));
