@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::Bytes;
 use kontiki_observe::blocked;
 use kontiki_storage::locks::Locks;
 use kontiki_types::txn::{Spans, TxnStep};
-use kontiki_types::{CallError, Op, limits};
+use kontiki_types::{CallError, limits};
 use tokio::time::{Duration, Instant, timeout_at};
 
 use crate::replica::claims::{Claim, Claims};
@@ -48,9 +47,9 @@ impl LockWaits {
         self.count.swap(0, Ordering::Relaxed)
     }
 
-    /// Claims the keys of a blocked writer.
-    pub(super) fn claim<'a>(&self, ops: impl Iterator<Item = &'a Op<Bytes>>) -> Claim {
-        self.claims.add(ops.map(Op::span).collect())
+    /// Claims the keys of a blocked writer or of a read barrier.
+    pub(super) fn claim(&self, keys: Spans) -> Claim {
+        self.claims.add(keys)
     }
 
     /// Briefly delays a transaction step whose keys a blocked writer has claimed.

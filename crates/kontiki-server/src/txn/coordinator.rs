@@ -14,7 +14,9 @@ use kontiki_types::report::Stage;
 use kontiki_types::txn::{
     Branch, BranchRefusals, Commit, Decision, LeaseUses, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote,
 };
-use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, Op, PartitionId, Reject, RequestId, Version, limits};
+use kontiki_types::{
+    Bytes, CallError, Condition, Descriptor, KeyRange, Level, Op, PartitionId, Reject, RequestId, Version, limits,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -216,6 +218,10 @@ impl Coordinator {
         self.wait_for_turn().await?;
 
         let mut claim = None;
+        if self.is_barrier() {
+            let keys = self.txn.write.conditions.iter().map(Condition::span).collect();
+            claim = this.replica(self.home).map(|home| home.claim_keys(keys));
+        }
         let mut contention = Contention::default();
         loop {
             let Ended { decision, outcome, ranges, error, is_in_doubt } = self.attempt().await?;
@@ -308,6 +314,11 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Returns whether the transaction is a read barrier, which only takes read locks.
+    fn is_barrier(&self) -> bool {
+        self.txn.otherwise.is_some() && self.txn.ops().next().is_none()
+    }
+
     fn is_awaited(&self) -> bool {
         self.queued.as_ref().map_or(!self.phase.is_closed(), |queued| queued.is_awaited())
     }
@@ -394,6 +405,8 @@ impl Coordinator {
     /// Sends `Prepare` to the participants and collects their votes. Only a transaction that holds no locks waits for other
     /// transactions, so there is no deadlock. After a conflict, the contended participant is prepared first, before all others,
     /// so that transactions competing for the same keys queue there instead of aborting each other.
+    ///
+    /// A read barrier waits in all partitions. It waits only for write intents, whose holders do not wait.
     async fn prepare(&self, mut parts: Vec<(&Descriptor, TxnStep)>) -> Votes {
         let mut votes = Votes::default();
         // Reserve the last quarter of the timeout for the commit at the anchor's partition. Stop waiting for a participant before
@@ -409,8 +422,10 @@ impl Coordinator {
             votes.add(participant, self.prepare_part(participant, step, true, left()).await);
         }
         if !votes.is_incomplete() {
-            let (participants, replies): (Vec<_>, Vec<_>) =
-                parts.into_iter().map(|(to, step)| (to, self.prepare_part(to, step, false, left().min(patience)))).unzip();
+            let (participants, replies): (Vec<_>, Vec<_>) = parts
+                .into_iter()
+                .map(|(to, step)| (to, self.prepare_part(to, step, self.is_barrier(), left().min(patience))))
+                .unzip();
             let replies = join_all(replies).await;
             participants.into_iter().zip(replies).for_each(|(participant, reply)| votes.add(participant, reply));
         }

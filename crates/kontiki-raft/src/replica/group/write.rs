@@ -6,9 +6,12 @@ use bytes::Bytes;
 use kontiki_observe::{Blocker, blocked};
 use kontiki_storage::locks::Locks;
 use kontiki_storage::machine::{Access, Survey};
+use kontiki_storage::simulation;
 use kontiki_types::report::{Millis, StageTime};
-use kontiki_types::txn::{Step, StepReply, TxnStep};
-use kontiki_types::{CallError, Epoch, NodeId, Op, PartitionId, Reply, Retry, Version, Write, WriteReply, key, limits};
+use kontiki_types::txn::{Spans, Step, StepReply, TxnStep};
+use kontiki_types::{
+    CallError, Condition, Epoch, NodeId, Op, PartitionId, Reply, Retry, Version, Write, WriteReply, key, limits,
+};
 use tokio::time::{Duration, Instant};
 
 use super::{Group, LOCK_WAIT_MAX, unexpected};
@@ -20,6 +23,8 @@ use crate::replica::timeline::Causes;
 /// How long a small `Prepare` may wait in the proposal queue. This is half of the transaction coordinator's timeout for one
 /// attempt.
 const PREPARE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the `Commit` of a read barrier waits for write intents. Meanwhile it holds read locks in other partitions.
+const BARRIER_WAIT: Duration = Duration::from_millis(250);
 
 impl Group {
     /// Replicates and applies one write, and returns its reply. Works only on the leader. The caller must check the limits.
@@ -49,12 +54,21 @@ impl Group {
     pub async fn step(&self, epoch: Epoch, step: TxnStep, wait: Duration) -> Result<StepReply, CallError> {
         self.shared().leads().await?;
         limits::at_most("bytes of a transaction with the bounds of its partitions", step.size_bytes(), limits::STEP_BYTES_MAX)?;
+        let barrier = barrier_keys(&step);
+        let _claim = barrier.clone().map(|keys| self.claim_keys(keys));
+        if let Some(keys) = barrier.as_ref().filter(|_| step.is_commit()) {
+            simulation::probe("read-barrier", true);
+            // A `Commit` that runs into a lock aborts its attempt.
+            let is_free = |locks: &Locks| !locks.hide(keys, Version::MAX);
+            let _ = Box::pin(self.inner.lock_waits.wait(Instant::now() + BARRIER_WAIT, is_free)).await;
+        }
+
         let mut patience = None;
         match &step {
             TxnStep::Prepare { txn, .. } | TxnStep::PrepareBranches { txn, .. } | TxnStep::PreparePage { txn, .. } => {
                 // Only a transaction's first attempt waits for blocked writers. Later attempts hold claims on their own keys, so
                 // two of them could wait for each other.
-                if txn.attempt == 0 {
+                if txn.attempt == 0 && barrier.is_none() {
                     self.inner.lock_waits.yield_to_writers(&step).await;
                 }
                 check_room(&self.reader().locks())?;
@@ -143,7 +157,12 @@ impl Group {
 
     /// Marks the keys of a writer that is blocked by a lock as awaited, so that new transactions let the writer go first.
     pub fn claim<'a>(&self, ops: impl Iterator<Item = &'a Op<Bytes>>) -> Claim {
-        self.inner.lock_waits.claim(ops)
+        self.claim_keys(ops.map(Op::span).collect())
+    }
+
+    /// Like [`Group::claim`], for any keys.
+    pub fn claim_keys(&self, keys: Spans) -> Claim {
+        self.inner.lock_waits.claim(keys)
     }
 
     /// Returns how long a recent write spent in each stage between `queued_at` and `now`, or an empty list if that is no longer
@@ -174,6 +193,14 @@ impl Group {
     pub fn take_lock_waits(&self) -> u64 {
         self.inner.lock_waits.take_count()
     }
+}
+
+/// Returns the keys that a step locks, if it belongs to a read barrier: a write without operations whose first condition cannot
+/// hold. A barrier locks many keys at once, so overlapping transactions would starve it unless it claimed them.
+fn barrier_keys(step: &TxnStep) -> Option<Spans> {
+    let part = step.part().filter(|part| part.has_else && part.ops().next().is_none())?;
+    let cannot_hold = matches!(part.conditions().next()?, Condition::VersionBelow { version: Version::ZERO, .. });
+    cannot_hold.then(|| part.conditions().map(Condition::span).collect())
 }
 
 fn is_blind_put(step: &Step<Bytes>) -> bool {
