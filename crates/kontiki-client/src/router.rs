@@ -13,6 +13,7 @@ mod access;
 mod call;
 mod check;
 mod choose;
+mod confirmed;
 mod elections;
 mod gateway;
 mod lease;
@@ -49,6 +50,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 pub(crate) use call::Call;
+pub(crate) use confirmed::Confirmed;
 pub(crate) use read::Served;
 pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;

@@ -193,7 +193,7 @@ pub async fn scan(client: &Client, output: Output, scan: Scan) -> Result<(), Sto
         options = options.keys_only();
     }
     if let Some(limit) = scan.limit {
-        options = options.limit(limit);
+        options = options.limit(limit).not_resumable();
     }
     let rows = client.scan(options);
     if scan.count {

@@ -8,6 +8,7 @@ use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry};
 use tokio::time::Instant;
 use tracing::Span;
 
+use super::confirmed::Confirmed;
 use crate::endpoint::Endpoint;
 
 /// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses a span's last exit as its end
@@ -41,6 +42,10 @@ pub(crate) struct Call {
     /// The callers on whose behalf the call is made, and whose permissions apply. With `None`, the client's own permissions
     /// apply.
     pub(super) on_behalf: Option<Arc<OnBehalf>>,
+    /// Set for the reads of a transaction.
+    pub(super) confirmed: Option<Arc<Confirmed>>,
+    /// Whether a snapshot read goes to the leader at once if the local follower has not reached its version.
+    pub(super) skips_lagging: bool,
     /// Attempts made so far.
     pub(super) attempts: u32,
     pub(super) pauses: u32,
@@ -75,6 +80,8 @@ impl Call {
             reserve: Duration::ZERO,
             timed_out: None,
             on_behalf: None,
+            confirmed: None,
+            skips_lagging: false,
             attempts: 0,
             pauses: 0,
             redirects: 0,
@@ -92,6 +99,16 @@ impl Call {
     /// Makes the call on behalf of other callers.
     pub(crate) fn on_behalf(self, on_behalf: Option<Arc<OnBehalf>>) -> Self {
         Self { on_behalf, ..self }
+    }
+
+    /// Makes the call a read of a transaction, which needs no quorum at the replicas that it has confirmed.
+    pub(crate) fn trusting(self, confirmed: Arc<Confirmed>) -> Self {
+        Self { confirmed: Some(confirmed), ..self }
+    }
+
+    /// Keeps a snapshot read from waiting for the local follower.
+    pub(crate) fn skipping_lagging(self) -> Self {
+        Self { skips_lagging: true, ..self }
     }
 
     /// Lowers the attempt timeout, so that the call tries another node sooner.

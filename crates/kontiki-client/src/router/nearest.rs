@@ -111,6 +111,13 @@ impl Router {
         if is_paused { None } else { self.way_to_follower(call, target, node) }
     }
 
+    /// Returns the way to the target if it is the embedded node's replica, and has not failed recently. A read that is not
+    /// linearizable fails there instead of waiting.
+    pub(super) fn own_replica(&self, call: &Call, target: &Target) -> Option<Way> {
+        let is_usable = self.peers.local() == Some(target.node) && !self.nearest.of(target.partition).is_paused();
+        if is_usable { self.way_to_follower(call, target, target.node) } else { None }
+    }
+
     fn way_to_follower(&self, call: &Call, target: &Target, node: NodeId) -> Option<Way> {
         let direct = self.peers.node(&target.view.map, node).filter(|direct| self.peers.is_open(direct.as_ref()))?;
         Some((node, call.through(direct.as_follower()?).ok()?))

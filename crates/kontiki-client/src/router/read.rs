@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
-use kontiki_types::read::{Changes, Scan};
-use kontiki_types::{CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Version};
+use kontiki_types::read::{Changes, ReadData, Scan};
+use kontiki_types::{CallError, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Token, Version};
 
 use super::token::{level_for, suffices};
 use super::write::{locate_key, locate_partition};
@@ -40,6 +40,12 @@ fn aim_of(level: &ReadLevel) -> Aim {
     }
 }
 
+/// Returns the level to ask of one replica.
+fn level_at(call: &Call, level: &ReadLevel, target: &Target, node: NodeId) -> ReadLevel {
+    let confirmed = call.confirmed.as_ref().filter(|_| *level == ReadLevel::Linearizable);
+    confirmed.and_then(|confirmed| confirmed.take(target.route, node)).unwrap_or_else(|| level_for(level, target.partition))
+}
+
 impl Router {
     /// Reads keys of one partition. Fails with `Failure::Across` if they are in several.
     pub(crate) async fn get(&self, keys: &[Bytes], level: &ReadLevel, mut call: Call) -> Result<Served, Failure> {
@@ -58,6 +64,29 @@ impl Router {
             }
         })
         .await
+    }
+
+    /// Returns the version of a row in the embedded node's replica, however stale that is. Returns `None` if the replica cannot
+    /// tell at once, or if the call's transaction can read the row itself without a quorum.
+    pub(crate) async fn peek(&self, key: &Bytes, mut call: Call) -> Option<Version> {
+        let view = self.map.view();
+        let home = view.map.lookup(key)?;
+        home.replica_on(self.peers.local()?)?;
+        if call.confirmed.as_ref()?.contains(home.id) {
+            return None;
+        }
+
+        let (target, ()) = self.target(&mut call, Aim::Near, |map| locate_key(map, key)).await.ok()?;
+        let get = Read::Get { keys: vec![key.clone()] };
+        match self.ask_own_replica(&call, &target, ReadLevel::AtLeast(Token::default()), get).await?.data {
+            ReadData::Values(mut rows) => Some(rows.pop()??.version),
+            _ => None,
+        }
+    }
+
+    async fn ask_own_replica(&self, call: &Call, target: &Target, level: ReadLevel, read: Read) -> Option<ReadReply> {
+        let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, level, read, time);
+        self.ask_follower(call, target, self.own_replica(call, target)?, send).await
     }
 
     /// Reads the next page of `scan.range` in scan direction, from the partition that currently holds those keys.
@@ -105,23 +134,26 @@ impl Router {
         self.read(level, &mut call, |map| locate_partition(map, partition).with(Read::Clock)).await
     }
 
-    /// Returns a common version for all partitions that overlap `range`. Returns `None` if there is only one partition,
-    /// because its first page then determines the version.
-    pub(crate) async fn snapshot_version(
-        &self,
-        range: &KeyRange,
-        level: &ReadLevel,
-        call: Call,
-    ) -> Result<Option<Version>, CallError> {
-        if shape(&self.map.view().map, range).len() == 1 {
-            return Ok(None);
-        }
-        self.common_version(range, level, call).await.map(Some)
+    /// Returns whether the cached map has the whole range in one partition.
+    pub(crate) fn is_in_one_partition(&self, range: &KeyRange) -> bool {
+        shape(&self.map.view().map, range).len() == 1
     }
 
     /// Returns a common version for all partitions that overlap `range`, which is the highest of their clocks. The lower clocks
     /// are advanced to that version, so that no later write can change the snapshot.
-    pub(crate) async fn common_version(&self, range: &KeyRange, level: &ReadLevel, mut call: Call) -> Result<Version, CallError> {
+    pub(crate) async fn common_version(&self, range: &KeyRange, level: &ReadLevel, call: Call) -> Result<Version, CallError> {
+        Ok(self.choose_version(range, level, None, call).await?.0)
+    }
+
+    /// Like [`Router::common_version`]. If `only_for` is given, only the partition of that page is advanced, and the other
+    /// partitions that are behind are returned.
+    pub(crate) async fn choose_version(
+        &self,
+        range: &KeyRange,
+        level: &ReadLevel,
+        only_for: Option<&Scan>,
+        mut call: Call,
+    ) -> Result<(Version, Vec<PartitionId>), CallError> {
         loop {
             let view = self.map.view();
             let touched = shape(&view.map, range);
@@ -148,15 +180,27 @@ impl Router {
             }
             let version = clocks.iter().map(|served| served.reply.clock).max().unwrap_or_default();
             let behind = clocks.iter().filter(|served| served.reply.clock < version).map(|served| served.partition);
-            match try_join_all(behind.map(|partition| self.advance(partition, version, call.part()))).await {
+            let only = only_for.and_then(|scan| near_end(&view.map, scan)).map(|at| view.map.partitions[at].id);
+            let (now, later): (Vec<_>, Vec<_>) = behind.partition(|partition| only.is_none_or(|only| only == *partition));
+            match try_join_all(now.into_iter().map(|partition| self.advance(partition, version, call.part()))).await {
                 Ok(_) if has_changed() => self.regrouped(&mut call, moved()).await?,
-                Ok(_) => return Ok(version),
+                Ok(_) => return Ok((version, later)),
                 Err(Failure::Across(_)) => {
                     self.refresh_and_pause(&mut call, view.generation, "a partition of the range is gone").await?;
                 }
                 Err(Failure::Call(error)) => return Err(error),
             }
         }
+    }
+
+    /// Advances the clocks of several partitions. A snapshot read itself advances those that a split or merge has created since.
+    pub(crate) async fn advance_all(&self, partitions: Vec<PartitionId>, to: Version, call: Call) -> Result<(), CallError> {
+        for advanced in join_all(partitions.into_iter().map(|partition| self.advance(partition, to, call.part()))).await {
+            if let Err(Failure::Call(error)) = advanced {
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Advances one partition's clock to at least `to`.
@@ -194,10 +238,16 @@ impl Router {
                 && let Some(follower) = self.follower_for(call, &target, Some(&read))
             {
                 has_tried_follower = true;
-                let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, ReadLevel::Linearizable, read, time);
+                let node = follower.0;
+                let asked = level_at(call, level, &target, node);
+                let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, asked, read, time);
                 let Some(reply) = Box::pin(self.ask_follower(call, &target, follower, send)).await else { continue };
-                self.named(reply.clock);
-                return Ok(Served { partition: target.partition, reply });
+                return Ok(self.served(call, level, &target, node, reply));
+            }
+            if aim == Aim::Near && call.skips_lagging && self.is_own_follower(&target) {
+                aim = Aim::LeaderFirst;
+                let Some(reply) = Box::pin(self.ask_own_replica(call, &target, level.clone(), read)).await else { continue };
+                return Ok(self.served(call, level, &target, target.node, reply));
             }
             if let ReadLevel::AtLeast(token) = level
                 && !suffices(token, &target.view, target.partition)
@@ -207,12 +257,10 @@ impl Router {
                 }
                 continue;
             }
-            let send = |time| target.endpoint.read(target.route, level_for(level, target.partition), read, time);
+            let asked = level_at(call, level, &target, target.node);
+            let send = |time| target.endpoint.read(target.route, asked, read, time);
             let error = match self.attempt(call, &target, aim, false, send).await {
-                Ok(Ok(reply)) => {
-                    self.named(reply.clock);
-                    return Ok(Served { partition: target.partition, reply });
-                }
+                Ok(Ok(reply)) => return Ok(self.served(call, level, &target, target.node, reply)),
                 Ok(Err(_)) => continue,
                 Err(error) => Failure::Call(error),
             };
@@ -233,6 +281,19 @@ impl Router {
                 return Err(error);
             }
         }
+    }
+
+    fn is_own_follower(&self, target: &Target) -> bool {
+        self.peers.local() == Some(target.node) && self.map.leader(target.partition).is_some_and(|leader| leader != target.node)
+    }
+
+    /// Records that `node` has answered a read.
+    fn served(&self, call: &Call, level: &ReadLevel, target: &Target, node: NodeId, reply: ReadReply) -> Served {
+        self.named(reply.clock);
+        if let (Some(confirmed), ReadLevel::Linearizable) = (&call.confirmed, level) {
+            confirmed.insert(target.route, node, reply.clock);
+        }
+        Served { partition: target.partition, reply }
     }
 
     /// Advances a partition's clock to `version`, provided that another partition has reached that version. A version identifies

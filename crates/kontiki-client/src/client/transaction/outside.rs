@@ -84,6 +84,11 @@ impl Outside {
         Arc::new(Self { connection: Arc::clone(&client.shared), enclosing, state: Mutex::default() })
     }
 
+    /// Returns whether the current run has made such a write.
+    pub(super) fn has_writes(&self) -> bool {
+        !self.state.lock().written.is_empty()
+    }
+
     /// Compares the writes of the run that has just ended with its reads.
     pub(super) fn end_run(&self, tx: &Transaction) -> Run {
         let mut state = self.state.lock();
