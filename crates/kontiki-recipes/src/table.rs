@@ -226,7 +226,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     }
 
     /// Inserts or replaces a row, which then has no TTL. Without indexes or a version this is a single write. Otherwise it is a
-    /// transaction that first reads the old row.
+    /// transaction that first reads the old row. Puts of one row do not conflict if the table has no indexes, only one version
+    /// writes to it, and the row has no unknown fields.
     ///
     /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see [`UniqueViolation`]), and
     /// with `Invalid` if the encoded value cannot be decoded. JSON stores NaN and infinity as `null`, so they are rejected in a
