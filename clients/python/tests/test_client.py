@@ -164,6 +164,49 @@ def test_transaction_with_inconsistent_reads_runs_again(db, split, ending):
     assert seen == [b"12", b"22"]
 
 
+def test_transaction_confirms_each_partition_once(db, split, monkeypatch):
+    async def spy(self, method, request, *rest):
+        if method in (_connection.BATCH_GET, _connection.SCAN):
+            confirms.append(not request.HasField("level"))
+        return await call(self, method, request, *rest)
+
+    def body(tx):
+        confirms.clear()
+        return [tx.get("a"), tx.get("b"), tx.get("y"), tx.scan("c"), tx.get("z")]
+
+    split("m")
+    db.write(Batch().add("b").add("z"))
+    confirms = []
+    call = _connection.Connection.call
+    monkeypatch.setattr(_connection.Connection, "call", spy)
+
+    # The first transaction learns of the split.
+    assert db.transact(body) == db.transact(body)
+    assert confirms == [True, False, True, False, False]
+
+
+@pytest.mark.parametrize(("moves", "ranges"), [(False, 1), (False, 20), (True, 1)])
+def test_read_only_transaction_ends_although_each_run_is_overtaken(db, split, kontiki_node, kontiki_namespace, moves, ranges):
+    def overtake():
+        number = str(other.add("count"))
+        other.write(Batch().put("head", number).put(f"z/{number if moves else ''}", number))
+
+    def body(tx):
+        heads.append(head := tx.get("head").value)
+        assert len(heads) < 10
+        overtake()
+        for number in range(ranges):
+            tx.scan(f"n/{number}/")
+        return tx.get(b"z/" + (head if moves else b"")).value
+
+    split("m")
+    heads = []
+    with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
+        overtake()
+        assert db.with_timeout(600).transact(body) == heads[-1]
+    assert len(heads) == (4 if moves else 3)
+
+
 def test_transaction_passes_on_an_exception_and_writes_nothing(db):
     def body(tx):
         tx.batch_get(["a", "b"])

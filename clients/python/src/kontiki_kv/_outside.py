@@ -82,6 +82,11 @@ class Outside:
             self._is_running = False  # A task that the body has started keeps a copy of the context.
             RUNNING.set(tuple(other for other in RUNNING.get() if other is not self))
 
+    @property
+    def has_writes(self) -> bool:
+        """Whether the current or last run has made such a write."""
+        return bool(self._written)
+
     def _sees(self, writer: object, request: kv_pb2.WriteRequest) -> bool:
         return self._is_running and self._target == (writer, request.namespace_id or 1)
 

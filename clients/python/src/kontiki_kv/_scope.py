@@ -3,9 +3,9 @@
 from dataclasses import dataclass, field
 
 from ._clock import monotonic
-from ._connection import BATCH_GET, SCAN, Connection
+from ._connection import BATCH_GET, PARTITIONS, SCAN, Connection
 from ._errors import InvalidError
-from ._proto import kv_pb2
+from ._proto import cluster_pb2, kv_pb2
 from ._session import Writer
 from ._values import milliseconds
 
@@ -18,6 +18,8 @@ class Scope:
     namespace_id: int = 0
     lock_heads: dict[tuple[int, bytes], bytes] = field(default_factory=dict)
     """For recently held locks, a key before which the wait queue has only tombstones, which a scan need not step over."""
+    split_keys: dict[int, list[bytes]] = field(default_factory=dict)
+    """For each namespace, the last result of `fetch_split_keys`."""
 
     def __post_init__(self) -> None:
         if not milliseconds("timeout", self.timeout):
@@ -29,17 +31,26 @@ class Scope:
     async def apply(self, *ops: kv_pb2.Op) -> kv_pb2.WriteResponse:
         return await self.writer.write(kv_pb2.WriteRequest(ops=ops, namespace_id=self.namespace_id), self.deadline())
 
+    async def fetch_split_keys(self, deadline: float) -> list[bytes]:
+        """Returns the keys at which the namespace's partitions meet, in order."""
+        partitions = (await self.connection.call(PARTITIONS, cluster_pb2.PartitionsRequest(), deadline)).partitions
+        namespace = (self.namespace_id or 1).to_bytes(4, "big")
+        keys = [one.start[4:] for one in partitions if one.start.startswith(namespace) and one.start != namespace]
+        self.split_keys[self.namespace_id] = keys
+        return keys
+
     async def look_up(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> list[kv_pb2.Lookup]:
-        if not keys:
-            return []
+        return list((await self.batch_get(keys, level, deadline)).lookups) if keys else []
+
+    async def batch_get(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> kv_pb2.BatchGetResponse:
         request = kv_pb2.BatchGetRequest(keys=keys, level=level, namespace_id=self.namespace_id)
         response = await self.connection.call(BATCH_GET, request, deadline)
-        lookups, clocks = list(response.lookups), response.header.token.seen.values()
+        clocks = response.header.token.seen.values()
         self.connection.observe(max(clocks, default=0))
-        for lookup in lookups:
+        for lookup in response.lookups:
             if not lookup.clock:  # An older node omits it, and a lower bound is safe.
                 lookup.clock = max(lookup.row.version, min(clocks, default=0))
-        return lookups
+        return response
 
     async def page(self, request: kv_pb2.ScanRequest, deadline: float) -> kv_pb2.ScanResponse:
         """Reads one page, and narrows the request to the rest of its range.

@@ -9,14 +9,16 @@ from itertools import pairwise
 from traceback import walk_tb
 from typing import TypeVar
 
+from ._barrier import Barriers, Snapshot
 from ._batch import Batch, set_put
 from ._clock import monotonic
 from ._connection import VALIDATE, backoff
 from ._errors import AmbiguousError, ConditionFailedError, ConflictError, InvalidError, UnavailableError, VersionError
 from ._lease import LeaseState
 from ._lock import LockState
-from ._outside import Outside
+from ._outside import Outside, Span
 from ._proto import kv_pb2
+from ._reader import Reader
 from ._scan import PAGE_BYTES_MAX, rows_wanted
 from ._scope import Scope
 from ._values import Data, Row, bounds, encode, encode_all, row_of
@@ -31,8 +33,10 @@ _VALIDATED_READS_MAX = 128
 class Transaction:
     """One run of the function passed to `transact`. Reads see the transaction's own writes, as rows with version 0."""
 
-    def __init__(self, scope: Scope, deadline: float) -> None:
+    def __init__(self, scope: Scope, deadline: float, outside: Outside, snapshot: Snapshot | None) -> None:
         self._scope, self._deadline, self._is_over = scope, deadline, False
+        self._outside = outside
+        self._reader = Reader(scope, deadline, outside, snapshot)
         self._keys: dict[bytes, kv_pb2.Lookup] = {}
         self._ranges: dict[tuple[bytes, bytes], int] = {}
         self._writes: dict[bytes, tuple[Row | None, list[kv_pb2.Op]]] = {}
@@ -47,7 +51,7 @@ class Transaction:
         self._check_running()
         asked = encode_all(keys)
         unknown = [key for key in asked if key not in self._writes and key not in self._keys]
-        for key, lookup in zip(unknown, await self._scope.look_up(unknown, None, self._deadline), strict=True):
+        for key, lookup in zip(unknown, await self._reader.look_up(unknown), strict=True):
             self._keys.setdefault(key, lookup)
         return [self._writes[key][0] if key in self._writes else row_of(self._keys[key].row) for key in asked]
 
@@ -56,19 +60,20 @@ class Transaction:
     ) -> list[Row]:
         """Reads a prefix or a range. Any write to the part that was read, including an insert, is a conflict."""
         self._check_running()
-        (low, high), wanted, has_more = bounds(prefix, start, end), rows_wanted(limit), True
-        request = kv_pb2.ScanRequest(start=low, end=high, reverse=reverse)
+        unread = bounds(prefix, start, end)
+        wanted = rows_wanted(limit)
+        has_more = True
         rows: list[Row] = []
         # A node also ends a page after many deleted keys. The next page then extends the same range, up to `room` more rows,
         # so that the number of the commit's conditions depends only on the rows.
         last: tuple[bytes, bytes] | None = None
         room = 0
-        while has_more and len(rows) < wanted and not (request.end and request.start == request.end):
-            low, high = request.start, request.end
+        while has_more and len(rows) < wanted and not (unread[1] and unread[0] == unread[1]):
+            low, high = unread
             deleted = sum(row is None for row in self._own_rows(low, high).values())
-            request.limit = min(wanted - len(rows) + deleted, room or _PAGE_ROWS_MAX)
-            page = await self._scope.page(request, self._deadline)
+            page = await self._reader.page(low, high, min(wanted - len(rows) + deleted, room or _PAGE_ROWS_MAX), reverse)
             if has_more := page.HasField("resume"):
+                unread = (low, page.resume) if reverse else (page.resume, high)
                 low, high = (page.resume, high) if reverse else (low, page.resume)
 
             since = page.snapshot_version
@@ -113,10 +118,19 @@ class Transaction:
     def _own_rows(self, low: bytes, high: bytes) -> dict[bytes, Row | None]:
         return {key: row for key, (row, _) in self._writes.items() if low <= key and (not high or key < high)}
 
+    def _read_set(self) -> dict[Span, int]:
+        return {(key, key + b"\0"): lookup.clock for key, lookup in self._keys.items()} | self._ranges
+
     async def _validate(self) -> bool:
+        if self._reader.has_lost_snapshot:
+            return False
+        snapshot = self._reader.snapshot
+        if snapshot and snapshot.covers(self._read_set()) and not self._outside.has_writes:
+            return True
+
         reads = [kv_pb2.ReadRange(start=key, since_version=lookup.clock) for key, lookup in self._keys.items()]
         reads += [kv_pb2.ReadRange(start=low, end=high, since_version=since) for (low, high), since in self._ranges.items()]
-        if len(reads) == 1 and not self._ranges:
+        if len(reads) == 1 and not self._ranges and not snapshot:
             return True
         for at in range(0, len(reads), _VALIDATED_READS_MAX):
             request = kv_pb2.ValidateRequest(reads=reads[at : at + _VALIDATED_READS_MAX], namespace_id=self._scope.namespace_id)
@@ -159,8 +173,11 @@ def _is_from_signal_handler(error: Exception) -> bool:
 
 async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) -> T:
     deadline, runs, outside = scope.deadline(), 0, Outside(scope.writer, scope.namespace_id)
+    barriers = Barriers(scope)
+    snapshot = None
     while True:
-        tx, started = Transaction(scope, deadline), monotonic()
+        started = monotonic()
+        tx = Transaction(scope, deadline, outside, snapshot)
         try:
             try:
                 with outside.run():
@@ -177,14 +194,23 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
             outside.check_commit(bool(tx._writes))
             if await tx._commit():
                 return result
-        reads = {(key, key + b"\0"): lookup.clock for key, lookup in tx._keys.items()} | tx._ranges
+        reads = tx._read_set()
         outside.note_conflict(reads, tx._writes)
         runs += 1
         # Start another run only if it is likely to finish, because a timeout during the commit is ambiguous.
         delay, now = backoff(runs - 1), monotonic()
-        if now + delay + (now - started) + scope.timeout / 10 >= deadline:
+        spare = deadline - now - (now - started) - scope.timeout / 10
+        if delay >= spare:
             raise ConflictError(
                 f"other writes changed what the transaction read, in each of {runs} runs within {scope.timeout} s; "
                 "read fewer keys, or allow more time"
             )
-        await scope.connection.runtime.sleep(delay)
+
+        snapshot = None
+        if tx._writes or tx._guards._request.conditions or outside.has_writes:
+            barriers = Barriers(scope)
+        else:
+            is_late = deadline - now < 0.9 * scope.timeout
+            snapshot = await barriers.after_conflict(reads, is_late, now + spare / 2)
+        if not snapshot:
+            await scope.connection.runtime.sleep(delay)

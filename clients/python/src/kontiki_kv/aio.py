@@ -6,11 +6,11 @@ from dataclasses import replace
 from typing import ClassVar, TypeVar
 
 from ._batch import Batch, set_put
-from ._connection import GET, NAMESPACES, PARTITIONS, Connection
+from ._connection import GET, NAMESPACES, Connection
 from ._errors import InvalidError
 from ._lease import Lease, LeaseState
 from ._lock import Lock
-from ._proto import cluster_pb2, kv_pb2, namespace_pb2, watch_pb2
+from ._proto import kv_pb2, namespace_pb2, watch_pb2
 from ._runtime import Runtime, Tasks
 from ._scan import Scan
 from ._scope import Scope
@@ -163,9 +163,7 @@ class Client:
         # `Kv.DeleteRange` takes no request id, so a delayed attempt of it could delete keys that are written later. A write
         # does take one, but spans a limited number of partitions.
         scope, start, end, deleted = self._scope, encode(start), encode(end), 0
-        partitions = (await scope.connection.call(PARTITIONS, cluster_pb2.PartitionsRequest(), scope.deadline())).partitions
-        namespace = (scope.namespace_id or 1).to_bytes(4, "big")
-        split_keys = [partition.start[4:] for partition in partitions if partition.start.startswith(namespace)]
+        split_keys = await scope.fetch_split_keys(scope.deadline())
         for stop in [*(key for key in split_keys if start < key and (not end or key < end)), end]:
             while True:
                 written = await scope.apply(kv_pb2.Op(delete_range=kv_pb2.DeleteRangeOp(start=start, end=stop)))

@@ -1,0 +1,97 @@
+"""Lets a read-only transaction end although others keep writing what it reads.
+
+A read barrier is a write without operations, whose conditions lock keys. The snapshot at its version shows those keys as they
+were at the moment of its commit, so a run that reads no other keys needs no validation.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import pairwise
+from typing import NamedTuple
+
+from ._errors import DeniedError, InvalidError, KontikiError
+from ._outside import Span
+from ._proto import kv_pb2
+from ._scope import Scope
+
+# A barrier delays writers, so it is used only after this many conflicts.
+_CONFLICTS_MIN = 2
+_VERSION_MAX = 2**64 - 1
+
+
+def _union(spans: Iterable[Span]) -> list[Span]:
+    """Returns the same keys as sorted spans that do not touch."""
+    merged: list[Span] = []
+    for start, end in sorted(spans):
+        if merged and (not merged[-1][1] or start <= merged[-1][1]):
+            first, last = merged.pop()
+            merged.append((first, last and end and max(last, end)))
+        elif start < end or not end:
+            merged.append((start, end))
+    return merged
+
+
+class Snapshot(NamedTuple):
+    """A version, and the keys for which it shows the state of one moment."""
+
+    version: int
+    spans: list[Span]
+
+    def covers(self, reads: Iterable[Span]) -> bool:
+        return _union([*self.spans, *reads]) == self.spans
+
+
+class Barriers:
+    """The consecutive runs of one transaction that have conflicted without writing."""
+
+    def __init__(self, scope: Scope) -> None:
+        self._scope = scope
+        self._reads: list[Span] = []
+        self._conflicts = 0
+        self._has_committed = False
+        self._refused_with: list[bytes] | None = None
+        """The split keys with which the caller's rights or the limits of a write allowed no barrier."""
+
+    async def after_conflict(self, reads: Iterable[Span], is_late: bool, deadline: float) -> Snapshot | None:
+        """Commits a barrier if one is due. After a failure, the next run reads the latest state as usual."""
+        self._reads = _union([*self._reads, *reads])
+        self._conflicts += 1
+        if self._conflicts < _CONFLICTS_MIN and not is_late:
+            return None
+
+        with suppress(KontikiError):
+            split_keys = await self._scope.fetch_split_keys(deadline)
+            for spans in self._choices(split_keys) if split_keys != self._refused_with else []:
+                with suppress(InvalidError, DeniedError):
+                    return await self._commit(spans, deadline)
+            self._refused_with = split_keys
+        return None
+
+    def _choices(self, split_keys: list[bytes]) -> list[list[Span]]:
+        """Returns the sets of spans to try. Each span lies in one partition."""
+        by_partition: dict[int, list[Span]] = {}
+        for start, end in self._reads:
+            inner = (key for key in split_keys if start < key and (not end or key < end))
+            for piece in pairwise([start, *inner, end]):
+                by_partition.setdefault(bisect_right(split_keys, piece[0]), []).append(piece)
+
+        bounds = [b"", *split_keys, b""]
+        whole = [(bounds[at], bounds[at + 1]) for at in by_partition]
+        exact = [piece for pieces in by_partition.values() for piece in pieces]
+        hulls = [(pieces[0][0], pieces[-1][1]) for pieces in by_partition.values()]
+        # A conflict after a barrier shows that the body reads other keys in each run.
+        return [whole, exact, hulls] if self._has_committed else [exact, hulls]
+
+    async def _commit(self, spans: list[Span], deadline: float) -> Snapshot:
+        # A partition evaluates no condition after one that fails, but locks them all for the else branch. A span may therefore
+        # have any number of rows.
+        request = kv_pb2.WriteRequest(namespace_id=self._scope.namespace_id, else_branch=kv_pb2.ElseBranch())
+        for start, end in spans:
+            request.conditions.add(key=start or b"\0", version_below=0)
+            if end != start + b"\0":
+                request.conditions.add(key=start, unchanged=kv_pb2.Unchanged(end=end, since_version=_VERSION_MAX))
+
+        response = await self._scope.writer.write(request, deadline)
+        self._has_committed = True
+        return Snapshot(response.version, _union(spans))

@@ -1,0 +1,70 @@
+"""The reads of one run of a transaction. A quorum confirms the first read of each partition, and any replica that is no older
+serves the others. Correctness does not depend on that choice, because the run's end validates all reads.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from ._barrier import Snapshot
+from ._errors import VersionError
+from ._outside import Outside
+from ._proto import kv_pb2
+from ._scope import Scope
+
+R = TypeVar("R", kv_pb2.BatchGetResponse, kv_pb2.ScanResponse)
+
+
+class Reader:
+    def __init__(self, scope: Scope, deadline: float, outside: Outside, snapshot: Snapshot | None) -> None:
+        self.snapshot = snapshot
+        self.has_lost_snapshot = False
+        self._scope = scope
+        self._deadline = deadline
+        self._outside = outside
+        self._split_keys = scope.split_keys.get(scope.namespace_id, [])
+        self._positions: set[int] = set()
+        """The confirmed partitions, as positions among the split keys. Those may be outdated."""
+        self._clocks: dict[int, int] = {}
+        """The version at which each partition was confirmed, by its id."""
+        self._has_missed = False
+
+    async def look_up(self, keys: list[bytes]) -> list[kv_pb2.Lookup]:
+        if not keys:
+            return []
+        positions = {bisect_right(self._split_keys, key) for key in keys}
+        response = await self._read(positions, lambda level: self._scope.batch_get(keys, level, self._deadline))
+        return list(response.lookups)
+
+    async def page(self, start: bytes, end: bytes, limit: int, reverse: bool) -> kv_pb2.ScanResponse:
+        async def send(level: kv_pb2.ReadLevel | None) -> kv_pb2.ScanResponse:
+            request = kv_pb2.ScanRequest(start=start, end=end, limit=limit, reverse=reverse, level=level)
+            return await self._scope.page(request, self._deadline)
+
+        first = bisect_right(self._split_keys, start)
+        last = bisect_left(self._split_keys, end) if end else len(self._split_keys)
+        return await self._read({first} if first == last else set(), send)
+
+    async def _read(self, positions: set[int], send: Callable[[kv_pb2.ReadLevel | None], Awaitable[R]]) -> R:
+        if self.snapshot:
+            try:
+                return await send(kv_pb2.ReadLevel(snapshot_version=self.snapshot.version))
+            except VersionError:
+                self.has_lost_snapshot = True
+                raise
+
+        # The body expects to see what it has written through the client.
+        if len(positions) == 1 and positions <= self._positions and not self._has_missed and not self._outside.has_writes:
+            # With an empty token, a replica that lags answers at once.
+            response = await send(kv_pb2.ReadLevel(at_least=kv_pb2.Token()))
+            seen = response.header.token.seen
+            if any(partition not in self._clocks for partition in seen):
+                await self._scope.fetch_split_keys(self._deadline)
+            elif seen and all(clock >= self._clocks[partition] for partition, clock in seen.items()):
+                return response
+            self._has_missed = True
+
+        response = await send(None)
+        self._positions |= positions
+        self._clocks.update(response.header.token.seen)
+        return response
