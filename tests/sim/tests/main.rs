@@ -9,6 +9,7 @@ mod leaving;
 mod older_copy;
 mod overload;
 mod replica_checks;
+mod round_trips;
 mod schedules;
 mod seeds;
 mod situations;

@@ -2,7 +2,10 @@
 
 mod causes;
 mod leases;
+mod readers;
 mod replicas;
 mod reshapes;
+mod scans;
 mod scene;
+mod tables;
 mod transactions;

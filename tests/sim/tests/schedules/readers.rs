@@ -1,0 +1,215 @@
+//! Transactions that read without a quorum, or behind a read barrier.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures::future::try_join_all;
+use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
+use kontiki_testing::clock;
+use kontiki_types::{Bytes, Error, ErrorKind, NodeId, PartitionId, Version, limits};
+use tokio::sync::Barrier;
+use tokio::time::sleep;
+
+use super::scene::{SECOND, play};
+
+async fn read(tx: &mut Transaction, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
+    Ok(tx.get(key).await?.map(|row| row.value))
+}
+
+#[test]
+fn a_confirmed_follower_is_not_trusted_after_a_newer_row_elsewhere() {
+    play(async |cluster, client| {
+        let both = |value| WriteBatch::new().put("b", value).put("z", value);
+        for partition in [2, 3] {
+            client.transfer_leader(PartitionId(partition), NodeId(1)).await?;
+        }
+        client.write(both("old")).await?;
+        sleep(SECOND).await;
+
+        let meeting = Arc::new(Barrier::new(2));
+        let in_closure = Arc::clone(&meeting);
+        let reading = cluster.on(NodeId(2), async move |node| {
+            let is_first_run = AtomicBool::new(true);
+            let reads = async |tx: &mut Transaction| {
+                read(tx, "a").await?;
+                if is_first_run.swap(false, Relaxed) {
+                    in_closure.wait().await;
+                    in_closure.wait().await;
+                }
+                assert_eq!(read(tx, "z").await?, read(tx, "b").await?);
+                Ok(())
+            };
+            node.client().transact(reads).await
+        });
+        let writing = async {
+            meeting.wait().await;
+            cluster.host(NodeId(2))?.applies.stall_until_us(None, clock::now_us() + 900_000);
+            client.write(both("new")).await?;
+            meeting.wait().await;
+            Ok(())
+        };
+        Ok(tokio::try_join!(reading, writing)?.0?)
+    });
+}
+
+#[test]
+fn an_early_validation_does_not_cover_a_write_that_overtakes_the_read() {
+    play(async |cluster, client| {
+        client.transfer_leader(PartitionId(2), NodeId(2)).await?;
+        client.transfer_leader(PartitionId(3), NodeId(1)).await?;
+        client.put("a", "old").await?;
+        client.put("z", "old").await?;
+        cluster.on(NodeId(2), async |node| node.client().get_many(["a", "z"]).await).await??;
+
+        // The follower shows `z` at once, but a linearizable read must wait for this put.
+        cluster.host(NodeId(2))?.applies.stall_until_us(Some(PartitionId(3)), clock::now_us() + 900_000);
+        client.put("y", "").await?;
+
+        let reading = cluster.on(NodeId(2), async |node| {
+            let reads = async |tx: &mut Transaction| {
+                assert_eq!(read(tx, "a").await?, read(tx, "z").await?);
+                Ok(())
+            };
+            node.client().transact(reads).await
+        });
+        let writing = async {
+            sleep(SECOND / 40).await;
+            client.write(WriteBatch::new().put("a", "new").put("z", "new")).await
+        };
+        Ok(tokio::try_join!(reading, writing)?.0?)
+    });
+}
+
+#[test]
+fn a_closure_never_sees_half_of_a_delete_in_one_partition() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        rival.write(WriteBatch::new().put("a", "").put("b", "")).await?;
+
+        let reads = async |tx: &mut Transaction| {
+            let first = read(tx, "a").await?;
+            rival.write(WriteBatch::new().delete("a").delete("b")).await?;
+            assert_eq!(read(tx, "b").await?, first);
+            Ok(())
+        };
+        Ok(client.transact(reads).await?)
+    });
+}
+
+#[test]
+fn a_reader_ends_although_every_run_is_overtaken_and_reads_other_keys() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        let append = async || {
+            let item = format!("z/{}", rival.add("count", 1).await?);
+            rival.write(WriteBatch::new().put("head", item.clone()).delete_range("z/", "z0").put(item, "item")).await
+        };
+        append().await?;
+
+        let is_split = Cell::new(false);
+        let reads = async |tx: &mut Transaction| {
+            let head = read(tx, "head").await?.expect("written");
+            append().await?;
+            if is_split.replace(!is_split.get()) {
+                rival.merge_at("t").await?
+            } else {
+                rival.split_at("t").await?
+            };
+            read(tx, head).await
+        };
+        assert_eq!(client.with_timeout(60 * SECOND).transact(reads).await?, Some("item".into()));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_reader_ends_with_more_rows_and_ranges_than_a_commit_may_have() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        let rows = limits::CONDITION_RANGE_KEYS_MAX;
+        rival.write((0..rows).fold(WriteBatch::new(), |batch, number| batch.put(format!("a{number}"), ""))).await?;
+        rival.add("a", 1).await?;
+
+        let reads = async |tx: &mut Transaction| {
+            let count = tx.scan(ScanOptions::range("", "b")).await?.len();
+            for number in 0..=limits::CONDITION_RANGES_MAX {
+                tx.scan(ScanOptions::prefix(format!("z{number}/"))).await?;
+            }
+            rival.add("a", 1).await.map(|_| count)
+        };
+        assert_eq!(client.transact(reads).await?, rows + 1);
+        Ok(())
+    });
+}
+
+/// The run after a barrier reads another key, which the barrier's snapshot shows stale. `judge` turns it into the closure's result.
+fn read_beyond_the_barrier(judge: fn(Option<Bytes>) -> Result<Option<Bytes>, Error>) {
+    play(async move |cluster, client| {
+        // No other client sees this version, so the barriers in the first partition get lower ones.
+        let ahead = cluster.client().await?;
+        let now = ahead.put("z", "old").await?;
+        ahead.advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
+        ahead.put("z", "new").await?;
+
+        let rival = cluster.client().await?;
+        let runs = Cell::new(0);
+        let reads = async |tx: &mut Transaction| {
+            if runs.replace(runs.get() + 1) < 2 {
+                tx.scan(ScanOptions::prefix("a")).await?;
+                return rival.put("a", "").await.map(|_| None);
+            }
+            judge(read(tx, "z").await?)
+        };
+        assert_eq!(client.transact(reads).await?, Some("new".into()));
+        assert_eq!(runs.get(), 4);
+        Ok(())
+    });
+}
+
+#[test]
+fn no_result_comes_from_a_stale_key_beyond_the_barrier() {
+    read_beyond_the_barrier(Ok);
+}
+
+#[test]
+fn no_error_comes_from_a_stale_key_beyond_the_barrier() {
+    read_beyond_the_barrier(
+        |value| if value == Some("new".into()) { Ok(value) } else { Err(Error::new(ErrorKind::Invalid, "stale")) },
+    );
+}
+
+async fn transfer_forever(client: &Client, keys: [String; 2]) -> Result<(), Error> {
+    loop {
+        client.write(WriteBatch::new().add(keys[0].clone(), -1).add(keys[1].clone(), 1)).await?;
+    }
+}
+
+#[test]
+fn a_reader_of_all_partitions_ends_beside_constant_transfers() {
+    play(async |cluster, client| {
+        let prefixes = ["a", "e", "i", "m", "q", "u"];
+        for prefix in &prefixes[1..] {
+            client.split_at(*prefix).await?;
+        }
+
+        let rival = cluster.client().await?;
+        let keys = |number: usize| [number, number + 1 + number / 6].map(|at| format!("{}{number}", prefixes[at % 6]));
+        let transfers = try_join_all((0..18).map(|number| transfer_forever(&rival, keys(number))));
+        let audit = async {
+            sleep(SECOND / 5).await;
+            client.transact(async |tx| tx.scan(ScanOptions::all()).await).await
+        };
+        let rows = tokio::select! {
+            biased;
+            rows = audit => rows?,
+            failed = transfers => panic!("{failed:?}"),
+        };
+
+        let balances = rows.iter().map(|row| String::from_utf8_lossy(&row.value).parse::<i64>());
+        assert_eq!(balances.sum::<Result<i64, _>>()?, 0);
+        assert_eq!(rows.len(), 36);
+        Ok(())
+    });
+}
