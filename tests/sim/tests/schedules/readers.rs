@@ -62,21 +62,21 @@ fn an_early_validation_does_not_cover_a_write_that_overtakes_the_read() {
         client.put("a", "old").await?;
         client.put("z", "old").await?;
         cluster.on(NodeId(2), async |node| node.client().get_many(["a", "z"]).await).await??;
+        sleep(SECOND).await;
 
-        // The follower shows `z` at once, but a linearizable read must wait for this put.
-        cluster.host(NodeId(2))?.applies.stall_until_us(Some(PartitionId(3)), clock::now_us() + 900_000);
-        client.put("y", "").await?;
-
+        // The follower shows `z` at once, and `a` is validated long before the distant leader gets the read of `z`.
+        cluster.set_latency(NodeId(1), NodeId(2), SECOND / 10..=SECOND / 10).await?;
         let reading = cluster.on(NodeId(2), async |node| {
             let reads = async |tx: &mut Transaction| {
-                assert_eq!(read(tx, "a").await?, read(tx, "z").await?);
+                assert_ne!([read(tx, "a").await?, read(tx, "z").await?], [Some("old".into()), Some("new".into())]);
                 Ok(())
             };
             node.client().transact(reads).await
         });
         let writing = async {
-            sleep(SECOND / 40).await;
-            client.write(WriteBatch::new().put("a", "new").put("z", "new")).await
+            sleep(SECOND / 20).await;
+            client.put("a", "new").await?;
+            client.put("z", "new").await
         };
         Ok(tokio::try_join!(reading, writing)?.0?)
     });
