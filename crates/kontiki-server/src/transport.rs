@@ -50,6 +50,7 @@ mod distance;
 pub(crate) mod handshake;
 pub(crate) mod incoming;
 mod line;
+mod shared_timeout;
 
 use distance::Distance;
 use line::MultiplexedStream;
@@ -331,11 +332,21 @@ fn channel(
     let http2 = if lane == Lane::Calls { Http2::RELAY } else { Http2::NODE };
     let endpoint = http2.channel(Endpoint::from_shared(format!("http://{addr}"))?, KEEP_ALIVE);
     let connector = Connector::new(dial, addr, CONNECT_TIMEOUT);
+    // A relayed call can go to another node. Raft's messages cannot, so they may as well wait for the next attempt.
+    let shared = (lane == Lane::Calls).then(Arc::<shared_timeout::SharedTimeout>::default);
+
     let connector = tower::service_fn(move |_: http::Uri| {
         let (connector, activity, ended) = (connector.clone(), activity.clone(), ended.clone());
         let (sent, received) = (traffic.clone(), traffic.clone());
+        let shared = shared.clone();
+
         async move {
-            let connection = Monitored::client(connector.connect().await?, activity, KEEP_ALIVE);
+            let io = match shared {
+                Some(shared) => shared.connect(connector.connect()).await?,
+                None => connector.connect().await?,
+            };
+
+            let connection = Monitored::client(io, activity, KEEP_ALIVE);
             let connected = Connected { to, ended };
             let connection = InspectWriter::new(connection, move |bytes: &[u8]| sent.note_sent(bytes.len()));
             Ok::<_, std::io::Error>(TokioIo::new(InspectReader::new(connection, move |bytes: &[u8]| {

@@ -1,4 +1,4 @@
-//! Shows that leaders gather, spread under load, and stay where an operator puts them.
+//! Shows that leaders gather, spread under load, stay where an operator puts them, and fail over as fast as spread ones.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -108,4 +108,32 @@ fn a_transfer_does_not_outlast_its_term() {
         client.place_leader(PartitionId(2), NodeId(2), NodeId(3)).await?;
         until_led_by(&cluster, 1).await
     });
+}
+
+/// Returns the simulated time from the loss of the first node until every partition has accepted a write.
+fn failover(seed: u64, always_spreads: bool, is_silent: bool) -> Duration {
+    gathering().seed(seed).spread_leaders(always_spreads).run(move |cluster| async move {
+        let client = cluster.client().await?;
+        sleep(2 * SECOND).await;
+        try_join_all(KEYS.map(|key| client.put(key, ""))).await?;
+
+        let since = cluster.now();
+        if is_silent {
+            cluster.isolate(NodeId(1)).await?;
+        } else {
+            cluster.crash(1).await?;
+        }
+        try_join_all(KEYS.map(|key| client.put(key, ""))).await?;
+        Ok(cluster.now() - since)
+    })
+}
+
+#[test]
+fn gathered_leaders_fail_over_about_as_fast_as_spread_ones() {
+    for is_silent in [false, true] {
+        let [gathered, spread] = [false, true].map(|spreads| [1, 2, 3].map(|seed| failover(seed, spreads, is_silent)));
+        println!("silent {is_silent}: gathered {gathered:?}, spread {spread:?}");
+        // The slowest of six elections counts, instead of the slowest of two.
+        assert!(gathered.iter().sum::<Duration>() <= spread.iter().sum::<Duration>() + 3 * SECOND / 10);
+    }
 }
