@@ -197,7 +197,7 @@ impl Connection {
         let mut values: Vec<Bytes> = Vec::with_capacity(limit as usize);
         match self {
             Self::Library(client) => {
-                let mut rows = client.scan(ScanOptions::range(start, Bytes::new()).limit(limit.into()));
+                let mut rows = client.scan(ScanOptions::range(start, Bytes::new()).limit(limit.into()).not_resumable());
                 while let Some(row) = rows.try_next().await.map_err(|error| error.to_string())? {
                     values.push(row.value);
                 }
