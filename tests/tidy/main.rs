@@ -136,7 +136,7 @@ fn unsafe_code_has_two_homes() {
 }
 
 #[test]
-fn files_open_with_why_and_stay_short() {
+fn files_open_with_why() {
     none(sources::check_shape(&all_sources()));
 }
 

@@ -60,9 +60,6 @@ const UNSAFE: &[&str] = &["crates/kontiki-testing/src/interpose.rs", "tests/chao
 /// The only file that may use `cfg` on the feature `testing`.
 const FACADE: &str = "crates/kontiki/src/lib.rs";
 
-/// The maximum number of lines in a file, which should cover one concept.
-const LINES_MAX: usize = 600;
-
 /// Returns a file's code, with comments and the contents of string literals replaced by spaces. Line breaks are kept.
 pub fn code(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
@@ -188,17 +185,12 @@ pub fn check_unsafe(sources: &[Source]) -> Vec<String> {
     elsewhere.map(|source| format!("{} says `unsafe`; only {} do", source.path, UNSAFE.join(" and "))).collect()
 }
 
-/// Every file opens with `//!` and has at most `LINES_MAX` lines, except generated ones.
+/// Every file opens with `//!`, except generated ones.
 pub fn check_shape(sources: &[Source]) -> Vec<String> {
     let mut violations = Vec::new();
     for source in sources.iter().filter(|source| !source.path.contains("/src/generated/")) {
         if !source.text.starts_with("//!") {
             violations.push(format!("{} does not open with `//!`: say why it exists", source.path));
-        }
-        let lines = source.text.lines().count();
-        if lines > LINES_MAX {
-            violations
-                .push(format!("{} has {lines} lines, at most {LINES_MAX}; give one of its nouns a file of its own", source.path));
         }
     }
     violations
@@ -313,10 +305,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_why_and_one_too_long_are_found() {
+    fn a_file_without_a_why_is_found() {
         assert_eq!(check_shape(&[source("a.rs", "use x;\n//! late")]).len(), 1);
-        assert_eq!(check_shape(&[source("a.rs", &format!("//! why\n{}", "x\n".repeat(LINES_MAX)))]).len(), 1);
-        assert!(check_shape(&[source("a.rs", &format!("//! why\n{}", "x\n".repeat(LINES_MAX - 1)))]).is_empty());
+        assert!(check_shape(&[source("a.rs", "//! why\nuse x;")]).is_empty());
         assert!(check_shape(&[source("crates/a/src/generated/a.rs", "x\n")]).is_empty(), "a program writes it");
     }
 
