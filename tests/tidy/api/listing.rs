@@ -2,7 +2,8 @@
 //!
 //! An item is *exposed* if a program can get at it through one of the public crates: by its name, or as the type of an
 //! argument, a result or a field. For exposed items the facts are signatures, implemented traits, the complete fields or
-//! variants of an exhaustive type, and the methods that a trait requires. For all other items they are only the names.
+//! variants of an exhaustive type, and the methods that a trait requires. For all other items they are only the names,
+//! which are no longer recorded, but still checked against what earlier releases recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +47,8 @@ const LOG_AND_WIRE: &[&str] = &[
 pub struct Listing {
     /// Every fact, repeated for each public path of its item.
     pub all: BTreeSet<String>,
-    /// The facts to record: that each public path exists, and all other facts only under the shortest path of their item.
+    /// The facts to record, about exposed and generated items: that each public path exists, and all other facts only under the
+    /// shortest path of their item.
     pub to_record: BTreeSet<String>,
     /// For each exhaustive type that programs can reach, the lines of the listing that declare it.
     pub exhaustive: Vec<Vec<String>>,
@@ -301,11 +303,21 @@ impl Listing {
                     (facts.kind, details)
                 }
             };
-            listing.to_record.extend(paths.iter().map(|path| format!("{path} {kind}")));
-            listing.to_record.extend(details.iter().map(|fact| format!("{}{fact}", paths[0])));
+
+            listing.all.extend(paths.iter().map(|path| format!("{path} {kind}")));
             listing.all.extend(paths.iter().flat_map(|path| details.iter().map(move |fact| format!("{path}{fact}"))));
+
+            let is_promised = match target {
+                Target::Item(item) => exposed.contains(item) || tree.items[*item].generated,
+                Target::Module(_) | Target::Foreign(_) => in_public_crate(paths),
+            };
+            if is_promised {
+                // An item that a public crate exports needs no second name in an internal crate.
+                let is_needed = |path: &&String| **path == paths[0] || PUBLIC_CRATES.contains(&crate_of(path));
+                listing.to_record.extend(paths.iter().filter(is_needed).map(|path| format!("{path} {kind}")));
+                listing.to_record.extend(details.iter().map(|fact| format!("{}{fact}", paths[0])));
+            }
         }
-        listing.all.extend(listing.to_record.iter().cloned());
         listing
     }
 }

@@ -27,7 +27,9 @@ fn listing(from: &str, to: &str) -> Listing {
 }
 
 fn violations(from: &str, to: &str) -> Vec<String> {
-    check_compatible(&parse(&extend(&BTreeSet::new(), &listing("", ""))), &listing(from, to))
+    // Earlier releases also recorded the names of internal crates.
+    let earlier = parse("kontiki_storage::decode function\nkontiki_storage::SegmentId struct");
+    check_compatible(&parse(&extend(&earlier, &listing("", ""))), &listing(from, to))
 }
 
 #[test]
@@ -79,6 +81,19 @@ fn an_addition_must_be_recorded() {
     let recorded = parse(&extend(&BTreeSet::new(), &before));
     assert_eq!(check_recorded(&recorded, &after), ["not recorded, run `make generate`: kontiki::Node::report fn(&self)"]);
     assert_eq!(check_recorded(&parse(&extend(&recorded, &after)), &after), [""; 0]);
+}
+
+#[test]
+fn a_new_name_of_an_internal_crate_is_recorded_only_if_programs_can_reach_it() {
+    let recorded = listing("", "").to_record;
+    let internal = listing("pub struct Frame {", "pub mod codec { pub fn encode() {} } pub struct Frame { pub checksum: u32,");
+    assert_eq!(check_recorded(&recorded, &internal), [""; 0]);
+
+    let reachable = listing("pub fn tidy", "pub fn flush(&self) {} pub fn tidy");
+    assert_eq!(
+        check_recorded(&recorded, &reachable),
+        ["not recorded, run `make generate`: kontiki_storage::Engine::flush fn(&self)"]
+    );
 }
 
 #[test]
