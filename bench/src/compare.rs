@@ -120,7 +120,9 @@ impl Block {
 fn blocks(cells: impl Iterator<Item = Cell>) -> Vec<Block> {
     let mut blocks: Vec<Block> = Vec::new();
     for cell in cells {
-        let (home, partitions, value_bytes) = (cell.way.home(), cell.partitions, cell.value_bytes);
+        let home = cell.way.home();
+        let partitions = cell.partitions;
+        let value_bytes = cell.value_bytes;
         let same = |block: &&mut Block| (block.home, block.partitions, block.value_bytes) == (home, partitions, value_bytes);
         match blocks.iter_mut().find(same) {
             Some(block) => block.cells.push(cell),

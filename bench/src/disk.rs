@@ -76,7 +76,8 @@ impl Device {
     pub fn under(directory: &Path) -> Option<Self> {
         let number = std::fs::metadata(directory).ok()?.dev();
         let device = number as nix::libc::dev_t;
-        let (major, minor) = (nix::libc::major(device), nix::libc::minor(device));
+        let major = nix::libc::major(device);
+        let minor = nix::libc::minor(device);
         let device = Self { figures: format!("/sys/dev/block/{major}:{minor}/stat").into() };
         device.written_bytes().map(|_| device)
     }

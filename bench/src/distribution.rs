@@ -61,7 +61,8 @@ mod tests {
 
     /// Returns how often each of `count` numbers is chosen in `draws` random draws.
     fn counts(distribution: Distribution, count: u64, draws: usize) -> Vec<usize> {
-        let (chooser, mut rng) = (Chooser::new(distribution, count).expect("a chooser"), SmallRng::seed_from_u64(3));
+        let chooser = Chooser::new(distribution, count).expect("a chooser");
+        let mut rng = SmallRng::seed_from_u64(3);
         let mut counts = vec![0; count as usize];
         for _ in 0..draws {
             counts[chooser.choose(&mut rng) as usize] += 1;
@@ -71,7 +72,8 @@ mod tests {
 
     #[test]
     fn zipfian_numbers_come_as_often_as_the_law_says() {
-        let (count, draws) = (1000_u64, 1_000_000);
+        let count = 1000_u64;
+        let draws = 1_000_000;
         let counts = counts(Distribution::Zipfian, count, draws);
         let sum: f64 = (1..=count).map(|rank| (rank as f64).powf(-0.99)).sum();
         for rank in [1_u64, 2, 3, 10, 100, 1000] {

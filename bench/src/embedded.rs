@@ -32,7 +32,9 @@ impl EmbeddedLeader {
     /// Starts all three nodes, and returns once the node `leader` leads the user partition. If `level` is given, the cluster
     /// level has reached it by then, and rises no further.
     pub(crate) async fn start_led_by(cluster: ClusterSettings, leader: u64, level: Option<Level>) -> Result<Self, Failure> {
-        let (members, name, data_dir) = (cluster.members.clone(), cluster.name.clone(), cluster.data_dir(EMBEDDED));
+        let members = cluster.members.clone();
+        let name = cluster.name.clone();
+        let data_dir = cluster.data_dir(EMBEDDED);
         let others: Vec<u64> = members.all().iter().map(|(id, _)| *id).filter(|id| *id != EMBEDDED).collect();
         let servers = Servers::start(ClusterSettings { partitions: 1, ..cluster }, &others)?;
         let addr = members.addr(EMBEDDED).ok_or_else(|| Failure::new("the embedded node is no member"))?;
@@ -53,7 +55,8 @@ impl EmbeddedLeader {
     async fn lead(&mut self, nodes: usize, leader: u64, level: Option<Level>) -> Result<(), Failure> {
         let client = self.client();
         processes::wait_until_served(&mut self.servers, &client, nodes).await?;
-        let (start, level) = (Instant::now(), level.unwrap_or(Level::FIRST));
+        let start = Instant::now();
+        let level = level.unwrap_or(Level::FIRST);
         while client.refresh_map().await.map_err(Failure::doing("asking for the cluster level"))?.level < level {
             if start.elapsed() > LEVEL_WITHIN {
                 return Err(Failure::new(format!("the cluster has not reached level {level}; use the server of this build")));

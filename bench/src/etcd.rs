@@ -51,7 +51,8 @@ impl Etcd {
     /// Starts three nodes with data in `directory`. Returns as soon as the processes exist.
     pub fn start(&self, directory: &Path) -> Result<EtcdServers, Failure> {
         let (clients, peers) = Members::on_loopback(2 * NODES)?.halves();
-        let (binary, directory) = (self.binary.clone(), directory.to_owned());
+        let binary = self.binary.clone();
+        let directory = directory.to_owned();
         let mut servers = EtcdServers { binary, directory, clients, peers, children: Children::default() };
         for node in 1..=NODES {
             servers.start_node(node)?;
@@ -138,7 +139,8 @@ pub async fn leader_of(nodes: &Members, mut check: impl FnMut() -> Result<(), Fa
 }
 
 async fn agreed_leader(all: &Members) -> Option<u64> {
-    let (mut nodes, mut leaders) = (BTreeMap::new(), Vec::new());
+    let mut nodes = BTreeMap::new();
+    let mut leaders = Vec::new();
     for (node, addr) in all.all() {
         let mut client = MaintenanceClient::new(channel(addr).await.ok()?);
         let status = client.status(StatusRequest {}).await.ok()?.into_inner();

@@ -94,7 +94,8 @@ pub fn table(figures: &[Figure]) -> Table {
     table.load_preset(presets::ASCII_MARKDOWN);
     table.set_header(["experiment", "what", "figure", "limit", "met"]);
     for figure in figures {
-        let (shown, limit) = (figure.shown(), figure.limit_shown());
+        let shown = figure.shown();
+        let limit = figure.limit_shown();
         table.add_row([figure.experiment, &figure.name, &shown, &limit, figure.verdict()]);
     }
     if let Some(column) = table.column_mut(2) {

@@ -75,7 +75,8 @@ pub fn follow(listen: &str, log: &Path) -> Result<(), Failure> {
 
 fn write_frames(mut leader: TcpStream, log: &mut Log) -> std::io::Result<()> {
     leader.set_nodelay(true)?;
-    let (mut length, mut frame) = ([0; 8], Vec::new());
+    let mut length = [0; 8];
+    let mut frame = Vec::new();
     for number in 1_u64.. {
         leader.read_exact(&mut length)?;
         frame.resize(u64::from_le_bytes(length) as usize, 0);
@@ -106,7 +107,8 @@ pub async fn lead(listen: &str, followers: &[String], log: &Path, value_bytes: u
     let mut streams = Vec::new();
     for follower in followers {
         let stream = connect(follower).map_err(Failure::doing(format!("connecting to the follower {follower}")))?;
-        let (written, answers) = (written.clone(), stream.try_clone().map_err(Failure::doing("sharing a connection"))?);
+        let written = written.clone();
+        let answers = stream.try_clone().map_err(Failure::doing("sharing a connection"))?;
         std::thread::spawn(move || hear(answers, &written));
         streams.push(stream);
     }
@@ -144,7 +146,8 @@ fn commit(
     mut followers: Vec<TcpStream>,
     written: &acknowledged::Receiver<u64>,
 ) -> std::io::Result<()> {
-    let (mut puts, mut frame) = (Vec::new(), Vec::new());
+    let mut puts = Vec::new();
+    let mut frame = Vec::new();
     for number in 1_u64.. {
         if waiting.blocking_recv_many(&mut puts, FRAME_PUTS_MAX) == 0 {
             break;
@@ -202,7 +205,9 @@ mod tests {
             let log = path(node);
             std::thread::spawn(move || follow(&addr, &log));
         }
-        let (leader, followers, log) = (addrs[0].clone(), addrs[1..].to_vec(), path(1));
+        let leader = addrs[0].clone();
+        let followers = addrs[1..].to_vec();
+        let log = path(1);
         let serving = tokio::spawn(async move { lead(&leader, &followers, &log, 5).await });
         let mut connection = loop {
             match Connection::etcd(&addrs[0]).await {

@@ -330,7 +330,8 @@ const LOADERS: usize = 256;
 /// Writes all keys of a new keyspace.
 pub async fn fill(connections: &[Connection], keyspace: &Keyspace, seed: u64) -> Result<(), Failure> {
     let pool = Source::pool(seed);
-    let (count, bytes) = (keyspace.loaded(), keyspace.value_bytes());
+    let count = keyspace.loaded();
+    let bytes = keyspace.value_bytes();
     let mut loaders = JoinSet::new();
     for (loader, connection) in (0..LOADERS).zip(connections.iter().cycle()) {
         let mut connection = connection.clone();

@@ -68,14 +68,19 @@ impl Machine {
 
     /// Describes the machine, with a warning for each condition that distorts the results.
     pub fn text(&self) -> String {
-        let (version, profile, processors, disk) = (self.version, self.profile, self.processors, &self.disk);
+        let version = self.version;
+        let profile = self.profile;
+        let processors = self.processors;
+        let disk = &self.disk;
         let commit = self.commit.as_deref().unwrap_or("unknown");
         let mut out = format!(
             "Kontiki {version}, commit {commit}, {profile} build; {processors} processors ({}) shared by all servers and the load\n",
             self.processor
         );
-        let (p50, p99) = (disk.fdatasync_p50_us, disk.fdatasync_p99_us);
-        let (system, trip) = (&disk.file_system, self.loopback_p50_us);
+        let p50 = disk.fdatasync_p50_us;
+        let p99 = disk.fdatasync_p99_us;
+        let system = &disk.file_system;
+        let trip = self.loopback_p50_us;
         let _ = writeln!(
             out,
             "data on {system}: 4 KiB write + fdatasync p50 {p50} us, p99 {p99} us; loopback round trip {trip:.0} us"

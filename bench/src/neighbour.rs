@@ -50,9 +50,13 @@ struct Puts {
 
 /// Sends puts at a fixed rate, first for `WARM_UP` and then for `time`. Only the second period is measured.
 async fn offer(client: Client, per_second: f64, time: Duration, seed: u64) -> Outcome<Puts> {
-    let (pool, places) = (Source::pool(1), Arc::new(Semaphore::new(UNDER_WAY_MAX)));
-    let (mut source, mut puts, mut took) = (Source::new(seed, &pool), JoinSet::new(), Vec::new());
-    let (start, mut number) = (Instant::now(), 0_u64);
+    let pool = Source::pool(1);
+    let places = Arc::new(Semaphore::new(UNDER_WAY_MAX));
+    let mut source = Source::new(seed, &pool);
+    let mut puts = JoinSet::new();
+    let mut took = Vec::new();
+    let start = Instant::now();
+    let mut number = 0_u64;
     let measured = start + WARM_UP..start + WARM_UP + time;
     while Instant::now() < measured.end {
         let due = start + Duration::from_secs_f64(number as f64 / per_second);
@@ -65,7 +69,9 @@ async fn offer(client: Client, per_second: f64, time: Duration, seed: u64) -> Ou
             number = (start.elapsed().as_secs_f64() * per_second) as u64;
             continue;
         };
-        let (client, key, value) = (client.clone(), key(mix(seed << 40 | number)), source.bytes(VALUE_BYTES));
+        let client = client.clone();
+        let key = key(mix(seed << 40 | number));
+        let value = source.bytes(VALUE_BYTES);
         puts.spawn(async move { client.put(key, value).await.map(|_| (due, Instant::now())).inspect(|_| drop(place)) });
         while let Some(put) = puts.try_join_next() {
             took.push(put??);
@@ -95,7 +101,9 @@ pub async fn run(plan: &Plan, server: PathBuf, directory: PathBuf, say: &dyn Fn(
 
 async fn measure(plan: &Plan, binary: PathBuf, directory: PathBuf, say: &dyn Fn(&str)) -> Outcome<Vec<Figure>> {
     let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(directory)?;
-    let (members, name, time) = (Members::on_loopback(3)?, "neighbour".to_owned(), Duration::from_secs(plan.seconds));
+    let members = Members::on_loopback(3)?;
+    let name = "neighbour".to_owned();
+    let time = Duration::from_secs(plan.seconds);
     let addrs = members.addrs();
     let settings =
         ClusterSettings { binary, directory: directory.path().into(), name, members, partitions: 1, http: None, flags: vec![] };

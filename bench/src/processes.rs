@@ -136,7 +136,8 @@ impl Servers {
     pub fn start_node(&mut self, node: u64) -> Result<(), Failure> {
         let settings = &self.settings;
         let addr = settings.members.addr(node).ok_or_else(|| Failure::new(format!("node {node} is no member")))?;
-        let (members, partitions) = (settings.members.as_argument(), settings.partitions.to_string());
+        let members = settings.members.as_argument();
+        let partitions = settings.partitions.to_string();
         let place = ["--node-id", &node.to_string(), "--members", &members, "--partitions", &partitions].map(str::to_owned);
         self.children.spawn(node, &mut command(settings, node, addr, &place), settings.log_path(node))
     }
@@ -217,7 +218,8 @@ where
     F: Future<Output = Result<T, String>>,
 {
     let checked = || {
-        let (running, attempt) = (servers.check(), attempt());
+        let running = servers.check();
+        let attempt = attempt();
         async move { if let Err(exited) = running { Ok(Err(exited)) } else { attempt.await.map(Ok) } }
     };
     until(SERVES_WITHIN, ASK_EVERY, checked).await.map_err(Failure::doing(what))?

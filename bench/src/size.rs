@@ -151,7 +151,8 @@ pub struct Run<'a> {
 impl Run<'_> {
     /// Runs the experiments that the plan selects.
     pub async fn measure(&self) -> Result<Vec<Figure>, Failure> {
-        let (mut figures, mut filled) = (Vec::new(), None);
+        let mut figures = Vec::new();
+        let mut filled = None;
         for part in Part::value_variants().iter().filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part)) {
             let measured = match part {
                 Part::Keys => keys::measure(self).await.map_err(Failure::doing("measuring many keys")),

@@ -22,7 +22,8 @@ pub fn enter(ms: u32) -> Result<(), Failure> {
         return Ok(());
     }
     let own = std::env::current_exe().map_err(Failure::doing("finding this program's own path"))?;
-    let (source, supervisor) = (own.with_file_name("slow-sync.c"), own.with_file_name("slow-sync"));
+    let source = own.with_file_name("slow-sync.c");
+    let supervisor = own.with_file_name("slow-sync");
     std::fs::write(&source, include_str!("slow_sync.c")).map_err(Failure::doing(format!("writing {}", source.display())))?;
     let compiled = Command::new("cc").args(["-O2", "-pthread", "-o"]).args([&supervisor, &source]).status();
     if !compiled.map_err(Failure::doing("starting the C compiler `cc`"))?.success() {

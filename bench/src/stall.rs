@@ -113,7 +113,10 @@ fn start_writers(client: &Client, noted: &Arc<Mutex<Acknowledged>>, stop: &Arc<A
     let mut writers = JoinSet::new();
     for (partition, keys) in keys_by_partition(client) {
         for writer in 0..WRITERS {
-            let (client, keys, noted, stop) = (client.clone(), keys.clone(), noted.clone(), stop.clone());
+            let client = client.clone();
+            let keys = keys.clone();
+            let noted = noted.clone();
+            let stop = stop.clone();
             let mut source = Source::new(seed.wrapping_add(partition * 1000 + writer as u64), &pool);
             writers.spawn(async move {
                 let mine = keys.iter().skip(writer).step_by(WRITERS).cycle();

@@ -40,7 +40,8 @@ struct Side {
 
 impl Side {
     async fn start(server: &Path, directory: &Path, members: Members, secret: Option<Secret>) -> Result<Self, Failure> {
-        let (mut flags, addrs) = (Vec::new(), members.addrs());
+        let mut flags = Vec::new();
+        let addrs = members.addrs();
         if let Some(secret) = &secret {
             let file = directory.join("secret");
             std::fs::write(&file, secret.expose()).map_err(Failure::doing("writing the secret"))?;
@@ -107,9 +108,11 @@ async fn add_user(root: &Client) -> Result<UserToken, kontiki::Error> {
 /// Returns a plain gRPC client with one connection, which is opened by the first call.
 fn unary(addr: &str, token: Option<UserToken>) -> Result<Connection, Failure> {
     let guard = token.is_some().then(|| TcpDial.guard(Credentials { token, ..Credentials::default() })).transpose();
-    let (guard, addr) = (guard.map_err(Failure::doing("reading the token"))?, addr.to_owned());
+    let guard = guard.map_err(Failure::doing("reading the token"))?;
+    let addr = addr.to_owned();
     let connector = tower::service_fn(move |_| {
-        let (guard, addr) = (guard.clone(), addr.clone());
+        let guard = guard.clone();
+        let addr = addr.clone();
         async move {
             let io = TcpDial.dial(addr.clone()).await?;
             Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))
@@ -133,9 +136,11 @@ pub async fn run(server: &Path, directory: &Path, rounds: u64, say: &dyn Fn(&str
         load::fill(&side.ways[..1], &keyspace, 1).await?;
     }
     for (operation, way) in [(Operation::Get, 0), (Operation::Get, 1), (Operation::Put, 0), (Operation::Put, 1)] {
-        let (mut rates, mut tails) = (Vec::new(), Vec::new());
+        let mut rates = Vec::new();
+        let mut tails = Vec::new();
         for round in 0..rounds {
-            let (plain, tls) = (open.load(way, operation, &keyspace, round), closed.load(way, operation, &keyspace, round));
+            let plain = open.load(way, operation, &keyspace, round);
+            let tls = closed.load(way, operation, &keyspace, round);
             let (plain, tls) = if round % 2 == 0 {
                 (plain.await?, tls.await?)
             } else {
@@ -145,14 +150,16 @@ pub async fn run(server: &Path, directory: &Path, rounds: u64, say: &dyn Fn(&str
             rates.push(tls.per_second() / plain.per_second());
             tails.push(tls.latency.value_at_quantile(0.99) as f64 / plain.latency.value_at_quantile(0.99) as f64);
         }
-        let (rate, tail) = (Spread::of(&rates).median, Spread::of(&tails).median);
+        let rate = Spread::of(&rates).median;
+        let tail = Spread::of(&tails).median;
         say(&format!(
             "{} {:<8}  throughput {rate:.2} (target 0.90)  99th percentile {tail:.2} (target 1.15)",
             operation.name(),
             WAYS[way]
         ));
     }
-    let (plain, tls) = (open.crowd().await?, closed.crowd().await?);
+    let plain = open.crowd().await?;
+    let tls = closed.crowd().await?;
     say(&format!("{CROWD} clients connect at once: all are served after {tls:.2?} (target 2 s); without TLS {plain:.2?}"));
     Ok(())
 }

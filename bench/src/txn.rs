@@ -119,7 +119,8 @@ impl Bank {
                     _ => None,
                 });
                 for (row, amount) in rows.zip([-1, 1]) {
-                    let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(row.mod_revision)));
+                    let target = CompareTarget::Mod.into();
+                    let target_union = Some(TargetUnion::ModRevision(row.mod_revision));
                     write.compare.push(Compare { target, key: row.key.clone(), target_union, ..Default::default() });
                     write.success.push(Request::RequestPut(PutRequest::new(row.key, plus(&row.value, amount))).into());
                 }
@@ -152,7 +153,8 @@ impl Bank {
                 let mut done = Transfers::default();
                 while Instant::now() < until {
                     dice = mix(dice);
-                    let (from, distance) = (dice % accounts, 1 + (dice >> 32) % (accounts - 1));
+                    let from = dice % accounts;
+                    let distance = 1 + (dice >> 32) % (accounts - 1);
                     match bank.transfer([from, (from + distance) % accounts].map(account_key)).await {
                         Ok(()) => done.committed += u32::from(Instant::now() < until),
                         Err(error) if error.downcast_ref().map(kontiki::Error::kind) == Some(ErrorKind::Conflict) => {
@@ -201,12 +203,14 @@ pub(crate) async fn among_other_keys(
     directory: &Path,
     rounds: u64,
 ) -> Outcome<(f64, Option<f64>)> {
-    let (ours, mut theirs) = (Bank::Kontiki(client.clone()), None);
+    let ours = Bank::Kontiki(client.clone());
+    let mut theirs = None;
     ours.fill().await?;
     if let Some(etcd) = etcd {
         theirs = Some(etcd_bank(etcd, directory).await?);
     }
-    let (mut rates, mut ratios) = (Vec::new(), Vec::new());
+    let mut rates = Vec::new();
+    let mut ratios = Vec::new();
     for round in 0..rounds {
         let rate = ours.transfers(round, ACCOUNTS, false).await?.per_second();
         rates.push(rate);

@@ -153,7 +153,8 @@ impl Run<'_> {
         if self.etcd.is_none() {
             (self.say)(HOW_TO_INSTALL);
         }
-        let (mut all, mut failed) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut failed = Vec::new();
         for part in Part::value_variants().iter().filter(|part| self.plan.includes(**part)) {
             match self.part(*part).await {
                 Ok(figures) => {
@@ -171,7 +172,8 @@ impl Run<'_> {
 
     async fn part(&self, part: Part) -> Result<Vec<Figure>, Failure> {
         let rounds = if matches!(part, Part::Leases | Part::Memory) { 1 } else { self.plan.rounds };
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for _ in 0..rounds {
             ours.push(self.turn(part, None).await?);
             if let Some(etcd) = &self.etcd {
@@ -182,7 +184,8 @@ impl Run<'_> {
     }
 
     async fn turn(&self, part: Part, etcd: Option<&Etcd>) -> Result<Vec<Sample>, Failure> {
-        let (plan, start) = (self.plan, async || Store::start(&self.server, etcd, &self.directory, part.front_flags()).await);
+        let plan = self.plan;
+        let start = async || Store::start(&self.server, etcd, &self.directory, part.front_flags()).await;
         let measured = async {
             let store = &mut start().await?;
             match part {

@@ -21,7 +21,8 @@ const POOL_BYTES: usize = 1024 * 1024;
 
 /// Returns the `n`th key. It is hashed, so that keys are spread evenly over evenly split partitions.
 pub fn key(n: u64) -> Bytes {
-    let (high, low) = (mix(n), mix(!n));
+    let high = mix(n);
+    let low = mix(!n);
     Bytes::from([high.to_be_bytes(), low.to_be_bytes()].concat())
 }
 

@@ -15,7 +15,8 @@ use super::released;
 use super::upgrade::{OldClients, change, led_by, nothing_failed};
 
 async fn there_and_back(old: &Path) {
-    let (new, secret) = (program::kontiki(), Secret::generate().expect("random"));
+    let new = program::kontiki();
+    let secret = Secret::generate().expect("random");
     let mut cluster = Cluster::prepare(3, load::cuts());
     (1..=3).for_each(|id| cluster.node(id).run_by(old));
     cluster.start_all();
@@ -27,7 +28,8 @@ async fn there_and_back(old: &Path) {
         program::end(command).await
     };
 
-    let (plain, others) = (Load::start_beside(&cluster).await, OldClients::start(&cluster, old));
+    let plain = Load::start_beside(&cluster).await;
+    let others = OldClients::start(&cluster, old);
     let old_level = level_risen(&plain.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     for (id, secret) in [(1, secret.expose()), (2, secret.expose()), (3, "")] {
         cluster.node(id).set_env("KONTIKI_SECRET", secret);
@@ -65,7 +67,8 @@ async fn there_and_back(old: &Path) {
     nothing_failed(&load.end_beside(&before).await);
 
     keyless.delete_range("", "").await.expect("it is open again");
-    let (plain, others) = (Load::start(&cluster).await, OldClients::start(&cluster, old));
+    let plain = Load::start(&cluster).await;
+    let others = OldClients::start(&cluster, old);
     for id in 1..=3 {
         cluster.node(id).set_env("KONTIKI_SECRET", "");
         change(&mut cluster, &plain.client, id, &new).await;

@@ -36,7 +36,8 @@ async fn restart(cluster: &mut Cluster) {
 /// would need certificates and a second node.
 async fn revoke(server: &mut Server, level_max: Level) {
     server.stop().await;
-    let (data_dir, listen) = (server.data().to_owned(), server.addr().to_owned());
+    let data_dir = server.data().to_owned();
+    let listen = server.addr().to_owned();
     let node = Node::start(NodeOptions { data_dir, listen, level_max, ..NodeOptions::default() }).await.expect("it opens");
     node.ready(DEADLINE).await.expect("ready");
     node.revoke_node_keys(&left::revoked()).await.expect("revoked");
@@ -63,7 +64,8 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     let client = cluster.client().await.with_timeout(DEADLINE);
     left::begin(&client).await;
     let level = progress::level_risen(&client, DEADLINE).await.expect("the level rises");
-    let (has_ends, has_namespaces) = (level >= Level::LEASES, level >= Level::NAMESPACES);
+    let has_ends = level >= Level::LEASES;
+    let has_namespaces = level >= Level::NAMESPACES;
     if has_namespaces {
         left::namespaces(&client).await;
     }

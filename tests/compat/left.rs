@@ -96,7 +96,8 @@ impl Answered {
     async fn send(&self, client: &Client) -> Option<u64> {
         let session = SessionId { partition: PartitionId(self.partition), opened: Version(self.opened) };
         let id = RequestId { session, sequence: self.sequence, acknowledged_below: 0 };
-        let (claim, last) = (format!("{}/claim", self.place), format!("{}/last", self.place));
+        let claim = format!("{}/claim", self.place);
+        let last = format!("{}/last", self.place);
         let batch = match self.sequence % 2 {
             1 => WriteBatch::new().put(last, self.sequence.to_string()),
             _ => WriteBatch::new().if_absent(claim.clone()).put(claim, "never"),
@@ -146,7 +147,8 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         assert_eq!(client.delete_range(format!("{place}/key/010"), format!("{place}/key/020")).await.expect("delete"), 10);
         let session = client.open_session(place).await.expect("a session").value;
         for sequence in 1..=3 {
-            let (partition, opened) = (session.partition.0, session.opened.0);
+            let partition = session.partition.0;
+            let opened = session.opened.0;
             let mut request = Answered { place: place.to_owned(), partition, opened, sequence, version: None };
             request.version = request.send(client).await;
             assert_eq!(request.version.is_some(), sequence != 2, "only the second one is refused");
@@ -285,7 +287,8 @@ pub(crate) async fn counters(client: &Client, half: &str) -> SessionId {
 /// Sends or retries the requests of [`counters`]. After the second request, the first would no longer be rejected if it were
 /// applied again.
 async fn count(client: &Client, half: &str, session: SessionId) {
-    let (timed, request) = (format!("b/timed/{half}"), |sequence| Some(RequestId { session, sequence, acknowledged_below: 0 }));
+    let timed = format!("b/timed/{half}");
+    let request = |sequence| Some(RequestId { session, sequence, acknowledged_below: 0 });
     let error = client.write_with(WriteBatch::new().add(timed.clone(), 1), request(1)).await.expect_err("it held text");
     assert_eq!(error.refused_add().map(|add| add.reason), Some(AddRefusal::NotANumber), "{error}");
     let puts = WriteBatch::new().put_keeping_ttl(timed.clone(), "5").put_keeping_ttl(format!("c/leased/{half}"), "leased");
@@ -327,7 +330,8 @@ async fn has_reasons(client: &Client) {
 /// Runs a replica check on all partitions. Each partition must have `replicas` replicas with identical data. Needs cluster level
 /// 14.
 pub(crate) async fn check(client: &Client, replicas: usize) {
-    let (mut check, mut records) = (client.check_replicas(), 0);
+    let mut check = client.check_replicas();
+    let mut records = 0;
     while let Some(span) = check.next().await.expect("checked") {
         assert_eq!((span.replicas as usize, &span.finding), (replicas, &None), "{span:?}");
         records += span.records;
@@ -355,8 +359,11 @@ async fn is_checked(client: &Client) {
 pub(crate) async fn membership(client: &Client) -> String {
     client.set_replicas(5).await.expect("set");
     client.set_namespace_replicas("kept", Some(5)).await.expect("set");
-    let (addr, level) = (free_addr(), client.refresh_map().await.expect("a map").level);
-    let (store, zone, cluster_name) = (StoreId([9; 16]), String::new(), "kontiki".to_owned());
+    let addr = free_addr();
+    let level = client.refresh_map().await.expect("a map").level;
+    let store = StoreId([9; 16]);
+    let zone = String::new();
+    let cluster_name = "kontiki".to_owned();
     let joined = client.join(Join { addr: addr.clone(), store, zone, cluster_name, former: None, level }).await.expect("joined");
     client.remove_node(joined.node, false).await.expect("removed");
     client.readmit(&addr).await.expect("readmitted");

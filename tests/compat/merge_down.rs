@@ -47,7 +47,8 @@ async fn thirty_two_partitions_are_upgraded_and_merge_down_without_a_failed_call
     }
     cluster.start_all();
     cluster.all_ready().await;
-    let (load, client) = (Load::start(&cluster).await, cluster.client().await.with_timeout(DEADLINE));
+    let load = Load::start(&cluster).await;
+    let client = cluster.client().await.with_timeout(DEADLINE);
     let old_level = level_risen(&client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     assert!((Level::SPLITS..Level::FEW_PARTITIONS).contains(&old_level), "the released program is at level {old_level}");
     client.split_at("c").await.expect("the split key is requested");
@@ -65,7 +66,8 @@ async fn thirty_two_partitions_are_upgraded_and_merge_down_without_a_failed_call
         reports.iter().filter_map(|report| report.figures.as_ref()?.peak_load_us).count() == 33
     };
     until("all partitions have been observed", OBSERVED_WITHIN, is_observed).await;
-    let (rows, load) = (load::rows(&client).await, Load::start_beside(&cluster).await);
+    let rows = load::rows(&client).await;
+    let load = Load::start_beside(&cluster).await;
     assert_eq!(user_partitions(&client).await, 32, "a released cluster keeps its setting");
 
     program::run_at(&addrs, &ADVICE.split(' ').skip(1).collect::<Vec<_>>()).await.expect_ok();

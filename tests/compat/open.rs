@@ -123,7 +123,8 @@ async fn has_its_user(node: &Node, left: &Left) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lone_node_goes_on_with_its_data() {
     for release in Release::all("one.tar.gz") {
-        let (left, has_rules) = (&release.left["one"], release.data(1).join("ACCESS").exists());
+        let left = &release.left["one"];
+        let has_rules = release.data(1).join("ACCESS").exists();
         for is_last in [false, true] {
             let nodes = [start(release.data(1), 1, "127.0.0.1:0".to_owned(), &Moved::default(), left.made_ms).await];
             hold(&nodes, left).await;
@@ -171,7 +172,9 @@ async fn a_backup_is_restored() {
     let mut manifests = String::new();
     for release in Release::all("backup.tar.gz") {
         let folder = |name: &str| release.scratch.path().join(name).display().to_string();
-        let (full, incremental, data) = (folder("full"), folder("incremental"), folder("restored"));
+        let full = folder("full");
+        let incremental = folder("incremental");
+        let data = folder("restored");
         program::run(["backup", "verify", &incremental, "--base", &full]).await.expect_ok();
         program::run(["restore", "--from", &incremental, "--base", &full, "--data", &data]).await.expect_ok();
         holds_the_rows(Path::new(&data), &release.left["one"]).await;

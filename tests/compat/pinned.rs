@@ -72,7 +72,8 @@ fn password() -> Password {
 
 /// Adds a role, an account, and a quota that counts history. Needs cluster level 16, and makes three audit rows.
 pub(crate) async fn logins(client: &Client) {
-    let (role, roles) = ("reader".to_owned(), ["reader".to_owned()].into());
+    let role = "reader".to_owned();
+    let roles = ["reader".to_owned()].into();
     client.change_logins(LoginChange::SetRole { role, permissions: permissions() }).await.expect("set");
     client.change_logins(LoginChange::SetAccount { user: "Ann".to_owned(), password: password(), roles }).await.expect("set");
     let quotas = QuotaChange::default().total_bytes(1 << 30);

@@ -47,7 +47,8 @@ pub(crate) struct OldClients {
 
 impl OldClients {
     pub(crate) fn start(cluster: &Cluster, program: &Path) -> Self {
-        let (stopping, endpoints) = (Arc::new(AtomicBool::new(false)), cluster.addrs().join(","));
+        let stopping = Arc::new(AtomicBool::new(false));
+        let endpoints = cluster.addrs().join(",");
         let import = tokio::spawn(import(program.to_owned(), endpoints.clone(), stopping.clone()));
         let calls = tokio::spawn(call(program.to_owned(), endpoints, stopping.clone()));
         Self { stopping, import, calls }
@@ -69,9 +70,11 @@ impl OldClients {
 async fn import(old: PathBuf, endpoints: String, stopping: Arc<AtomicBool>) -> (Child, Rows) {
     let mut import = program::command_of(&old, ["--endpoints", &endpoints, "import", "-"]);
     let mut import = import.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
-    let (mut input, mut rows) = (import.stdin.take().expect("piped"), Rows::new());
+    let mut input = import.stdin.take().expect("piped");
+    let mut rows = Rows::new();
     while !stopping.load(Ordering::Relaxed) {
-        let (key, value) = (format!("a/old/import/{:06}", rows.len()), rows.len().to_string());
+        let key = format!("a/old/import/{:06}", rows.len());
+        let value = rows.len().to_string();
         let line = format!("{}\n", serde_json::json!({ "key": key, "value": value }));
         input.write_all(line.as_bytes()).await.expect("it reads");
         rows.insert(key, value);
@@ -88,7 +91,8 @@ async fn call(old: PathBuf, endpoints: String, stopping: Arc<AtomicBool>) -> Row
     };
     let mut rows = Rows::new();
     while !stopping.load(Ordering::Relaxed) {
-        let (key, value) = (format!("{}/old/put/{:06}", ["a", "b", "c"][rows.len() % 3], rows.len()), format!("v{}", rows.len()));
+        let key = format!("{}/old/put/{:06}", ["a", "b", "c"][rows.len() % 3], rows.len());
+        let value = format!("v{}", rows.len());
         run(&["put", &key, &value]).await;
         assert_eq!(run(&["get", &key]).await.trim_end(), value);
         rows.insert(key, value);
@@ -156,14 +160,16 @@ async fn rollback_is_refused(cluster: &mut Cluster, (old, old_level): (&Path, Le
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs the released program: make upgrade"]
 async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises() {
-    let (old, new) = (released(), program::kontiki());
+    let old = released();
+    let new = program::kontiki();
     let mut cluster = Cluster::prepare(3, load::cuts());
     for id in 1..=3 {
         cluster.node(id).run_by(&old);
     }
     cluster.start_all();
     cluster.all_ready().await;
-    let (load, others) = (Load::start_light(&cluster).await, OldClients::start(&cluster, &old));
+    let load = Load::start_light(&cluster).await;
+    let others = OldClients::start(&cluster, &old);
     let old_level = level_risen(&load.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
 
     for (id, program) in [(1, &new), (2, &new), (2, &old), (1, &old), (3, &new), (1, &new)] {

@@ -123,7 +123,8 @@ fn number(bytes: &[u8], at: usize) -> usize {
 /// Returns the offsets at which a segment's frames begin, and where the last one ends. This follows
 /// `docs/internals/formats/raft-log.md`, independently of the code that wrote them.
 fn frames(segment: &[u8]) -> (Vec<usize>, usize) {
-    let (mut starts, mut at) = (Vec::new(), number(segment, 12));
+    let mut starts = Vec::new();
+    let mut at = number(segment, 12);
     while at + 24 <= segment.len() && number(segment, at + 4) > 0 {
         starts.push(at);
         at += (24 + number(segment, at + 4)).next_multiple_of(8);
@@ -184,7 +185,8 @@ async fn a_damaged_log_is_named_and_nothing_else_is_lost() {
 
     // A torn write after the last frame is not damage.
     let mut torn = fs::read(&log).expect("readable");
-    let (last, half) = (starts[starts.len() - 1], (end - starts[starts.len() - 1]) / 2);
+    let last = starts[starts.len() - 1];
+    let half = (end - starts[starts.len() - 1]) / 2;
     torn.copy_within(last..last + half, end);
     fs::write(&log, &torn).expect("writable");
     node.serves().await;
@@ -210,7 +212,8 @@ async fn a_segment_that_is_gone_from_the_middle_of_the_log_is_named() {
     server.kill().await;
     let found = segments(server.data());
     let name = |path: &Path| path.file_name().expect("a name").to_string_lossy().into_owned();
-    let (gone, next) = (&found[found.len() - 2], &found[found.len() - 1]);
+    let gone = &found[found.len() - 2];
+    let next = &found[found.len() - 1];
     let aside = folder.path().join("aside");
     fs::rename(gone, &aside).expect("it can be moved");
     let (code, said) = server.refuses().await;
@@ -278,7 +281,8 @@ async fn a_directory_that_cannot_be_used_is_named() {
     // A subdirectory is replaced by a file.
     node.server.set("--data", &data.to_string_lossy());
     for name in ["log", "data"] {
-        let (folder, aside) = (data.join(name), data.with_file_name("aside"));
+        let folder = data.join(name);
+        let aside = data.with_file_name("aside");
         fs::rename(&folder, &aside).expect("it can be moved");
         fs::write(&folder, "no folder").expect("writable");
         node.refused(&[name]).await;

@@ -54,7 +54,8 @@ fn links(page: &str, marked: &str) -> Vec<String> {
 
 /// Returns the names in a listing of keys, from all its pages.
 async fn listed(console: &Console, link: &str) -> Vec<String> {
-    let (mut names, mut next) = (Vec::new(), Some(link.to_owned()));
+    let mut names = Vec::new();
+    let mut next = Some(link.to_owned());
     while let Some(link) = next {
         let text = page(console, &link, 200).await;
         let rows = text.split_once("<tbody>").map_or("", |(_, rows)| rows).split("<code class=\"key\">").skip(1);
@@ -80,7 +81,8 @@ async fn exchange(addr: &str, method_and_target: &str, headers: &str) -> String 
 async fn keys_and_values_stay_text() {
     const MARKUP: &str = "\"><script>alert(1)<\\script>&";
     let (node, _folder) = node(|builder| builder.boundaries([MARKUP])).await;
-    let (client, console) = (node.client(), Console::new(node.client()));
+    let client = node.client();
+    let console = Console::new(node.client());
     client.put(MARKUP, "first").await.unwrap();
     client.put(MARKUP, MARKUP).await.unwrap();
     client.put(&b"\xff\x00 +%"[..], vec![0xfe; 1 << 20]).await.unwrap();
@@ -112,7 +114,8 @@ async fn keys_and_values_stay_text() {
 #[tokio::test(flavor = "multi_thread")]
 async fn listings_have_each_entry_once_across_pages_and_partitions() {
     let (node, _folder) = node(|builder| builder.boundaries(["a", "b/050", "b/090", "c", "d", "k030", "k031/x", "z"])).await;
-    let (client, console) = (node.client(), Console::new(node.client()));
+    let client = node.client();
+    let console = Console::new(node.client());
     let inside: Vec<String> = (0..120).map(|number| format!("{number:03}")).collect();
     let mut top = vec!["b/".to_owned()];
     top.extend(inside.iter().enumerate().map(|(at, name)| format!("k{name}{}", if at % 2 == 1 { "/" } else { "" })));
@@ -157,7 +160,8 @@ async fn slow_calls_are_listed_newest_first_with_their_stages() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_shows_the_time_of_its_last_complete_check() {
     let (node, _folder) = node(|builder| builder.check_period(Duration::MAX)).await;
-    let (client, console) = (node.client(), Console::new(node.client()).without_keys());
+    let client = node.client();
+    let console = Console::new(node.client()).without_keys();
     let times = async || page(&console, "?page=partitions", 200).await.matches("<td class=\"muted\">20").count();
     assert_eq!(times().await, 0);
     let mut check = client.check_partition(PartitionId(2)).await.unwrap();
@@ -298,7 +302,8 @@ async fn the_link_of_the_command_admits_one_browser() {
     let url = timeout(DEADLINE, lines.next_line()).await.unwrap().unwrap().expect("it prints a link");
     let rest = url.strip_prefix("http://").expect("a URL");
     let (addr, link) = rest.split_at(rest.find('/').expect("a path"));
-    let (host, path) = (format!("Host: {addr}"), link.split_once("open/").expect("the path of the pages").0);
+    let host = format!("Host: {addr}");
+    let path = link.split_once("open/").expect("the path of the pages").0;
     let value = format!("GET {path}?page=value&key=key");
 
     assert!(exchange(addr, &value, &host).await.starts_with("HTTP/1.1 403"));

@@ -32,7 +32,8 @@ fn cuts() -> Cuts {
 
 /// Prints how long writes stalled since `from_us`, both in the partitions that the killed node led and in the others.
 fn tell(what: &str, load: &Load, from_us: u64, of_node: impl Fn(u64) -> bool) {
-    let (mut led, mut others) = (Vec::new(), Vec::new());
+    let mut led = Vec::new();
+    let mut others = Vec::new();
     for (partition, stall) in load.history().stalls(from_us) {
         if of_node(partition) { led.push(stall.as_millis()) } else { others.push(stall.as_millis()) }
     }

@@ -251,7 +251,8 @@ impl Operator {
     }
 
     async fn follow_remedy(&mut self, node: NodeId, listed: &[Problem]) -> Outcome {
-        let (status, host) = (self.cluster.status(node)?, self.cluster.host(node)?);
+        let status = self.cluster.status(node)?;
+        let host = self.cluster.host(node)?;
         let is_member = status.as_ref().is_some_and(|status| status.cluster == self.meant && status.fault.is_none());
         let blames =
             |one: &&Problem| one.node == Some(host.who().node) && ["two-clusters", "node-distrusted"].contains(&&*one.code);

@@ -64,7 +64,8 @@ fn the_cluster_goes_from_three_to_one_to_five_replicas_and_keeps_the_factor_over
 #[test]
 fn a_lower_factor_keeps_the_replicas_that_work() {
     let builder = Cluster::builder().nodes(5).seed(2).options(|options| {
-        (options.replicas, options.dead_after) = (5, Duration::from_secs(5));
+        options.replicas = 5;
+        options.dead_after = Duration::from_secs(5);
     });
     builder.run(|cluster| async move {
         let client = connect(&cluster).await?;
@@ -140,7 +141,8 @@ fn nothing_changes_below_the_cluster_level() {
 fn a_readmitted_node_returns_wherever_a_power_cut_interrupts_it() {
     for (seed, after_ms) in [0, 5, 20, 60].into_iter().enumerate() {
         Cluster::builder().seed(seed as u64).run(move |cluster| async move {
-            let (client, third) = (connect(&cluster).await?, NodeId(3));
+            let client = connect(&cluster).await?;
+            let third = NodeId(3);
             client.put("k", "v").await?;
             let addr = client.refresh_map().await?.node(third).ok_or("a member")?.addr.clone();
             client.remove_node(third, true).await?;
@@ -169,7 +171,8 @@ fn a_readmitted_node_returns_wherever_a_power_cut_interrupts_it() {
 #[test]
 fn removing_a_node_again_withdraws_its_readmission() {
     Cluster::builder().seed(6).run(|cluster| async move {
-        let (client, third) = (connect(&cluster).await?, NodeId(3));
+        let client = connect(&cluster).await?;
+        let third = NodeId(3);
         let addr = client.refresh_map().await?.node(third).ok_or("a member")?.addr.clone();
         cluster.crash(third).await?;
         client.remove_node(third, true).await?;

@@ -206,7 +206,8 @@ fn a_blackout_loses_nothing_that_was_acknowledged() {
             let acknowledged = Arc::new(AtomicU64::new(0));
             let writers: Vec<_> = ["a", "b", "c"]
                 .map(|letter| {
-                    let (client, acknowledged) = (client.clone(), Arc::clone(&acknowledged));
+                    let client = client.clone();
+                    let acknowledged = Arc::clone(&acknowledged);
                     tokio::spawn(async move {
                         let mut written = Vec::new();
                         for number in 0_u64.. {
@@ -334,7 +335,8 @@ fn links_disks_and_clocks_do_what_they_are_told() {
         write_takes(&cluster, &client).await?;
         let healthy = write_takes(&cluster, &client).await?;
         assert!(healthy < Duration::from_millis(40), "{healthy:?}");
-        let (leader, nodes) = (cluster.leader_of("k").await?, cluster.nodes());
+        let leader = cluster.leader_of("k").await?;
+        let nodes = cluster.nodes();
 
         for node in nodes.clone() {
             cluster.slow_disk(node, Duration::from_millis(900)).await?;
@@ -536,7 +538,9 @@ fn the_same_seed_gives_the_same_run_in_two_processes() {
         // Drop the line that shows the test's real duration.
         text.lines().filter(|line| !line.starts_with("test result")).map(str::to_owned).collect::<Vec<_>>()
     };
-    let (first, second, other) = (trace("7"), trace("7"), trace("8"));
+    let first = trace("7");
+    let second = trace("7");
+    let other = trace("8");
     let differs = first.iter().zip(&second).position(|(one, other)| one != other);
     assert_eq!(differs.map(|at| (&first[at], &second[at])), None, "the traces differ at line {differs:?}");
     assert_eq!(first.len(), second.len());

@@ -36,7 +36,8 @@ pub fn check_cycles(mut sources: Vec<Source>, allowed: &[&str]) -> Vec<String> {
 fn cycles(imports: &[(String, String)]) -> BTreeSet<String> {
     let mut folders: BTreeMap<String, Imports> = BTreeMap::new();
     for (from, to) in imports {
-        let (from, to): (Vec<&str>, Vec<&str>) = (from.split("::").collect(), to.split("::").collect());
+        let from: Vec<&str> = from.split("::").collect();
+        let to: Vec<&str> = to.split("::").collect();
         if let Some(depth) = from.iter().zip(&to).position(|(own, other)| own != other) {
             folders.entry(from[..depth].join("::")).or_default().entry(from[depth]).or_default().insert(to[depth]);
         }
@@ -56,7 +57,8 @@ fn cycles(imports: &[(String, String)]) -> BTreeSet<String> {
 
 /// Returns the modules that `start` imports, directly or through others.
 fn reachable<'a>(imports: &Imports<'a>, start: &'a str) -> BTreeSet<&'a str> {
-    let (mut seen, mut pending) = (BTreeSet::new(), vec![start]);
+    let mut seen = BTreeSet::new();
+    let mut pending = vec![start];
     while let Some(module) = pending.pop() {
         pending.extend(imports.get(module).into_iter().flatten().copied().filter(|next| seen.insert(*next)));
     }
@@ -69,7 +71,8 @@ mod tests {
 
     /// Checks a program in which `a` imports `b`, `b` imports `c`, and `c` has the given code.
     fn found(code: &str, allowed: &[&str]) -> Vec<String> {
-        let (a, b) = ("use super::b::B; pub struct A; make!(Made);", "use super::c; pub struct B;");
+        let a = "use super::b::B; pub struct A; make!(Made);";
+        let b = "use super::c; pub struct B;";
         let text = format!("mod f {{ pub use a::A; struct Own; mod a {{ {a} }} mod b {{ {b} }} mod c {{ {code} }} }}");
         check_cycles(vec![Source { path: "crates/x/src/main.rs".to_owned(), text }], allowed)
     }

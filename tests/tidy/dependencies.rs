@@ -240,7 +240,8 @@ impl Manifest {
         }
         let mut dependencies = BTreeSet::new();
         let mut not_inherited = Vec::new();
-        let (mut always, mut switched_on) = (BTreeSet::new(), Vec::new());
+        let mut always = BTreeSet::new();
+        let mut switched_on = Vec::new();
         let entries = sections.into_iter().flat_map(|(section, table)| table.iter().map(move |entry| (section, entry)));
         for (section, (name, value)) in entries {
             // A renamed dependency counts under its real name.

@@ -269,7 +269,8 @@ fn without_tests(tokens: Vec<Token>) -> Vec<Token> {
 /// reach the root from a module at `depth`.
 fn from_root(tokens: &[Token], depth: usize) -> Vec<Token> {
     let mut found = Vec::new();
-    let (mut braces, mut inline) = (0_usize, Vec::new());
+    let mut braces = 0_usize;
+    let mut inline = Vec::new();
     for (at, (_, token)) in tokens.iter().enumerate() {
         match token.as_str() {
             "{" => {
@@ -298,10 +299,14 @@ fn from_root(tokens: &[Token], depth: usize) -> Vec<Token> {
 /// Returns the first segment of a path, or of each path in a braced group.
 fn first_segments(tokens: &[Token]) -> Vec<Token> {
     let mut found = Vec::new();
-    let (mut depth, mut begins) = (0_usize, true);
+    let mut depth = 0_usize;
+    let mut begins = true;
     for token in tokens {
         match token.1.as_str() {
-            "{" => (depth, begins) = (depth + 1, depth == 0),
+            "{" => {
+                begins = depth == 0;
+                depth += 1;
+            }
             "}" => depth -= 1,
             "," => begins = depth == 1,
             _ if begins => {

@@ -149,7 +149,8 @@ fn outside_forces_enter_through_their_seams() {
 #[test]
 fn the_released_api_is_unchanged() {
     let file = root().join("tests/compat/api.txt");
-    let (recorded, now) = (api::parse(&read(&file)), api::Listing::of(&api::Tree::read(&all_sources())));
+    let recorded = api::parse(&read(&file));
+    let now = api::Listing::of(&api::Tree::read(&all_sources()));
     none(api::check_compatible(&recorded, &now));
     if std::env::var_os("KONTIKI_WRITE").is_some() {
         std::fs::write(file, api::extend(&recorded, &now)).expect("the checkout can be written");
@@ -215,7 +216,8 @@ fn a_single_crate_uses_the_rocksdb_of_the_workspace() {
         let below = lines[at + 1..].iter().take_while(|(depth, _)| *depth > lines[at].0);
         below.map(|(_, package)| (*package).to_owned()).collect::<std::collections::BTreeSet<_>>()
     };
-    let (all, alone) = (below_bindgen("--workspace"), below_bindgen("-p kontiki-storage"));
+    let all = below_bindgen("--workspace");
+    let alone = below_bindgen("-p kontiki-storage");
     none(all.difference(&alone).map(|package| format!("add to the build dependencies of kontiki-storage: {package}")).collect());
 }
 

@@ -94,9 +94,15 @@ fn block_comment(rest: &[char]) -> usize {
     let mut at = 0;
     while at < rest.len() {
         match rest[at..] {
-            ['/', '*', ..] => (depth, at) = (depth + 1, at + 2),
+            ['/', '*', ..] => {
+                depth += 1;
+                at += 2;
+            }
             ['*', '/', ..] if depth == 1 => return at + 2,
-            ['*', '/', ..] => (depth, at) = (depth - 1, at + 2),
+            ['*', '/', ..] => {
+                depth -= 1;
+                at += 2;
+            }
             _ => at += 1,
         }
     }
@@ -131,7 +137,8 @@ fn raw_string(rest: &[char]) -> Option<usize> {
 fn names_crate(code: &str, name: &str) -> bool {
     let of_word = |c: char| c.is_alphanumeric() || c == '_';
     code.match_indices(name).any(|(at, _)| {
-        let (before, after) = (&code[..at], &code[at + name.len()..]);
+        let before = &code[..at];
+        let after = &code[at + name.len()..];
         let longer = before.ends_with(of_word);
         let module = before.strip_suffix("::").is_some_and(|path| path.ends_with(|c| of_word(c) || c == '>'));
         let imported = before.trim_end().ends_with("use") || before.trim_end().ends_with("extern crate");

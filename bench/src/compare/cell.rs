@@ -273,7 +273,8 @@ pub(super) mod tests {
 
     #[test]
     fn ratios_are_those_of_pairs_not_of_medians() {
-        let (ours, theirs) = (row(Way::Grpc, &[100.0, 40.0, 90.0]), row(Way::Etcd, &[50.0, 10.0, 90.0]));
+        let ours = row(Way::Grpc, &[100.0, 40.0, 90.0]);
+        let theirs = row(Way::Etcd, &[50.0, 10.0, 90.0]);
         let ratio = ours.ratio(&theirs, |round| Some(round.per_second)).expect("three pairs");
         assert_eq!(ratio, Spread { median: 2.0, least: 1.0, most: 4.0 });
         let mut lacks_the_second = theirs.clone();
@@ -284,7 +285,8 @@ pub(super) mod tests {
 
     #[test]
     fn only_the_same_question_is_beside() {
-        let (ours, theirs) = (row(Way::Client, &[1.0]).cell, row(Way::Etcd, &[1.0]).cell);
+        let ours = row(Way::Client, &[1.0]).cell;
+        let theirs = row(Way::Etcd, &[1.0]).cell;
         assert!(Cell { partitions: 8, ..ours }.is_beside(&theirs), "etcd has no partitions");
         assert!(!Cell { clients: 1, ..ours }.is_beside(&theirs));
         assert!(!Cell { rate: Some(1000), ..ours }.is_beside(&theirs));

@@ -32,7 +32,8 @@ pub struct Idle {
 /// Starts a cluster and measures it without load.
 pub(super) async fn measure(plan: &Plan, partitions: u32, directory: &Path) -> Result<Idle, Failure> {
     let cluster = settings(plan, partitions, directory)?;
-    let (addrs, ids) = (cluster.members.addrs(), cluster.members.all().iter().map(|(id, _)| *id).collect::<Vec<_>>());
+    let addrs = cluster.members.addrs();
+    let ids = cluster.members.all().iter().map(|(id, _)| *id).collect::<Vec<_>>();
     let mut servers = Servers::start(cluster, &ids)?;
     let client = processes::connect(&mut servers, &addrs, &ClientOptions::default()).await?;
     processes::wait_until_served(&mut servers, &client, ids.len()).await?;

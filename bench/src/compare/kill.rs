@@ -64,11 +64,14 @@ impl Store {
 
 async fn first_put(killed: Instant, left: &[Connection], key: u64) -> Result<f64, Failure> {
     let value = Source::pool(0).slice(..workload::VALUE_BYTES);
-    let (mut puts, mut next, mut last_error) = (JoinSet::new(), interval(PUT_EVERY), String::new());
+    let mut puts = JoinSet::new();
+    let mut next = interval(PUT_EVERY);
+    let mut last_error = String::new();
     while killed.elapsed() < BACK_WITHIN {
         tokio::select! {
             _ = next.tick() => for connection in left {
-                let (mut connection, value) = (connection.clone(), value.clone());
+                let mut connection = connection.clone();
+                let value = value.clone();
                 puts.spawn(async move { connection.put(workload::key(key), value).await });
             },
             Some(put) = puts.join_next() => match put {

@@ -198,7 +198,8 @@ mod tests {
 
     #[test]
     fn whatever_is_held_against_etcd_is_asked_of_etcd() {
-        let (cells, once) = (of_targets(), once());
+        let cells = of_targets();
+        let once = once();
         for cell in cells.iter().chain(&once).filter(|cell| cell.way != Way::Etcd) {
             let asked = cells.iter().chain(&once).any(|other| other.way == Way::Etcd && cell.is_beside(other));
             assert!(asked, "{cell:?}");

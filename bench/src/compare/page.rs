@@ -26,7 +26,8 @@ impl Report {
 /// Renders the report as HTML.
 fn page(report: &Report) -> String {
     let judged: Vec<bool> = report.targets.iter().filter_map(Figure::is_met).collect();
-    let (met, all) = (judged.iter().filter(|met| **met).count(), judged.len());
+    let met = judged.iter().filter(|met| **met).count();
+    let all = judged.len();
     html! {
         (DOCTYPE)
         html lang="en" {

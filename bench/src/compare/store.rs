@@ -162,7 +162,8 @@ async fn servers(plan: &Plan, program: &Path, block: &Block, directory: &Path) -
         cluster.flags.push("--memory=512MiB".to_owned());
     }
 
-    let (addrs, ids) = (cluster.members.addrs(), cluster.members.all().iter().map(|(id, _)| *id).collect::<Vec<_>>());
+    let addrs = cluster.members.addrs();
+    let ids = cluster.members.all().iter().map(|(id, _)| *id).collect::<Vec<_>>();
     let start = Instant::now();
     let mut servers = Servers::start(cluster, &ids)?;
     let first_put_ms = first_put(start, || servers.check(), || Connection::grpc(&addrs[0])).await?;
@@ -184,7 +185,8 @@ async fn etcd(plan: &Plan, directory: &Path) -> Result<(Running, Option<f64>), F
 async fn floor(value_bytes: usize, directory: &Path) -> Result<(Running, Option<f64>), Failure> {
     let own = std::env::current_exe().map_err(Failure::doing("finding this program's own path"))?;
     let members = Members::on_loopback(NODES)?;
-    let (leader, followers) = (members.addrs().swap_remove(0), members.addrs().split_off(1));
+    let leader = members.addrs().swap_remove(0);
+    let followers = members.addrs().split_off(1);
     let mut children = Children::default();
     for (node, addr) in members.all() {
         let file = directory.join(format!("floor-{node}"));

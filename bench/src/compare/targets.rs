@@ -230,7 +230,8 @@ fn idle(report: &Report) -> Vec<Figure> {
         note: "of the node that uses most".to_owned(),
     };
     let both = |idle: &Idle| {
-        let (cpu, memory) = ((idle.cpu_percent, "% of a core"), (idle.resident_bytes as f64 / 1e6, "MB"));
+        let cpu = (idle.cpu_percent, "% of a core");
+        let memory = (idle.resident_bytes as f64 / 1e6, "MB");
         [figure(idle, "CPU", cpu, IDLE_CPU_PERCENT_MAX), figure(idle, "memory", memory, IDLE_MB_MAX)]
     };
     report.idle.iter().flat_map(both).collect()

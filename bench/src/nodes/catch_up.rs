@@ -133,10 +133,12 @@ async fn under_load(bench: &mut Bench<'_>, servers: &mut Servers, client: &Clien
     let roles = roles(servers, client).await?;
     wipe(servers, roles).await?;
     bench.say("the wiped node starts again, the rate cap is the default");
-    let (mut writers, mut turns) = (Writers::start(client, WRITERS, Duration::ZERO, bench.plan.seed), Turns::new(roles.victim));
+    let mut writers = Writers::start(client, WRITERS, Duration::ZERO, bench.plan.seed);
+    let mut turns = Turns::new(roles.victim);
     let seen = catch_up(bench, servers, client, roles, Some(&mut turns)).await?;
     let (began, ended) = seen.stream.ok_or_else(|| Failure::new("no snapshot was seen under way: use more --gigabytes"))?;
-    let (whole, (flowing, held)) = (writers.between(began, ended), turns.rates(&writers)?);
+    let whole = writers.between(began, ended);
+    let (flowing, held) = turns.rates(&writers)?;
     let first_error = writers.finish().await?;
     let note = format!(
         "{:.0} writes per second in {} turns in which it streams, {:.0} in {} between them, in which the receiver stands still; longest call of all {:.0} ms, {} failed{}; \
@@ -173,7 +175,8 @@ async fn as_fast_as_it_goes(bench: &mut Bench<'_>, servers: &mut Servers, client
     bench.say("the wiped node starts again, without a rate cap");
     let seen = catch_up(bench, servers, client, roles, None).await?;
     let bytes = bench.plan.bytes as f64;
-    let (copy_mb, whole_mb) = (copied.rate() / 1e6, bytes / seen.took.as_secs_f64() / 1e6);
+    let copy_mb = copied.rate() / 1e6;
+    let whole_mb = bytes / seen.took.as_secs_f64() / 1e6;
     let note = format!(
         "{:.2} GB of rows, {:.1} s from the start of the process until every partition had its replicas; beside it: {:.2} GB of tables copied \
          over loopback with an fsync at the end in {:.1} s; the default cap of {} MiB/s was off",
@@ -220,7 +223,8 @@ async fn catch_up(
         let without = map.partitions.iter().all(|partition| partition.replica_on(roles.was).is_none());
         without && watch::is_settled(map, NODES as usize)
     };
-    let (sender, mut seen) = (servers.pid(roles.leader)?, CatchUp::default());
+    let sender = servers.pid(roles.leader)?;
+    let mut seen = CatchUp::default();
     let sent_before = watch::gauge(&http, "snapshots_sent_bytes").await?;
     seen.sender.see(usage::resident_bytes(sender)?);
     let start = Instant::now();

@@ -40,10 +40,12 @@ fn key(n: u64) -> Bytes {
 
 /// Writes the rows `from..to`.
 pub(super) async fn rows(bench: &Bench<'_>, client: &Client, from: u64, to: u64) -> Result<(), Failure> {
-    let (pool, next) = (Source::pool(bench.plan.seed), Arc::new(AtomicU64::new(from)));
+    let pool = Source::pool(bench.plan.seed);
+    let next = Arc::new(AtomicU64::new(from));
     let mut loaders: JoinSet<Result<(), String>> = JoinSet::new();
     for loader in 0..LOADERS {
-        let (client, next) = (client.clone(), next.clone());
+        let client = client.clone();
+        let next = next.clone();
         let mut source = Source::new(bench.plan.seed.wrapping_add(loader), &pool);
         loaders.spawn(async move {
             loop {

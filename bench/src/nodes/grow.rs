@@ -72,12 +72,14 @@ async fn join(
     bench.note("start of the process to its first replica that votes", (ms(serves), "ms"), Limit::AtMost(SERVES_MS_MAX), "");
     let fair = |map: &PartitionMap| {
         let held: Vec<usize> = (1..=NODES).map(NodeId).chain(new(map)).map(|node| watch::holds(map, node)).collect();
-        let (least, most) = (held.iter().min().copied().unwrap_or(0), held.iter().max().copied().unwrap_or(0));
+        let least = held.iter().min().copied().unwrap_or(0);
+        let most = held.iter().max().copied().unwrap_or(0);
         held.len() as u64 == NODES + 1 && most - least <= 1 && watch::is_settled(map, NODES as usize)
     };
     let asked = (&mut *servers, client);
     let spread = watch::map_until(asked, ("replicas are spread over four nodes", start, WITHIN), fair).await?;
-    let (map, seen) = (client.map(), writers.between(start, Instant::now()));
+    let map = client.map();
+    let seen = writers.between(start, Instant::now());
     let moved = new(&map).map_or(0, |node| watch::holds(&map, node));
     let limit = Limit::AtMost((moved as f64 * MOVE_MS_MAX / 1000.0).ceil());
     let note = format!("{moved} replicas were moved to it; {} writes acknowledged, {} failed", seen.acknowledged, seen.failed);
@@ -91,7 +93,8 @@ async fn decommission(
     (servers, client): (&mut Servers, &Client),
     writers: &Writers,
 ) -> Result<(), Failure> {
-    let (held, partitions) = (watch::holds(&client.map(), LEAVING), client.map().partitions.len() - 1);
+    let held = watch::holds(&client.map(), LEAVING);
+    let partitions = client.map().partitions.len() - 1;
     bench.say(format!("{LEAVING}, which holds {held} replicas, is decommissioned"));
     let start = Instant::now();
     client.decommission(LEAVING).await.map_err(Failure::doing("decommissioning"))?;

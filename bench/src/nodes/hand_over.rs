@@ -81,7 +81,8 @@ async fn one(
     let asked = Instant::now();
     let took = servers.stop_node(node.0).await?;
     sleep(AFTER).await;
-    let (quiet, seen) = (writers.between(quiet_from, asked), writers.between(asked, Instant::now()));
+    let quiet = writers.between(quiet_from, asked);
+    let seen = writers.between(asked, Instant::now());
     bench.say(format!(
         "round {round} of {}: {node}, leading {led} partitions, stopped within {:.0} ms; longest call {:.0} ms (before {:.0} ms), {} writes \
          acknowledged, {} failed",

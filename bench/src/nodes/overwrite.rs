@@ -76,10 +76,12 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
 }
 
 async fn overwrite(bench: &Bench<'_>, servers: &mut Servers, client: &Client, writes: u64) -> Result<(Used, Duration), Failure> {
-    let (pool, next) = (Source::pool(bench.plan.seed), Arc::new(AtomicU64::new(0)));
+    let pool = Source::pool(bench.plan.seed);
+    let next = Arc::new(AtomicU64::new(0));
     let mut writers: JoinSet<Result<(), String>> = JoinSet::new();
     for writer in 0..WRITERS {
-        let (client, next) = (client.clone(), next.clone());
+        let client = client.clone();
+        let next = next.clone();
         let mut source = Source::new(bench.plan.seed.wrapping_add(writer), &pool);
         writers.spawn(async move {
             loop {
@@ -93,7 +95,9 @@ async fn overwrite(bench: &Bench<'_>, servers: &mut Servers, client: &Client, wr
             }
         });
     }
-    let (start, mut most, mut looks) = (Instant::now(), Used::default(), 0_u32);
+    let start = Instant::now();
+    let mut most = Used::default();
+    let mut looks = 0_u32;
     let mut look = interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
@@ -107,7 +111,7 @@ async fn overwrite(bench: &Bench<'_>, servers: &mut Servers, client: &Client, wr
                 let now = used::most(servers);
                 most = most.max(now);
                 looks += 1;
-                if looks % 20 == 0 {
+                if looks.is_multiple_of(20) {
                     let done = next.load(Ordering::Relaxed).min(writes) * WRITE_KEYS;
                     bench.say(format!("{done} overwrites, data {:.0} MB, log {:.0} MB", now.data as f64 / 1e6, now.log as f64 / 1e6));
                 }

@@ -74,7 +74,8 @@ impl Turns {
     /// Returns the rates while the stream flowed, and while it was paused.
     pub(super) fn rates(&self, writers: &Writers) -> Result<(Rate, Rate), Failure> {
         let of = |flows: bool| {
-            let (mut sum, mut counted) = (Rate::default(), Duration::ZERO);
+            let mut sum = Rate::default();
+            let mut counted = Duration::ZERO;
             for turn in self.ended.iter().filter(|turn| turn.flows == flows) {
                 let from = turn.from + SETTLES_WITHIN;
                 sum.writes += writers.between(from, turn.to).acknowledged as f64;
@@ -85,7 +86,8 @@ impl Turns {
             let turns = sum.turns.max(1) as f64;
             Rate { writes: sum.writes / counted.as_secs_f64().max(0.001), bytes: sum.bytes / turns, ..sum }
         };
-        let (flowing, held) = (of(true), of(false));
+        let flowing = of(true);
+        let held = of(false);
         if held.turns == 0 || flowing.bytes == 0.0 {
             return Err(Failure::new(format!(
                 "the snapshot was sent before it could be held up for {TURN:?}: use more --gigabytes"

@@ -54,11 +54,14 @@ pub(super) struct Between {
 impl Writers {
     /// Starts writers, each of which pauses between its calls.
     pub(super) fn start(client: &Client, count: u64, pause: Duration, seed: u64) -> Self {
-        let (noted, stop) = (Arc::new(Mutex::new(Noted::default())), Arc::new(AtomicBool::new(false)));
+        let noted = Arc::new(Mutex::new(Noted::default()));
+        let stop = Arc::new(AtomicBool::new(false));
         let pool = Source::pool(seed);
         let mut tasks = JoinSet::new();
         for writer in 0..count {
-            let (client, noted, stop) = (client.clone(), noted.clone(), stop.clone());
+            let client = client.clone();
+            let noted = noted.clone();
+            let stop = stop.clone();
             let mut source = Source::new(seed.wrapping_add(writer), &pool);
             tasks.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {

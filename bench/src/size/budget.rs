@@ -19,7 +19,8 @@ const LARGE_PUT_BYTES: usize = 512 * 1024;
 /// Runs the experiment, and leaves its filled cluster in `kept` for a later experiment to reuse.
 pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result<Vec<Figure>, Failure> {
     let cluster = run.start(&["--memory", &format!("{BUDGET_MIB}MiB"), "--retention", "1m"]).await?;
-    let (keyspace, library) = (run.large_rows(), cluster.library());
+    let keyspace = run.large_rows();
+    let library = cluster.library();
     let filled = fill(run, &library[0], &keyspace, 0).await?;
     let mut figures = vec![
         run.figure("budget", "import", filled.megabytes_per_second, "MB/s", Limit::None),

@@ -30,7 +30,8 @@ struct Writes {
 }
 
 pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result<Vec<Figure>, Failure> {
-    let (cluster, keyspace) = (run.filled(kept, &FLAGS).await?, run.large_rows());
+    let cluster = run.filled(kept, &FLAGS).await?;
+    let keyspace = run.large_rows();
     cluster.make_one_partition(run).await?;
     let library = cluster.library();
     let mut figures = Vec::new();
@@ -41,7 +42,8 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
         let leaders = leaders::of_user_partitions(&cluster.client).await?;
         let node = (1..=NODES).find(|node| !leaders.contains(node)).ok_or_else(|| Failure::new("there is no follower"))?;
         (run.say)(&format!("{what}: node {node}"));
-        let (mut log, is_done) = (Tail::of(&cluster.log(node))?, Cell::new(false));
+        let mut log = Tail::of(&cluster.log(node))?;
+        let is_done = Cell::new(false);
         let absence = async {
             let took = stop_and_return(run, cluster, node, is_wiped).await;
             is_done.set(true);
@@ -104,7 +106,8 @@ async fn write_until(
     keyspace: &Arc<Keyspace>,
     is_done: &Cell<bool>,
 ) -> Result<Writes, Failure> {
-    let (mut writes, rate) = (Writes::default(), Some(WRITTEN_BYTES_PER_SECOND / LARGE_VALUE_BYTES as f64));
+    let mut writes = Writes::default();
+    let rate = Some(WRITTEN_BYTES_PER_SECOND / LARGE_VALUE_BYTES as f64);
     for turn in (1..).take_while(|_| !is_done.get()) {
         let tally = Load { rate, warm_up: Duration::ZERO, ..run.turn(library, keyspace, Operation::Put, turn) }.run().await?;
         writes.failed += tally.errors;

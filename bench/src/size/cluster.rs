@@ -53,7 +53,8 @@ pub(super) struct Cluster {
 impl Run<'_> {
     /// The settings of a new cluster with one partition.
     pub(super) fn settings(&self, directory: &TempDir, members: Members) -> ClusterSettings {
-        let (binary, directory) = (self.server.clone(), directory.path().into());
+        let binary = self.server.clone();
+        let directory = directory.path().into();
         ClusterSettings { binary, directory, name: "size".to_owned(), members, partitions: 1, http: None, flags: Vec::new() }
     }
 
@@ -61,7 +62,8 @@ impl Run<'_> {
     pub(super) async fn start(&self, flags: &[&str]) -> Result<Cluster, Failure> {
         let directory = self.scratch()?;
         let (addresses, http) = Members::on_own_hosts(2 * NODES_MAX)?.halves();
-        let (members, flags) = (addresses.first(NODES as usize), flags.iter().map(|flag| (*flag).to_owned()).collect());
+        let members = addresses.first(NODES as usize);
+        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let addrs = members.addrs();
         let settings = ClusterSettings { http: Some(http), flags, ..self.settings(&directory, members) };
         let mut servers = Servers::start(settings, &Vec::from_iter(1..=NODES))?;
@@ -144,7 +146,8 @@ impl Cluster {
 
     /// Starts a node, and returns the time until it is ready and every partition has three voters.
     pub(super) async fn start_and_catch_up(&mut self, node: u64, is_wiped: bool) -> Result<Duration, Failure> {
-        let (start, http) = (Instant::now(), self.http(node));
+        let start = Instant::now();
+        let http = self.http(node);
         self.servers.start_node(node)?;
         while start.elapsed() < BACK_WITHIN {
             self.servers.check()?;

@@ -27,8 +27,11 @@ impl Work for Adder {
 }
 
 pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
-    let (cluster, keyspace) = (run.start(&[]).await?, Arc::new(Keyspace::new(KEYS, VALUE_BYTES)));
-    let (library, mut rates, mut ratios) = (cluster.library(), Vec::new(), Vec::new());
+    let cluster = run.start(&[]).await?;
+    let keyspace = Arc::new(Keyspace::new(KEYS, VALUE_BYTES));
+    let library = cluster.library();
+    let mut rates = Vec::new();
+    let mut ratios = Vec::new();
     for round in 1..=run.plan.rounds {
         let turn = run.turn(&library, &keyspace, Operation::Put, round);
         let puts = rate(&turn.run().await?)?;

@@ -33,14 +33,19 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
 }
 
 async fn in_turns(run: &Run<'_>, node: &Node, directory: &Path) -> Result<Vec<Figure>, Failure> {
-    let (our_tables, their_tables) = ([page_cache::tables_of(&directory.join(NODE))], [directory.join("rocksdb")]);
-    let (keys, seed, window) = (run.plan.keys, run.plan.seed, Duration::from_millis(run.plan.window));
-    let (keyspace, library) = (Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES)), [Connection::Library(node.client())]);
+    let our_tables = [page_cache::tables_of(&directory.join(NODE))];
+    let their_tables = [directory.join("rocksdb")];
+    let keys = run.plan.keys;
+    let seed = run.plan.seed;
+    let window = Duration::from_millis(run.plan.window);
+    let keyspace = Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES));
+    let library = [Connection::Library(node.client())];
     (run.say)(&format!("writing {keys} keys to an embedded node and to RocksDB"));
     fill(run, &library[0], &keyspace, 0).await?;
     let db = tokio::task::block_in_place(|| filled_database(&their_tables[0], keys, seed))
         .map_err(Failure::doing("filling RocksDB"))?;
-    let (mut rates, mut ratios) = (Vec::new(), Vec::new());
+    let mut rates = Vec::new();
+    let mut ratios = Vec::new();
     for round in 1..=run.plan.rounds {
         page_cache::load(&our_tables)?;
         let ours = rate(&run.turn(&library, &keyspace, Operation::Get, round).run().await?)?;
@@ -63,7 +68,8 @@ fn filled_database(path: &Path, keys: u64, seed: u64) -> Result<DB, rocksdb::Err
     let mut options = Options::default();
     options.create_if_missing(true);
     options.set_block_based_table_factory(&table);
-    let (db, mut source) = (DB::open(&options, path)?, Source::new(seed, &Source::pool(seed)));
+    let db = DB::open(&options, path)?;
+    let mut source = Source::new(seed, &Source::pool(seed));
     for first in (0..keys).step_by(BATCH_ROWS) {
         let mut batch = WriteBatch::default();
         (first..keys).take(BATCH_ROWS).for_each(|n| batch.put(workload::key(n), source.bytes(SMALL_VALUE_BYTES)));
@@ -78,7 +84,8 @@ fn direct_gets(db: &DB, keys: u64, seed: u64, window: Duration) -> Result<f64, F
     let pool = Source::pool(seed);
     let opens = Instant::now() + window / 5;
     let read = |thread: u64| {
-        let (mut source, mut gets) = (Source::new(seed.wrapping_add(thread), &pool), 0_u64);
+        let mut source = Source::new(seed.wrapping_add(thread), &pool);
+        let mut gets = 0_u64;
         loop {
             let found = db.get(source.key(keys)).map_err(Failure::doing("reading from RocksDB"))?;
             found.ok_or_else(|| Failure::new("a key is absent from RocksDB"))?;

@@ -28,12 +28,17 @@ pub(super) struct Filled {
 
 /// Writes the keys of `keyspace`, starting with the key at index `from`.
 pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keyspace, from: u64) -> Result<Filled, Failure> {
-    let (count, value_bytes, pool) = (keyspace.loaded(), keyspace.value_bytes(), Source::pool(run.plan.seed));
+    let count = keyspace.loaded();
+    let value_bytes = keyspace.value_bytes();
+    let pool = Source::pool(run.plan.seed);
     let (batch_rows, loaders) = if value_bytes <= SMALL_VALUE_BYTES { SMALL_BATCHES } else { LARGE_BATCHES };
     let start = Instant::now();
-    let (next, failed_calls, said) = (Cell::new(from), Cell::new(0), Cell::new(start));
+    let next = Cell::new(from);
+    let failed_calls = Cell::new(0);
+    let said = Cell::new(start);
     let load = async |loader: u64| {
-        let (mut connection, mut source) = (connection.clone(), Source::new(run.plan.seed.wrapping_add(loader), &pool));
+        let mut connection = connection.clone();
+        let mut source = Source::new(run.plan.seed.wrapping_add(loader), &pool);
         while next.get() < count {
             let first = next.replace(next.get() + batch_rows);
             let numbers = first..count.min(first + batch_rows);

@@ -20,7 +20,8 @@ use crate::{Failure, leaders};
 const LEADER: u64 = 2;
 
 pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
-    let (mut figures, mut costs) = (Vec::new(), Vec::new());
+    let mut figures = Vec::new();
+    let mut costs = Vec::new();
     for (name, level) in [("forwarded get", Level::COUNTERS), ("get on a follower", Level::NEWEST)] {
         let directory = run.scratch()?;
         let settings = run.settings(&directory, Members::on_own_hosts(NODES)?);
@@ -39,9 +40,12 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
 
 /// Returns the median gets per second, and the leader's median CPU time per get in microseconds.
 async fn gets(run: &Run<'_>, nodes: &EmbeddedLeader) -> Result<(f64, f64), Failure> {
-    let (library, keyspace) = ([Connection::Library(nodes.client())], Arc::new(Keyspace::new(KEYS_LOADED, VALUE_BYTES)));
+    let library = [Connection::Library(nodes.client())];
+    let keyspace = Arc::new(Keyspace::new(KEYS_LOADED, VALUE_BYTES));
     load::fill(&library, &keyspace, run.plan.seed).await?;
-    let (leader, mut rates, mut costs) = ([nodes.pid(LEADER)?], Vec::new(), Vec::new());
+    let leader = [nodes.pid(LEADER)?];
+    let mut rates = Vec::new();
+    let mut costs = Vec::new();
     for round in 1..=run.plan.rounds {
         let tally = Load { servers: &leader, ..run.turn(&library, &keyspace, Operation::Get, round) }.run().await?;
         if leaders::of_user_partitions(&nodes.client()).await? != [LEADER] {

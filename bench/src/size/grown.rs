@@ -24,9 +24,11 @@ const SETTLES_WITHIN: Duration = Duration::from_secs(7200);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) async fn on_three_nodes(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result<Vec<Figure>, Failure> {
-    let (cluster, keyspace) = (run.filled(kept, &FLAGS).await?, run.large_rows());
+    let cluster = run.filled(kept, &FLAGS).await?;
+    let keyspace = run.large_rows();
     let of = |name: &str, value, unit, limit| run.figure("grown", name, value, unit, limit);
-    let (mut figures, mut rates) = (Vec::new(), Vec::new());
+    let mut figures = Vec::new();
+    let mut rates = Vec::new();
     for operation in OPERATIONS {
         let rate = median_rate(run, cluster, &keyspace, operation).await?;
         figures.push(of(operation.name(), rate, "per second", Limit::None));
@@ -59,7 +61,8 @@ pub(super) async fn on_three_nodes(run: &Run<'_>, kept: &mut Option<Cluster>) ->
 }
 
 pub(super) async fn on_five_nodes(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result<Vec<Figure>, Failure> {
-    let (cluster, keyspace) = (run.filled(kept, &FLAGS).await?, run.large_rows());
+    let cluster = run.filled(kept, &FLAGS).await?;
+    let keyspace = run.large_rows();
     let of = |name: &str, value, unit, limit| run.figure("five nodes", name, value, unit, limit);
     cluster.make_one_partition(run).await?;
     let one = median_rate(run, cluster, &keyspace, Operation::Put).await?;
@@ -72,7 +75,8 @@ pub(super) async fn on_five_nodes(run: &Run<'_>, kept: &mut Option<Cluster>) -> 
         cluster.servers.join_node(*node, addr, &seed)?;
     }
     let (took, partitions, bytes) = settled(run, cluster).await?;
-    let (fullest, mean) = (bytes.iter().max().copied().unwrap_or(0), bytes.iter().sum::<u64>() as f64 / NODES_MAX as f64);
+    let fullest = bytes.iter().max().copied().unwrap_or(0);
+    let mean = bytes.iter().sum::<u64>() as f64 / NODES_MAX as f64;
     figures.extend([
         of("from the join to the last split or move", took.as_secs_f64(), "s", Limit::None),
         of("settled in", partitions as f64, "partitions", Limit::None),
@@ -86,7 +90,8 @@ pub(super) async fn on_five_nodes(run: &Run<'_>, kept: &mut Option<Cluster>) -> 
 /// Waits for compactions to finish, and then returns the client library's median throughput over several rounds.
 async fn median_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>, operation: Operation) -> Result<f64, Failure> {
     cluster.await_compactions(run).await?;
-    let (library, mut rates) = (cluster.library(), Vec::new());
+    let library = cluster.library();
+    let mut rates = Vec::new();
     let distribution = if operation.is_mix() { Distribution::Zipfian } else { Distribution::Uniform };
     // Each call uses new round numbers, and so new seeds. Otherwise it would read the keys that an earlier call has left in the
     // cache.
@@ -101,7 +106,9 @@ async fn median_rate(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>,
 /// Waits until the partition map has five nodes and has stopped changing. Returns the time until its last change, the number of
 /// user partitions, and the total replica size of each node that has replicas.
 async fn settled(run: &Run<'_>, cluster: &mut Cluster) -> Result<(Duration, usize, Vec<u64>), Failure> {
-    let (start, mut changed, mut before) = (Instant::now(), Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut changed = Instant::now();
+    let mut before = Vec::new();
     while start.elapsed() < SETTLES_WITHIN {
         sleep(LOOK_EVERY).await;
         cluster.servers.check()?;
@@ -115,7 +122,8 @@ async fn settled(run: &Run<'_>, cluster: &mut Cluster) -> Result<(Duration, usiz
             (run.say)(&format!("after {} s, the partitions are on the nodes {nodes:?}", start.elapsed().as_secs()));
         }
         if user != before || members < NODES_MAX || !watch::is_settled(&map, NODES as usize) {
-            (changed, before) = (Instant::now(), user);
+            changed = Instant::now();
+            before = user;
             continue;
         }
         let sizes: BTreeMap<PartitionId, u64> =

@@ -14,7 +14,8 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     if let Some(server) = run.plan.baseline.clone() {
         before = import(&Run { server, directory: run.directory.clone(), etcd: None, ..*run }).await?;
     }
-    let (mut figures, mut before) = (Vec::new(), before.into_iter());
+    let mut figures = Vec::new();
+    let mut before = before.into_iter();
     for (name, value, unit, target) in import(run).await? {
         let other = before.next().map(|(_, other, ..)| other);
         figures.push(run.figure("import", name, value, unit, other.map_or(Limit::None, Limit::Beside)));
@@ -28,12 +29,14 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
 /// Fills a new cluster. Returns each result with its name, its unit, and its target as a multiple of the baseline.
 async fn import(run: &Run<'_>) -> Result<Vec<(&'static str, f64, &'static str, Limit)>, Failure> {
     (run.say)(&format!("importing {} GB with {}", run.plan.gigabytes, run.server.display()));
-    let (cluster, device) = (run.start(&[]).await?, Device::under(&run.directory));
+    let cluster = run.start(&[]).await?;
+    let device = Device::under(&run.directory);
     let written = || {
         nix::unistd::sync();
         device.as_ref().and_then(Device::written_bytes)
     };
-    let (at_start, start) = (written(), Instant::now());
+    let at_start = written();
+    let start = Instant::now();
     let filled = fill(run, &cluster.library()[0], &run.large_rows(), 0).await?;
     let at_end = written();
     cluster.await_compactions(run).await?;

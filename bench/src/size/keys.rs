@@ -62,7 +62,8 @@ async fn in_turns(
     operation: Operation,
 ) -> Result<Vec<Rates>, Failure> {
     let mut rates: Vec<Rates> = ways.iter().map(|_| Rates(Vec::new())).collect();
-    let (mut turn, pids) = (0, ways.iter().flat_map(|way| way.pids.iter().copied()).collect::<BTreeSet<_>>());
+    let mut turn = 0;
+    let pids = ways.iter().flat_map(|way| way.pids.iter().copied()).collect::<BTreeSet<_>>();
     let pids = Vec::from_iter(pids);
     for round in 1..=run.plan.rounds {
         (run.say)(&format!("{}, round {round}", operation.name()));
@@ -93,7 +94,8 @@ async fn fill_and_settle(run: &Run<'_>, cluster: &Cluster, keyspace: &Keyspace, 
 pub(super) async fn filled_cluster(run: &Run<'_>) -> Result<(Cluster, Arc<Keyspace>), Failure> {
     let keys = run.plan.keys;
     (run.say)(&format!("writing {keys} keys to Kontiki"));
-    let (cluster, keyspace) = (run.start(&FLAGS).await?, Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES)));
+    let cluster = run.start(&FLAGS).await?;
+    let keyspace = Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES));
     cluster.make_one_partition(run).await?;
     fill_and_settle(run, &cluster, &keyspace, 0).await?;
     Ok((cluster, keyspace))
@@ -139,7 +141,8 @@ async fn beside_etcd(run: &Run<'_>, cluster: &Cluster, keyspace: &Arc<Keyspace>)
         theirs = connections(async || Connection::etcd(etcd.members().addr(leader).unwrap_or_default()).await).await?;
         fill(run, &theirs[0], keyspace, 0).await?;
     }
-    let (library, plain) = (cluster.library(), to_leader(cluster).await?);
+    let library = cluster.library();
+    let plain = to_leader(cluster).await?;
     let mut ways = vec![Way::to(cluster, &library), Way::to(cluster, &plain)];
     ways.extend(etcd.as_ref().map(|etcd| Way { connections: &theirs, data: etcd.databases(), pids: etcd.pids() }));
 

@@ -54,7 +54,8 @@ async fn on_etcd(run: &Run<'_>, etcd: &Etcd, rate: Option<f64>) -> Result<Tally,
 async fn puts(run: &Run<'_>, connections: &[Connection], rate: Option<f64>) -> Result<Tally, Failure> {
     // The file system may still be freeing the previous cluster's files.
     nix::unistd::sync();
-    let (keyspace, window) = (Arc::new(Keyspace::new(workload::KEYS, VALUE_BYTES)), Duration::from_secs(run.plan.latency_for));
+    let keyspace = Arc::new(Keyspace::new(workload::KEYS, VALUE_BYTES));
+    let window = Duration::from_secs(run.plan.latency_for);
     let load = run.turn(connections, &keyspace, Operation::Put, 0);
     let (callers, window) = if rate.is_some() { (STEADY_CALLERS, window) } else { (load.callers, window / 5) };
     Load { callers, rate, window, ..load }.run().await

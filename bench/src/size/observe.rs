@@ -32,10 +32,12 @@ const CONSOLE_PAGES: [&str; 9] =
 
 /// Compares a cluster that traces one call in a hundred with one that traces none, measuring them alternately.
 pub(super) async fn tracing(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
-    let (mut tasks, batches) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
+    let mut tasks = JoinSet::new();
+    let batches = Arc::new(AtomicU64::new(0));
     let collector = start_collector(&mut tasks, batches.clone())?;
     let clusters = [run.start(&[]).await?, run.start(&["--otlp", &collector]).await?];
-    let (keyspace, mut figures) = (Arc::new(Keyspace::new(TRACED_KEYS, SMALL_VALUE_BYTES)), Vec::new());
+    let keyspace = Arc::new(Keyspace::new(TRACED_KEYS, SMALL_VALUE_BYTES));
+    let mut figures = Vec::new();
     for cluster in &clusters {
         super::fill::fill(run, &cluster.library()[0], &keyspace, 0).await?;
     }
@@ -84,8 +86,12 @@ fn start_collector(tasks: &mut JoinSet<()>, batches: Arc<AtomicU64>) -> Result<S
 /// data takes, so a check is always in progress, and it reads at the same rate as with the default period.
 pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let (mut cluster, keyspace) = filled_cluster(run).await?;
-    let (library, mut figures, mut rates) = (cluster.library(), Vec::new(), Vec::new());
-    let (start, mut check, mut bytes) = (Instant::now(), cluster.client.check_replicas(), 0);
+    let library = cluster.library();
+    let mut figures = Vec::new();
+    let mut rates = Vec::new();
+    let start = Instant::now();
+    let mut check = cluster.client.check_replicas();
+    let mut bytes = 0;
     while let Some(span) = check.next().await.map_err(Failure::doing("checking the replicas"))? {
         span.finding.map_or(Ok(()), |finding| Err(Failure::new(format!("the check has failed: {}", finding.detail))))?;
         bytes += span.bytes;
@@ -135,11 +141,13 @@ pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
 pub(super) async fn console(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let (cluster, _) = filled_cluster(run).await?;
     split(run, &cluster).await?;
-    let (console, mut figures) = (Console::new(cluster.client.clone()), Vec::new());
+    let console = Console::new(cluster.client.clone());
+    let mut figures = Vec::new();
     let key: String = workload::key(0).iter().map(|byte| format!("%{byte:02x}")).collect();
     for (page, more) in CONSOLE_PAGES.map(|page| (page, String::new())).into_iter().chain([("value", format!("&key={key}"))]) {
         let request = http::Request::get(format!("/?page={page}{more}")).header(http::header::HOST, "localhost").body(());
-        let (request, mut slowest_ms) = (request.map_err(Failure::doing("building a request"))?, 0.0_f64);
+        let request = request.map_err(Failure::doing("building a request"))?;
+        let mut slowest_ms = 0.0_f64;
         for _ in 0..run.plan.rounds {
             let start = Instant::now();
             let status = console.respond(&request).await.status();

@@ -60,7 +60,9 @@ impl Work for Putter {
         // An open loop sends its requests in the order in which they are due, so the number already sent determines when this one
         // was due.
         let due = self.begins + Duration::from_secs_f64(self.puts.sent.fetch_add(1, Relaxed) as f64 / self.rate);
-        let (key, value, sent) = (self.source.key(self.keys), self.source.bytes(SMALL_VALUE_BYTES), Instant::now());
+        let key = self.source.key(self.keys);
+        let value = self.source.bytes(SMALL_VALUE_BYTES);
+        let sent = Instant::now();
         let bytes = (key.len() + value.len()) as u64;
         self.connection.put(key, value).await?;
         self.puts.completed.fetch_add(1, Relaxed);
@@ -81,8 +83,11 @@ pub(super) struct Second {
 
 /// Runs a load of puts at `rate` per second, and records its timeline.
 pub(super) async fn record(cluster: &Cluster, load: Load<'_>, rate: f64) -> Result<(Tally, Vec<Second>), Failure> {
-    let (load, puts, is_done) = (Load { rate: Some(rate), ..load }, Arc::new(Puts::default()), Cell::new(false));
-    let (pool, keys) = (Source::pool(load.seed), load.keyspace.loaded());
+    let load = Load { rate: Some(rate), ..load };
+    let puts = Arc::new(Puts::default());
+    let is_done = Cell::new(false);
+    let pool = Source::pool(load.seed);
+    let keys = load.keyspace.loaded();
     let loading = async {
         let begins = Instant::now();
         let putter = |number: usize| {
@@ -100,9 +105,12 @@ async fn sample(cluster: &Cluster, puts: &Puts, is_done: &Cell<bool>) -> Result<
     let pids: Vec<u32> = (1..=NODES).map(|node| cluster.servers.pid(node)).collect::<Result<_, _>>()?;
     let paths = (1..).zip(cluster.tables()).flat_map(|(node, tables)| [(node, cluster.log(node)), (node, tables.join("LOG"))]);
     let mut logs = paths.map(|(node, path)| Ok((node, Tail::of(&path)?))).collect::<Result<Vec<_>, Failure>>()?;
-    let (begins, mut totals, mut seconds) = (Instant::now(), HashMap::new(), Vec::new());
+    let begins = Instant::now();
+    let mut totals = HashMap::new();
+    let mut seconds = Vec::new();
     loop {
-        let (at, is_last) = (begins.elapsed(), is_done.get());
+        let at = begins.elapsed();
+        let is_last = is_done.get();
         let [completed, worst_ms, sent_ms] =
             [&puts.completed, &puts.worst_since_due_ms, &puts.worst_since_sent_ms].map(|count| count.swap(0, Relaxed));
         let mut cells = vec![("at s", format!("{:.1}", at.as_secs_f64())), ("puts", completed.to_string())];

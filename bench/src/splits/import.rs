@@ -86,8 +86,11 @@ pub(super) async fn measure(run: &Run<'_>) -> Outcome<Vec<Figure>> {
 
 /// Returns the throughput in MB/s, and the number of failed calls.
 async fn import(run: &Run<'_>, client: &Client, writes: Writes) -> Outcome<(f64, u64)> {
-    let (pool, next, failed) = (Source::pool(run.plan.seed), Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let (mut loaders, start) = (JoinSet::new(), Instant::now());
+    let pool = Source::pool(run.plan.seed);
+    let next = Arc::new(AtomicU64::new(0));
+    let failed = Arc::new(AtomicU64::new(0));
+    let mut loaders = JoinSet::new();
+    let start = Instant::now();
     for loader in 0..LOADERS {
         let source = Source::new(run.plan.seed.wrapping_add(loader), &pool);
         loaders.spawn(load(client.clone(), writes, source, next.clone(), failed.clone()));

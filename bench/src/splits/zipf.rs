@@ -22,7 +22,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub(super) async fn measure(run: &Run<'_>) -> Outcome<Vec<Figure>> {
     let settings = SettingsChange::default().split_load(SplitLimit::At(run.plan.split_load));
     let mut cluster = run.start(Members::on_own_hosts(NODES)?, settings).await?;
-    let (pool, chooser) = (Source::pool(run.plan.seed), Chooser::new(Distribution::Zipfian, KEYS)?);
+    let pool = Source::pool(run.plan.seed);
+    let chooser = Chooser::new(Distribution::Zipfian, KEYS)?;
     let mut callers = JoinSet::new();
     for caller in 0..run.plan.callers {
         let source = Source::new(run.plan.seed.wrapping_add(caller), &pool);
@@ -53,7 +54,8 @@ async fn watch(run: &Run<'_>, cluster: &mut Cluster) -> Outcome<Vec<Figure>> {
     let start = Instant::now();
     let (priced_before, used_before) = window(cluster).await?;
     let leader = (0..priced_before.len()).max_by_key(|node| priced_before[*node]).unwrap_or_default();
-    let (mut leaders, mut changed) = (Vec::<(PartitionId, NodeId)>::new(), start);
+    let mut leaders = Vec::<(PartitionId, NodeId)>::new();
+    let mut changed = start;
     while changed.elapsed().as_secs() < run.plan.settled_after && start.elapsed().as_secs() < run.plan.settle_within {
         sleep(LOOK_EVERY).await;
         let Some(led) = cluster.led().await? else { continue };
@@ -93,7 +95,8 @@ async fn watch(run: &Run<'_>, cluster: &mut Cluster) -> Outcome<Vec<Figure>> {
 async fn window(cluster: &mut Cluster) -> Outcome<(Vec<u64>, Vec<u64>)> {
     let pids = (1..=NODES).map(|node| cluster.servers.pid(node)).collect::<Result<Vec<_>, _>>()?;
     let usages = || pids.iter().map(|pid| Usage::of(&[*pid])).collect::<Result<Vec<_>, _>>();
-    let (before, start) = (usages()?, Instant::now());
+    let before = usages()?;
+    let start = Instant::now();
     sleep(WINDOW).await;
     let per_second = |(now, before): (Usage, Usage)| (now.since(before).cpu.div_duration_f64(start.elapsed()) * 1e6) as u64;
     let used = usages()?.into_iter().zip(before).map(per_second).collect();

@@ -80,7 +80,9 @@ impl Heard {
 
     /// Merges in the statistics of a later period of the same watchers.
     pub(super) fn add(&mut self, later: &Self) -> Outcome<()> {
-        (self.events, self.silence, self.newest) = (self.events + later.events, self.silence.max(later.silence), later.newest);
+        self.events += later.events;
+        self.silence = self.silence.max(later.silence);
+        self.newest = later.newest;
         Ok(self.lags.add(&later.lags)?)
     }
 
@@ -109,7 +111,8 @@ impl Audience {
     /// Starts `each` watchers on every client or channel in `links`. `prefix` maps a watcher's index to the prefix that it
     /// watches.
     pub(super) async fn gather(links: &[Link], each: u64, prefix: impl Fn(u64) -> String, times_lag: bool) -> Outcome<Self> {
-        let (mut readers, mut all) = (JoinSet::new(), Vec::new());
+        let mut readers = JoinSet::new();
+        let mut all = Vec::new();
         let begin = |(at, link)| feeds(link, (at * each..(at + 1) * each).map(&prefix).collect());
         for feeds in futures::future::try_join_all((0..).zip(links).map(begin)).await? {
             let heard = Arc::new(Mutex::new(Heard::new()?));

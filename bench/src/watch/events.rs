@@ -60,7 +60,9 @@ async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, shares
     let mut writers = Writers::start(&store.for_callers().await?, rows, rate);
     sleep(plan.window() / 4).await;
     audience.take()?;
-    let (began, puts, used) = (Instant::now(), writers.done()?, Usage::of(&store.pids())?);
+    let began = Instant::now();
+    let puts = writers.done()?;
+    let used = Usage::of(&store.pids())?;
     sleep(plan.window()).await;
     // On a busy machine, a short measurement window may see no put or event, so extend the window until they occur.
     let mut heard = audience.take()?;
@@ -72,7 +74,8 @@ async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, shares
         heard.add(&audience.take()?)?;
     }
     let per_second = |count: u64| count as f64 / began.elapsed().as_secs_f64();
-    let (puts_per_second, events_per_second) = (per_second(writers.done()? - puts), per_second(heard.events));
+    let puts_per_second = per_second(writers.done()? - puts);
+    let events_per_second = per_second(heard.events);
     Ok(Cell { watchers, heard, puts_per_second, events_per_second, cpu: Usage::of(&store.pids())?.since(used).cpu })
 }
 
@@ -120,12 +123,14 @@ pub(super) async fn lag(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> 
 /// Measures the median delay with ten watchers per connection, both when all receive the same few puts and when each
 /// watches its own keys.
 pub(super) async fn delays(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
-    let (mut samples, links) = (Vec::new(), plan.connections);
+    let mut samples = Vec::new();
+    let links = plan.connections;
     let loads = [('w', 1, FANNED_RATE, "of one prefix"), ('x', u64::from(links) * SHARING, plan.rate, "of a prefix each")];
     for (letter, shares, rate, what) in loads {
         let load = Load { letter, links, each: SHARING, shares, rate: Some(rate), times_lag: true };
         let Cell { watchers, heard, .. } = cell(plan, store, load).await?;
-        let (name, ms) = (format!("median to {watchers}, {what}"), heard.lags.value_at_quantile(0.5) as f64 / 1e3);
+        let name = format!("median to {watchers}, {what}");
+        let ms = heard.lags.value_at_quantile(0.5) as f64 / 1e3;
         samples.push(Sample::new(name, ms, "ms", Target::TimesEtcd(AtMost(2.0))));
     }
     Ok(samples)
@@ -134,7 +139,8 @@ pub(super) async fn delays(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample
 /// Measures the gap in events when the leader is killed. etcd's callers and watchers are connected to the surviving nodes,
 /// whereas Kontiki's may have to reconnect.
 pub(super) async fn silence(store: &mut Store) -> Outcome<Vec<Sample>> {
-    let (rows, listening) = (Rows { letter: 'a', shares: 1, value_bytes: VALUE_BYTES }, store.links(6, At::Followers).await?);
+    let rows = Rows { letter: 'a', shares: 1, value_bytes: VALUE_BYTES };
+    let listening = store.links(6, At::Followers).await?;
     let mut audience = Audience::gather(&listening, 1, |_| rows.letter.into(), false).await?;
     let _writers = Writers::regardless(store.links(2, At::Followers).await?, rows, LOOK_EVERY);
     silence_until_news(&mut audience).await?;
@@ -146,7 +152,8 @@ pub(super) async fn silence(store: &mut Store) -> Outcome<Vec<Sample>> {
 /// Waits until every `Link` (client or channel) has received the event of a put that was scheduled after this call. Returns the
 /// longest gap between events until then, in microseconds.
 async fn silence_until_news(audience: &mut Audience) -> Outcome<u64> {
-    let (began, mut heard) = (Instant::now(), audience.take()?);
+    let began = Instant::now();
+    let mut heard = audience.take()?;
     while heard.newest <= stamp(began) {
         if began.elapsed() > HEARD_WITHIN {
             return Err(format!("a watcher has heard nothing new for {HEARD_WITHIN:?}").into());
@@ -162,7 +169,8 @@ async fn silence_until_news(audience: &mut Audience) -> Outcome<u64> {
 pub(super) async fn memory(plan: &Plan, store: &mut Store, is_watched: bool) -> Outcome<Vec<Sample>> {
     let pids = store.pids();
     let look = || pids.iter().map(|pid| anonymous_bytes(*pid)).collect::<Result<Vec<_>, _>>();
-    let (idle, deaf) = (look()?, plan.connections.div_ceil(10));
+    let idle = look()?;
+    let deaf = plan.connections.div_ceil(10);
     let rows = Rows { letter: 'a', shares: u64::from(plan.connections - deaf) * SHARING, value_bytes: LARGE_BYTES };
     let links = store.links(if is_watched { plan.connections as usize } else { 0 }, At::All).await?;
     let (deaf, reading) = links.split_at_checked(deaf as usize).unwrap_or_default();
@@ -170,7 +178,10 @@ pub(super) async fn memory(plan: &Plan, store: &mut Store, is_watched: bool) -> 
         futures::future::try_join_all(deaf.iter().map(|link| feeds(link, vec![rows.letter.into(); SHARING as usize]))).await?;
     let mut audience = Audience::gather(reading, SHARING, |number| rows.share(number), false).await?;
     let mut writers = Writers::start(&store.for_callers().await?, rows, None);
-    let (until, mut most, mut growth, mut written) = (Instant::now() + Duration::from_secs(plan.write_within), 0, 0, 0);
+    let until = Instant::now() + Duration::from_secs(plan.write_within);
+    let mut most = 0;
+    let mut growth = 0;
+    let mut written = 0;
     while written < plan.megabytes * 1_000_000 && Instant::now() < until && most < MEMORY_BYTES_MAX {
         sleep(LOOK_EVERY * 5).await;
         written = writers.done()? * LARGE_BYTES as u64;

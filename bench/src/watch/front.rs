@@ -44,9 +44,11 @@ async fn per_second(plan: &Plan, links: &[Link], pool: &Bytes, keys: Keys, puts:
     let from = Instant::now() + plan.window() / 4;
     let until = from + plan.window();
     let caller = |(number, link): (u64, &Link)| {
-        let (mut connection, pool) = (link.connection(), pool.clone());
+        let mut connection = link.connection();
+        let pool = pool.clone();
         tokio::spawn(async move {
-            let (mut done, own) = (0_u32, key(number));
+            let mut done = 0_u32;
+            let own = key(number);
             connection.put(own.clone(), keys.value(&pool, 0)).await?;
             let mut dice = number;
             while Instant::now() < until || done == 0 {
@@ -66,7 +68,8 @@ async fn per_second(plan: &Plan, links: &[Link], pool: &Bytes, keys: Keys, puts:
 }
 
 pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
-    let (mut samples, pool) = (Vec::new(), Source::pool(1));
+    let mut samples = Vec::new();
+    let pool = Source::pool(1);
     for (at, place) in [(At::All, "all nodes"), (At::Leader, "the leader")] {
         let links = store.links(ETCD_CONNECTIONS, at).await?;
         for (what, puts, times) in [("puts", true, 1.5), ("ranges", false, 2.5)] {
@@ -101,9 +104,11 @@ async fn fill(store: &mut Store, pool: &Bytes, keys: Keys) -> Outcome<()> {
 pub(super) async fn list(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
     fill(store, &Source::pool(1), Keys { count: plan.listed, value_bytes: VALUE_BYTES }).await?;
     let Some(Link::Etcd(channel)) = store.links(1, At::Leader).await?.pop() else { return Err("no etcd client".into()) };
-    let (mut client, all) = (KvClient::new(channel), Bytes::from_static(&[0]));
+    let mut client = KvClient::new(channel);
+    let all = Bytes::from_static(&[0]);
     let mut asked = RangeRequest { key: all.clone(), range_end: all, limit: PAGE_KEYS, ..Default::default() };
-    let (began, mut listed) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut listed = 0;
     loop {
         let page = client.range(asked.clone()).await?.into_inner();
         listed += page.kvs.len() as u64;
@@ -127,7 +132,8 @@ pub(super) async fn list(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
 
 /// Measures puts that overwrite random keys of a large store, and then the servers' resident memory.
 pub(super) async fn many_keys(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
-    let (pool, keys) = (Source::pool(1), Keys { count: plan.keys, value_bytes: SMALL_VALUE_BYTES });
+    let pool = Source::pool(1);
+    let keys = Keys { count: plan.keys, value_bytes: SMALL_VALUE_BYTES };
     fill(store, &pool, keys).await?;
     let rate = per_second(plan, &store.links(ETCD_CONNECTIONS, At::Leader).await?, &pool, keys, true).await?;
     let megabytes = Usage::of(&store.pids())?.resident_bytes as f64 / 1e6;

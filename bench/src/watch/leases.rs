@@ -68,7 +68,9 @@ async fn keep(link: &Link, granted: &[Granted], ttl: Duration) -> Outcome<()> {
 
 /// Measures leases that are left to expire, and then the same number that are kept alive for one TTL.
 pub(super) async fn many(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
-    let (links, ttl, count) = (store.for_callers().await?, Duration::from_secs(plan.ttl.into()), plan.leases);
+    let links = store.for_callers().await?;
+    let ttl = Duration::from_secs(plan.ttl.into());
+    let count = plan.leases;
     let grants = |prefix: &'static str| {
         let one = move |(number, link)| grant(link, format!("{prefix}{number:06}"), plan.ttl);
         stream::iter((0..count).zip(links.iter().cycle())).map(one).buffer_unordered(CALLERS)
@@ -132,7 +134,8 @@ pub(super) async fn lock(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
 async fn per_second(plan: &Plan, mut turn: impl AsyncFnMut() -> Outcome<()>) -> Outcome<f64> {
     let mut rate = 0.0;
     for time in [plan.window() / 4, plan.window()] {
-        let (began, mut turns) = (Instant::now(), 0_u32);
+        let began = Instant::now();
+        let mut turns = 0_u32;
         while began.elapsed() < time {
             turn().await?;
             turns += 1;

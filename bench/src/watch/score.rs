@@ -43,7 +43,8 @@ impl fmt::Display for Sample {
 pub(super) fn figures(experiment: &'static str, ours: &[Vec<Sample>], theirs: &[Vec<Sample>]) -> Vec<Figure> {
     let figure = |(at, sample): (usize, &Sample)| {
         let values = |turns: &[Vec<Sample>]| turns.iter().filter_map(|turn| Some(turn.get(at)?.value)).collect::<Vec<_>>();
-        let (ours, theirs) = (values(ours), values(theirs));
+        let ours = values(ours);
+        let theirs = values(theirs);
         let median = |values: &[f64], limit| sample.figure(experiment, Spread::of(values).median, limit);
         let own = median(&ours, if let Target::Own(limit) = sample.target { limit } else { Limit::None });
         if theirs.is_empty() {
@@ -66,10 +67,12 @@ mod tests {
     #[test]
     fn a_ratio_is_taken_within_each_round_and_only_if_etcd_ran() {
         let turn = |value| {
-            let (times, own) = (Target::TimesEtcd(Limit::AtLeast(3.0)), Target::Own(Limit::AtMost(25.0)));
+            let times = Target::TimesEtcd(Limit::AtLeast(3.0));
+            let own = Target::Own(Limit::AtMost(25.0));
             vec![Sample::new("events", value, "/s", times), Sample::new("growth", value, "MB", own)]
         };
-        let (ours, theirs) = ([10.0, 20.0, 90.0].map(turn), [5.0, 1.0, 45.0].map(turn));
+        let ours = [10.0, 20.0, 90.0].map(turn);
+        let theirs = [5.0, 1.0, 45.0].map(turn);
         let lines = |theirs: &[_]| figures("x", &ours, theirs).iter().map(Figure::line).collect::<Vec<_>>();
         let growth = "growth = 20 MB [at most 25 MB: met]";
         assert_eq!(lines(&theirs), ["events: 20 /s, etcd 5 /s = 2 x [at least 3 x: MISSED]", growth]);

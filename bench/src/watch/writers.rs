@@ -60,10 +60,14 @@ pub(super) struct Writers {
 impl Writers {
     /// Puts in a closed loop, or `rate` times a second as far as the callers can keep up.
     pub(super) fn start(links: &[Link], rows: Rows, rate: Option<u32>) -> Self {
-        let (mut callers, done, next) = (JoinSet::new(), Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
+        let mut callers = JoinSet::new();
+        let done = Arc::<AtomicU64>::default();
+        let next = Arc::<AtomicU64>::default();
         let began = Instant::now().max(*BEGAN);
         for link in links.iter().cycle().take(CALLERS) {
-            let (link, done, next) = (link.clone(), Arc::clone(&done), Arc::clone(&next));
+            let link = link.clone();
+            let done = Arc::clone(&done);
+            let next = Arc::clone(&next);
             callers.spawn(async move {
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
@@ -83,7 +87,9 @@ impl Writers {
     pub(super) fn regardless(links: Vec<Link>, rows: Rows, every: Duration) -> Self {
         let mut callers = JoinSet::new();
         callers.spawn(async move {
-            let (mut puts, mut ticks, mut number) = (JoinSet::new(), interval(every), 0);
+            let mut puts = JoinSet::new();
+            let mut ticks = interval(every);
+            let mut number = 0;
             loop {
                 let due = ticks.tick().await;
                 for link in links.clone() {

@@ -153,7 +153,8 @@ async fn check(
     client.refresh_map().await?;
     let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
     if let Some(base) = &base {
-        let (dir, other) = (base.dir.clone(), base.manifest.cluster);
+        let dir = base.dir.clone();
+        let other = base.manifest.cluster;
         if other != cluster {
             return Err(bad_file(format!(
                 "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"

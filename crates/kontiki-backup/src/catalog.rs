@@ -245,7 +245,8 @@ impl Catalog {
     pub(crate) async fn survey(&mut self, location: &Location, bases: &[Location]) -> Result<Vec<Found>, Error> {
         let listed = location.clone();
         let folders = blocking(move || folders(&listed)).await?;
-        let (mut found, mut known) = (Vec::new(), HashMap::new());
+        let mut found = Vec::new();
+        let mut known = HashMap::new();
         for group in folders.chunks(READ_AT_ONCE) {
             let mut opening: Vec<Option<Opening>> = group.iter().map(|(name, files)| self.open(location, name, files)).collect();
             for (at, (name, files)) in group.iter().enumerate() {
@@ -265,7 +266,8 @@ impl Catalog {
 
     /// Starts reading the manifest of a folder, if it has one.
     fn open(&self, location: &Location, name: &str, files: &Files) -> Option<Opening> {
-        let (item, dir) = (files.items.get(MANIFEST)?, location.join(name));
+        let item = files.items.get(MANIFEST)?;
+        let dir = location.join(name);
         Some(match self.known.get(name).filter(|(known, _)| known == item) {
             Some((_, backup)) => Box::pin(std::future::ready(Ok(Arc::clone(backup)))),
             None => blocking(move || Stored::open(&dir)),
@@ -274,7 +276,8 @@ impl Catalog {
 
     /// Returns the chain if the location is a backup, and otherwise the folders below it.
     async fn around(&mut self, location: &Location, bases: &[Location]) -> Result<Vec<Found>, Error> {
-        let (dir, given) = (location.clone(), bases.to_vec());
+        let dir = location.clone();
+        let given = bases.to_vec();
         let opening = blocking(move || {
             // A missing local directory is an error. In an object store, a missing prefix is indistinguishable from an empty one.
             dir.resolved()?;

@@ -83,7 +83,8 @@ pub(crate) trait ErrorExt {
 
 impl ErrorExt for Error {
     fn with_advice(self, advice: impl fmt::Display) -> Error {
-        let (kind, message) = (self.kind(), format!("{self}; {advice}"));
+        let kind = self.kind();
+        let message = format!("{self}; {advice}");
         match Cause::of(&self) {
             Some(cause) => Error::with_source(kind, message, cause),
             None => Error::with_source(kind, message, self),

@@ -39,8 +39,9 @@ pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Repor
         let first = first_revision(&client, revision).await?;
         imports.insert(id, Target::begin(client, 0, first).await?);
     }
-    let (mut open, mut under_way, mut copied) =
-        (None::<(NamespaceId, Batch)>, FuturesUnordered::<Writing>::new(), Copied::default());
+    let mut open = None::<(NamespaceId, Batch)>;
+    let mut under_way = FuturesUnordered::<Writing>::new();
+    let mut copied = Copied::default();
     while let Some((namespace, row)) = next_row(&mut rows, &mut under_way, &mut copied).await? {
         if let Some(import) = imports.get_mut(&namespace) {
             // Finish the writes in flight first. Nothing would poll them while this row is pushed to the import of its pinned
@@ -105,7 +106,8 @@ struct Batch {
 
 impl Batch {
     fn from(client: Client, first: &[u8]) -> Self {
-        let (id, map) = (client.namespace_id(), client.map());
+        let id = client.namespace_id();
+        let map = client.map();
         let end = map.lookup(&key::internal(id, first)).map(|home| &home.range.end).filter(|end| key::namespace_of(end) == id);
         Self { cut: end.map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..)), client, puts: WriteBatch::new(), bytes: 0 }
     }

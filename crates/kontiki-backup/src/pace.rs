@@ -67,7 +67,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pauses_follow_the_work_and_end_at_the_deadline() {
-        let (page, pace) = (Copied { rows: 1000, bytes: 1_000_000 }, Pace::slow_for(Duration::from_secs(60)));
+        let page = Copied { rows: 1000, bytes: 1_000_000 };
+        let pace = Pace::slow_for(Duration::from_secs(60));
         assert_eq!(paused(Pace::default(), page, 50).await, 0);
         assert!((52..=53).contains(&paused(pace, page, 1).await));
         assert!((450..=451).contains(&paused(pace, Copied::default(), 50).await), "a slow page without rows");

@@ -104,11 +104,14 @@ pub(crate) async fn compare(
     scratch: Option<&Path>,
 ) -> Result<Tally, Error> {
     let manifest = &chain.newest().manifest;
-    let (mut namespaces, pinned) = (manifest.namespaces(), manifest.pinned());
+    let mut namespaces = manifest.namespaces();
+    let pinned = manifest.pinned();
     namespaces.retain(|namespace| depth == Depth::Values || !pinned.contains_key(&namespace.id));
-    let ((sender, pages), abandoned) = (mpsc::channel(PAGES_WAITING_MAX), CancellationToken::new());
+    let (sender, pages) = mpsc::channel(PAGES_WAITING_MAX);
+    let abandoned = CancellationToken::new();
     let _until_dropped = abandoned.clone().drop_guard();
-    let (own, scratch) = (Arc::clone(chain), scratch.map(PathBuf::from));
+    let own = Arc::clone(chain);
+    let scratch = scratch.map(PathBuf::from);
     let ids = namespaces.iter().map(|namespace| namespace.id).collect();
     let counting = blocking(move || tally(&own, ids, scratch.as_deref(), pages, depth, &|| !abandoned.is_cancelled()));
     let reading = async move {
@@ -131,7 +134,8 @@ fn tally(
 ) -> Result<Tally, Error> {
     let entries = merge::merged(chain, namespaces, scratch, is_wanted)?;
     let mut rows = entries.filter(|entry| !entry.as_ref().is_ok_and(|entry| entry.value.is_none()));
-    let (mut saved, mut tally) = (rows.next().transpose()?, Tally::default());
+    let mut saved = rows.next().transpose()?;
+    let mut tally = Tally::default();
     while let Some(page) = pages.blocking_recv() {
         for live in &page.entries {
             let mut same = None;

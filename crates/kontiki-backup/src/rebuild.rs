@@ -282,7 +282,8 @@ impl<'a> Rebuild<'a> {
     /// before the new partition has elected its leader.
     async fn until_all_are_led(&self) -> Result<(), Error> {
         let groups = self.node.groups().ok_or_else(|| internal("the new node has stopped"))?;
-        let (map, until) = (self.client.refresh_map().await?, Instant::now() + NODE_TIMEOUT);
+        let map = self.client.refresh_map().await?;
+        let until = Instant::now() + NODE_TIMEOUT;
         for partition in &map.partitions {
             loop {
                 let read = match groups.get(partition.id) {

@@ -108,7 +108,8 @@ impl Restore {
     #[doc(alias = "prove")]
     pub async fn compare(self, client: &Client) -> Result<Compared, Error> {
         let chain = Arc::new(self.open().await?);
-        let (dir, manifest) = (&chain.newest().dir, &chain.newest().manifest);
+        let dir = &chain.newest().dir;
+        let manifest = &chain.newest().manifest;
         client.refresh_map().await?;
         if let Some(other) = client.cluster().filter(|cluster| *cluster != manifest.cluster) {
             let own = manifest.cluster;
@@ -137,7 +138,8 @@ impl Restore {
 
     async fn open(&self) -> Result<Chain, Error> {
         self.bases.iter().chain([&self.from]).try_for_each(Location::check)?;
-        let (file, wanted) = (self.from.clone(), (self.wanted != Wanted::default()).then_some(&self.wanted));
+        let file = self.from.clone();
+        let wanted = (self.wanted != Wanted::default()).then_some(&self.wanted);
         if let Some(snapshot) = blocking(move || Chain::of_file(&file)).await? {
             return match wanted {
                 None => Ok(snapshot),

@@ -149,7 +149,8 @@ impl Schedule {
         for problem in self.policy.problems() {
             tracing::warn!("{problem}");
         }
-        let ((newest, receiver), stopping) = (watch::channel(None), CancellationToken::new());
+        let (newest, receiver) = watch::channel(None);
+        let stopping = CancellationToken::new();
         let task = tokio::spawn(Worker::new(self, newest).run(stopping.clone()));
         Ok(Scheduler { newest: receiver, task, stop: stopping.drop_guard() })
     }

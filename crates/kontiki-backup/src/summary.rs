@@ -63,7 +63,8 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { location, version, rows, removed, .. } = self;
-        let (kind, plural) = (if self.base.is_some() { "incremental" } else { "full" }, if *rows == 1 { "" } else { "s" });
+        let kind = if self.base.is_some() { "incremental" } else { "full" };
+        let plural = if *rows == 1 { "" } else { "s" };
         write!(f, "{kind} backup of version {version} in {location}: {rows} row{plural}")?;
         match &self.namespaces[..] {
             _ if !self.has_namespaces => {}

@@ -49,7 +49,8 @@ async fn write(dir: Location, cluster: ClusterId, ms: u64, base: Option<Location
 
 async fn write_with(dir: Location, cluster: ClusterId, ms: u64, base: Option<Location>, origin: Origin) -> Result<(), Error> {
     let writing = blocking(move || {
-        let (claimed, version) = (Claimed::claim(&dir)?, Version::from_ms(ms));
+        let claimed = Claimed::claim(&dir)?;
+        let version = Version::from_ms(ms);
         let recorded = base.as_ref().map(|base| Stored::open(base)?.as_base_of(&dir)).transpose()?;
         let mut progress = claimed.begin(Manifest::new(cluster, version, recorded, Vec::new()))?;
         let mut part = PartWriter::create(&dir.join(PARTS), &progress.manifest.header(1))?;

@@ -140,7 +140,9 @@ mod tests {
     #[test]
     fn a_checkpoint_holds_for_its_own_target_and_one_of_format_1_for_any() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (path, cluster, namespace) = (folder.path().join("state"), ClusterId([7; 16]), NamespaceId(2));
+        let path = folder.path().join("state");
+        let cluster = ClusterId([7; 16]);
+        let namespace = NamespaceId(2);
         std::fs::write(&path, r#"{"format":1,"offset_bytes":9,"lines":1,"rows":1,"fingerprint":5}"#).expect("writes");
         let older = Checkpoint::load(&path).expect("loads").expect("is there");
         older.of_import_into(cluster, namespace).expect("names no target").save(&path).expect("saves");

@@ -288,8 +288,8 @@ impl ServerSettings {
 
 fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<EtcdOptions, Failure> {
     let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
-    let (mut etcd, word) =
-        (etcd::limits(etcd::ports(args, file, from)?, args, file, from)?, |typed: &str| Ok(bare(typed).to_owned()));
+    let mut etcd = etcd::limits(etcd::ports(args, file, from)?, args, file, from)?;
+    let word = |typed: &str| Ok(bare(typed).to_owned());
     etcd.namespace = read(one("etcd_namespace", &args.etcd_namespace, &file.etcd_namespace), word)?.unwrap_or(etcd.namespace);
     etcd.version = read(one("etcd_version", &args.etcd_version, &file.etcd_version), word)?.unwrap_or(etcd.version);
     let progress_every = one("etcd_progress_every", &args.etcd_progress_every, &file.etcd_progress_every);
@@ -318,7 +318,8 @@ fn raft_timers(typed: &str) -> Result<RaftOptions, String> {
     if !HEARTBEATS.contains(&heartbeat) {
         return Err(format!("give a time from {:?} to {:?}, with its unit", HEARTBEATS.start(), HEARTBEATS.end()));
     }
-    let (heartbeat_ms, default) = (heartbeat.as_millis() as u64, RaftOptions::default());
+    let heartbeat_ms = heartbeat.as_millis() as u64;
+    let default = RaftOptions::default();
     let scaled = |default_ms: u64| default_ms * heartbeat_ms / default.heartbeat_ms;
     Ok(RaftOptions {
         heartbeat_ms,
@@ -331,7 +332,8 @@ fn raft_timers(typed: &str) -> Result<RaftOptions, String> {
 /// Parses `rules_max_age`, which must be longer than a Raft election. With the default Raft timers, the node checks that minimum
 /// itself.
 fn rules_age(typed: &str, raft: &RaftOptions) -> Result<Duration, String> {
-    let (age, heartbeat_ms) = (amounts::duration(typed)?, raft.heartbeat_ms);
+    let age = amounts::duration(typed)?;
+    let heartbeat_ms = raft.heartbeat_ms;
     let least = Duration::from_millis(RULES_AGE_HEARTBEATS_MIN * heartbeat_ms);
     if age < least && *raft != RaftOptions::default() {
         return Err(format!(

@@ -116,7 +116,8 @@ pub fn raise_default(signal: Signal) {
 pub fn start(is_lock_supervisor: bool) -> io::Result<()> {
     let handled = SigSet::from_iter(HANDLED);
     handled.thread_block()?;
-    let (source, ignored) = (Source::open(&handled)?, ignored());
+    let source = Source::open(&handled)?;
+    let ignored = ignored();
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut previous = None::<(Signal, Instant)>;
         loop {
@@ -141,7 +142,9 @@ pub fn start(is_lock_supervisor: bool) -> io::Result<()> {
 }
 
 fn deliver(received: Received) {
-    let (signal, mut is_wanted, mut has_deadline) = (received.signal, false, false);
+    let signal = received.signal;
+    let mut is_wanted = false;
+    let mut has_deadline = false;
     let mut state = state();
     state.listeners.retain(|listener| !listener.sender.is_closed());
     for listener in state.listeners.iter().filter(|listener| listener.wanted.contains(&signal)) {

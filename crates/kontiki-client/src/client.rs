@@ -157,7 +157,8 @@ impl Client {
         }
         let shared = Arc::new_cyclic(|client| {
             let known = KnownCluster::default();
-            let (known, kept) = (move || known.clone(), options.clone());
+            let known = move || known.clone();
+            let kept = options.clone();
             let connect = with_map_updates(client.clone(), remotes(dial.clone(), options.clone(), known.clone()));
             let reconnect =
                 move |addr: &str, first: usize| remotes(rotated(dial.clone(), first), kept.clone(), known.clone())(addr);
@@ -291,7 +292,8 @@ impl Client {
 
     /// Fetches the partition map again, and waits until it is not empty.
     pub async fn refresh_map(&self) -> Result<Arc<PartitionMap>, Error> {
-        let (call, is_first) = (self.call(), self.map().partitions.is_empty());
+        let call = self.call();
+        let is_first = self.map().partitions.is_empty();
         self.router().refresh_until_known(self.call()).await.map_err(|error| self.failed(error))?;
         // A client that is connecting needs the map only for routing.
         if !is_first {

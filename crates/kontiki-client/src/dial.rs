@@ -123,7 +123,8 @@ impl Dial for Secured {
         {
             tracing::warn!("{warning}");
         }
-        let (dialling, guard) = (self.dial.dial_from(addr.clone(), first), self.guard.clone());
+        let dialling = self.dial.dial_from(addr.clone(), first);
+        let guard = self.guard.clone();
         Box::pin(async move { guard.connect(dialling.await?, &addr).await })
     }
 }

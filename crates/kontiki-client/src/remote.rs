@@ -233,14 +233,18 @@ impl Remote {
                 Reject::invalid(format!("address `{addr}` has no port; give it as host:port, such as 10.0.0.7:7601")).into()
             );
         }
-        let (activity, greeting) = (Arc::<Activity>::default(), Greeting::default());
+        let activity = Arc::<Activity>::default();
+        let greeting = Greeting::default();
         activity.enable_reports();
         let keep_alive = KeepAlive::new(options.keep_alive_interval, options.keep_alive_timeout);
         let connector = service_fn({
             let connector = Connector::new(dial, addr, options.connect_timeout);
-            let (activity, greeting) = (activity.clone(), greeting.clone());
+            let activity = activity.clone();
+            let greeting = greeting.clone();
             move |_: Uri| {
-                let (connector, activity, observe) = (connector.clone(), activity.clone(), greeting.observe());
+                let connector = connector.clone();
+                let activity = activity.clone();
+                let observe = greeting.observe();
                 async move {
                     let monitored = Monitored::client(connector.connect().await?, activity, keep_alive);
                     Ok::<_, io::Error>(TokioIo::new(InspectReader::new(monitored, observe)))
@@ -251,7 +255,8 @@ impl Remote {
         let silence = Silence::new(activity, options.keep_alive_interval + options.keep_alive_timeout);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
         let node = Node { greeting, ..Node::new(addr.into(), None, channel, breaker, silence, RuntimeSentinel::here()) };
-        let (node, known) = (Arc::new(node), KnownCluster::default());
+        let node = Arc::new(node);
+        let known = KnownCluster::default();
         Ok(Self { node, known, on_behalf: Bytes::new(), deadline: None, allows_follower: false })
     }
 

@@ -85,7 +85,9 @@ impl Console {
         query: &str,
     ) -> Pin<Box<dyn Future<Output = Response<Bytes>> + Send>> {
         let refusal = self.refusal(method, host, is_other_origin);
-        let (client, shows_keys, query) = (self.client.clone(), self.shows_keys, query.to_owned());
+        let client = self.client.clone();
+        let shows_keys = self.shows_keys;
+        let query = query.to_owned();
         Box::pin(async move {
             let mut response = match refusal {
                 Some(refusal) => refusal,

@@ -39,7 +39,9 @@ impl Listing {
     /// Lists one page of the entries under `prefix`, starting at the key that consists of `prefix` followed by `from`.
     pub(crate) async fn read(client: &Client, prefix: &[u8], from: &[u8], level: &ReadLevel) -> Result<Self, Error> {
         let mut listing = Self { entries: Vec::new(), next: Some([prefix, from].concat().into()), age_ms: 0 };
-        let (end, started, mut width) = (key::prefix_end(prefix), Instant::now(), 1);
+        let end = key::prefix_end(prefix);
+        let started = Instant::now();
+        let mut width = 1;
         while let Some(start) = listing.next.clone() {
             let budget = if listing.entries.is_empty() { EMPTY_BUDGET } else { BUDGET };
             if listing.entries.len() == ENTRIES_MAX || started.elapsed() > budget {
@@ -96,7 +98,8 @@ impl Listing {
 /// Divides `[start, end)` at the partition boundaries, and returns the first `count` pieces as ranges of user keys. An outdated
 /// partition map does no harm, because the pieces cover the range wherever it is divided.
 fn pieces(client: &Client, start: Bytes, end: &Bytes, count: usize) -> Vec<KeyRange> {
-    let (map, whole) = (client.map(), KeyRange::in_namespace(client.namespace_id(), &start, end));
+    let map = client.map();
+    let whole = KeyRange::in_namespace(client.namespace_id(), &start, end);
     let cuts = map.partitions.iter().map(|descriptor| &descriptor.range.start);
     let cuts = cuts.filter(|cut| **cut > whole.start && whole.contains(cut)).map(|cut| cut.slice(key::NAMESPACE_PREFIX_BYTES..));
     let bounds: Vec<Bytes> = [start].into_iter().chain(cuts).chain([end.clone()]).take(count + 1).collect();

@@ -38,7 +38,8 @@ mod tests {
         let partition = |id| {
             let mut report = ReplicaReport::new(NodeId(3), Descriptor::new(PartitionId(id), KeyRange::default(), &[NodeId(3)]));
             let mut finding = Finding::default();
-            (finding.detail, finding.span) = ("<b>differs".into(), "from key `<script>secret`".into());
+            finding.detail = "<b>differs".into();
+            finding.span = "from key `<script>secret`".into();
             finding.replaced.extend(report.descriptor.replicas.iter().filter(|_| id < 5));
             report.finding = Some(finding);
             let mut partition = Partition::new(&report.descriptor, &[]);

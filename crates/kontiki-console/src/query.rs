@@ -32,7 +32,8 @@ pub(crate) struct Query {
 impl Query {
     /// Returns the valid parameters, and what is wrong with the first invalid one.
     pub(crate) fn parse(query: &str) -> (Self, Option<String>) {
-        let (mut parsed, mut refused) = (Self::default(), None);
+        let mut parsed = Self::default();
+        let mut refused = None;
         for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
             refused = refused.or(parsed.set(name, value).err());
         }

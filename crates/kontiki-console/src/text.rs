@@ -56,7 +56,8 @@ pub(crate) fn unescape(mut text: &[u8]) -> Vec<u8> {
 /// Like [`escape`], but shortens a long key in the middle, because neighbouring keys differ at their ends.
 pub(crate) fn short(key: &[u8], characters_max: usize) -> String {
     let text = escape(key);
-    let (count, half) = (text.chars().count(), characters_max / 2);
+    let count = text.chars().count();
+    let half = characters_max / 2;
     if count <= characters_max {
         return text;
     }

@@ -80,7 +80,8 @@ pub(crate) fn put(wire: pb::PutRequest) -> Result<Op, Status> {
     if ignore_lease && lease != NO_LEASE {
         return Err(invalid("lease is provided"));
     }
-    let (value, lease) = ((!ignore_value).then_some(value), (!ignore_lease).then_some(lease));
+    let value = (!ignore_value).then_some(value);
+    let lease = (!ignore_lease).then_some(lease);
     Ok(Op::Put(Put { key, value, lease, with_previous: prev_kv }))
 }
 
@@ -139,7 +140,8 @@ impl Flat {
         room: usize,
     ) -> Result<usize, Status> {
         let room = room.checked_sub(compares.len().max(success.len()).max(failure.len()));
-        let (room, at) = (room.ok_or_else(|| refused(Refusal::TooManyOps))?, self.blocks.len());
+        let room = room.ok_or_else(|| refused(Refusal::TooManyOps))?;
+        let at = self.blocks.len();
         let compares = compares.into_iter().map(compare).collect::<Result<_, _>>()?;
         self.blocks.push(Block::default());
         let mut branch = |ops: Vec<pb::RequestOp>| ops.into_iter().map(|op| self.op(op, room)).collect::<Result<_, _>>();
@@ -151,7 +153,8 @@ impl Flat {
     fn op(&mut self, wire: pb::RequestOp, room: usize) -> Result<Op, Status> {
         match wire.request.ok_or_else(|| refused(Refusal::KeyNotFound))? {
             Request::RequestRange(wire) => {
-                (self.ranges, self.serializable) = (self.ranges + 1, self.serializable + usize::from(wire.serializable));
+                self.ranges += 1;
+                self.serializable += usize::from(wire.serializable);
                 range(wire).map(Op::Range)
             }
             Request::RequestPut(wire) => put(wire),

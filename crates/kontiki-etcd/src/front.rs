@@ -72,8 +72,8 @@ impl Front {
                 Ok(client) => return client,
                 Err(error) => error,
             };
-            let (is_refused, why) =
-                (matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NoNamespace), error.message().to_owned());
+            let is_refused = matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NoNamespace);
+            let why = error.message().to_owned();
             let was_refused = matches!(*opened.borrow(), Opened::Refused(_));
             if Instant::now() >= warn_at || (is_refused && !was_refused) {
                 tracing::warn!(namespace, "etcd clients are not served yet: {why}");

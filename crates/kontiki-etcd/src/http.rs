@@ -68,9 +68,11 @@ pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Ca
     let mut builder = Http2::ETCD_PORT.server(KEEP_ALIVE);
     builder.http1().title_case_headers(true);
 
-    let (stopping, connection) = (current.stopping.clone(), Connection { current, caller });
+    let stopping = current.stopping.clone();
+    let connection = Connection { current, caller };
     let accepted = websocket::Accepted::default();
-    let (own, slot) = (connection.clone(), accepted.clone());
+    let own = connection.clone();
+    let slot = accepted.clone();
     let service = service_fn(move |request| answer(own.clone(), request, slot.clone()));
     let io = Monitored::server_without_reports(Box::new(io), KEEP_ALIVE);
     let mut ended = {

@@ -156,7 +156,9 @@ impl Run<'_> {
     }
 
     async fn copy(&mut self, total: u64) -> Result<(), Break> {
-        let (mut key, mut limit, mut keys) = (ALL, *PAGE_PAIRS.start(), 0);
+        let mut key = ALL;
+        let mut limit = *PAGE_PAIRS.start();
+        let mut keys = 0;
         loop {
             (self.report)(Progress::Copying { keys, total });
             let asked =
@@ -165,9 +167,11 @@ impl Run<'_> {
                 Code::OutOfRange => Break::Again(format!("etcd has compacted revision {} during its copy", self.revision)),
                 _ => self.source.failed(&status).into(),
             })?;
-            let (next, count) = (kvs.last().filter(|_| more).map(|last| key::successor(&last.key)), kvs.len());
+            let next = kvs.last().filter(|_| more).map(|last| key::successor(&last.key));
+            let count = kvs.len();
             let bytes: usize = kvs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-            (keys, limit) = (keys + count as u64, (PAGE_BYTES * count / bytes.max(1)).min(4 * limit).clamp(1, *PAGE_PAIRS.end()));
+            keys += count as u64;
+            limit = (PAGE_BYTES * count / bytes.max(1)).min(4 * limit).clamp(1, *PAGE_PAIRS.end());
             for pair in kvs {
                 self.target.push(pair.into()).await?;
             }
@@ -180,14 +184,17 @@ impl Run<'_> {
 
     /// Replays etcd's revisions until `finish` is cancelled. Then reads etcd's current revision, and replays up to it.
     async fn follow(&mut self, finish: &CancellationToken) -> Result<(), Break> {
-        let (mut watch, mut goal, mut is_silent) = (None, self.revision, false);
+        let mut watch = None;
+        let mut goal = self.revision;
+        let mut is_silent = false;
         loop {
             let is_last = finish.is_cancelled();
             match self.look(&mut watch, is_last).await? {
                 Ok(_) if is_last => return Ok(()),
                 Ok(newest) => {
                     (self.report)(Progress::Following { revision: self.revision, keeps_up: self.revision >= goal.min(newest) });
-                    (goal, is_silent) = (newest, false);
+                    goal = newest;
+                    is_silent = false;
                 }
                 // etcd appears to be shut down, so its last known revision is final, as far as can be determined.
                 Err(_) if is_last && is_silent && self.revision >= goal => return Ok(()),
@@ -196,7 +203,8 @@ impl Run<'_> {
                 }
                 Err(status) => {
                     (self.report)(Progress::Delayed(self.source.failed(&status).message().to_owned()));
-                    (watch, is_silent) = (None, true);
+                    watch = None;
+                    is_silent = true;
                 }
             }
         }
@@ -238,7 +246,9 @@ impl Run<'_> {
 
     /// Replays the revisions of a response, together with any further responses that have already arrived.
     async fn repeat(&mut self, first: WatchResponse, watch: &mut Option<Streaming<WatchResponse>>) -> Result<(), Break> {
-        let (mut changes, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(first);
         while let Some(WatchResponse { canceled, compact_revision, cancel_reason, events, .. }) = next.take() {
             if compact_revision > 0 {
                 return Err(Break::Again(format!("etcd has compacted up to revision {compact_revision}")));
@@ -258,7 +268,8 @@ impl Run<'_> {
                 None => {}
             }
         }
-        let (mut step, mut bytes) = (Vec::new(), 0);
+        let mut step = Vec::new();
+        let mut bytes = 0;
         for of_one in changes.chunk_by(|one, next| one.modified == next.modified) {
             let size: usize = of_one.iter().map(Pair::size_bytes).sum();
             if size > self.target.revision_bytes_max() || of_one.iter().any(|pair| self.target.check(pair).is_err()) {
@@ -311,7 +322,8 @@ impl Run<'_> {
         };
         ttls.extend(self.leases.union(&self.guessed).filter(|id| !all.contains(id)).map(|id| (*id, 0)));
         self.set_leases(&ttls).await?;
-        (self.leases, self.guessed) = (all, BTreeSet::new());
+        self.leases = all;
+        self.guessed = BTreeSet::new();
         Ok(Ok(()))
     }
 

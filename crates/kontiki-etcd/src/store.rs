@@ -102,7 +102,8 @@ impl Store {
     }
 
     pub(crate) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
-        let (member_id, raft_term) = (self.member_id.load(Relaxed), self.term.load(Relaxed));
+        let member_id = self.member_id.load(Relaxed);
+        let raft_term = self.term.load(Relaxed);
         Some(ResponseHeader { cluster_id: self.cluster_id, member_id, revision, raft_term })
     }
 

@@ -9,7 +9,8 @@ use prost::Message;
 
 #[test]
 fn the_generated_code_is_that_of_the_proto_files() {
-    let (here, made) = (PathBuf::from(env!("CARGO_MANIFEST_DIR")), tempfile::tempdir().expect("a folder"));
+    let here = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
+    let made = tempfile::tempdir().expect("a folder");
     let mut compiler = protox::Compiler::new([here.join("../../proto")]).expect("the folder is there");
     let files = compiler.include_imports(true).open_files(["etcd/rpc.proto", "etcd/lock.proto", "etcd/election.proto"]);
     let descriptors = files.expect("the proto files are valid").file_descriptor_set();
@@ -17,8 +18,8 @@ fn the_generated_code_is_that_of_the_proto_files() {
     let config = tonic_prost_build::configure().bytes(".").build_client(false).build_server(false).out_dir(made.path());
     config.compile_fds(descriptors).expect("prost takes what protox made");
     for name in ["etcd.bin", "etcdserverpb.rs", "mvccpb.rs", "v3electionpb.rs", "v3lockpb.rs"] {
-        let (committed, new) =
-            (here.join("src/generated").join(name), std::fs::read(made.path().join(name)).expect("it was made"));
+        let committed = here.join("src/generated").join(name);
+        let new = std::fs::read(made.path().join(name)).expect("it was made");
         if std::env::var_os("KONTIKI_WRITE").is_some() {
             std::fs::write(committed, new).expect("the checkout can be written");
         } else {

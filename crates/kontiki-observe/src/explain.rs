@@ -53,7 +53,8 @@ impl fmt::Display for Explanation {
 ///
 /// The calls that `work` makes bypass the multiplexed gRPC stream, so use this for single calls, not for a whole workload.
 pub async fn explained<F: Future>(work: F) -> (F::Output, Explanation) {
-    let (since, collector) = (Instant::now(), Collector::default());
+    let since = Instant::now();
+    let collector = Collector::default();
     let context = Inherited { collector: Some(collector.clone()), span: Span::none() };
     let output = Within { work, context: Some(Box::new(context)) }.await;
     let reports = std::mem::take(&mut *collector.lock());

@@ -207,7 +207,8 @@ mod tests {
     }
 
     async fn timed(within: Duration, work: impl Future) -> (Vec<(Stage, Duration)>, Stopwatch) {
-        let (mut stopwatch, mut work) = (Stopwatch::start(Instant::now()), pin!(work));
+        let mut stopwatch = Stopwatch::start(Instant::now());
+        let mut work = pin!(work);
         let _ = timeout(within, poll_fn(|cx| stopwatch.poll(work.as_mut(), cx))).await;
         (stopwatch.stop(Instant::now()), stopwatch)
     }

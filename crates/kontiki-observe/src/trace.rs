@@ -69,7 +69,9 @@ fn is_sampled(traceparent: &str) -> Option<bool> {
             .next()
             .filter(|field| field.len() == digits && field.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')))
     };
-    let (trace, parent, flags) = (hex(32)?, hex(16)?, hex(2)?);
+    let trace = hex(32)?;
+    let parent = hex(16)?;
+    let flags = hex(2)?;
     let is_zero = |id: &str| id.bytes().all(|digit| digit == b'0');
     let is_valid = fields.next().is_none() && !is_zero(trace) && !is_zero(parent);
     u8::from_str_radix(flags, 16).ok().filter(|_| is_valid).map(|flags| flags & 1 == 1)
@@ -105,7 +107,8 @@ mod tests {
         assert_eq!(is_sampled(&SAMPLED.replace("00f067aa0ba902b7", "0000000000000000")), None);
         assert_eq!(is_sampled(&format!("{SAMPLED}-00")), None);
         for at in 0..SAMPLED.len() {
-            let (before, after) = (&SAMPLED[..at], &SAMPLED[at + 1..]);
+            let before = &SAMPLED[..at];
+            let after = &SAMPLED[at + 1..];
             assert_eq!(is_sampled(before), None);
             for wrong in ["", "+", "A", "\n", "é", "11"] {
                 assert_eq!(is_sampled(&format!("{before}{wrong}{after}")), None, "{wrong:?} at {at}");

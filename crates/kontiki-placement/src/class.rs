@@ -72,7 +72,8 @@ impl Classifier {
         };
         let total_bytes = view.map.partitions.iter().try_fold(0_u64, |sum, one| Some(sum.saturating_add(stored_bytes(one)?)));
         let scale = Scale::new(view, &self.capacities, total_bytes);
-        let (mut has_new_load, mut warm_us) = (false, 0);
+        let mut has_new_load = false;
+        let mut warm_us = 0;
         for descriptor in &view.map.partitions {
             let bounds = descriptor.epoch.bounds;
             let is_known = before.get(&descriptor.id).is_some_and(|known| known.bounds == bounds);
@@ -188,7 +189,8 @@ fn awaited(view: &View, descriptor: &Descriptor, before: &BTreeMap<PartitionId, 
         let left = before.get(&descriptor.id).filter(|left| left.range.start == descriptor.range.start)?;
         let rest = KeyRange::new(left.range.end.clone(), descriptor.range.end.clone());
         let right = before.values().find(|right| right.range == rest && left.range != descriptor.range)?;
-        let (left, right) = (left.class.as_ref()?, right.class.as_ref()?);
+        let left = left.class.as_ref()?;
+        let right = right.class.as_ref()?;
         Some((left.peak_load_us?.saturating_add(right.peak_load_us?), left.peak_apply_us.saturating_add(right.peak_apply_us)))
     };
     let (peak_load_us, peak_apply_us) = inherited().filter(|_| view.map.level >= Level::FEW_PARTITIONS).unzip();

@@ -129,7 +129,9 @@ fn chain(view: &View, may_move: impl Fn(&Descriptor) -> bool) -> Option<Step> {
 /// Returns the length and the last transfer of the shortest chain of leader transfers from `first` to a node that leads at least
 /// two fewer partitions.
 fn shortest(transfers: &Transfers, counts: &BTreeMap<NodeId, usize>, first: NodeId) -> Option<(usize, Step)> {
-    let (mut seen, mut reached, mut length) = (BTreeSet::from([first]), vec![first], 0);
+    let mut seen = BTreeSet::from([first]);
+    let mut reached = vec![first];
+    let mut length = 0;
     while !reached.is_empty() {
         length += 1;
         let mut next = Vec::new();
@@ -147,7 +149,8 @@ fn shortest(transfers: &Transfers, counts: &BTreeMap<NodeId, usize>, first: Node
 }
 
 fn best(view: &View, concerns: impl Fn(&Descriptor, NodeId) -> bool, lowers_cost: impl Fn(Gain) -> bool) -> Option<Step> {
-    let (counts, loads) = (view.leads(), view.led_loads_us());
+    let counts = view.leads();
+    let loads = view.led_loads_us();
     let mut best: Option<(Gain, Step)> = None;
     for descriptor in view.by_id() {
         let Some((from, _)) = view.leaders.get(&descriptor.id).and_then(|from| counts.get_key_value(from)) else { continue };

@@ -80,7 +80,8 @@ impl Gauge {
     }
 
     fn note_peak(&mut self, elapsed: Duration, load_us: u64) {
-        let (age, peak) = (self.open_peak.0 + elapsed, self.open_peak.1.max(load_us));
+        let age = self.open_peak.0 + elapsed;
+        let peak = self.open_peak.1.max(load_us);
         self.open_peak = (age, peak);
         if age >= self.periods.peak / PEAK_PARTS {
             if self.peaks.len() == PEAK_PARTS as usize {

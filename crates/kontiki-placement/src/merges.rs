@@ -45,7 +45,8 @@ fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us:
     };
     let (Some(of_left), Some(of_right)) = (observed(left), observed(right)) else { return false };
     let joint = |figure: fn(&Class) -> u64| figure(of_left).saturating_add(figure(of_right));
-    let (limits, hot_us) = (of_left.limits, of_left.limits.least_hot_us);
+    let limits = of_left.limits;
+    let hot_us = of_left.limits.least_hot_us;
     let is_cold = if view.has_adaptive_load() {
         // A split by load requires a second host, a cluster-wide load of at least `hot_us`, and a partition load of at least a
         // quarter of `hot_us`. Merge only if the merged partition would be far from meeting at least one of these conditions.

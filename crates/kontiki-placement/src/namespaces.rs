@@ -107,7 +107,8 @@ mod tests {
         assert_eq!(cuts(None, 3, 5, on), [3, 4, 6]);
         assert_eq!(cuts(None, 0, 6, on), [6]);
         let mut off = on;
-        (off.split_size, off.split_load) = (SplitLimit::Off, SplitLimit::Off);
+        off.split_size = SplitLimit::Off;
+        off.split_load = SplitLimit::Off;
         assert_eq!(cuts(Some(2), 3, 5, off), [2, 3]);
     }
 
@@ -120,8 +121,8 @@ mod tests {
 
     #[test]
     fn a_shared_partition_is_halved_between_namespaces() {
-        let (shared, at) =
-            (KeyRange::new(key::internal(NamespaceId(2), b""), ""), |id, user| key::internal(NamespaceId(id), user));
+        let shared = KeyRange::new(key::internal(NamespaceId(2), b""), "");
+        let at = |id, user| key::internal(NamespaceId(id), user);
         assert_eq!(between_namespaces(at(3, b"m"), &shared), at(3, b""));
         assert_eq!(between_namespaces(at(2, b"m"), &shared), at(2, b"m"));
     }

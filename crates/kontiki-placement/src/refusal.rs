@@ -256,9 +256,12 @@ mod tests {
 
     #[test]
     fn who_votes_by_now_may_be_more_than_the_descriptor_says() {
-        let (from, to, partition) = (NodeId(1), NodeId(2), PartitionId(2));
+        let from = NodeId(1);
+        let to = NodeId(2);
+        let partition = PartitionId(2);
         let mut held = kontiki_types::Descriptor::new(partition, KeyRange::namespace(NamespaceId::DEFAULT), &[from, to]);
-        (held.replicas[0].role, held.replicas[1].role) = (Role::Leaving, Role::Joining);
+        held.replicas[0].role = Role::Leaving;
+        held.replicas[1].role = Role::Joining;
         let nodes = [from, to].map(|id| NodeInfo { id, ..NodeInfo::default() }).to_vec();
         let map = PartitionMap::new(vec![held], nodes);
         let mut view = View { map, alive: [from, to].into(), leaders: [(partition, from)].into(), ..View::default() };
@@ -266,7 +269,8 @@ mod tests {
         assert_eq!(can_remove(&view, to, true), refused, "it only learns, but may be the only voter in a moment");
         view.voters = [(partition, vec![from, to])].into();
         assert_eq!(can_remove(&view, to, true), refused, "both vote");
-        (view.leaders, view.voters) = ([(partition, to)].into(), [(partition, vec![to])].into());
+        view.leaders = [(partition, to)].into();
+        view.voters = [(partition, vec![to])].into();
         assert_eq!(can_remove(&view, to, true), refused, "it has taken over");
     }
 }

@@ -71,10 +71,12 @@ fn can_do_without(view: &View, descriptor: &Descriptor, replica: &Replica) -> bo
 /// Adds a missing replica to a partition, or removes a surplus replica. A partition that is about to be split between two
 /// replication factors keeps its replicas until then, so that no data is copied needlessly.
 pub(crate) fn resize(view: &View) -> Option<Step> {
-    let (bounds, holds) = (view.factor_bounds(), view.weights());
+    let bounds = view.factor_bounds();
+    let holds = view.weights();
     let is_uniform = |descriptor: &&Descriptor| splits::factor_bound(view, &bounds, descriptor).is_none();
     settled_partitions(view).into_iter().filter(is_uniform).find_map(|descriptor| {
-        let (has, most) = (descriptor.replicas.len(), view.most(descriptor));
+        let has = descriptor.replicas.len();
+        let most = view.most(descriptor);
         if has < view.wanted(descriptor) {
             return grow(view, &holds, descriptor);
         }
@@ -100,7 +102,8 @@ fn shrink(view: &View, holds: &Weights, descriptor: &Descriptor) -> Option<Step>
 /// Adds one replica, provided that there are enough nodes for the next odd number of replicas. To go from one replica to three,
 /// it adds two at once, because a group of two voters stops when either fails.
 fn grow(view: &View, holds: &Weights, descriptor: &Descriptor) -> Option<Step> {
-    let (has, first) = (descriptor.replicas.len(), best_node(view, holds, descriptor, None, &[])?);
+    let has = descriptor.replicas.len();
+    let first = best_node(view, holds, descriptor, None, &[])?;
     if has.is_multiple_of(2) {
         return Some(step(descriptor, &[first], &[]));
     }
@@ -116,7 +119,8 @@ pub fn short_of_replicas(view: &View, node: NodeId) -> Option<PartitionId> {
         let staying = || descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving);
         let good = staying().filter(|replica| view.may_keep(replica.node)).count();
         let takers = view.map.nodes.iter().filter(|info| may_take(descriptor, info.id)).count();
-        let (most, wanted) = (view.most(descriptor), view.wanted(descriptor));
+        let most = view.most(descriptor);
+        let wanted = view.wanted(descriptor);
         let needs_repair = good < staying().count() && (most == 0 || good < most);
         needs_repair || (good < wanted && good + takers >= wanted)
     };

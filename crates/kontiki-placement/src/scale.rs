@@ -32,7 +32,8 @@ impl<'a> Scale<'a> {
     }
 
     pub(crate) fn limits(&self, of: &Descriptor) -> Limits {
-        let (settings, level) = (&self.view.settings, self.view.map.level);
+        let settings = &self.view.settings;
+        let level = self.view.map.level;
         let (split_bytes, merge_bytes) = if is_adaptive(settings.split_size, level) {
             (Some(self.adaptive_bytes.0), self.adaptive_bytes.1)
         } else {
@@ -75,7 +76,8 @@ fn adaptive_bytes(
     let disks = || capacities.values().filter_map(|node| node.disk_bytes.zip(node.disk_free_bytes)).filter(|(all, _)| *all > 0);
     let ceiling = disks().map(|(all, _)| all / DISK_PARTS).fold(CEILING_BYTES, u64::min).max(SIZE_BYTES);
     let by_size = (ceiling, BoundaryReason::Size);
-    let (nodes, replicas) = (view.map.nodes.iter().filter(|node| node.state == NodeState::Active).count(), odd(view.factor));
+    let nodes = view.map.nodes.iter().filter(|node| node.state == NodeState::Active).count();
+    let replicas = odd(view.factor);
     if replicas == 0 || nodes <= replicas {
         // Every node holds every key, so smaller partitions would balance nothing.
         return (by_size, ceiling / 2);

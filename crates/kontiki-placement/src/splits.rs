@@ -119,7 +119,8 @@ pub(crate) fn to_even_out(view: &View) -> Option<Step> {
 /// this is the one with the least load as leader. If the child is expected to be idle, it is the one that leads the fewest
 /// partitions. If no voter may lead, it is the parent's leader.
 pub fn first_leader(view: &View, descriptor: &Descriptor) -> NodeId {
-    let (heads, loads) = (view.leads(), view.led_loads_us());
+    let heads = view.leads();
+    let loads = view.led_loads_us();
     let is_warm = view.classes.get(&descriptor.id).is_some_and(|class| class.load_us > 0 && !class.writes_at_end);
     let burden = |node: &NodeId| {
         let load = loads.get(node).copied().unwrap_or(0);
@@ -158,15 +159,19 @@ fn offers<'a>(view: &'a View) -> Vec<Offer<'a>> {
     if view.settings.split_load == SplitLimit::Off || view.awaits_figures() {
         return Vec::new();
     }
-    let (heads, loads) = (view.leads(), view.led_loads_us());
+    let heads = view.leads();
+    let loads = view.led_loads_us();
     let offer = |descriptor: &'a Descriptor| {
-        let (class, leader) = (view.classes.get(&descriptor.id)?, view.leaders.get(&descriptor.id)?);
+        let class = view.classes.get(&descriptor.id)?;
+        let leader = view.leaders.get(&descriptor.id)?;
         let (at, left_percent) = class.load_cut.as_ref().filter(|(at, _)| is_inside(descriptor, at))?;
         let part_us = class.load_us.saturating_mul(*left_percent.min(&100u64.saturating_sub(*left_percent))) / 100;
         let elsewhere = view.takers(descriptor).filter(|node| view.host(*node) != view.host(*leader));
         let taker = elsewhere.min_by_key(|node| (loads.get(node), heads.get(node)))?;
-        let (giver_us, taker_us) = (*loads.get(leader)?, *loads.get(&taker)?);
-        let (load_us, child_is_left) = (class.load_us, *left_percent < 50);
+        let giver_us = *loads.get(leader)?;
+        let taker_us = *loads.get(&taker)?;
+        let load_us = class.load_us;
+        let child_is_left = *left_percent < 50;
         Some(Offer { descriptor, at, child_is_left, load_us, hot_us: class.limits.hot_us, part_us, giver_us, taker, taker_us })
     };
     let is_worth_a_group = |offer: &Offer<'_>| offer.load_us >= offer.hot_us / 4 && offer.part_us >= offer.hot_us / 16;

@@ -78,7 +78,10 @@ impl Runner for Story {
             ids.insert(ReplicaId(id.parse()?));
         }
         match command.name.as_str() {
-            "voters" => (self.voters, self.next) = (ids, BTreeSet::new()),
+            "voters" => {
+                self.voters = ids;
+                self.next = BTreeSet::new();
+            }
             "next" => self.next = ids,
             "learners" => self.learners = ids,
             "leader" => self.progress.leader = ids.pop_first().ok_or("which?")?,

@@ -118,7 +118,8 @@ impl Story {
                 return Ok(out);
             };
             writeln!(out, "{}", display(&self.view, &step))?;
-            let (child, leaders) = (world::next_id(&self.view), self.view.leaders.clone());
+            let child = world::next_id(&self.view);
+            let leaders = self.view.leaders.clone();
             world::carry_out(&mut self.view, &step)?;
             self.reports.follow(&step, child, |partition| leaders.get(&partition) != self.view.leaders.get(&partition));
         }
@@ -232,7 +233,9 @@ fn display(view: &View, step: &Step) -> String {
         }
         Step::MarkGone { node } => format!("{node} is gone"),
         Step::Split { partition, epoch: _, at, child_is_left, first, reason } => {
-            let (at, child, side) = (figures::name(at), world::next_id(view), if *child_is_left { "left" } else { "right" });
+            let at = figures::name(at);
+            let child = world::next_id(view);
+            let side = if *child_is_left { "left" } else { "right" };
             format!("{partition}: split by {} at {at}, {first} leads {child} on the {side}", reason.name())
         }
         Step::Merge { left, right } => format!("{} absorbs {}", left.partition, right.partition),

@@ -129,12 +129,14 @@ fn faults(view: &View) -> Vec<String> {
     let good: Vec<_> = view.map.nodes.iter().map(|node| node.id).filter(|node| is_good(view, *node)).collect();
     let takers: Vec<_> = good.iter().filter(|node| view.alive.contains(node)).collect();
     let calm = !view.map.nodes.iter().any(|node| is_awaited(view, node.id));
-    let (even, found) = (most_even(view), squares(&view.leads()));
+    let even = most_even(view);
+    let found = squares(&view.leads());
     if found > even {
         faults
             .push(format!("leaders could be spread more evenly: squares of {found}, and {even} is possible: {:?}", view.leads()));
     }
-    let (most, wanted) = (odd(view.factor), odd(view.factor.min(good.len())));
+    let most = odd(view.factor);
+    let wanted = odd(view.factor.min(good.len()));
     for descriptor in view.map.partitions.iter().filter(|descriptor| view.leaders.contains_key(&descriptor.id)) {
         let held = nodes(descriptor);
         if descriptor.is_changing() && held.iter().any(|node| is_awaited(view, *node)) {

@@ -59,7 +59,8 @@ mod tests {
     fn a_message_is_filled_up_to_its_bound_and_its_bytes_are_not_underrated() {
         for value in [0, 1, 100, 10_000, STREAM_PACK_BYTES_MAX / 2] {
             let mut pack = Pack::default();
-            let (call, mut packed) = (put(value), 0);
+            let call = put(value);
+            let mut packed = 0;
             let bytes = call.request.as_ref().map_or(0, v1::stream_call::Request::encoded_len);
             while pack.has_room_for(bytes) {
                 pack.add(call.clone(), bytes);

@@ -44,7 +44,8 @@ fn the_generated_code_is_that_of_the_proto_files() {
     let made = tempfile::tempdir().expect("a folder");
     generate(&here.join("../../proto"), made.path());
     for name in ["kontiki.v1.rs", "kontiki.bin"] {
-        let (committed, new) = (here.join("src/generated").join(name), made.path().join(name));
+        let committed = here.join("src/generated").join(name);
+        let new = made.path().join(name);
         let new = std::fs::read(new).expect("it was made");
         if std::env::var_os("KONTIKI_WRITE").is_some() {
             std::fs::write(committed, new).expect("the checkout can be written");

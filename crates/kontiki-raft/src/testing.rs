@@ -218,7 +218,8 @@ impl Wires {
 
     /// Forwards replies until the link is cut.
     fn back(&self, from: NodeId, to: NodeId, answers: Answers) -> Answers {
-        let (wires, held) = (self.clone(), self.clone());
+        let wires = self.clone();
+        let held = self.clone();
         let arrived = answers.then(move |answer| {
             let held = held.clone();
             async move {

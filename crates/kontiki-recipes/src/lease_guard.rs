@@ -40,7 +40,8 @@ impl Drop for LeaseGuard {
     fn drop(&mut self) {
         // Without a runtime nothing can be sent, so the lease expires after its TTL.
         let (false, Ok(runtime)) = (self.is_over, Handle::try_current()) else { return };
-        let (lease, granting) = (self.lease.clone(), self.granting.take());
+        let lease = self.lease.clone();
+        let granting = self.granting.take();
         runtime.spawn(async move {
             if let Some(granting) = granting {
                 drop(granting.await);

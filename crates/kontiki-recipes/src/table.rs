@@ -146,7 +146,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     /// error names that row. It also fails after a minute without progress.
     #[doc(alias = "migrate", alias = "backfill")]
     pub async fn upgrade(&self, change: impl Fn(&K, V) -> Result<V, CodecError> + Sync) -> Result<u64, Error> {
-        let (table, raw) = (&self.0, &self.0.raw);
+        let table = &self.0;
+        let raw = &self.0.raw;
         let change = |row: &Row| {
             let (key, old) = table.row(&row.key, &row.value)?;
             let new = panics::catch(|| change(&key, old).map_err(|why| why.to_string())).unwrap_or_else(Err);

@@ -91,7 +91,8 @@ impl Merge<'_> {
     }
 
     fn object(&mut self, stored: &[u8], known: &[u8], new: &[u8]) -> Vec<Vec<u8>> {
-        let (mut stored, known) = (BTreeMap::from_iter(fields(stored)), BTreeMap::from_iter(fields(known)));
+        let mut stored = BTreeMap::from_iter(fields(stored));
+        let known = BTreeMap::from_iter(fields(known));
         let mut merged = Vec::new();
         for (name, [quoted, new]) in fields(new) {
             let before = stored.remove(&name).zip(known.get(&name));
@@ -113,13 +114,16 @@ impl Merge<'_> {
 
     /// Identifies elements by their content, because positions shift. A changed element cannot be told from a replaced one.
     fn list(&mut self, stored: &[u8], known: &[u8], new: &[u8]) -> Vec<Vec<u8>> {
-        let (stored, known) = (parts(stored), parts(known));
+        let stored = parts(stored);
+        let known = parts(known);
         let is_aligned = stored.len() == known.len() && stored.iter().zip(&known).all(|(stored, known)| agree(stored, known));
         let mut old = BTreeMap::<Vec<u8>, VecDeque<[&[u8]; 2]>>::new();
         for (stored, known) in stored.into_iter().zip(known) {
             old.entry(sorted(known)).or_default().push_back([stored, known]);
         }
-        let (mut merged, mut has_other, new) = (Vec::new(), false, parts(new));
+        let mut merged = Vec::new();
+        let mut has_other = false;
+        let new = parts(new);
         for element in &new {
             let same = old.get_mut(&sorted(element)).and_then(VecDeque::pop_front);
             has_other |= same.is_none();
@@ -142,7 +146,8 @@ fn agree(stored: &[u8], known: &[u8]) -> bool {
             fields(known).iter().all(|(name, [_, known])| stored.get(name).is_none_or(|[_, stored]| agree(stored, known)))
         }
         (Some(b'['), Some(b'[')) => {
-            let (stored, known) = (parts(stored), parts(known));
+            let stored = parts(stored);
+            let known = parts(known);
             BTreeSet::from_iter(&stored) == BTreeSet::from_iter(&known)
                 || stored.iter().zip(&known).all(|(stored, known)| agree(stored, known))
         }
@@ -166,7 +171,8 @@ fn sorted(json: &[u8]) -> Vec<u8> {
 
 /// Splits a valid list into its elements, or a valid object into alternating names and values.
 fn parts(json: &[u8]) -> Vec<&[u8]> {
-    let (mut rest, mut parts) = (json, Vec::new());
+    let mut rest = json;
+    let mut parts = Vec::new();
     // One byte of punctuation precedes each part.
     while let Some(part) = rest.trim_ascii_start().get(1..).map(<[u8]>::trim_ascii_start) {
         let mut values = serde_json::Deserializer::from_slice(part).into_iter::<IgnoredAny>();

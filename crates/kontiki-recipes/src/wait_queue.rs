@@ -61,7 +61,8 @@ impl WaitQueue {
         let lease = self.client.new_delayed_lease(prefix.clone(), self.ttl, self.delay);
         let append = WriteBatch::new().append_with(&lease, &prefix, value);
         let (guard, written) = LeaseGuard::begin(&self.client, lease, append).await?;
-        let (client, version) = (self.client.clone(), written.value.version);
+        let client = self.client.clone();
+        let version = written.value.version;
         Ok(Candidate { client, key: WriteBatch::appended(&prefix, version, 0), prefix, version, guard, head: self.head.clone() })
     }
 }

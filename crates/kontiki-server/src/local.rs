@@ -118,7 +118,8 @@ impl Local {
         if let ReadLevel::AtLeast(token) = level {
             self.this.check_cluster(token.cluster)?;
         }
-        let (tenants, namespace) = (self.this.tenants(), namespace::namespace_of(read));
+        let tenants = self.this.tenants();
+        let namespace = namespace::namespace_of(read);
         let mut ticket = match namespace {
             Some(id) if tenants.is_used() => Box::pin(tenants.admit(id, Demand::of_read(read))).await?.map(Box::new),
             _ => None,
@@ -179,7 +180,8 @@ impl Local {
         if is_inline || self.this.stopping().is_cancelled() {
             return call;
         }
-        let (runtime, node) = (self.this.feeds().runtime.clone(), self.this.node());
+        let runtime = self.this.feeds().runtime.clone();
+        let node = self.this.node();
         let stopped = move |_| Err(late(format!("{node} has stopped")));
         async move { AbortOnDropHandle::new(runtime.spawn(kontiki_observe::inherit(call))).await.unwrap_or_else(stopped) }.boxed()
     }

@@ -130,9 +130,13 @@ impl Unreachable {
 impl Peers {
     /// Creates the transport, with no channels open. Must be called on the node's runtime.
     pub(crate) fn new(map: Arc<MapCopy>, dial: Arc<dyn Dial>, ended: Sender<NodeId>) -> Self {
-        let (channels, lines, runtime) = (Mutex::default(), Mutex::default(), Handle::current());
-        let (unreachable, paused_relays) = (Unreachable::default(), Arc::new(PausedStreams::new(PAUSED_RELAYS_MAX)));
-        let (snapshots_from, traffic) = (Mutex::default(), Arc::default());
+        let channels = Mutex::default();
+        let lines = Mutex::default();
+        let runtime = Handle::current();
+        let unreachable = Unreachable::default();
+        let paused_relays = Arc::new(PausedStreams::new(PAUSED_RELAYS_MAX));
+        let snapshots_from = Mutex::default();
+        let traffic = Arc::default();
         Self {
             map,
             dial,
@@ -271,7 +275,8 @@ impl Peers {
         within: Duration,
     ) -> Result<Bytes, TransportError> {
         let message = v1::RulesRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), known_version };
-        let (mut client, activity) = (self.client(to, Lane::Calls)?, self.activity(to, Lane::Calls));
+        let mut client = self.client(to, Lane::Calls)?;
+        let activity = self.activity(to, Lane::Calls);
         let deadline = Some(Instant::now() + RULES_TIMEOUT_MAX);
         let answer = unless_stalled(within, deadline, || activity.last_transfer(), client.rules(message)).await;
         Ok(answer.ok_or_else(|| late(to, within))?.map_err(|status| refusal(to, &status))?.into_inner().rules)
@@ -336,8 +341,11 @@ fn channel(
     let shared = (lane == Lane::Calls).then(Arc::<shared_timeout::SharedTimeout>::default);
 
     let connector = tower::service_fn(move |_: http::Uri| {
-        let (connector, activity, ended) = (connector.clone(), activity.clone(), ended.clone());
-        let (sent, received) = (traffic.clone(), traffic.clone());
+        let connector = connector.clone();
+        let activity = activity.clone();
+        let ended = ended.clone();
+        let sent = traffic.clone();
+        let received = traffic.clone();
         let shared = shared.clone();
 
         async move {
@@ -395,7 +403,8 @@ impl Transport for Peers {
     ) -> BoxFuture<'static, Result<Answers, TransportError>> {
         let client = self.client(to, Lane::Snapshots);
         let opening = async move { client?.snapshot(Upward(messages)).await.map_err(|status| refusal(to, &status)) };
-        let (opened, unreachable) = (opened(to, opening, deadline, self.activity(to, Lane::Snapshots)), self.unreachable.clone());
+        let opened = opened(to, opening, deadline, self.activity(to, Lane::Snapshots));
+        let unreachable = self.unreachable.clone();
         async move {
             let result = opened.await;
             unreachable.note(to, Lane::Snapshots, &result);

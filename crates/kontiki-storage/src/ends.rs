@@ -127,12 +127,14 @@ impl Ends {
     pub(crate) fn load(engine: &dyn Engine, of: &Descriptor, index: u64) -> Result<Self, Fault> {
         let ends = Self::new(of);
         let mut table = ends.lock();
-        (table.read_at_index, table.may_have_older_keys) = (index, true);
+        table.read_at_index = index;
+        table.may_have_older_keys = true;
         let mut take = |key: Key<Bytes>, on_disk: &[u8], record: &[u8]| {
             match key {
                 Key::Led { .. } => {
                     let (state, tracks_grants) = decode_extended(on_disk, record)?;
-                    (table.lease_clock, table.tracks_grants) = (Some(state), tracks_grants);
+                    table.lease_clock = Some(state);
+                    table.tracks_grants = tracks_grants;
                 }
                 Key::Shifts { .. } => table.shifts = decode(on_disk, record)?,
                 Key::Lease { lease, .. } => {
@@ -227,7 +229,8 @@ impl Table {
     pub fn statuses(&self, from: LeaseId, led_ms: u64) -> impl Iterator<Item = LeaseStatus> {
         self.leases.range(from..).map(move |(id, lease)| {
             let mut status = LeaseStatus::new(*id, lease.at.clone());
-            (status.ttl_ms, status.key_count) = (lease.ttl_ms, lease.keys.len() as u64);
+            status.ttl_ms = lease.ttl_ms;
+            status.key_count = lease.keys.len() as u64;
             // The time left can exceed the TTL if the lease was granted again with a shorter TTL. An imported lease has no
             // deadline until `start_all` starts its TTL.
             let left_ms = lease.deadline.saturating_sub(led_ms.max(self.led_ms()));

@@ -119,12 +119,14 @@ pub struct Decisions(Arc<Mutex<BTreeMap<TxnId, Arc<Decided>>>>);
 
 /// Loads a partition's locks and decisions from the engine.
 pub(crate) fn load(engine: &dyn Engine, partition: PartitionId) -> Result<(Locks, Decisions), Fault> {
-    let (mut prepared, mut decided) = (BTreeMap::new(), BTreeMap::new());
+    let mut prepared = BTreeMap::new();
+    let mut decided = BTreeMap::new();
     let (from, to) = schema::transactions(partition);
     let mut cursor = engine.cursor(&from, &to)?;
     cursor.seek(&from)?;
     while cursor.valid() {
-        let (key, record) = (cursor.key(), cursor.value());
+        let key = cursor.key();
+        let record = cursor.value();
         let corrupt = |error: encoding::DecodeError| Fault::corrupt(schema::place(key), error.to_string());
         match Key::decode(key)? {
             Key::Prepared { txn, .. } => {
@@ -217,7 +219,8 @@ impl Locks {
         if self.is_empty() {
             return None;
         }
-        let (reads, writes): (Spans, Spans) = (reads.collect(), writes.collect());
+        let reads: Spans = reads.collect();
+        let writes: Spans = writes.collect();
         let conflicts =
             |held: &Prepared| held.intents.overlaps(&writes) || held.intents.overlaps(&reads) || held.reads.overlaps(&writes);
         self.iter().find(|(_, held)| conflicts(held)).map(|(txn, _)| txn)
@@ -272,7 +275,8 @@ impl Decisions {
     }
 
     pub(crate) fn insert(&self, partition: PartitionId, txn: TxnId, decided: Decided, batch: &mut Batch) {
-        let (key, stored) = (Key::<&[u8]>::Decided { partition, txn }, (&decided.anchor, decided.decision, &decided.others));
+        let key = Key::<&[u8]>::Decided { partition, txn };
+        let stored = (&decided.anchor, decided.decision, &decided.others);
         batch.put_with(|out| key.encode_into(out), |out| encoding::encode_into(&stored, out));
         self.0.lock().insert(txn, Arc::new(decided));
     }

@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn golden_records() {
-        let (mut put, mut delete) = (vec![], vec![]);
+        let mut put = vec![];
+        let mut delete = vec![];
         put_into(b"v\x00", &mut put);
         delete_into(&mut delete);
         assert_eq!((hex::encode(&put), hex::encode(&delete)), ("0101007600".to_owned(), "010200".to_owned()));
@@ -194,8 +195,8 @@ mod tests {
 
     #[test]
     fn golden_record_of_a_pair() {
-        let (given, mut record) =
-            (Pair { key: "k".into(), value: "v".into(), created: 2, modified: 5, version: 3, lease: -1 }, vec![]);
+        let given = Pair { key: "k".into(), value: "v".into(), created: 2, modified: 5, version: 3, lease: -1 };
+        let mut record = vec![];
         pair_into(&given, &mut record);
         assert_eq!(hex::encode(&record), "01010800000000000000020000000000000003ffffffffffffffff76");
         assert_eq!((pair(b"k", Version(5), &record), value(&record)), (Some(given.borrowed()), &b"v"[..]));

@@ -344,7 +344,8 @@ fn shortened(cursor: &mut dyn Cursor, part: &[u8]) -> Result<Bytes, Fault> {
 
 fn end_written(cursor: &mut dyn Cursor, from: &[u8], to: &[u8]) -> Result<Option<Version>, Fault> {
     let version = |cursor: &dyn Cursor| schema::split_data(cursor.key()).map(|(_, version)| version);
-    let (mut before, mut oldest) = (to.to_vec(), Some(Version(u64::MAX)));
+    let mut before = to.to_vec();
+    let mut oldest = Some(Version(u64::MAX));
     for _ in 0..END_KEYS {
         cursor.seek_for_prev(&before)?;
         if !cursor.valid() {

@@ -20,7 +20,8 @@ fn create(fixture: &EngineFixture, replica: u64) -> Machine {
 
 /// Returns an engine that has applied the plans, and has compacted after those for which `compacts` is true.
 fn applied(on: On, plans: &[Plan], compacts: impl Fn(usize) -> bool) -> (EngineFixture, Model) {
-    let (fixture, mut model) = (EngineFixture::new(on), Model::new());
+    let fixture = EngineFixture::new(on);
+    let mut model = Model::new();
     let mut machine = create(&fixture, 1);
     for (at, plan) in plans.iter().enumerate() {
         let command = model.resolve(plan);
@@ -39,7 +40,8 @@ fn export(fixture: &EngineFixture) -> Export {
 
 /// Returns the start and the digest of every page.
 fn pages(export: &Export, bytes_max: usize) -> Vec<(Bytes, Digest)> {
-    let (mut pages, mut from) = (Vec::new(), Bytes::new());
+    let mut pages = Vec::new();
+    let mut from = Bytes::new();
     loop {
         let digest = export.digest(&from, b"", bytes_max).expect("reads");
         let to = digest.to.clone();
@@ -87,7 +89,8 @@ proptest! {
     #[test]
     fn a_page_may_begin_at_any_version_of_a_key(plans in any_history()) {
         let [never, compacted] = [usize::MAX, plans.len() - 1].map(|last| applied(On::Memory, &plans, |at| at == last).0);
-        let (never, compacted) = (export(&never), export(&compacted));
+        let never = export(&never);
+        let compacted = export(&compacted);
         let mut records = never.view().cursor(b"", b"").expect("reads");
         records.seek(b"").expect("reads");
         while records.valid() {
@@ -100,14 +103,16 @@ proptest! {
     #[test]
     fn a_changed_missing_or_extra_record_changes_exactly_its_page(plans in any_history(), row in any::<Index>(), page_bytes in 0..400usize) {
         let (healthy, model) = applied(On::Memory, &plans, |_| false);
-        let (pages, rows) = (pages(&export(&healthy), page_bytes), model.rows(Version::MAX));
+        let pages = pages(&export(&healthy), page_bytes);
+        let rows = model.rows(Version::MAX);
         prop_assume!(!rows.is_empty());
         let row = row.get(&rows);
         let [present, absent] = [row.version, Version(u64::MAX - 1)].map(|version| Key::Data { key: &row.key, version }.encode());
         let mut wrong = Vec::new();
         mvcc::put_into(b"3", &mut wrong);
         for (key, record) in [(&present, Some(&wrong)), (&present, None), (&absent, Some(&wrong))] {
-            let ((damaged, _), mut batch) = (applied(On::Memory, &plans, |_| false), Batch::new());
+            let (damaged, _) = applied(On::Memory, &plans, |_| false);
+            let mut batch = Batch::new();
             match record {
                 Some(record) => batch.put(key, record),
                 None => batch.delete(key),
@@ -151,7 +156,8 @@ fn begun_at(index: u64) -> CheckState {
 /// Returns the result of the check that began at entry 1, in which the second replica differs.
 fn second_differs() -> CheckState {
     let mut finding = Finding::default();
-    (finding.detail, finding.replaced) = ("it differs".to_owned(), vec![descriptor().replicas[1]]);
+    finding.detail = "it differs".to_owned();
+    finding.replaced = vec![descriptor().replicas[1]];
     let mut state = begun_at(1);
     state.finding = Some((finding, Bytes::new()));
     state
@@ -173,7 +179,8 @@ fn the_beginning_of_a_check_ends_the_batch() {
 
 #[test]
 fn a_stale_end_is_rejected_and_stops_no_replica() {
-    let (fixture, epoch) = (EngineFixture::new(On::Memory), descriptor().epoch);
+    let fixture = EngineFixture::new(On::Memory);
+    let epoch = descriptor().epoch;
     let mut machine = create(&fixture, 2);
     apply(&mut machine, 1, &[begin()]);
     for (index, other) in (2..).zip([Epoch { conf: epoch.conf + 1, ..epoch }, Epoch { bounds: epoch.bounds + 1, ..epoch }]) {
@@ -184,7 +191,10 @@ fn a_stale_end_is_rejected_and_stops_no_replica() {
     assert_eq!(*machine.reader().check_state(), begun_at(4));
 
     let mut state = begun_at(4);
-    (state.next, state.done_ppm, state.started_ms, state.completed_ms) = ("next".into(), 5, 6, 3);
+    state.next = "next".into();
+    state.done_ppm = 5;
+    state.started_ms = 6;
+    state.completed_ms = 3;
     assert_eq!(apply(&mut machine, 6, &[end(epoch, &state)]), [Reply::None]);
     assert_eq!([&*machine.reader().check_state(), &*reopened(&fixture).reader().check_state()], [&state; 2]);
 }

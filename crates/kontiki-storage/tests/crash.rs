@@ -120,7 +120,8 @@ proptest! {
         let index = recover(engine, &history, &sessions);
         prop_assert!(lost <= unflushed);
         // Not every lost batch is a log entry. Some may be the batches in which a compaction deleted tombstones.
-        let (lost_entries, swept) = (history.commands.len() - index, flushed.iter().any(|index| index % 2 == 0));
+        let lost_entries = history.commands.len() - index;
+        let swept = flushed.iter().any(|index| index % 2 == 0);
         prop_assert!(if swept { lost_entries <= lost } else { lost_entries == lost }, "{lost_entries} entries of {lost} batches");
     }
 }
@@ -185,7 +186,8 @@ fn a_failed_write_stops_the_machine_and_changes_nothing() {
     let engine: Arc<dyn Engine> = memory.clone();
     let mut machine = Machine::create(Arc::clone(&engine), descriptor(), ReplicaId(1)).expect("creates");
     apply(&mut machine, &history, 1);
-    let (reader, clock) = (machine.reader(), machine.reader().clock());
+    let reader = machine.reader();
+    let clock = machine.reader().clock();
 
     memory.fail_next(std::io::ErrorKind::StorageFull);
     let command = encoding::encode(&history.commands[1]);

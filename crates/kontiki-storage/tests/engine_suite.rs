@@ -207,7 +207,9 @@ proptest! {
     fn a_point_read_finds_the_newest_version_wherever_it_lies(events in prop::collection::vec(any_event(), 1..40)) {
         for on in BOTH {
             let fixture = EngineFixture::new(on);
-            let (engine, mut map, mut clock) = (fixture.engine(), Map::new(), 0);
+            let engine = fixture.engine();
+            let mut map = Map::new();
+            let mut clock = 0;
             for event in &events {
                 happen(&*engine, &mut map, &mut clock, event);
                 for (number, at) in (0..KEYS).flat_map(|number| [clock, clock / 2, clock.saturating_sub(2)].map(|at| (number, at))) {

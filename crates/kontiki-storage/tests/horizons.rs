@@ -58,7 +58,8 @@ fn few_keys_that_are_overwritten_many_times_take_bounded_room() {
         let fixture = EngineFixture::new(on);
         let engine = fixture.engine();
         let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
-        let (mut most, mut bytes) = (0, 0);
+        let mut most = 0;
+        let mut bytes = 0;
         for round in 1..=40u64 {
             for step in 0..25 {
                 put(&mut machine, round * 100 + step, 20, 200);
@@ -91,9 +92,11 @@ fn a_view_keeps_what_it_may_be_asked_for() {
         engine.compact(b"", b"").expect("compacts");
         // The export's engine snapshot has pinned the older GC horizon, so versions 4 to 10 of the three keys are kept.
         let seen = |export: &kontiki_storage::machine::Export| {
-            let (mut from, mut rows) = (Bytes::new(), 0);
+            let mut from = Bytes::new();
+            let mut rows = 0;
             while let Some(chunk) = export.chunk(&from, 100).expect("reads") {
-                (from, rows) = (chunk.to.clone(), rows + chunk.rows.len());
+                from = chunk.to.clone();
+                rows += chunk.rows.len();
             }
             rows
         };
@@ -145,7 +148,8 @@ fn no_older_version_reappears_when_marks_go() {
 /// one lacks any readable record.
 #[test]
 fn replicas_hash_alike_wherever_compaction_has_come() {
-    let (memory, rocks) = (EngineFixture::new(BOTH[0]), EngineFixture::new(BOTH[1]));
+    let memory = EngineFixture::new(BOTH[0]);
+    let rocks = EngineFixture::new(BOTH[1]);
     let hash = |fixture: &EngineFixture, machine: &Machine| {
         let export = Machine::export(fixture.engine().view(), machine.partition()).expect("exports").expect("is there");
         export.content_hash().expect("hashes")
@@ -183,7 +187,8 @@ fn key_of(number: u64, version: Version) -> Vec<u8> {
 #[test]
 fn a_snapshot_brings_its_own_horizon() {
     for on in BOTH {
-        let (source, target) = (EngineFixture::new(on), EngineFixture::new(on));
+        let source = EngineFixture::new(on);
+        let target = EngineFixture::new(on);
         let fill = |engine: Arc<dyn Engine>, replica| {
             let mut machine = Machine::create(engine, descriptor(), ReplicaId(replica)).expect("creates");
             (1..=9).for_each(|ms| put(&mut machine, ms, 2, 10));
@@ -225,7 +230,8 @@ fn compactions_in_the_background_do_not_run_ahead_of_a_crash() {
     drop((machine, engine));
     let engine = kontiki_storage::engine::RocksEngine::open(dir.path(), options()).expect("opens");
     let machine = Machine::open(engine.clone(), descriptor().id).expect("opens").expect("is there");
-    let (reader, oldest) = (machine.reader(), machine.reader().horizon());
+    let reader = machine.reader();
+    let oldest = machine.reader().horizon();
     for ms in oldest.ms()..=reader.clock().ms() {
         let read = kontiki_types::Read::Get { keys: (0..20).map(user).collect() };
         match reader.read(&read, Some(Version::from_ms(ms))).expect("reads").data {

@@ -124,7 +124,8 @@ fn cut_everywhere(seed: u64) -> u64 {
         run.disk.cut_power_after(at);
         assert!(run.whole(STEPS).is_err(), "{context}: the cut is noticed");
         // Either the power fails, or only the process dies and the page cache survives until the next power failure.
-        let (killed, again) = (run.random.below(3) == 0, run.random.below(16));
+        let killed = run.random.below(3) == 0;
+        let again = run.random.below(16);
         if killed {
             run.disk.restart();
         } else {
@@ -195,7 +196,8 @@ fn a_failed_sync_ends_the_log_and_loses_nothing_that_was_synced() {
 /// On a full disk, a write fails before any of it is written. The log is unchanged, and continues once there is room.
 #[test]
 fn a_full_disk_ends_nothing_that_it_refused_whole() {
-    let (mut refused, mut ended) = (0, 0);
+    let mut refused = 0;
+    let mut ended = 0;
     for seed in 0..300 {
         let context = format!("seed {seed}");
         let mut run = Run::new(seed);
@@ -297,7 +299,8 @@ fn damage_is_found_wherever_the_next_frame_starts() {
 fn the_log_works_on_real_files() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let options = LogOptions { segment_bytes: 4096, ..LogOptions::default() };
-    let (mut model, mut random) = (Model::default(), Random(1));
+    let mut model = Model::default();
+    let mut random = Random(1);
     for _ in 0..10 {
         let disk = FileDisk::open(&dir.path().join("log")).expect("opens");
         let (mut log, recovered) =
@@ -374,7 +377,8 @@ fn readers_and_the_preparing_thread_do_not_disturb_the_writer() {
                 }
             });
         }
-        let (spares, done) = (log.preallocation(), &done);
+        let spares = log.preallocation();
+        let done = &done;
         scope.spawn(move || {
             while !done.load(Ordering::Relaxed) {
                 spares.prepare().expect("prepares");

@@ -44,7 +44,8 @@ proptest! {
         let options = LogOptions { segment_bytes, spare_segments, frame_bytes_max };
         let disk = SimulatedDisk::new(0);
         let (mut log, _) = open(&disk, &options).expect("opens");
-        let (mut model, mut synced) = (Model::default(), Model::default());
+        let mut model = Model::default();
+        let mut synced = Model::default();
         for step in steps {
             match step {
                 Step::Write(seed) => {

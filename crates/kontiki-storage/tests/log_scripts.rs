@@ -160,7 +160,9 @@ impl Runner {
     fn numbers(&mut self) -> Output {
         let reader = self.log()?.reader();
         let pinned = reader.pinned_by().map_or("nobody".to_owned(), |group| group.to_string());
-        let (segments, bytes, spares) = (reader.segments(), reader.size_bytes(), self.log()?.preallocation().ready());
+        let segments = reader.segments();
+        let bytes = reader.size_bytes();
+        let spares = self.log()?.preallocation().ready();
         Ok(format!("{segments} segments, {bytes} bytes, pinned by {pinned}; {spares} spares"))
     }
 
@@ -209,7 +211,8 @@ fn records(argument: &Argument) -> Result<Vec<Record>, Box<dyn Error>> {
         indexes => {
             let (from, to) = indexes.split_once("..").unwrap_or((indexes, indexes));
             let body = value(text)?;
-            let (head, body) = (body.slice(..body.len() / 2), body.slice(body.len() / 2..));
+            let head = body.slice(..body.len() / 2);
+            let body = body.slice(body.len() / 2..);
             let entry = |index| Record::Entry { group, index, head: head.clone(), body: body.clone() };
             (from.parse()?..=to.parse()?).map(entry).collect()
         }

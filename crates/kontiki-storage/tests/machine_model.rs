@@ -75,7 +75,9 @@ fn check(plans: &[Plan], cuts: &[usize], flush: bool, compact: &[bool]) {
         let reader = machine.reader();
         let mut model = Model::new();
         let mut clocks = vec![Version::ZERO];
-        let (mut index, mut cuts, mut compact) = (1, cuts.iter().cycle(), compact.iter().cycle());
+        let mut index = 1;
+        let mut cuts = cuts.iter().cycle();
+        let mut compact = compact.iter().cycle();
         let mut rest = plans;
         while !rest.is_empty() {
             let (batch, tail) = rest.split_at((*cuts.next().expect("endless")).min(rest.len()));

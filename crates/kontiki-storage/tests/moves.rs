@@ -105,7 +105,8 @@ fn neighbour(engine: &Arc<dyn Engine>) -> Machine {
 fn an_installed_replica_is_the_same_under_its_own_id() {
     for on in BOTH {
         for bytes_max in [0, 60, 1 << 20] {
-            let (source, mut target) = (EngineFixture::new(on), EngineFixture::new(on));
+            let source = EngineFixture::new(on);
+            let mut target = EngineFixture::new(on);
             let from = filled(&source.engine());
             let other = neighbour(&target.engine());
             let mut to = stale(&target.engine());
@@ -146,7 +147,8 @@ fn an_installed_replica_is_the_same_under_its_own_id() {
 #[test]
 fn a_crash_before_the_installation_leaves_the_old_state_and_after_it_the_new() {
     for on in BOTH {
-        let (source, mut target) = (EngineFixture::new(on), EngineFixture::new(on));
+        let source = EngineFixture::new(on);
+        let mut target = EngineFixture::new(on);
         let from = filled(&source.engine());
         let to = stale(&target.engine());
         target.engine().flush().expect("flushes");
@@ -179,7 +181,8 @@ fn an_export_does_not_change() {
         let mut machine = filled(&fixture.engine());
         let export = export(&machine, &*fixture.engine());
         let all = |export: &Export| {
-            let (mut chunks, mut from) = (Vec::new(), Bytes::new());
+            let mut chunks = Vec::new();
+            let mut from = Bytes::new();
             while let Some(chunk) = export.chunk(&from, 50).expect("reads") {
                 from = chunk.to.clone();
                 chunks.push(chunk);
@@ -199,7 +202,8 @@ fn an_export_does_not_change() {
 
 #[test]
 fn chunks_that_do_not_fit_are_refused_and_the_right_one_is_taken() {
-    let (source, target) = (EngineFixture::new(On::Memory), EngineFixture::new(On::Memory));
+    let source = EngineFixture::new(On::Memory);
+    let target = EngineFixture::new(On::Memory);
     let from = filled(&source.engine());
     let export = export(&from, &*source.engine());
     let mut import = Import::begin(&*target.engine(), export.header().clone()).expect("begins");
@@ -241,7 +245,8 @@ fn raw(rows: &[(&[u8], &[u8])]) -> Bytes {
 #[test]
 fn a_state_that_does_not_belong_here_is_refused_and_changes_nothing() {
     for on in BOTH {
-        let (source, target) = (EngineFixture::new(on), EngineFixture::new(on));
+        let source = EngineFixture::new(on);
+        let target = EngineFixture::new(on);
         let from = filled(&source.engine());
         let mut to = stale(&target.engine());
         let mut other = neighbour(&target.engine());
@@ -357,7 +362,8 @@ fn golden_header() {
 }
 
 fn check(plans: &[Plan], on: On, bytes_max: usize, flush: bool) {
-    let (source, target) = (EngineFixture::new(on), EngineFixture::new(On::Rocks));
+    let source = EngineFixture::new(on);
+    let target = EngineFixture::new(On::Rocks);
     let mut from = Machine::create(source.engine(), descriptor(), ReplicaId(1)).expect("creates");
     let mut model = Model::new();
     let mut clocks = vec![];

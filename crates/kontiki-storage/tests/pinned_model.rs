@@ -42,7 +42,8 @@ impl Store {
 
     /// Returns the total size, after a new count if the replica needs one.
     fn total_bytes(&self) -> u64 {
-        let (reader, mut begun) = (self.0.machines[&PARTITION].reader(), None);
+        let reader = self.0.machines[&PARTITION].reader();
+        let mut begun = None;
         while reader.needs_recount() {
             begun = reader.recount(begun).unwrap();
         }
@@ -51,12 +52,15 @@ impl Store {
 
     /// Returns all events of a range from a revision on, and the number of pages needed.
     fn history(&self, range: &KeyRange, mut from: Revision, with_previous: bool) -> (Vec<Event>, usize) {
-        let (mut all, mut pages, upto) = (Vec::new(), 0, self.ask(Query::Members).revision);
+        let mut all = Vec::new();
+        let mut pages = 0;
+        let upto = self.ask(Query::Members).revision;
         while from <= upto {
             let page = self.ask(Query::History(History { range: range.clone(), from, upto, with_previous, is_live: false }));
             let Ok(Body::Events(events, reached)) = page.body else { panic!("{page:?}") };
             all.extend(events);
-            (from, pages) = (reached + 1, pages + 1);
+            from = reached + 1;
+            pages += 1;
         }
         (all, pages)
     }
@@ -129,10 +133,12 @@ proptest! {
 
     #[test]
     fn history_and_pages_agree_with_the_events(moves in prop::collection::vec((0..12_u8, 0..6_u8, 0..7_u8, any::<u16>()), 1..30)) {
-        let (mut store, mut model) = (Store::new(), Model::default());
+        let mut store = Store::new();
+        let mut model = Model::default();
         store.apply(None, [GRANT]);
         for (kind, at, to, dice) in moves {
-            let (range, kept) = (KeyRange::new(key_at(at), key_at(at + to + 1)), model.compacted.max(1));
+            let range = KeyRange::new(key_at(at), key_at(at + to + 1));
+            let kept = model.compacted.max(1);
             let revision = kept + Revision::from(dice) % (model.revision() - kept + 1);
             let changes = match kind {
                 0..5 => vec![model.put(key_at(at), if to < 3 { LEASE } else { 0 })],
@@ -175,7 +181,8 @@ proptest! {
 
 #[test]
 fn a_count_in_steps_misses_no_write_and_no_compaction() {
-    let (mut store, value) = (Store::new(), Bytes::from(vec![7; 1 << 20]));
+    let mut store = Store::new();
+    let value = Bytes::from(vec![7; 1 << 20]);
     let overwrite = |count: usize| (0..count).map(|_| put(key_at(0), value.clone(), 0)).collect::<Vec<_>>();
     let one = record_bytes(&Pair { key: key_at(0), value: value.clone(), version: 1, ..Pair::default() });
     store.apply(None, overwrite(10));
@@ -195,7 +202,8 @@ proptest! {
     #[test]
     fn damaged_calls_are_answered(flips in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4)) {
         let pair = |at, modified| Pair { key: key_at(at), value: "v".into(), created: 2, modified, version: 1, lease: LEASE };
-        let (all, page) = (KeyRange::all(), Op::Range(Range { range: KeyRange::all(), revision: 10, limit: 1, ..Range::default() }));
+        let all = KeyRange::all();
+        let page = Op::Range(Range { range: KeyRange::all(), revision: 10, limit: 1, ..Range::default() });
         let import = [
             Import::Begin { source: 1, revision: 9 },
             Import::Copy { revision: 9, range: all.clone(), pairs: vec![pair(0, 2), pair(1, 3)] },
@@ -235,7 +243,8 @@ fn a_quiet_key_is_caught_up_without_the_revisions_of_others() {
 #[test]
 fn a_revision_above_the_memory_for_watchers_is_read_only_as_far_as_asked() {
     for end in [Change::Revoke(LEASE), delete(KeyRange::all())] {
-        let (mut store, large) = (Store::new(), Bytes::from(vec![0; 1 << 20]));
+        let mut store = Store::new();
+        let large = Bytes::from(vec![0; 1 << 20]);
         for change in [GRANT].into_iter().chain((0..20).map(|at| put(key_at(at), large.clone(), LEASE))).chain([end]) {
             store.apply(None, [change]);
         }

@@ -141,18 +141,17 @@ impl Walk {
         let descriptor =
             |at| Descriptor::new(PartitionId(2 + at as u64), KeyRange::new(key_at(2 * at), key_at(2 * at + 2)), &[NodeId(1)]);
         let node = Node::new(&(0..PARTITIONS).map(descriptor).collect::<Vec<_>>());
-        let (sessions, judge, requests, coordinators, flying, sent, seals) = Default::default();
         Self {
             dice: dice.into_iter(),
             maps: vec![node.map()],
             node,
-            sessions,
-            judge,
-            requests,
-            coordinators,
-            flying,
-            sent,
-            seals,
+            sessions: Default::default(),
+            judge: Default::default(),
+            requests: Default::default(),
+            coordinators: Default::default(),
+            flying: Default::default(),
+            sent: Default::default(),
+            seals: Default::default(),
         }
     }
 
@@ -213,7 +212,8 @@ impl Walk {
 
     /// Starts a coordinator, which sends all prepares.
     fn coordinate(&mut self, txn: TxnId) {
-        let (map, from) = (self.some_map(), self.coordinators.len());
+        let map = self.some_map();
+        let from = self.coordinators.len();
         let anchor = Bytes::copy_from_slice(self.request(txn).anchor());
         for (at, part) in self.request(txn).cut(&map).unwrap().into_iter().filter(|(at, _)| map.index_of(&anchor) != Some(*at)) {
             let step = TxnStep::Prepare { txn, anchor: anchor.clone(), part };
@@ -225,7 +225,8 @@ impl Walk {
 
     fn commit_if_voted(&mut self, from: usize) {
         let Some(Coordinator { txn, map, votes }) = &self.coordinators[from] else { return };
-        let (anchor, mut parts) = (Bytes::copy_from_slice(self.request(*txn).anchor()), self.request(*txn).cut(map).unwrap());
+        let anchor = Bytes::copy_from_slice(self.request(*txn).anchor());
+        let mut parts = self.request(*txn).cut(map).unwrap();
         let home = map.index_of(&anchor).unwrap();
         let part = parts.remove(&home).unwrap();
         if votes.len() == parts.len() {
@@ -252,7 +253,8 @@ impl Walk {
         self.sent.push(message.clone());
         let Message { to, step, from } = message;
         let reply = self.apply(to.partition, Step::Txn(to.epoch, Box::new(step.clone())));
-        let (is_taken, from) = (reply.is_some(), from.filter(|from| self.coordinators[*from].is_some()));
+        let is_taken = reply.is_some();
+        let from = from.filter(|from| self.coordinators[*from].is_some());
         match (reply, step, from) {
             (Some(StepReply::Voted(vote)), _, Some(from)) => {
                 if self.coordinators[from].as_mut().unwrap().votes.insert(to.partition, vote).is_none() {
@@ -322,7 +324,9 @@ impl Walk {
     /// Sends or resends a request. It is sent as a plain write if it now falls within one partition.
     fn send(&mut self, sequence: u64) {
         let Request { txn, session, first_answer } = &self.requests[sequence as usize - 1];
-        let (txn, session, is_new) = (txn.clone(), *session, first_answer.is_none());
+        let txn = txn.clone();
+        let session = *session;
+        let is_new = first_answer.is_none();
         let home = self.map().lookup(txn.anchor()).unwrap().clone();
         if txn.otherwise.is_some() || !txn.lies_in(&home.range) {
             return self.coordinate(TxnId { session, sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 });
@@ -366,7 +370,8 @@ impl Walk {
 
     fn reshape(&mut self, pick: usize) {
         let partitions = self.map().partitions.clone();
-        let (at, sealed) = (pick % partitions.len(), self.seals.len().checked_sub(1 + pick % 2).map(|at| self.seals[at]));
+        let at = pick % partitions.len();
+        let sealed = self.seals.len().checked_sub(1 + pick % 2).map(|at| self.seals[at]);
         match (self.below(8), sealed) {
             (0..3, _) => drop(self.node.split(key_at(pick % KEYS), pick >= 128)),
             (3..6, _) if at > 0 => {
@@ -393,7 +398,8 @@ impl Walk {
     /// Reads each key at the newest version, and at each version that the key has had.
     fn read_all(&mut self) {
         for key in 0..KEYS {
-            let (reader, get) = (self.node.holder(&key_at(key)).reader(), Read::Get { keys: vec![key_at(key)] });
+            let reader = self.node.holder(&key_at(key)).reader();
+            let get = Read::Get { keys: vec![key_at(key)] };
             let older: Vec<_> = self.judge.rows[key].range(..=reader.clock()).map(|(version, _)| Some(*version)).collect();
             for at in older.into_iter().chain([None]).filter(|_| reader.seal().is_none()) {
                 let Ok(reply) = reader.try_read(&get, at).unwrap() else { continue };
@@ -409,7 +415,8 @@ impl Walk {
     }
 
     fn event(&mut self) {
-        let (key, pick) = (self.below(KEYS), self.below(256));
+        let key = self.below(KEYS);
+        let pick = self.below(256);
         let home = self.node.holder(&key_at(key)).descriptor();
         let recent = |count: usize, among: usize| count - 1 - pick % count.min(among);
         match self.below(64) {
@@ -476,7 +483,8 @@ proptest! {
             let place = walk.below(bytes.len());
             bytes[place] ^= 1 << walk.below(8);
             if let Ok(damaged) = encoding::decode(&bytes) {
-                let (mut node, Route { partition, epoch }) = (Node::new(&walk.map().partitions), message.to);
+                let mut node = Node::new(&walk.map().partitions);
+                let Route { partition, epoch } = message.to;
                 node.apply(partition, Command::OpenSession { stamp_ms: 0 });
                 node.apply(partition, Command::Steps { stamp_ms: 0, after: Version::ZERO, steps: vec![Step::Txn(epoch, damaged)] });
                 node.split(key_at(2 * (partition.0 as usize - 2) + 1), false);

@@ -241,7 +241,8 @@ impl Builder {
             Ok(Err(_)) => return Err(failed(self.seed, format!("{SEED_VARIABLE} is no seed; give a number below 2^64"))),
             Err(_) => {}
         }
-        let (seed, named) = (self.seed, failed(self.seed, String::new()));
+        let seed = self.seed;
+        let named = failed(self.seed, String::new());
         // Use a new thread, so that thread-local random state and counters are the same at the start of every run.
         let thread =
             std::thread::Builder::new().name(test_name.clone().unwrap_or_else(|| "run".to_owned())).stack_size(STACK_BYTES);
@@ -263,7 +264,8 @@ impl Builder {
         let ended = self.stage(&story, failure.deterministic).and_then(|(mut stage, shared)| {
             stage.start()?;
             let ended = Rc::new(RefCell::new(None));
-            let (put, within) = (Rc::clone(&ended), self.within);
+            let put = Rc::clone(&ended);
+            let within = self.within;
             let cluster = Cluster::new(shared);
             stage.machines.add_once(TEST_MACHINE, async move {
                 let tested = AssertUnwindSafe(async move { test(cluster).await }).catch_unwind().await;
@@ -275,7 +277,8 @@ impl Builder {
             stage.until(within, || ended.borrow_mut().take())?
         });
         ended.map_err(|why| {
-            (failure.why, failure.story) = (why, story.text());
+            failure.why = why;
+            failure.story = story.text();
             failure.simulated = Duration::from_micros(clock::now_us());
             failure
         })

@@ -215,7 +215,8 @@ impl Cluster {
         every: Duration,
         look: impl Fn(&mut Stage) -> Option<T> + Send + Sync + 'static,
     ) -> Result<T, Error> {
-        let (look, until) = (Arc::new(look), self.now() + WAIT_WITHIN);
+        let look = Arc::new(look);
+        let until = self.now() + WAIT_WITHIN;
         loop {
             let look = Arc::clone(&look);
             if let Some(found) = self.order(move |stage| look(stage)).await {

@@ -87,7 +87,8 @@ impl Links {
             if link == *known {
                 continue;
             }
-            let (a, b) = (names[*a].as_str(), names[*b].as_str());
+            let a = names[*a].as_str();
+            let b = names[*b].as_str();
             if (link.a_to_b_cut, link.b_to_a_cut, link.held) != (known.a_to_b_cut, known.b_to_a_cut, known.held) {
                 link.pass(sim, a, b);
             }
@@ -135,7 +136,10 @@ impl Link {
             return;
         }
         match trouble.how {
-            How::Cut => (self.a_to_b_cut, self.b_to_a_cut) = (true, true),
+            How::Cut => {
+                self.a_to_b_cut = true;
+                self.b_to_a_cut = true;
+            }
             How::OneWay => {
                 self.a_to_b_cut |= a_to_b;
                 self.b_to_a_cut |= b_to_a;

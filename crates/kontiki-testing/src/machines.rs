@@ -70,7 +70,8 @@ impl Machines {
     pub fn add_host_with(&mut self, host: Arc<Host>, adapt: impl Fn(Env) -> Env + Clone + 'static) {
         let running = Arc::clone(&host);
         self.sim.host(host.name.as_str(), move || {
-            let (host, adapt) = (Arc::clone(&running), adapt.clone());
+            let host = Arc::clone(&running);
+            let adapt = adapt.clone();
             async move {
                 host.live(|host, seed| adapt(env::of(host, seed))).await;
                 Ok(())
@@ -157,7 +158,8 @@ impl Machines {
         if !std::mem::replace(&mut self.alive[node], false) {
             return;
         }
-        let (host, seat) = (&self.hosts[node], self.seats[node]);
+        let host = &self.hosts[node];
+        let seat = self.seats[node];
         host.die(death);
         if silent {
             self.links.silence(&self.sim, seat);

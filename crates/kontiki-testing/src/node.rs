@@ -42,7 +42,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 #[must_use = "the store stops when the node is dropped"]
 pub async fn node() -> Node {
     let real = Env::production();
-    let (began_ms, began) = ((real.wall_ms)(), Instant::now());
+    let began_ms = (real.wall_ms)();
+    let began = Instant::now();
     let env = Env {
         wall_ms: Arc::new(move || began_ms + began.elapsed().as_millis() as u64),
         data_dirs: Arc::new(Memory { root: SimulatedDisk::new(0), log: SimulatedDisk::new(0), engine: MemoryEngine::new() }),

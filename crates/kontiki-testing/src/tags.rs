@@ -56,7 +56,8 @@ impl Tags {
 
 impl Guard for Tags {
     fn connect(&self, mut io: Box<dyn Io>, addr: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        let (own, foreign) = (self.clone(), Denial::UntrustedNode.because(format!("{addr} has another secret")));
+        let own = self.clone();
+        let foreign = Denial::UntrustedNode.because(format!("{addr} has another secret"));
         Box::pin(async move {
             own.send(&mut io).await?;
             own.receive(&mut io).await?.map(|_| io).ok_or_else(|| io::Error::new(io::ErrorKind::PermissionDenied, foreign))

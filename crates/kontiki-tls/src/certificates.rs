@@ -51,7 +51,8 @@ impl Certificates {
     /// Replaces the certificates. `pem` must have the same parts as the original. On error, the old certificates stay in
     /// use.
     pub fn replace(&self, pem: &Pem) -> Result<(), Error> {
-        let (new, old) = (load(pem)?, self.loaded());
+        let new = load(pem)?;
+        let old = self.loaded();
         if new.identity.is_some() != old.identity.is_some() || new.authorities.is_empty() != old.authorities.is_empty() {
             return Err(config(
                 "the new certificates do not have the same parts (certificate, key, CA) as the old ones; give the same parts as \

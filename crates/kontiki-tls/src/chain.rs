@@ -52,16 +52,19 @@ struct Search<'a> {
 impl<'a> Search<'a> {
     /// Finds all paths that begin with `path`. Fails if the search needs too many signature checks.
     fn extend(&mut self, path: Path<'a>) -> Result<(), String> {
-        let (depth, last) = (path.certificates.len() - 1, path.last());
+        let depth = path.certificates.len() - 1;
+        let last = path.last();
         let is_listed = path.first_listed <= depth;
         let mut obstacle = None;
-        let (mut issuers, mut first_listed) = (self.issuers(&path, self.listed, &mut obstacle)?, path.first_listed);
+        let mut issuers = self.issuers(&path, self.listed, &mut obstacle)?;
+        let mut first_listed = path.first_listed;
         if issuers.is_empty() && is_listed {
             self.found.push(path);
             return Ok(());
         }
         if issuers.is_empty() {
-            (issuers, first_listed) = (self.issuers(&path, self.sent, &mut obstacle)?, first_listed + 1);
+            issuers = self.issuers(&path, self.sent, &mut obstacle)?;
+            first_listed += 1;
         }
         if issuers.is_empty() && self.refusal.is_none() {
             // If the peer sent an untrusted root, the error is reported for the certificate below it, and names the root as its
@@ -83,7 +86,8 @@ impl<'a> Search<'a> {
         candidates: &'a [Parsed],
         obstacle: &mut Option<String>,
     ) -> Result<Vec<&'a Parsed>, String> {
-        let (last, mut issuers) = (path.last(), Vec::new());
+        let last = path.last();
+        let mut issuers = Vec::new();
         let is_listed = path.first_listed < path.certificates.len();
         if is_listed && last.claims_self_signature() {
             return Ok(issuers);

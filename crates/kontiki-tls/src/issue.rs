@@ -130,7 +130,8 @@ fn end_entity(holder: &Holder<'_>) -> Result<CertificateParams, rcgen::Error> {
 pub(crate) fn issue(holder: &Holder<'_>, by: &KeyPair, older: &[KeyPair], now_ms: u64, until_ms: u64) -> Result<Issued, Error> {
     let date = |ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_millis(ms.min(LAST_MS));
     let mut params = end_entity(holder).map_err(failed)?;
-    (params.not_before, params.not_after) = (date(now_ms.saturating_sub(YEAR_MS)), date(until_ms));
+    params.not_before = date(now_ms.saturating_sub(YEAR_MS));
+    params.not_after = date(until_ms);
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let mut certificate = sign(&params, &key, by)?.pem();
     for old in older {

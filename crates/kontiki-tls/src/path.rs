@@ -242,7 +242,8 @@ pub(crate) fn is_for(extensions: &Extensions, usage: Usage) -> bool {
 /// Returns the names to which name constraints apply: the subject, its email addresses and the alternative names. For a leaf
 /// without a DNS name, the result also includes each common name that is a host name.
 fn constrained_names(certificate: &Parsed, is_leaf: bool) -> Result<Vec<Name>, String> {
-    let (subject, mut all) = (&certificate.certificate.tbs_certificate.subject, certificate.alt_names.clone());
+    let subject = &certificate.certificate.tbs_certificate.subject;
+    let mut all = certificate.alt_names.clone();
     let has_host_in_subject = is_leaf && !all.iter().any(|name| matches!(name, Name::Dns(_)));
     let malformed = || "has a malformed subject, which cannot be compared with name constraints; issue it again".to_owned();
     for attribute in subject.0.iter().flat_map(|part| part.0.iter()) {

@@ -82,8 +82,8 @@ pub(crate) fn is_signed_by(certificate: &Parsed, issuer: &Parsed, algorithms: Al
     else {
         return Err("has a malformed signature; issue it again".to_owned());
     };
-    let (key, method) =
-        (value(&issuer.certificate.tbs_certificate.subject_public_key_info.algorithm), value(&whole.signature_algorithm));
+    let key = value(&issuer.certificate.tbs_certificate.subject_public_key_info.algorithm);
+    let method = value(&whole.signature_algorithm);
     let mut fitting = algorithms.iter().filter(|one| one.signature_alg_id().as_ref() == method).peekable();
     if fitting.peek().is_none() {
         let name = match whole.signature_algorithm.oid.to_string().as_str() {

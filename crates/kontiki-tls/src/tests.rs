@@ -244,7 +244,8 @@ fn a_listed_self_signed_certificate_vouches_only_for_itself() {
 fn replacements_that_do_not_fit_leave_the_former_certificate() {
     let [first, second] = [100, 200].map(|days| pem(&secret(1).issue_node("n", &[], day(0), day(days)).unwrap()));
     let credentials = of_files(&first);
-    let (files, server) = (credentials.certificates.clone().unwrap(), node(credentials, 0));
+    let files = credentials.certificates.clone().unwrap();
+    let server = node(credentials, 0);
     let before = server.own();
     let refused = files.replace(&Pem { key: first.key.clone(), ..second.clone() }).unwrap_err();
     assert_eq!(refused.message(), "the private key does not belong to the certificate; give a matching pair");
@@ -288,7 +289,8 @@ fn files_are_taken_as_people_save_them() {
 proptest! {
     #[test]
     fn a_mistyped_line_is_refused_and_not_repeated(seed: [u8; 32], at in 0..60_usize, typed in "[a-zA-Z0-9]") {
-        let (secret, token) = (Secret::from_bytes(seed), UserToken::from_bytes(seed, &[4; 65], Some(1)));
+        let secret = Secret::from_bytes(seed);
+        let token = UserToken::from_bytes(seed, &[4; 65], Some(1));
         for line in [secret.expose(), token.expose()] {
             let wrong = [&line[..at], &typed, &line[at + 1..]].concat();
             let errors: Vec<_> = [wrong.parse::<Secret>().err(), wrong.parse::<UserToken>().err()].into_iter().flatten().collect();

@@ -127,16 +127,21 @@ impl Tls {
 
     fn current(&self) -> Arc<Built> {
         let mut state = self.state.lock();
-        let (files, now_ms) = (self.credentials.certificates.as_ref().map(Certificates::loaded), (self.wall_ms)());
+        let files = self.credentials.certificates.as_ref().map(Certificates::loaded);
+        let now_ms = (self.wall_ms)();
         let is_replaced = files.as_ref().map(Arc::as_ptr) != state.files.as_ref().map(Arc::as_ptr);
         let lasts_ms = if state.failure.is_some() { AGAIN_AFTER_MS } else { RENEW_AFTER_MS };
         if is_replaced || now_ms.abs_diff(state.at_ms) >= lasts_ms {
             let built = build(&self.credentials, files.as_deref(), &self.wall_ms, self.is_separate);
             match built.and_then(|new| new.instead_of(&state.built, now_ms)) {
-                Ok(built) => (state.built, state.failure) = (Arc::new(built), None),
+                Ok(built) => {
+                    state.built = Arc::new(built);
+                    state.failure = None;
+                }
                 Err(error) => state.failure = Some(error),
             }
-            (state.files, state.at_ms) = (files, now_ms);
+            state.files = files;
+            state.at_ms = now_ms;
         }
         state.built.clone()
     }
@@ -186,14 +191,16 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
     let identity = identity(credentials, files, now_ms)?;
     let chain = identity.as_ref().map_or(&[][..], |identity| &identity.cert);
     let leaf = chain.first().and_then(|der| Parsed::from_der(der).ok());
-    let (key, is_from_file) = (leaf.as_ref().map(Parsed::fingerprint), files.is_some_and(|files| files.identity.is_some()));
+    let key = leaf.as_ref().map(Parsed::fingerprint);
+    let is_from_file = files.is_some_and(|files| files.identity.is_some());
     let mut node_names = credentials.node_names.clone();
     if credentials.secret.is_some() && !node_names.is_empty() {
         // While a cluster migrates from a secret to certificate files, some nodes still present certificates generated from the
         // secret, so accept their host name too.
         node_names.push(NODE_HOST.to_owned());
     }
-    let (authorities, common_name) = (trusted(credentials, files)?, leaf.as_ref().and_then(|leaf| leaf.common_name.clone()));
+    let authorities = trusted(credentials, files)?;
+    let common_name = leaf.as_ref().and_then(|leaf| leaf.common_name.clone());
     let asks_clients = !is_separate || !authorities.is_empty();
     // A port that asks for no certificates verifies none. It lists its own chain only to learn when that expires.
     let listed = if asks_clients { &authorities[..] } else { chain };
@@ -224,7 +231,8 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
         Configs::new(versions, &verifier, shown.clone(), credentials.node.as_ref())
             .map_err(|error| config(format!("TLS cannot be set up: {error}")))
     };
-    let (tls13, with_tls12) = (configs(&[&TLS13])?, configs(&[&TLS13, &TLS12])?);
+    let tls13 = configs(&[&TLS13])?;
+    let with_tls12 = configs(&[&TLS13, &TLS12])?;
     Ok(Built { verifier, tls13, with_tls12, own, due_ms, common_name, is_named })
 }
 
@@ -250,13 +258,15 @@ impl Configs {
             Some(shown) => client.with_client_cert_resolver(shown),
             None => client.with_no_client_auth(),
         };
-        (client.alpn_protocols, client.resumption) = (vec![b"h2".to_vec()], Resumption::disabled());
+        client.alpn_protocols = vec![b"h2".to_vec()];
+        client.resumption = Resumption::disabled();
 
         let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(versions)?;
         let server = node.zip(shown).map(|(node, shown)| {
             let mut server = server.with_client_cert_verifier(verifier.clone()).with_cert_resolver(shown);
             server.alpn_protocols = node.protocol.split(',').map(Into::into).collect();
-            (server.session_storage, server.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.send_tls13_tickets = 0;
             Arc::new(server)
         });
         Ok(Self { client: Arc::new(client), server })
@@ -267,7 +277,8 @@ impl Guard for Tls {
     fn connect(&self, io: Box<dyn Io>, addr: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         let built = self.current();
         let (configs, oldest) = self.configs(&built);
-        let (connector, addr) = (TlsConnector::from(configs.client.clone()), addr.to_owned());
+        let connector = TlsConnector::from(configs.client.clone());
+        let addr = addr.to_owned();
         async move {
             let name = ServerName::try_from(host_of(&addr).to_owned()).or_else(|_| ServerName::try_from(NODE_HOST));
             let io = BufReader::with_capacity(READ_BUFFER_BYTES, io);
@@ -288,7 +299,8 @@ impl Guard for Tls {
     }
 
     fn accept_with_leaf(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, Handshake> {
-        let (built, is_separate) = (self.current(), self.is_separate);
+        let built = self.current();
+        let is_separate = self.is_separate;
         let (configs, oldest) = self.configs(&built);
         let server = configs.server.clone();
         async move {
@@ -306,7 +318,8 @@ impl Guard for Tls {
     }
 
     fn own(&self) -> Own {
-        let (own, now_ms) = (self.current().own.clone(), (self.wall_ms)());
+        let own = self.current().own.clone();
+        let now_ms = (self.wall_ms)();
         let what = if self.credentials.token.is_some() { "token" } else { "certificate" };
         let ending = own.expires_ms.filter(|_| self.due_ms() <= Some(now_ms)).map(|end| {
             let verb = if end > now_ms { "expires" } else { "expired" };
@@ -407,14 +420,16 @@ impl Verifier {
 
     /// Checks that the other end holds the key of its certificate.
     fn check_signature(&self, message: &[u8], certificate: &[u8], signature: &DigitallySignedStruct) -> Signed {
-        let (leaf, algorithms) = (self.leaf(certificate)?, &self.trust.provider.signature_verification_algorithms);
+        let leaf = self.leaf(certificate)?;
+        let algorithms = &self.trust.provider.signature_verification_algorithms;
         verify_tls13_signature_with_raw_key(message, &leaf.public_key.into(), signature, algorithms).map_err(|_| wrong_key())
     }
 
     /// Like [`Verifier::check_signature`], for TLS 1.2, where a signature scheme does not determine the curve. rustls's own check
     /// would reject certificates of X.509 version 1, which are accepted with TLS 1.3.
     fn check_tls12_signature(&self, message: &[u8], certificate: &[u8], signature: &DigitallySignedStruct) -> Signed {
-        let (leaf, schemes) = (self.leaf(certificate)?, self.trust.provider.signature_verification_algorithms.mapping);
+        let leaf = self.leaf(certificate)?;
+        let schemes = self.trust.provider.signature_verification_algorithms.mapping;
         let scheme = schemes.iter().find(|(scheme, _)| *scheme == signature.scheme);
         let is_signed = scheme.is_some_and(|&(_, algorithms)| has_signed(&leaf, message, signature.signature(), algorithms));
         is_signed.then(HandshakeSignatureValid::assertion).ok_or_else(wrong_key)

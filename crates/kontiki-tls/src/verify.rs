@@ -109,7 +109,8 @@ impl Trust {
     /// the cluster's members.
     pub(crate) fn examine(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> (Proof, Option<Leaf>) {
         let Ok(presented) = Presented::read(chain) else { return (Proof::of(Caller::Anonymous), None) };
-        let (leaf, key) = (&presented.leaf, presented.leaf.fingerprint());
+        let leaf = &presented.leaf;
+        let key = presented.leaf.fingerprint();
         if leaf.common_name.as_deref() == Some(TOKEN_NAME) {
             return (Proof::of(Caller::Key(key)), None);
         }

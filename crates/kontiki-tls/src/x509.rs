@@ -107,7 +107,8 @@ impl Parsed {
         let body = &certificate.tbs_certificate;
         let alt_names = body.get::<SubjectAltName>()?.map(|(_, names)| names.0).unwrap_or_default();
         let alt_names: Vec<_> = alt_names.iter().map(Name::from).collect();
-        let (mut hosts, mut uris) = (Vec::new(), Vec::new());
+        let mut hosts = Vec::new();
+        let mut uris = Vec::new();
         for name in &alt_names {
             match name {
                 Name::Dns(name) => hosts.push(name.clone()),

@@ -219,14 +219,16 @@ mod tests {
     proptest! {
         #[test]
         fn internal_keys_round_trip_and_keep_order(a: Vec<u8>, b: Vec<u8>, ns: u32) {
-            let (ia, ib) = (internal(NamespaceId(ns), &a), internal(NamespaceId(ns), &b));
+            let ia = internal(NamespaceId(ns), &a);
+            let ib = internal(NamespaceId(ns), &b);
             prop_assert_eq!(split_internal(&ia), Some((NamespaceId(ns), a.as_slice())));
             prop_assert_eq!(a.cmp(&b), ia.cmp(&ib));
         }
 
         #[test]
         fn intersect_holds_exactly_the_common_keys(s1: Vec<u8>, e1: Vec<u8>, s2: Vec<u8>, e2: Vec<u8>, key: Vec<u8>) {
-            let (a, b) = (KeyRange::new(s1, e1), KeyRange::new(s2, e2));
+            let a = KeyRange::new(s1, e1);
+            let b = KeyRange::new(s2, e2);
             prop_assert_eq!(a.intersect(&b).contains(&key), a.contains(&key) && b.contains(&key));
         }
 

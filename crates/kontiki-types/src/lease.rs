@@ -203,7 +203,8 @@ impl LeaseStatus {
 
 /// Collects at most one page of leases. Also returns whether the page is full.
 pub fn page_of(leases: impl IntoIterator<Item = LeaseStatus>) -> (Vec<LeaseStatus>, bool) {
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for lease in leases {
         bytes += lease.at.len();
         page.push(lease);

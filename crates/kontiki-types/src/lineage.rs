@@ -127,7 +127,8 @@ mod tests {
         for (this, known) in
             [((3, 7), (3, 7)), ((4, 1), (3, 7)), ((0, 0), (3, 7)), ((2, 8), (3, 7)), ((3, 8), (3, 7)), ((1, 1), (0, 0))]
         {
-            let (this, known) = (start(this.0, this.1), start(known.0, known.1));
+            let this = start(this.0, this.1);
+            let known = start(known.0, known.1);
             assert_eq!(Lineage::of(this).is_older_copy_of(known), this.is_older_copy_of(known), "{this:?} {known:?}");
         }
     }

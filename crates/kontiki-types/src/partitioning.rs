@@ -48,7 +48,8 @@ impl fmt::Display for PartitionSettings {
             SplitLimit::Off => "off".to_owned(),
             SplitLimit::At(figure) => format!("{figure} {unit}"),
         };
-        let (size, load) = (shown(self.split_size, "bytes"), shown(self.split_load, "ms/s"));
+        let size = shown(self.split_size, "bytes");
+        let load = shown(self.split_load, "ms/s");
         write!(f, "split size {size}, split load {load}, merge {}", if self.merge { "on" } else { "off" })
     }
 }

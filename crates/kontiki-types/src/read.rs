@@ -203,7 +203,8 @@ impl FromStr for Token {
             let part = key::display(part.as_bytes());
             Reject::invalid(format!("`{part}` in the token is not {expected}; give the whole token, as it was printed"))
         };
-        let (mut token, mut seen) = (Self::default(), text.trim());
+        let mut token = Self::default();
+        let mut seen = text.trim();
         if let Some((cluster, rest)) = seen.split_once('/') {
             token.cluster = Some(ClusterId::parse(cluster).ok_or_else(|| invalid(cluster, "a cluster id"))?);
             seen = rest;

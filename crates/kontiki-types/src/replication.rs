@@ -58,7 +58,8 @@ pub fn check_factor(replicas: u32) -> Result<(), Reject> {
         0 => "the number of replicas is 0; give 1, 3, 5 or 7".to_owned(),
         _ if replicas > REPLICAS_MAX => format!("the number of replicas is {replicas}, the limit is {REPLICAS_MAX}; give 3 or 5"),
         _ if replicas.is_multiple_of(2) => {
-            let (less, more) = (replicas - 1, replicas + 1);
+            let less = replicas - 1;
+            let more = replicas + 1;
             format!("the number of replicas is {replicas}, which tolerates no more failures than {less}; give {less} or {more}")
         }
         _ => return Ok(()),

@@ -28,13 +28,15 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let scratch = tempfile::tempdir()?;
     let node = Node::open(scratch.path()).await?;
     let client = node.client();
-    let (orders, outbox) = (Table::new(&client, "orders")?, Queue::new(&client, "outbox"));
+    let orders = Table::new(&client, "orders")?;
+    let outbox = Queue::new(&client, "outbox");
     for (id, item) in [(1, "rope"), (1, "rope"), (2, "sail"), (3, "oar")] {
         place(&client, &orders, &outbox, id, item).await?;
     }
 
     // This map stands in for the mail service, which uses the job's number as an idempotency key.
-    let (delivered, acknowledged) = (RefCell::new(BTreeMap::new()), Semaphore::new(0));
+    let delivered = RefCell::new(BTreeMap::new());
+    let acknowledged = Semaphore::new(0);
     let relay = outbox.work(4, async |job| {
         delivered.borrow_mut().insert(job.number, job.body.clone());
         if job.body.ends_with(b"sail") && job.failures == 0 {

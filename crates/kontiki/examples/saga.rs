@@ -38,7 +38,8 @@ fn enqueue(steps: &Queue, order: &Order) -> Result<WriteBatch, JobError> {
 async fn work(client: &Client, steps: &Queue, results: &Table<u64, Step>) -> Result<(), kontiki::Error> {
     let run = steps.work(4, async |job| {
         let order: Order = serde_json::from_slice(&job.body)?;
-        let (batch, seat) = (WriteBatch::new(), format!("seats/{}", order.seat));
+        let batch = WriteBatch::new();
+        let seat = format!("seats/{}", order.seat);
         let (batch, step) = match order.step {
             Step::Reserve if client.get(seat.clone()).await?.is_some() => (batch, Step::Cancelled),
             // If another order takes the seat first, the condition fails and this step runs again.
@@ -62,7 +63,8 @@ async fn main() -> Result<(), JobError> {
     let scratch = tempfile::tempdir()?;
     let node = Node::open(scratch.path()).await?;
     let client = node.client();
-    let (steps, results) = (Queue::new(&client, "steps"), Table::new(&client, "results")?);
+    let steps = Queue::new(&client, "steps");
+    let results = Table::new(&client, "results")?;
     for (id, seat, card) in [(1, "12A", "valid"), (2, "12B", "expired")] {
         client.write(enqueue(&steps, &Order { id, seat: seat.into(), card: card.into(), step: Step::Reserve })?).await?;
     }

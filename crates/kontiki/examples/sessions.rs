@@ -40,7 +40,8 @@ fn status(error: Error) -> StatusCode {
 
 /// Sends one HTTP request, and returns the status code and the body.
 async fn call(address: SocketAddr, request: &str, token: &str) -> Result<(u16, String), Box<dyn std::error::Error>> {
-    let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+    let mut stream = TcpStream::connect(address).await?;
+    let mut response = String::new();
     stream.write_all(format!("{request} HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n").as_bytes()).await?;
     stream.read_to_string(&mut response).await?;
     let (head, body) = response.split_once("\r\n\r\n").ok_or("the response is incomplete")?;

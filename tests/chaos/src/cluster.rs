@@ -114,7 +114,8 @@ impl Cluster {
         let address = self.address_of(number);
         let host = address.to_string();
         let Some(wire) = &self.wire else {
-            let (port, http_port) = (free_port(), free_port());
+            let port = free_port();
+            let http_port = free_port();
             let etcd_port = self.shape.serves_etcd.then(free_port);
             let proxy = Proxy::open(&self.links, address, port).map_err(|error| format!("a proxy at {host}:{port}: {error}"))?;
             let here = Ipv4Addr::LOCALHOST.to_string();
@@ -239,7 +240,8 @@ impl Cluster {
         let credentials = self.common.secret.clone().map(|secret| Credentials { secret: Some(secret), ..Credentials::default() });
         let guard = credentials.map(|credentials| from.guard(credentials)).transpose().map_err(|error| error.to_string())?;
         Ok(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(move |_| {
-            let (addr, guard) = (addr.clone(), guard.clone());
+            let addr = addr.clone();
+            let guard = guard.clone();
             async move {
                 let io = from.dial(addr.clone()).await?;
                 Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))

@@ -258,7 +258,8 @@ fn linearizable(history: &[Operation]) -> Check {
             continue;
         }
         let explained = explain::explain(history, violation, budget);
-        let (calls, of) = (explained.operations.len(), explained.of);
+        let calls = explained.operations.len();
+        let of = explained.of;
         let smallest = if explained.smallest { "none of them can be left out" } else { "perhaps fewer would do" };
         findings.push(Finding {
             what: format!("`{}` is not linearizable: {}", violation.key, explained.why),

@@ -94,13 +94,16 @@ impl Node {
     /// If the control file for its simulated faults cannot be written.
     pub fn new(place: NodeResources, belongs: Vec<String>, common: &Common) -> Result<Self, String> {
         let NodeResources { number, host, serves_at, port, http_port, etcd_port, machine, proxy, disk } = place;
-        let (addr, listen, http) = (format!("{host}:{port}"), format!("{serves_at}:{port}"), format!("{serves_at}:{http_port}"));
+        let addr = format!("{host}:{port}");
+        let listen = format!("{serves_at}:{port}");
+        let http = format!("{serves_at}:{http_port}");
         let data = disk.data().to_string_lossy().into_owned();
         let own = ["server", "--data", &data, "--listen", &listen, "--advertise", &addr, "--http", &http].map(str::to_owned);
         let told = Told::create(disk.folder().with_extension("told")).map_err(|error| error.to_string())?;
         let etcd = etcd_port.map(|port| format!("{serves_at}:{port}"));
         let args = own.into_iter().chain(etcd.iter().flat_map(|addr| ["--etcd".to_owned(), addr.clone()])).collect();
-        let (common, suffering) = (common.clone(), Suffering::default());
+        let common = common.clone();
+        let suffering = Suffering::default();
         Ok(Self {
             number,
             host,
@@ -164,7 +167,8 @@ impl Node {
         }
         log_to(&mut command, &self.log()).map_err(trouble)?;
         self.process = Some(self.machine.start(command).map_err(trouble)?);
-        (self.paused, self.may_end) = (false, false);
+        self.paused = false;
+        self.may_end = false;
         Ok(())
     }
 
@@ -273,7 +277,8 @@ mod tests {
         };
         let machine = Machine::on_loopback().expect("a thread");
         let disk = Disk::plain(folder.path().join("disk")).expect("a folder");
-        let (host, serves_at) = ("127.0.0.1".to_owned(), "127.0.0.1".to_owned());
+        let host = "127.0.0.1".to_owned();
+        let serves_at = "127.0.0.1".to_owned();
         let place =
             NodeResources { number: 7, host, serves_at, port: 1, http_port: 2, etcd_port: None, machine, proxy: None, disk };
         let mut node = Node::new(place, Vec::new(), &common).expect("made");

@@ -117,7 +117,8 @@ impl Operator {
     /// # Errors
     /// If its process exits first or the deadline passes. The message includes the end of its log.
     pub async fn ready(&self, number: u64) -> Result<(), String> {
-        let (mut until, mut reasons) = (Instant::now() + WITHIN, BTreeSet::new());
+        let mut until = Instant::now() + WITHIN;
+        let mut reasons = BTreeSet::new();
         loop {
             let Some(http) = self.cluster().await.nodes.get(&number).map(|node| node.http.clone()) else { return Ok(()) };
             let said = match processes::get(&http, "/readyz").await {

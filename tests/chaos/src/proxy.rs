@@ -95,7 +95,8 @@ async fn carry(links: Links, ends: (Ipv4Addr, Ipv4Addr), mut near: TcpStream, be
     };
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
     let broken = {
-        let ((near_read, near_write), (far_read, far_write)) = (near.split(), far.split());
+        let (near_read, near_write) = near.split();
+        let (far_read, far_write) = far.split();
         let there = pump(&links, (from, to), near_read, far_write);
         let back = pump(&links, (to, from), far_read, near_write);
         tokio::try_join!(there, back).err()

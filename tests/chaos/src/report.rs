@@ -59,7 +59,8 @@ mod tests {
         let history =
             timeline::parse("p1 [put x 1 @5] [put x 2 @6]\np2                                 [get x 1 @5]").expect("lanes");
         let page = html(&outcome(), &history, &judge(&history, &Noticed::default()));
-        let (verdict, calls) = (page.find("FAIL").expect("the verdict"), page.find("<svg class=\"lanes\"").expect("lanes"));
+        let verdict = page.find("FAIL").expect("the verdict");
+        let calls = page.find("<svg class=\"lanes\"").expect("lanes");
         assert!(verdict < calls);
         assert!(page.contains("--seed 7") && page.contains("--nemesis kill"), "the command to run it again");
         assert!(page.contains("no &lt;disks&gt;"), "what the machine lacks is told, and escaped");

@@ -32,7 +32,8 @@ pub struct Reshaper {
 impl Reshaper {
     /// Creates the task. `client` must be unaffected by faults.
     pub fn new(client: &Client, load: &Load, record: &Record, seed: u64) -> Self {
-        let (client, dice) = (client.with_timeout(ATTEMPT), Dice::of(seed, "splits and merges"));
+        let client = client.with_timeout(ATTEMPT);
+        let dice = Dice::of(seed, "splits and merges");
         Self { client, load: load.clone(), record: record.clone(), dice, splits: 0, merges: 0, failed: 0 }
     }
 
@@ -58,7 +59,8 @@ impl Reshaper {
     /// # Errors
     /// The last error, if they do not succeed in time.
     pub async fn works_again(&mut self, within: Duration) -> Result<(), String> {
-        let (until, at) = (Instant::now() + within, Bytes::from_static(b"ar/last"));
+        let until = Instant::now() + within;
+        let at = Bytes::from_static(b"ar/last");
         loop {
             let both = async {
                 self.split(at.clone()).await?;

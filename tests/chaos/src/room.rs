@@ -43,7 +43,8 @@ pub fn run_inside() -> io::Result<Result<ExitStatus, String>> {
     let pid = Pid::from_raw(child.id() as i32);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
         let mut ends_at = None;
         loop {
             if let Some(status) = child.try_wait()? {
@@ -71,7 +72,8 @@ pub fn run_inside() -> io::Result<Result<ExitStatus, String>> {
 /// Leaves the host's Linux namespaces (mount, network and PID). This process's children run in new namespaces.
 fn leave() -> Result<(), String> {
     let own = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWPID;
-    let (user, group) = (Uid::current(), Gid::current());
+    let user = Uid::current();
+    let group = Gid::current();
     if user.is_root() {
         return unshare(own).map_err(|error| format!("this machine gives no namespaces: {error}"));
     }

@@ -78,7 +78,8 @@ impl Case {
     }
 
     fn wrong(&self, what: impl std::fmt::Display) {
-        let (mut wrongs, what) = (self.wrongs.lock(), what.to_string());
+        let mut wrongs = self.wrongs.lock();
+        let what = what.to_string();
         if wrongs.len() < WRONGS_MAX && !wrongs.iter().any(|known| known.ends_with(&what)) {
             wrongs.push(format!("at {:.1} s, {what}", self.record.now_us() as f64 / 1e6));
         }
@@ -108,8 +109,10 @@ impl Witnesses {
     /// # Errors
     /// If a client cannot connect.
     pub async fn start(operator: &Operator, load: &Load, seed: u64, record: &Record) -> Result<Self, String> {
-        let (cluster, swaps) = (operator.cluster().await, etcd::Acknowledged::default());
-        let (machines, mut groups) = (cluster.client_addresses().len() as u64, Vec::new());
+        let cluster = operator.cluster().await;
+        let swaps = etcd::Acknowledged::default();
+        let machines = cluster.client_addresses().len() as u64;
+        let mut groups = Vec::new();
         for kind in &load.kinds {
             let (promise, counted, awaited) = match kind {
                 Kind::Watch => (watchers::PROMISE, watchers::COUNTED, "a watcher has not reached the version of a scan"),
@@ -129,7 +132,8 @@ impl Witnesses {
             let case = Arc::new(Case { record: record.clone(), letters: load.letters(), stopping, counts, wrongs });
             let mut running = JoinSet::new();
             for number in 0..if *kind == Kind::Backup { 1 } else { EACH } {
-                let (case, mut dice) = (Arc::clone(&case), Dice::of(seed, &format!("{} {number}", kind.name())));
+                let case = Arc::clone(&case);
+                let mut dice = Dice::of(seed, &format!("{} {number}", kind.name()));
                 let machine = 1 + number % machines;
                 let client = cluster.client(machine, options(dice.below(u64::MAX)));
                 match kind {
@@ -149,7 +153,8 @@ impl Witnesses {
     /// Asks the witnesses to finish, and returns their reports. Failing to finish in time is a violation.
     pub async fn stop(self, within: Duration) -> Vec<Testimony> {
         self.0.iter().for_each(|group| group.case.stopping.store(true, Ordering::Relaxed));
-        let (until, mut testimonies) = (Instant::now() + within, Vec::new());
+        let until = Instant::now() + within;
+        let mut testimonies = Vec::new();
         for Group { promise, counted, awaited, case, mut running } in self.0 {
             let all = async {
                 while let Some(ended) = running.join_next().await {

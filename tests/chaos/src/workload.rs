@@ -130,7 +130,9 @@ impl Load {
     /// Returns a random split key among the data in use at `now_us`. It is either a key that callers use, or a key that falls
     /// between related keys, such as the elements of a set or the accounts of the transaction workload.
     pub fn used_key(&self, now_us: u64, dice: &mut Dice) -> String {
-        let (letter, epoch, number) = (*dice.pick(&self.letters()), now_us / EPOCH_US, dice.below(self.keys));
+        let letter = *dice.pick(&self.letters());
+        let epoch = now_us / EPOCH_US;
+        let number = dice.below(self.keys);
         match *dice.pick(&['r', 'c', 'l', 's', 'a', 'd', 'e', '/']) {
             '/' => format!("{letter}/{}", dice.below(SCANNED)),
             's' => format!("{letter}s/{epoch}-{number}/{}", dice.between(1, 9)),
@@ -172,7 +174,8 @@ impl Clients {
             next_process: AtomicU64::new(1),
             tally: followers::Tally::default(),
         };
-        let (scene, cluster) = (Arc::new(scene), operator.cluster().await);
+        let scene = Arc::new(scene);
+        let cluster = operator.cluster().await;
         let machines = cluster.client_addresses().len() as u64;
         let mut running = JoinSet::new();
         // Witnesses are not callers. If only witnesses are selected, run the register workload so that they have writes to

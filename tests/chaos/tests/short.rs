@@ -119,7 +119,8 @@ fn without_a_room_networks_are_cut_all_the_same() {
     let outcome: Outcome = serde_json::from_reader(open("run.json")).expect("its own form");
     let history = read_json(open("history.jsonl")).expect("its own form");
     assert!(!outcome.means.wire);
-    let (cut, gap) = (&outcome.windows[0], &gaps(&history, &outcome.windows, outcome.stopped_us)[0]);
+    let cut = &outcome.windows[0];
+    let gap = &gaps(&history, &outcome.windows, outcome.stopped_us)[0];
     assert_eq!(cut.name, "partition: clients from leader");
     let lasted_us = cut.to_us - cut.from_us;
     assert!(gap.longest_us >= 500_000, "in a cut of {lasted_us} us there was no write for {} us only", gap.longest_us);
@@ -129,7 +130,8 @@ fn without_a_room_networks_are_cut_all_the_same() {
 
 #[tokio::test]
 async fn nothing_is_left_after_an_interrupt_nor_after_a_sudden_death() {
-    let (interrupt, death) = ((Signal::SIGINT, Some(130)), (Signal::SIGKILL, None));
+    let interrupt = (Signal::SIGINT, Some(130));
+    let death = (Signal::SIGKILL, None);
     for ((signal, code), room) in [(interrupt, None), (death, None), (interrupt, Some("--no-room")), (death, Some("--no-room"))] {
         let folder = tempfile::tempdir().expect("a folder");
         let args: Vec<&str> = ["--time", "60s", "--nemesis", "none"].into_iter().chain(room).collect();

@@ -9,7 +9,8 @@ use crate::session::{Report, Violation, Writes};
 
 /// Checks each stale read that has no session against the staleness that it reports, or against `bound_us` if it reports none.
 pub fn check(operations: &[Operation], bound_us: u64) -> Report {
-    let (mut report, writes) = (Report::default(), Writes::gather(operations));
+    let mut report = Report::default();
+    let writes = Writes::gather(operations);
     let mut acknowledged: HashMap<&str, Vec<(u64, u64, &Operation)>> = HashMap::new();
     for write in operations.iter().filter(|operation| operation.written().is_some()) {
         if let (Some(version), Some(end_us)) = (write.version(), write.end_us) {

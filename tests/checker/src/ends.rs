@@ -238,7 +238,10 @@ mod tests {
 
     #[test]
     fn a_key_goes_with_its_lease_unless_it_was_put_again() {
-        let revoke = |ends: &mut Ends| (ends.lives[0].revoked_us, ends.lives[0].ended_us) = (Some(0), Some(1));
+        let revoke = |ends: &mut Ends| {
+            ends.lives[0].revoked_us = Some(0);
+            ends.lives[0].ended_us = Some(1);
+        };
         assert!(verdict(21, revoke).contains("late"));
         let free = |ends: &mut Ends| ends.lives[0].keys.values_mut().for_each(|key| key.freed_us = Some(SECOND));
         assert!(verdict(21, free).contains("put again"));

@@ -33,7 +33,8 @@ pub struct Explanation {
 
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (calls, of) = (self.operations.len(), self.of);
+        let calls = self.operations.len();
+        let of = self.of;
         let smallest = if self.smallest { "no one of them can be left out" } else { "perhaps fewer would do" };
         writeln!(f, "{}", self.why)?;
         writeln!(f, "These {calls} of {of} calls show it ({smallest}):")?;
@@ -88,7 +89,8 @@ impl Shrinking<'_> {
                 let to = (from + piece).min(kept.len());
                 let rest: Vec<usize> = kept[..from].iter().chain(&kept[to..]).copied().collect();
                 if self.still_fails(&rest) {
-                    (*kept, dropped) = (rest, true);
+                    *kept = rest;
+                    dropped = true;
                 } else {
                     from = to;
                 }

@@ -155,7 +155,9 @@ impl Operation {
     /// `stale`, `age_us`) directly.
     pub fn invoked(process: u64, key: impl Into<String>, call: Call) -> Self {
         let outcome = Outcome::Unknown { error: String::new() };
-        let (key, group, session) = (key.into(), None, None);
+        let key = key.into();
+        let group = None;
+        let session = None;
         Self { process, key, call, outcome, start_us: 0, end_us: None, group, session, stale: false, age_us: None }
     }
 

@@ -146,7 +146,8 @@ fn add_real_time(graph: &mut Graph, history: &[Transaction]) -> usize {
 
 /// Finds a cycle, and returns each of its nodes with the reason why it precedes the next.
 fn cycle(graph: &Graph) -> Option<Vec<(usize, &'static str)>> {
-    let (mut entered, mut left) = (vec![false; graph.len()], vec![false; graph.len()]);
+    let mut entered = vec![false; graph.len()];
+    let mut left = vec![false; graph.len()];
     for root in 0..graph.len() {
         let mut path = vec![(root, "", graph[root].iter())];
         while let Some((node, _, edges)) = path.last_mut() {

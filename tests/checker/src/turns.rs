@@ -57,7 +57,8 @@ impl Turns {
     /// A description of the first violation.
     pub fn check_queue(&self) -> Result<usize, String> {
         let Some(results) = &self.results else { return Ok(0) };
-        let (mut done, mut last) = (BTreeSet::new(), BTreeMap::new());
+        let mut done = BTreeSet::new();
+        let mut last = BTreeMap::new();
         for (order_key, job) in results {
             if !done.insert(*job) {
                 return Err(format!("queue: the result of job {job} is written twice"));

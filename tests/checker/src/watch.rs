@@ -160,7 +160,8 @@ impl Watched {
         }
         for (Change { key, version, value }, previous) in &update.events {
             let told = stretch.told.entry(key).or_default();
-            let (before, now) = (stretch.last.at(key), update.mark.at(key));
+            let before = stretch.last.at(key);
+            let now = update.mark.at(key);
             let last_row = told.last().map(|(version, is_put)| is_put.then_some(*version));
             let wrong = [
                 (!self.covers(key), "is not watched"),
@@ -180,7 +181,8 @@ impl Watched {
 
     fn check_whole(&self, stretch: &Stretch<'_>, known: &Known<'_>) -> Result<(), String> {
         for (key, version) in known.keys().filter(|(key, _)| self.covers(key)) {
-            let (first, last) = (stretch.first.at(key), stretch.last.at(key));
+            let first = stretch.first.at(key);
+            let last = stretch.last.at(key);
             let stands_for_it = |(told, _): &(u64, bool)| told == version || (self.newest_only && told > version);
             if first < *version && *version <= last && !stretch.told.get(key).is_some_and(|told| told.iter().any(stands_for_it)) {
                 return Err(format!("a gap: {key} at {version} was not told between the marks {first} and {last}"));

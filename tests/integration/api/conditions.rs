@@ -11,7 +11,8 @@ with_every_client!(each_kind, all_or_nothing, compare_and_set);
 
 /// Tests every kind of condition, both holding and failing.
 async fn each_kind(case: &Case) {
-    let (there, absent) = (case.key("a/there"), case.key("a/absent"));
+    let there = case.key("a/there");
+    let absent = case.key("a/absent");
     let version = case.put("a/there", "v").await;
     let write = |batch: WriteBatch| case.client.write(batch.put(case.key("a/target"), "t"));
     let is =
@@ -46,7 +47,9 @@ async fn each_kind(case: &Case) {
 /// A write is atomic. Conditions see the state before the first operation, and each operation sees the earlier ones.
 async fn all_or_nothing(case: &Case) {
     case.put("bx/x", "old").await;
-    let (x, y, z) = (case.key("bx/x"), case.key("bx/y"), case.key("bx/z"));
+    let x = case.key("bx/x");
+    let y = case.key("bx/y");
+    let z = case.key("bx/z");
     let failing = WriteBatch::new().if_exists(x.clone()).if_absent(x.clone()).put(x.clone(), "new").put(y.clone(), "new");
     let sentence = format!("condition 1 on key `{x}` failed: the key has version *; read it again and decide again");
     refused(case.client.write(failing).await, ErrorKind::ConditionFailed, &sentence);

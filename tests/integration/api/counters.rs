@@ -31,7 +31,8 @@ fn numbers(reply: &WriteReply) -> Vec<i64> {
 async fn count_under_faults(cluster: Cluster) -> Outcome {
     let client = cluster.client().await?.with_timeout(120 * SECOND);
     client.add("ready", 1).await?;
-    let (is_over, returned) = (Cell::new(false), RefCell::new(Vec::new()));
+    let is_over = Cell::new(false);
+    let returned = RefCell::new(Vec::new());
     let caller = async |keys: &[&'static str]| {
         while !is_over.get() {
             let reply = client.write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.add(*key, 1))).await?;
@@ -122,7 +123,8 @@ fn a_refused_add_refuses_its_whole_write_and_names_the_key() {
 #[test]
 fn a_ttl_starts_at_creation_and_a_lease_is_kept() {
     Cluster::builder().boundaries(["m"]).run(|cluster| async move {
-        let (client, hit) = (cluster.client().await?, Increment::by(1).ttl(6 * SECOND));
+        let client = cluster.client().await?;
+        let hit = Increment::by(1).ttl(6 * SECOND);
         let lease = client.lease("a", 60 * SECOND).await?;
         let before = client.write(WriteBatch::new().put_with(&lease, "a", "1").put("b", "1")).await?.version;
         assert_eq!(client.add("z", hit).await?, 1);
@@ -137,7 +139,8 @@ fn a_ttl_starts_at_creation_and_a_lease_is_kept() {
         assert_eq!([client.ttl("a").await?, client.ttl("z").await?], [None, None]);
         assert_eq!(client.add("z", hit).await?, 1);
 
-        let (mut watch, mut values) = (client.watch(WatchOptions::key("z").after_version(before)), Vec::new());
+        let mut watch = client.watch(WatchOptions::key("z").after_version(before));
+        let mut values = Vec::new();
         while values.len() < 5 {
             values.extend(watch.try_next().await?.ok_or("it has ended")?.events.into_iter().map(|event| event.value));
         }
@@ -149,7 +152,8 @@ fn a_ttl_starts_at_creation_and_a_lease_is_kept() {
 #[test]
 fn a_cluster_below_level_12_refuses_the_client() {
     Cluster::builder().options(|options| options.level_max = Level::CATCH_UP).run(|cluster| async move {
-        let (client, why) = (cluster.client().await?, "*need cluster level 12*");
+        let client = cluster.client().await?;
+        let why = "*need cluster level 12*";
         refused(client.add("a", 1).await, ErrorKind::Unavailable, why);
         refused(client.write(WriteBatch::new().put_keeping_ttl("a", "")).await, ErrorKind::Unavailable, why);
         refused(client.ttl("a").await, ErrorKind::Unavailable, why);

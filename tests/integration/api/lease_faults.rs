@@ -64,12 +64,14 @@ fn leases_and_timed_keys_outlive_splits_and_merges() {
     for steps in [&[true][..], &[true, false], &[false], &[false, true]] {
         let cluster = if steps[0] { Cluster::builder() } else { Cluster::builder().boundaries(["m"]) };
         cluster.run(move |cluster| async move {
-            let (client, operator) =
-                (cluster.client().await?.with_timeout(PATIENCE), cluster.client().await?.with_timeout(PATIENCE));
+            let client = cluster.client().await?.with_timeout(PATIENCE);
+            let operator = cluster.client().await?.with_timeout(PATIENCE);
             // Make the partitions' lease clocks, which measure TTLs, differ from each other.
             client.write(WriteBatch::new().put_for(TTL * 3, "c", "v")).await?;
             sleep(TTL * 4).await;
-            let (lease, right, sent) = (held(&client).await?, client.new_lease("x", TTL * 2), Instant::now());
+            let lease = held(&client).await?;
+            let right = client.new_lease("x", TTL * 2);
+            let sent = Instant::now();
             let timed = WriteBatch::new().put_for(TTL * 2, "c", "v").put_for(TTL * 2, "y", "v");
             client.write(timed.put_with(&right, "d", "v").put_with(&right, "x", "v")).await?;
             drop(right);
@@ -90,7 +92,8 @@ fn an_outage_longer_than_the_ttl_ends_no_lease() {
     for is_blackout in [false, true] {
         Cluster::builder().boundaries(["m"]).run(move |cluster| async move {
             let client = cluster.client().await?.with_timeout(PATIENCE);
-            let (lease, leader) = (held(&client).await?, cluster.leader_of("b").await?);
+            let lease = held(&client).await?;
+            let leader = cluster.leader_of("b").await?;
             if is_blackout {
                 cluster.blackout().await;
             } else {
@@ -136,7 +139,8 @@ fn leases_and_timed_keys_outlive_the_replacement_of_all_nodes() {
         while client.refresh_map().await?.nodes.iter().any(|node| node.store.is_none()) {
             sleep(Duration::from_millis(10)).await;
         }
-        let (sent, ttl) = (Instant::now(), Duration::from_secs(90));
+        let sent = Instant::now();
+        let ttl = Duration::from_secs(90);
         client.write(WriteBatch::new().put_for(ttl, "timed", "v")).await?;
         for (old, new) in [(1, 4), (2, 5), (3, 6)].map(|(old, new)| (NodeId(old), NodeId(new))) {
             cluster.wipe(old).await?;
@@ -165,8 +169,10 @@ fn leases_and_timed_keys_outlive_the_replacement_of_all_nodes() {
 fn keys_in_other_partitions_stay_while_that_of_their_lease_has_no_majority() {
     Cluster::builder().nodes(5).boundaries(["m"]).run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(PATIENCE);
-        let (lease, map) = (held(&client).await?, client.refresh_map().await?);
-        let (home, other) = (&map.partitions[1], &map.partitions[2]);
+        let lease = held(&client).await?;
+        let map = client.refresh_map().await?;
+        let home = &map.partitions[1];
+        let other = &map.partitions[2];
         let mut holders: Vec<_> = home.replicas.iter().map(|replica| replica.node).collect();
         holders.sort_by_key(|node| other.replica_on(*node).is_some());
         for node in &holders[..2] {

@@ -83,10 +83,12 @@ fn a_lease_that_does_not_exist_refuses_the_same_writes_wherever_the_cuts_are() {
         Cluster::builder().boundaries(cuts.iter().copied()).run(move |cluster| async move {
             let it = plain(&cluster).await?;
             for (at, key, other) in [("a", "k", "z"), ("z", "a", "k"), ("k", "z", "a"), ("z", "z/key", "a"), ("a", "z", "z/2")] {
-                let (leased, ended) = (it.put_with((5, at), key), format!("the lease at `{at}` has expired or was revoked; *"));
+                let leased = it.put_with((5, at), key);
+                let ended = format!("the lease at `{at}` has expired or was revoked; *");
                 let holds = || vec![Condition::Absent { key: it.key(other) }];
                 let fails = || vec![Condition::Exists { key: it.key(other) }];
-                let (dead, sound) = (|| vec![leased.clone(), it.put(other)], || vec![it.put("done")]);
+                let dead = || vec![leased.clone(), it.put(other)];
+                let sound = || vec![it.put("done")];
 
                 refused(it.write(vec![leased.clone()]).await, ErrorKind::LeaseEnded, &ended);
                 refused(it.write(dead()).await, ErrorKind::LeaseEnded, &ended);
@@ -121,7 +123,8 @@ fn a_lease_that_does_not_exist_refuses_the_same_writes_wherever_the_cuts_are() {
 fn writers_neither_keep_a_lease_alive_nor_write_after_its_end() {
     for (at, far, is_revoked) in [("a", "z", false), ("z", "a", false), ("a", "z", true)] {
         Cluster::builder().boundaries(["m"]).run(move |cluster| async move {
-            let (it, lease) = (plain(&cluster).await?, (7, at));
+            let it = plain(&cluster).await?;
+            let lease = (7, at);
             let mut watch = it.0.watch(WatchOptions::key(at).without_puts());
             watch.try_next().await?;
             it.write(vec![
@@ -170,7 +173,8 @@ fn overlapping_transactions_do_not_keep_the_key_of_an_expired_lease() {
     let reads: fn(String) -> WriteBatch = |own| WriteBatch::new().put(own, "").if_exists("z");
     for (home, batch, latency_ms) in [("a", adds, 1), ("a", adds, 30), ("a", reads, 60), ("z", reads, 60)] {
         Cluster::builder().boundaries(["m"]).latency(Duration::from_millis(latency_ms)).run(move |cluster| async move {
-            let (it, lease) = (plain(&cluster).await?, (7, home));
+            let it = plain(&cluster).await?;
+            let lease = (7, home);
             let life = Box::new(Life::Lease { lease: LeaseId(7), at: it.key(home) });
             it.write(vec![it.grant(lease, 3000), Op::PutFor { key: it.key("z"), value: "0".into(), life }]).await?;
             let mut watch = it.0.watch(WatchOptions::key("z").without_puts());
@@ -198,10 +202,12 @@ fn overlapping_transactions_do_not_keep_the_key_of_an_expired_lease() {
 #[test]
 fn a_routed_write_without_a_request_id_checks_a_remote_lease_atomically() {
     Cluster::builder().boundaries(["m"]).run(|cluster| async move {
-        let (it, lease) = (plain(&cluster).await?, (7, "z"));
+        let it = plain(&cluster).await?;
+        let lease = (7, "z");
         it.write(vec![it.grant(lease, HOUR_MS), it.put_with(lease, "z")]).await?;
         sleep(5 * SECOND).await;
-        let (leader, route) = (cluster.leader_of("a").await?, it.0.map().lookup(&it.key("a")).ok_or("no partition")?.route());
+        let leader = cluster.leader_of("a").await?;
+        let route = it.0.map().lookup(&it.key("a")).ok_or("no partition")?.route();
         let write = async |conditions, key: &str| {
             let write = Write { epoch: route.epoch, request: None, conditions, ops: vec![it.put_with(lease, key)] };
             let written = cluster.on(leader, move |node| node.endpoint().commit(route, write.into(), PATIENCE));
@@ -238,7 +244,8 @@ fn a_routed_write_without_a_request_id_checks_a_remote_lease_atomically() {
 fn a_number_that_is_used_again_inherits_no_keys() {
     for (cuts, merges) in [(&[][..], false), (&["m"], false), (&["m"], true)] {
         Cluster::builder().boundaries(cuts.iter().copied()).run(move |cluster| async move {
-            let (it, lease) = (plain(&cluster).await?, (7, "a"));
+            let it = plain(&cluster).await?;
+            let lease = (7, "a");
             sleep(5 * SECOND).await;
             let puts = |keys: &[&str]| keys.iter().map(|key| it.put_with(lease, key)).chain([it.grant(lease, HOUR_MS)]).collect();
             it.write(puts(&["a/old", "z/both", "z/old"])).await?;
@@ -353,10 +360,8 @@ fn a_merge_is_refused_at_once_if_it_would_leave_too_little_room_for_leases() {
     Cluster::builder().nodes(1).boundaries(["m"]).run(|cluster| async move {
         let it = plain(&cluster).await?;
         let refused_for = async |what: &str| {
-            let (asked, sentence) = (
-                Instant::now(),
-                format!("invalid request: the merged partition would have {what}; keep the partitions apart, *"),
-            );
+            let asked = Instant::now();
+            let sentence = format!("invalid request: the merged partition would have {what}; keep the partitions apart, *");
             refused(it.0.merge_at("m").await, ErrorKind::Invalid, &sentence);
             assert!(asked.elapsed() < 2 * SECOND);
         };
@@ -435,7 +440,8 @@ fn a_lease_gets_no_time_back_while_one_replica_has_kept_counting() {
             }
             it.0.put("b", "v").await?;
             sleep(2 * SECOND).await;
-            let (counted_ms, passed_ms) = (HOUR_MS - it.left_ms(9).await?, granted.elapsed().as_millis() as u64);
+            let counted_ms = HOUR_MS - it.left_ms(9).await?;
+            let passed_ms = granted.elapsed().as_millis() as u64;
             assert!((passed_ms - 5000..=passed_ms + 100).contains(&counted_ms), "{succession:?}: {counted_ms} of {passed_ms} ms");
             Ok(())
         });

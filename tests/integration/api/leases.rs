@@ -129,7 +129,8 @@ async fn granted_by_the_first_write(case: &Case) {
 }
 
 async fn appends(case: &Case) {
-    let (near, far) = (case.key("a/log/"), case.key("q/log/"));
+    let near = case.key("a/log/");
+    let far = case.key("q/log/");
     let appending = (0..20).map(async |number: u8| {
         let version = case.write(WriteBatch::new().append(&near, vec![number])).await;
         (WriteBatch::appended(&near, version, 0), Bytes::from(vec![number]))
@@ -160,7 +161,8 @@ async fn appends(case: &Case) {
 }
 
 async fn bad_input(case: &Case) {
-    let (client, key) = (&case.client, case.key("k"));
+    let client = &case.client;
+    let key = case.key("k");
     for (ttl, ms) in [(Duration::ZERO, 0), (Duration::from_millis(499), 499), (Duration::MAX, u64::MAX)] {
         let sentence = format!("invalid request: the TTL is {ms} ms; give one from 500 ms to 366 days");
         refused(client.write(WriteBatch::new().put_for(ttl, key.clone(), "v")).await, ErrorKind::Invalid, &sentence);

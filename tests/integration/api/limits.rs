@@ -106,7 +106,8 @@ async fn counts(case: &Case) {
     let sentence = "conditions of one write is 1025, the limit is 1024; split it or make it smaller";
     refused(case.client.write(conditions(1025)).await, ErrorKind::Invalid, sentence);
 
-    let (start, end) = (case.key("k/count/"), case.key("k/count0"));
+    let start = case.key("k/count/");
+    let end = case.key("k/count0");
     let ranges = |count: usize| (0..count).fold(WriteBatch::new(), |batch, _| batch.delete_range(start.clone(), end.clone()));
     case.client.write(ranges(4)).await.expect("the most range deletes");
     let sentence = "range deletes of one write is 5, the limit is 4; split it or make it smaller";
@@ -125,7 +126,8 @@ async fn counts(case: &Case) {
 
 /// A reversed range is refused with its bounds in the message, and a bound may be one byte longer than the longest key.
 async fn ranges(case: &Case) {
-    let (start, end) = (case.key("b"), case.key("a"));
+    let start = case.key("b");
+    let end = case.key("a");
     let reversed = format!("invalid request: the range is reversed: start `{start}` lies after end `{end}`");
     let scan = |options: ScanOptions| {
         let stream = case.client.scan(options);
@@ -136,7 +138,8 @@ async fn ranges(case: &Case) {
     refused(case.client.delete_range(start.clone(), end.clone()).await, ErrorKind::Invalid, &reversed);
     refused(case.client.write(WriteBatch::new().delete_range(start, end)).await, ErrorKind::Invalid, &reversed);
 
-    let (longest, too_long) = (long(case, KEY_BYTES_MAX + 1), long(case, KEY_BYTES_MAX + 2));
+    let longest = long(case, KEY_BYTES_MAX + 1);
+    let too_long = long(case, KEY_BYTES_MAX + 2);
     let past: Result<_, Error> = scan(ScanOptions::range(longest.clone(), case.key("a/long0"))).await;
     assert_eq!(past.expect("a bound just behind the longest key"), vec![]);
     let sentence = "range bound size in bytes is 16390, the limit is 16389; split it or make it smaller";

@@ -67,7 +67,8 @@ async fn leadership_moves_to_the_requested_node_and_writes_continue() {
     let cluster = Cluster::start_spread(3, Cuts::At(cuts("moved/").into())).await;
     let case = Case { client: cluster.client().await, prefix: "moved/" };
     setups::settle(&case.client).await;
-    let (client, partition) = (&case.client, case.partition("a"));
+    let client = &case.client;
+    let partition = case.partition("a");
     for to in [1, 2, 3, 1] {
         client.transfer_leader(partition, NodeId(to)).await.expect("it is handed over");
         case.put("a", format!("written under {to}")).await;

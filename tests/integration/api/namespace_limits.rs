@@ -54,7 +54,8 @@ fn a_full_namespace_refuses_puts_and_a_delete_makes_room_at_once() {
         assert!((120_000..121_000).contains(&client.namespaces().await?.usages[&orders.namespace_id()].bytes));
 
         // Give the partitions of the delete and of the put different leaders.
-        let (leader, map) = (cluster.nodes()[0], client.refresh_map().await?);
+        let leader = cluster.nodes()[0];
+        let map = client.refresh_map().await?;
         for (key, node) in [(b"b", leader), (b"z", cluster.others(leader)[0])] {
             let partition = map.lookup(&kontiki::key::internal(orders.namespace_id(), key)).ok_or("no partition")?.id;
             client.transfer_leader(partition, node).await?;
@@ -124,7 +125,8 @@ fn a_busy_node_is_shared_by_weight_and_not_by_the_number_of_callers() {
 #[test]
 fn below_level_13_a_busy_namespace_gets_a_partition_of_its_own_and_the_others_share() {
     Cluster::builder().options(|options| options.level_max = Level::COUNTERS).within(600 * SECOND).run(|cluster| async move {
-        let (client, mut all) = (cluster.client().await?, Vec::new());
+        let client = cluster.client().await?;
+        let mut all = Vec::new();
         for name in ["a", "busy", "c", "d"] {
             all.push(client.create_namespace(name, QuotaChange::default()).await?);
         }
@@ -147,7 +149,8 @@ fn a_full_namespace_accepts_the_writes_that_make_room_and_no_others() {
     Cluster::builder().run(|cluster| async move {
         let orders = cluster.client().await?.create_namespace("orders", QuotaChange::default()).await?;
         orders.split_at("m").await?;
-        let (large, batch) = (|| vec![0; 5000], WriteBatch::new);
+        let large = || vec![0; 5000];
+        let batch = WriteBatch::new;
         orders
             .write(["a", "b", "c", "range/1", "range/2", "y", "z"].into_iter().fold(batch(), |all, key| all.put(key, large())))
             .await?;

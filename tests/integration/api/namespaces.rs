@@ -86,7 +86,8 @@ fn neighbours_in_one_partition_share_no_key_watch_or_lease() {
 fn a_namespace_is_renamed_deleted_brought_back_and_gone_after_a_day() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(PATIENCE);
-        let (orders, other) = (create(&client, "orders").await?, create(&client, "other").await?);
+        let orders = create(&client, "orders").await?;
+        let other = create(&client, "other").await?;
         other.put("k", "other").await?;
         for page in 0..3 {
             orders.write((0..2000).fold(WriteBatch::new(), |batch, at| batch.put(format!("{page}/{at}"), "v"))).await?;
@@ -115,7 +116,8 @@ fn a_namespace_is_renamed_deleted_brought_back_and_gone_after_a_day() {
                 cluster.jump_clock(node, hours * 3_600_000).await?;
             }
             sleep(Duration::from_secs(30)).await;
-            let (listed, stored) = (client.namespaces().await?.namespaces, stored_bytes(&client).await?);
+            let listed = client.namespaces().await?.namespaces;
+            let stored = stored_bytes(&client).await?;
             assert!(listed.len() == names && bytes.contains(&stored), "{stored} bytes in {listed:?}");
         }
         refused(orders.get("k").await, ErrorKind::NoNamespace, "the namespace ns2 is gone with its keys; *");
@@ -128,7 +130,8 @@ fn a_namespace_is_renamed_deleted_brought_back_and_gone_after_a_day() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_an_older_node_has_only_default() -> Outcome {
-    let (folder, members) = (tempfile::tempdir()?, [1, 2, 3].map(|id: u64| (id, free_addr())));
+    let folder = tempfile::tempdir()?;
+    let members = [1, 2, 3].map(|id: u64| (id, free_addr()));
     let start = |id: u64, level_max| {
         let node = Node::builder(folder.path().join(id.to_string())).node_id(id).listen(&members[id as usize - 1].1);
         let mut node = node.members(members.clone());
@@ -168,7 +171,8 @@ async fn a_cluster_with_an_older_node_has_only_default() -> Outcome {
 #[tokio::test(flavor = "multi_thread")]
 async fn over_plain_grpc() {
     let cluster = kontiki_tests::processes::Cluster::start(3, kontiki_tests::processes::Cuts::Even(1)).await;
-    let (client, addrs) = (cluster.client().await, &cluster.addrs());
+    let client = cluster.client().await;
+    let addrs = &cluster.addrs();
     let create = Some(Change::Create(v1::Quotas { bytes: Some(1 << 30), ..Default::default() }));
     let created = v1::ChangeNamespaceRequest { name: "plain".into(), change: create, after_version: None };
     let mut namespaces = NamespacesClient::new(connect(&addrs[0]).await);
@@ -179,9 +183,11 @@ async fn over_plain_grpc() {
 
     let plain = client.namespace("plain").await.expect("found");
     for addr in addrs {
-        let (channel, key) = (connect(addr).await, bytes::Bytes::from(format!("plain/{addr}")));
+        let channel = connect(addr).await;
+        let key = bytes::Bytes::from(format!("plain/{addr}"));
         let put = |namespace: &str, namespace_id, value: &'static str| {
-            let (key, namespace) = (key.clone(), namespace.to_owned());
+            let key = key.clone();
+            let namespace = namespace.to_owned();
             v1::PutRequest { key, value: value.into(), namespace, namespace_id, ..Default::default() }
         };
         let mut kv = kv(channel.clone());

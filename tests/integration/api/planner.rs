@@ -41,7 +41,8 @@ async fn client_of(cluster: &Cluster) -> Outcome<Client> {
 /// Returns each split key, without its namespace prefix, and the reason for the split.
 async fn boundaries(client: &Client) -> Outcome<Vec<(String, BoundaryReason)>> {
     loop {
-        let (reports, map) = (client.replica_reports().await?, client.refresh_map().await?);
+        let reports = client.replica_reports().await?;
+        let map = client.refresh_map().await?;
         let all: Vec<_> = reports.into_iter().flat_map(|report| report.boundaries).collect();
         // The reports disagree with the map while the system partition is changing its leader, or just after the map has changed.
         if all.len() + 2 == map.partitions.len() {
@@ -87,7 +88,9 @@ fn scattered(number: u64) -> f64 {
 fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends() {
     small_machines(MILLICORES).run(|cluster| async move {
         let client = client_of(&cluster).await?;
-        let (calls, counts, is_over) = (Cell::new(0), RefCell::new(BTreeMap::<String, u64>::new()), Cell::new(false));
+        let calls = Cell::new(0);
+        let counts = RefCell::new(BTreeMap::<String, u64>::new());
+        let is_over = Cell::new(false);
         let caller = async || {
             while !is_over.get() {
                 // The frequency of a key is inversely proportional to its number.
@@ -100,11 +103,13 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
         let observer = async {
             // The load may look balanced in one measurement window by chance before rebalancing has finished, so require three
             // balanced windows in a row with the same partitions.
-            let (mut partitions, mut even_windows) = (Vec::new(), 0);
+            let mut partitions = Vec::new();
+            let mut even_windows = 0;
             loop {
                 counts.take();
                 sleep(2 * SECOND).await;
-                let (map, reports) = (client.refresh_map().await?, client.replica_reports().await?);
+                let map = client.refresh_map().await?;
+                let reports = client.replica_reports().await?;
                 let mut led = BTreeMap::<Option<NodeId>, u64>::new();
                 for (user, count) in counts.take() {
                     let id = map.lookup(&key::internal(client.namespace_id(), user.as_bytes())).map(|own| own.id);
@@ -144,7 +149,8 @@ fn one_caller_never_causes_a_split_and_an_initial_split_key_stays() {
     waiting.boundaries(["z"]).run(|cluster| async move {
         let client = client_of(&cluster).await?;
         let busy = client.create_namespace("busy", QuotaChange::default()).await?;
-        let (until, mut calls) = (Instant::now() + PLANNED_WITHIN, 0);
+        let until = Instant::now() + PLANNED_WITHIN;
+        let mut calls = 0;
         while Instant::now() < until {
             busy.put(format!("{:.3}", scattered(calls)), vec![0; 14_500]).await?;
             calls += 1;
@@ -204,7 +210,8 @@ fn inherited_partitions_merge_down_beside_transactions_once_merging_is_on() {
 fn a_cluster_that_merged_before_keeps_unknown_boundaries_under_load_until_it_is_told_otherwise() {
     let cluster = Cluster::builder().nodes(1).machines(|machine| machine.measure_over(PERIODS)).boundaries(["m"]);
     cluster.within(60 * SECOND).run(|cluster| async move {
-        let (client, is_over) = (client_of(&cluster).await?, Cell::new(false));
+        let client = client_of(&cluster).await?;
+        let is_over = Cell::new(false);
         let caller = async |key: &'static str| {
             while !is_over.get() {
                 client.put(key, "").await?;
@@ -239,7 +246,8 @@ fn a_cluster_that_merged_before_keeps_unknown_boundaries_under_load_until_it_is_
 fn a_partition_is_split_before_its_leased_keys_reach_their_limit() {
     Cluster::builder().nodes(1).within(60 * SECOND).run(|cluster| async move {
         let client = client_of(&cluster).await?;
-        let (lease, key_bytes) = (client.new_lease("home", 3600 * SECOND), limits::KEY_BYTES_MAX);
+        let lease = client.new_lease("home", 3600 * SECOND);
+        let key_bytes = limits::KEY_BYTES_MAX;
         let keys = limits::LEASED_BYTES_MAX / key_bytes * 55 / 100;
         for first in (0..keys).step_by(32) {
             let put = |batch: WriteBatch, number| batch.put_with(&lease, format!("{number:04}{}", "-".repeat(key_bytes - 4)), "");

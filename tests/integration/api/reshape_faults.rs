@@ -196,7 +196,8 @@ fn a_namespace_is_pinned_although_another_split_has_cut_off_its_reserved_keys() 
         cluster.repair_disk(3).await?;
         let second = client.pin_namespace("second").await?;
         let reserved = NamespaceId(second.namespace_id().0 - 1);
-        let (keys, map) = (KeyRange::namespace(reserved), client.refresh_map().await?);
+        let keys = KeyRange::namespace(reserved);
+        let map = client.refresh_map().await?;
         assert!(map.lookup(&keys.start).is_some_and(|own| own.range == keys && !own.is_pinned()), "{map:?}");
 
         let first = client.pin_namespace("first").await?;
@@ -219,7 +220,8 @@ async fn outage(cluster: &Cluster, operation: Pausing, (node, hang): (u64, Hang)
     let client = cluster.client().await?.with_timeout(PATIENCE);
     progress::level_risen(&client, PATIENCE).await?;
     client.put("z", "before").await?;
-    let (leader, right) = (cluster.leader_of("z").await?, client.refresh_map().await?.partitions[2].id);
+    let leader = cluster.leader_of("z").await?;
+    let right = client.refresh_map().await?.partitions[2].id;
     let last_index = || {
         let status = cluster.status(leader).expect("the node exists").expect("it runs");
         status.partitions.iter().find(|partition| partition.id == right).map(|partition| partition.last_index)
@@ -283,9 +285,11 @@ fn a_node_reports_the_cluster_level_right_after_a_blackout() {
 /// Splits 15 times while callers put keys on the given sides of the split key. Returns the latency of the slowest put to each new
 /// partition, sorted.
 async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Duration>> {
-    let (client, mut stalls) = (cluster.client().await?, Vec::new());
+    let client = cluster.client().await?;
+    let mut stalls = Vec::new();
     for round in 0..15 {
-        let (is_over, longest) = (Cell::new(false), Cell::new(Duration::ZERO));
+        let is_over = Cell::new(false);
+        let longest = Cell::new(Duration::ZERO);
         let caller = async |side: &&str| {
             while !is_over.get() {
                 let since = Instant::now();
@@ -318,7 +322,8 @@ fn a_split_holds_up_a_put_to_its_child_for_a_few_commits() {
     for sides in [&["right"][..], &["left", "right", "left", "right"]] {
         let cluster = Cluster::builder().fsync(Duration::from_millis(8)).options(|options| options.balance = false);
         let stalls = cluster.run(move |cluster| stalls_at_splits(cluster, sides));
-        let (median, worst) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
+        let median = stalls[stalls.len() / 2];
+        let worst = stalls[stalls.len() - 1];
         assert!(median < Duration::from_millis(48) && worst < Duration::from_millis(70), "{sides:?}: {stalls:?}");
     }
 }

@@ -47,7 +47,8 @@ impl Scene {
     }
 
     async fn reshape(&self) {
-        let (client, at) = (&self.fresh.client, self.fresh.key("m"));
+        let client = &self.fresh.client;
+        let at = self.fresh.key("m");
         let done = if self.is_split { client.split_at(at).await } else { client.merge_at(at).await };
         assert!(done.expect("the bounds change").changed);
         assert_eq!(self.fresh.partition("l") != self.fresh.partition("m"), self.is_split, "the caller's map has the change");
@@ -142,7 +143,8 @@ async fn over_plain_grpc() {
     let cluster = Cluster::start(3, Cuts::Even(2)).await;
     for (addr, at) in cluster.addrs().iter().zip(["plain/1", "plain/2", "plain/3"]) {
         let channel = unrouted::connect(addr).await;
-        let (mut calls, mut kv) = (PartitioningClient::new(channel.clone()), unrouted::kv(channel));
+        let mut calls = PartitioningClient::new(channel.clone());
+        let mut kv = unrouted::kv(channel);
         let bound = |key: &'static str| v1::ReshapeRequest { key: key.into(), ..Default::default() };
         kv.put(v1::PutRequest { key: at.into(), value: "kept".into(), ..Default::default() }).await.expect("put");
         let split = calls.split(bound(at)).await.expect("split").into_inner();
@@ -188,7 +190,8 @@ async fn steps_out_of_order(client: &Client) {
 
 async fn idempotent(client: &Client) {
     let (one, other) = tokio::join!(client.split_at("i"), client.split_at("i"));
-    let (one, other) = (one.expect("split"), other.expect("split"));
+    let one = one.expect("split");
+    let other = other.expect("split");
     assert!(one.changed != other.changed, "of two callers one makes the cut: {one:?}, {other:?}");
     let [left, right] = &one.partitions[..] else { panic!("{one:?}") };
     assert!(left.range.end == right.range.start && right.range.start.ends_with(b"i"), "{one:?}");
@@ -316,7 +319,8 @@ async fn atomic_batches(scene: Scene) {
 
 /// The partition splits or merges between the reads and the commit, and a key that was read changes afterwards.
 async fn transactions(scene: Scene) {
-    let (Scene { fresh, stale, .. }, runs) = (&scene, &AtomicU32::new(0));
+    let Scene { fresh, stale, .. } = &scene;
+    let runs = &AtomicU32::new(0);
     let copied = stale.client.transact(async |tx| {
         let rows = tx.scan(stale.starting("")).await?;
         if runs.fetch_add(1, Ordering::Relaxed) == 0 {

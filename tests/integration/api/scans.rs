@@ -96,7 +96,8 @@ async fn nothing(case: &Case) {
 /// An interrupted scan resumes from a page's `resume` key at its version, without a gap or a duplicate.
 async fn resume(case: &Case) {
     let names = fill(case, "resume", 30).await;
-    let (mut start, mut version) = (case.key("a/resume/").into_bytes(), None);
+    let mut start = case.key("a/resume/").into_bytes();
+    let mut version = None;
     let mut found: Vec<String> = Vec::new();
     loop {
         let options = ScanOptions::range(start.clone(), case.key("q/resume0")).page(13, 1 << 20);
@@ -159,7 +160,8 @@ async fn one_version(case: &Case) {
             let row = rows.iter().find(|row| row.key.as_ref() == case.key(name).as_bytes()).expect("it was put");
             String::from_utf8_lossy(&row.value).parse().expect("a number")
         };
-        let (first, last) = (number("g/first"), number("v/last"));
+        let first = number("g/first");
+        let last = number("v/last");
         assert!(last <= first && first <= last + 1, "round {round}: first is {first}, last is {last}: not one version");
         sums.push(first + last);
     }

@@ -22,7 +22,8 @@ async fn session(case: &Case, name: &str) -> SessionId {
 
 /// A repeated request is applied once, whatever its response was, even if other clients wrote meanwhile.
 async fn retries(case: &Case) {
-    let (key, session) = (case.key("a/once"), session(case, "a/once").await);
+    let key = case.key("a/once");
+    let session = session(case, "a/once").await;
     let put = |value: &'static str| WriteBatch::new().put(key.clone(), value);
     let first = case.client.write_with(put("first"), request(session, 1, 0)).await.expect("write").value;
     let other = case.put("a/once", "other").await;
@@ -61,7 +62,8 @@ async fn everywhere(case: &Case) {
 
 /// A request id that is too old, or belongs to a session that was never opened, is refused and not applied.
 async fn too_old(case: &Case) {
-    let (key, own) = (case.key("i/old"), session(case, "i/old").await);
+    let key = case.key("i/old");
+    let own = session(case, "i/old").await;
     let put = |value: &'static str| WriteBatch::new().put(key.clone(), value);
     let expired = |session: SessionId, sequence: u64| {
         format!(
@@ -93,7 +95,8 @@ async fn too_old(case: &Case) {
 /// With more unacknowledged responses than a session stores, the oldest are dropped, and retries of their requests are rejected
 /// rather than applied.
 async fn window(case: &Case) {
-    let (key, session) = (case.key("q/window"), session(case, "q/window").await);
+    let key = case.key("q/window");
+    let session = session(case, "q/window").await;
     let write = |sequence: u64| {
         let batch = WriteBatch::new().put(key.clone(), sequence.to_string());
         case.client.write_with(batch, request(session, sequence, 0))
@@ -116,7 +119,8 @@ async fn window(case: &Case) {
 /// If two clients in one session use the same sequence number for different requests, the second gets an error and writes
 /// nothing.
 async fn shared(case: &Case) {
-    let (key, session) = (case.key("a/shared"), session(case, "a/shared").await);
+    let key = case.key("a/shared");
+    let session = session(case, "a/shared").await;
     let put = |value: &'static str| WriteBatch::new().put(key.clone(), value);
     case.client.write_with(put("mine"), request(session, 7, 0)).await.expect("write");
     let sentence = format!(

@@ -122,7 +122,8 @@ async fn case(client: Client, prefix: &'static str) -> Case {
 /// transfers. Returns the leaders.
 pub async fn settle(client: &Client) -> BTreeMap<u64, u64> {
     let partitions: Vec<u64> = client.refresh_map().await.expect("the map").partitions.iter().map(|each| each.id.0).collect();
-    let (fair, until) = (partitions.len() / 3..=partitions.len().div_ceil(3), Instant::now() + DEADLINE);
+    let fair = partitions.len() / 3..=partitions.len().div_ceil(3);
+    let until = Instant::now() + DEADLINE;
     loop {
         let leaders = progress::all_led(client, &partitions, DEADLINE).await.expect("every partition has a leader");
         if (1..=3).all(|node| fair.contains(&leaders.values().filter(|leader| **leader == node).count())) {
@@ -198,7 +199,8 @@ pub async fn pair_embedded(check: PairCheck) {
 /// Runs a case against three processes, in the default namespace and in a second one.
 pub async fn pair_over_grpc(check: PairCheck) {
     let cluster = Cluster::start_spread(3, Cuts::At(cuts("smart/").into())).await;
-    let (client, other) = (cluster.client().await, cluster.client().await);
+    let client = cluster.client().await;
+    let other = cluster.client().await;
     check(&case(client.with_timeout(DEADLINE), "smart/").await, &other).await;
     let second = second_namespace(&client, "second/").await.with_timeout(DEADLINE);
     check(&case(second, "second/").await, &other.namespace("second").await.expect("found")).await;

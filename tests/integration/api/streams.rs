@@ -103,7 +103,8 @@ at_leader_and_follower! {
 
 async fn every_call(door: &Door, case: &Case) {
     let mut talk = Talk::begin(door).await;
-    let (key, other) = (Bytes::from(case.key("a/stream")), Bytes::from(case.key("q/stream")));
+    let key = Bytes::from(case.key("a/stream"));
+    let other = Bytes::from(case.key("q/stream"));
     let Answer::Put(written) = talk.answer(Question::Put(put(&key, "1"))).await else { panic!("a put") };
     assert_eq!(written.header.expect("a header").node_id, door.node);
     let op = v1::Op { op: Some(v1::op::Op::Put(v1::PutOp { key: other.clone(), value: "2".into() })) };
@@ -135,7 +136,8 @@ async fn every_call(door: &Door, case: &Case) {
 
 /// A call fails with the same status in a stream as it does as a unary call.
 async fn same_errors(door: &Door, case: &Case) {
-    let (mut talk, mut kv) = (Talk::begin(door).await, kv(connect(&door.addr).await));
+    let mut talk = Talk::begin(door).await;
+    let mut kv = kv(connect(&door.addr).await);
     let key = Bytes::from(case.key("a/stream"));
     let home = case.client.map().get(case.partition("a/stream")).cloned().expect("on the map");
     let mut stale = Route { partition: home.id, epoch: home.epoch };
@@ -215,15 +217,18 @@ async fn times(door: &Door, case: &Case) {
 /// A caller that does not read its responses blocks no other caller. That caller's writes, which use sequence numbers of the
 /// node's own session, still complete.
 async fn unread(door: &Door, case: &Case) {
-    let (talk, kv) = (Talk::begin(door).await, kv(connect(&door.addr).await));
-    let (large, small) = (Bytes::from(case.key("a/stream/large")), Bytes::from(case.key("a/stream/small")));
+    let talk = Talk::begin(door).await;
+    let kv = kv(connect(&door.addr).await);
+    let large = Bytes::from(case.key("a/stream/large"));
+    let small = Bytes::from(case.key("a/stream/small"));
     kv.clone().put(put(&large, vec![7; 1024 * 1024])).await.expect("put");
     // The first responses fill the flow control window.
     talk.send((1..=6).map(|n| (n, Question::Get(get(&large)))));
     talk.send((7..=1000).map(|n| (n, Question::Put(put(&small, "unread")))));
     // Other callers send more requests than a session may have outstanding.
     let others = (0..1100).map(|_| {
-        let (mut kv, request) = (kv.clone(), put(&small, "read"));
+        let mut kv = kv.clone();
+        let request = put(&small, "read");
         async move { kv.put(request).await }
     });
     for written in join_all(others).await {

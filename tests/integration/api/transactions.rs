@@ -44,7 +44,8 @@ async fn any_keys(case: &Case) {
 }
 
 async fn conditions_anywhere(case: &Case) {
-    let (client, version) = (&case.client, case.put("q", "0").await);
+    let client = &case.client;
+    let version = case.put("q", "0").await;
     let both = || puts(case, &["b", "i"], "1");
     let failing = both().if_absent(case.key("i")).if_version_above(case.key("q"), version).if_exists(case.key("b"));
     refused(client.write(failing.clone()).await, ErrorKind::ConditionFailed, "condition 1 on key `*q` failed*");
@@ -111,8 +112,9 @@ async fn conflicts(case: &Case) {
 async fn contended(case: &Case) {
     let keys: Vec<Bytes> = ["b", "i", "q"].map(|name| case.key(name).into()).into();
     let callers = (0..12).map(|_| {
-        let (client, keys, blind) =
-            (case.client.with_timeout(Duration::from_secs(60)), keys.clone(), puts(case, &["c", "j", "r"], ""));
+        let client = case.client.with_timeout(Duration::from_secs(60));
+        let keys = keys.clone();
+        let blind = puts(case, &["c", "j", "r"], "");
         // Spawning checks that the future of a borrowing closure is `Send`.
         tokio::spawn(async move {
             client.write(blind).await?;
@@ -137,7 +139,8 @@ async fn at_the_limits(case: &Case) {
         (1..limits::WRITE_OPS_MAX).fold(puts(case, &["b"], ""), |batch, at| batch.put(case.key(&format!("q{at}")), vec![0; 900]));
     case.client.write(many).await.expect("the largest transaction");
     let since = case.client.write(puts(case, &["r", "s"], "")).await.expect("two more").version;
-    let (start, end) = (case.key("a"), case.key("z"));
+    let start = case.key("a");
+    let end = case.key("z");
     let sentence = "keys counted so far in a range * is 4097, the limit is 4096*";
     let all_or_nothing =
         case.client.write_or_else(WriteBatch::new().delete_range(start.clone(), end.clone()), puts(case, &["i"], ""));

@@ -67,7 +67,8 @@ fn a_commit_outlives_its_coordinator_and_a_blackout() {
 fn no_scan_shows_an_effect_without_its_cause() {
     run(|cluster, client| async move {
         cluster.jump_clock(NodeId(2), -3_600_000).await?;
-        let (told, stranger) = (cluster.client().await?, cluster.client().await?);
+        let told = cluster.client().await?;
+        let stranger = cluster.client().await?;
         let cause = client.put("a", "cause").await?;
         assert!(stranger.put("y", "").await? < cause, "the second leader's clock is behind");
         assert!(client.put("z", "effect").await? > cause);
@@ -88,7 +89,8 @@ fn no_scan_shows_an_effect_without_its_cause() {
 fn reading_alone_makes_no_log_entry_and_agrees_with_real_time() {
     run(|cluster, client| async move {
         cluster.jump_clock(NodeId(2), -3_600_000).await?;
-        let (first, second) = (cluster.client().await?, cluster.client().await?);
+        let first = cluster.client().await?;
+        let second = cluster.client().await?;
         let clocks = || {
             cluster
                 .nodes()
@@ -183,7 +185,8 @@ fn an_attempt_that_one_coordinator_has_given_up_is_not_committed_by_another() {
         let write = Write { epoch: Epoch::default(), request, conditions: vec![], ops };
         client.with_timeout(Duration::from_millis(400)).write_with(write.clone().into(), request).await.expect_err("locked");
 
-        (late.txn.sequence, late.txn.fingerprint) = (2, fingerprint_txn(&write.clone().into()));
+        late.txn.sequence = 2;
+        late.txn.fingerprint = fingerprint_txn(&write.clone().into());
         let route = client.map().lookup(&late.anchor).ok_or("a partition")?.route();
         let reply = client.step(route, &TxnStep::Commit(late), false).await?;
         assert!(matches!(reply, StepReply::Decided { decision: None, .. }), "{reply:?}");

@@ -132,7 +132,8 @@ impl Shared {
         let ReadLevel::Snapshot(at) = level else { return Err(CallError::unavailable("changes are read at a version")) };
         let request = v1::ChangesRequest { route: None, ..convert::changes_request(route, *at, &asked)? };
         let mut pages = self.kv(route.partition).changes(timed(request, time)).await.map_err(failed)?.into_inner();
-        let (mut changes, mut clock) = (Vec::new(), Version::ZERO);
+        let mut changes = Vec::new();
+        let mut clock = Version::ZERO;
         while let Some(page) = pages.message().await.map_err(failed)? {
             let one = convert::reply_of_changes(page)?;
             clock = clock.max(one.clock);
@@ -148,10 +149,13 @@ impl Shared {
         let failed = |status: tonic::Status| from_status(&status, false);
         let request = v1::ScanRequest { route: None, ..convert::scan_request(route, level, &scan)? };
         let mut pages = self.kv(route.partition).scan(timed(request, timeout)).await.map_err(failed)?.into_inner();
-        let (mut rows, mut clock, mut age_ms) = (Vec::new(), Version::ZERO, 0);
+        let mut rows = Vec::new();
+        let mut clock = Version::ZERO;
+        let mut age_ms = 0;
         while let Some(page) = pages.message().await.map_err(failed)? {
             let one = convert::reply_of_scan(page)?;
-            (clock, age_ms) = (clock.max(one.clock), age_ms.max(one.age_ms));
+            clock = clock.max(one.clock);
+            age_ms = age_ms.max(one.age_ms);
             let ReadData::Page { rows: more, .. } = one.data else { unreachable!("a scan gives pages") };
             rows.extend(more);
         }

@@ -51,7 +51,8 @@ async fn tells_all_during(client: &Client, faults: impl Future<Output = Outcome>
 #[test]
 fn a_watch_goes_on_over_splits_and_merges() {
     Cluster::builder().run(|cluster| async move {
-        let (client, operator) = (cluster.client().await?.with_timeout(PATIENCE), cluster.client().await?.with_timeout(PATIENCE));
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        let operator = cluster.client().await?.with_timeout(PATIENCE);
         let before = Reader::begin(&client, WatchOptions::all()).await.mark;
         let reshapes = async {
             for (at, is_split) in [("m", true), ("g", true), ("m", false), ("t", true), ("g", false)] {
@@ -148,7 +149,8 @@ fn a_watch_behind_a_version_of_the_future_is_refused() {
 #[test]
 fn a_client_hears_of_new_bounds_without_a_call() {
     Cluster::builder().run(|cluster| async move {
-        let (idle, operator) = (cluster.client().await?, cluster.client().await?.with_timeout(PATIENCE));
+        let idle = cluster.client().await?;
+        let operator = cluster.client().await?.with_timeout(PATIENCE);
         sleep(Duration::from_secs(6)).await;
         // A client that only polled the partition map every five seconds would see at most one of these splits in time.
         for (at, partitions) in [("g", 3), ("m", 4), ("t", 5)] {
@@ -166,8 +168,8 @@ async fn a_reader_that_falls_behind_the_tail_misses_nothing_and_holds_up_no_othe
     let node = Node::builder(folder.path()).start().await?;
     // Both watches share one stream.
     let client = Client::connect([node.addr()]).await?.with_timeout(PATIENCE);
-    let (mut slow, mut quick) =
-        (Reader::begin(&client, WatchOptions::all()).await, Reader::begin(&client, WatchOptions::all()).await);
+    let mut slow = Reader::begin(&client, WatchOptions::all()).await;
+    let mut quick = Reader::begin(&client, WatchOptions::all()).await;
     tokio::join!(slow.caught_up(), quick.caught_up());
     let mut written = Vec::new();
     for round in 0..limits::TAIL_BYTES_MAX / limits::VALUE_BYTES_MAX + 12 {
@@ -206,9 +208,11 @@ async fn one_older_node_holds_watches_and_leases_back_until_it_is_upgraded() -> 
         node.start()
     };
     let nodes = try_join_all([start(1, Level::NEWEST), start(2, Level::NEWEST), start(3, Level::SPLITS)]).await?;
-    let (client, ttl) = (Client::connect([nodes[0].addr()]).await?.with_timeout(PATIENCE), Duration::from_secs(60));
+    let client = Client::connect([nodes[0].addr()]).await?.with_timeout(PATIENCE);
+    let ttl = Duration::from_secs(60);
     assert_eq!(level_risen(&client, PATIENCE).await?, Level::SPLITS);
-    let (hasty, version) = (client.with_timeout(Duration::from_secs(3)), client.put("k", "v").await?);
+    let hasty = client.with_timeout(Duration::from_secs(3));
+    let version = client.put("k", "v").await?;
     let (timed, appended, leased, watched) = tokio::join!(
         hasty.write(WriteBatch::new().put_for(ttl, "k", "timed")),
         hasty.write(WriteBatch::new().append("q/", "")),

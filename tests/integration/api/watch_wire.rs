@@ -37,7 +37,8 @@ impl WatchStream {
 
     /// Returns all responses up to the first that satisfies `is_wanted`.
     async fn until(&mut self, mut is_wanted: impl FnMut(&v1::WatchResponse) -> bool) -> Vec<v1::WatchResponse> {
-        let (mut all, until) = (Vec::new(), Instant::now() + DEADLINE);
+        let mut all = Vec::new();
+        let until = Instant::now() + DEADLINE;
         while !all.last().is_some_and(&mut is_wanted) {
             assert!(Instant::now() < until, "not among {} responses", all.len());
             all.push(timeout(DEADLINE, self.responses.message()).await.expect("in time").expect("no error").expect("no end"));
@@ -150,7 +151,8 @@ async fn credit(case: &Case, channel: &Channel, create: v1::CreateWatch) {
     let mut stream = WatchStream::open(channel).await;
     stream.create(1, v1::CreateWatch { credit: CREDIT, ..create.clone() }).await;
     stream.create(2, create).await;
-    let (mut responses, mut last) = (Vec::new(), kontiki::Version::ZERO);
+    let mut responses = Vec::new();
+    let mut last = kontiki::Version::ZERO;
     for _ in 0..10 {
         last = case.put("k/credit", vec![0; 20_000]).await;
         responses.extend(stream.told(&[2], last).await);
@@ -205,7 +207,8 @@ async fn refusals() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leases() {
     let (_cluster, case, channel) = &start().await;
-    let (mut kv, mut calls) = (kv(channel.clone()), LeasesClient::new(channel.clone()));
+    let mut kv = kv(channel.clone());
+    let mut calls = LeasesClient::new(channel.clone());
     let [lease, unknown] = [(7, "k"), (8, "a")].map(|(id, at)| v1::LeaseRef { id, at: case.key(at).into() });
     let write = |ops: Vec<op::Op>| v1::WriteRequest {
         ops: ops.into_iter().map(|op| v1::Op { op: Some(op) }).collect(),
@@ -229,7 +232,8 @@ async fn leases() {
         (&Some(lease.clone()), 600_000, &[case.key("k/leased").into()][..])
     );
     case.rows(case.starting("").level(kontiki::ReadLevel::Snapshot(kontiki::Version(version)))).await;
-    let (mut ends, mut start) = (Vec::new(), Some(Bytes::from(case.prefix)));
+    let mut ends = Vec::new();
+    let mut start = Some(Bytes::from(case.prefix));
     while let Some(from) = start {
         let asked = v1::LifetimesRequest { start: from, end: case.key("~").into(), version, route: None, ..Default::default() };
         let page = calls.lifetimes(asked).await.expect("a page").into_inner();

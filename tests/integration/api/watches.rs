@@ -203,7 +203,8 @@ async fn filters(case: &Case) {
     let begin = || futures::future::join_all(asked.iter().map(|options| Reader::begin(&case.client, options.clone())));
     let mut live = begin().await;
     futures::future::join_all(live.iter_mut().map(Reader::caught_up)).await;
-    let (first, second) = (case.put("k", "1").await, case.put("k", "2").await);
+    let first = case.put("k", "1").await;
+    let second = case.put("k", "2").await;
     case.client.delete(case.key("k")).await.expect("delete");
     case.put("k", "3").await;
     for mut readers in [live, begin().await] {

@@ -88,7 +88,8 @@ impl Door {
         assert_eq!((row.value.as_ref(), row.version), (&b"1"[..], put.version));
 
         let other = Bytes::from(case.key("q/wire"));
-        let (one, two) = (v1::PutOp { key: other.clone(), value: "2".into() }, v1::DeleteOp { key: other.clone() });
+        let one = v1::PutOp { key: other.clone(), value: "2".into() };
+        let two = v1::DeleteOp { key: other.clone() };
         let ops = [v1::op::Op::Put(one.clone()), v1::op::Op::Delete(two), v1::op::Op::Put(one)];
         let ops = ops.map(|op| v1::Op { op: Some(op) }).to_vec();
         let written = kv.write(v1::WriteRequest { ops, ..Default::default() }).await.expect("write").into_inner();
@@ -104,7 +105,8 @@ impl Door {
         let scan =
             v1::ScanRequest { start: key.clone(), end: Bytes::from(case.key("q/wire0")), keys_only: true, ..Default::default() };
         let mut pages = kv.scan(scan).await.expect("scan").into_inner();
-        let (mut keys, mut versions) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut versions = Vec::new();
         while let Some(page) = pages.message().await.expect("a page") {
             versions.push(page.snapshot_version);
             keys.extend(page.rows.into_iter().map(|row| row.key));
@@ -128,7 +130,8 @@ impl Door {
             let epoch = Epoch { conf: home.epoch.conf, bounds };
             Some(convert::route_to(Route { partition: PartitionId(partition), epoch }))
         };
-        let (id, bounds) = (home.id.0, home.epoch.bounds);
+        let id = home.id.0;
+        let bounds = home.epoch.bounds;
         let put = |route| v1::PutRequest { key: key.clone(), value: "r".into(), route, request_id: None, ..Default::default() };
         let routed = kv.put(put(route(id, bounds))).await;
         if self.leads {

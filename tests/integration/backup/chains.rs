@@ -142,7 +142,8 @@ async fn a_backup_that_cannot_resume_starts_over() {
 
     // The finished part holds a row that the reverted cluster never had.
     cluster.node(1).stop().await;
-    let (data, copy) = (cluster.node(1).data().to_owned(), cluster.folder().join("copy"));
+    let data = cluster.node(1).data().to_owned();
+    let copy = cluster.folder().join("copy");
     assert!(std::process::Command::new("cp").arg("-a").args([&data, &copy]).status().expect("it runs").success());
     cluster.node(1).start();
     client.put("0", "undone").await.expect("put");

@@ -58,7 +58,8 @@ async fn what_a_backup_restores_is_one_cut_of_what_the_clients_saw() {
     let load = Load::start(&cluster).await;
     load.writes(100).await;
 
-    let (full, next) = (cluster.folder().join("full"), cluster.folder().join("next"));
+    let full = cluster.folder().join("full");
+    let next = cluster.folder().join("next");
     let began_us = load.history().now_us();
     let said = interrupted(&cluster, &full).await;
     let first = made(&said, began_us, load.history());

@@ -42,8 +42,9 @@ async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
     let mut cluster = Cluster::of(|folder| vec![Server::alone_with(folder, &Cuts::At(vec!["m".to_owned()]))]);
     cluster.start_all();
     cluster.all_ready().await;
-    let (client, addrs, folder) =
-        (cluster.client().await.with_timeout(DEADLINE), cluster.addrs(), tempfile::tempdir().expect("a folder"));
+    let client = cluster.client().await.with_timeout(DEADLINE);
+    let addrs = cluster.addrs();
+    let folder = tempfile::tempdir().expect("a folder");
     let at = |name: &str| text(&folder.path().join(name));
     let lease = client.new_lease("b", HOUR);
     let first = WriteBatch::new().put("a", "1").put("b", "1").put_for(HOUR, "c", "1").put_with(&lease, "d", "1");
@@ -83,7 +84,8 @@ async fn a_stale_export_knows_the_ends_without_a_majority() {
     let client = cluster.client().await.with_timeout(DEADLINE);
     client.write(WriteBatch::new().put_for(HOUR, "k", "v")).await.expect("written");
     kontiki_tests::progress::caught_up(&client, 3, DEADLINE).await.expect("it has the write");
-    let (left, export) = (cluster.addrs().split_off(2), ["export", "--level", "stale:600000"]);
+    let left = cluster.addrs().split_off(2);
+    let export = ["export", "--level", "stale:600000"];
     // A replica rejects stale reads until it has learned its staleness from a leader. A read that names its partition (a route)
     // makes this replica ask the leader.
     let route =

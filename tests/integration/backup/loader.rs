@@ -70,7 +70,8 @@ async fn changed_after(client: &Client, version: Version) -> State {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_restore() {
-    let (folder, level) = (tempfile::tempdir().expect("a folder"), Level::HARDENING);
+    let folder = tempfile::tempdir().expect("a folder");
+    let level = Level::HARDENING;
     let (node, client) = start(folder.path(), level).await;
     let timed = create(&client, "timed").await;
     // The backup may come from a cluster whose clocks were ahead.
@@ -80,7 +81,8 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
     let plain = create(&client, "plain").await;
     node.stop().await;
 
-    let (expected, mut loader) = (rows(5000, 8), open(folder.path()).expect("opens"));
+    let expected = rows(5000, 8);
+    let mut loader = open(folder.path()).expect("opens");
     put_all(&mut loader, plain, &expected);
     for (key, ttl) in [("brief", Some(Duration::from_millis(500))), ("for ever", None), ("long", Some(HOUR))] {
         loader.put(timed, key.as_bytes(), b"v", ttl).expect("a row");
@@ -89,10 +91,12 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
 
     let (node, client) = start(folder.path(), level).await;
     assert_eq!(client.refresh_map().await.expect("a map").level, level);
-    let (plain, timed) = (client.in_namespace(plain), client.in_namespace(timed));
+    let plain = client.in_namespace(plain);
+    let timed = client.in_namespace(timed);
     let found: Vec<Row> = plain.scan(ScanOptions::all()).try_collect().await.expect("scan");
     assert!(found.iter().map(|row| (&row.key, &row.value)).eq(&expected));
-    let (first, last) = (found[0].version, found[found.len() - 1].version);
+    let first = found[0].version;
+    let last = found[found.len() - 1].version;
     assert!(before < first && first < last, "{before}, {first}, {last}");
     assert!(state(&plain, ReadLevel::Snapshot(before)).await.is_empty());
     assert!(state(&plain, ReadLevel::Snapshot(last)).await == expected);
@@ -137,7 +141,8 @@ async fn quotas_and_automatic_splits_count_loaded_rows() {
     let partitions = client.refresh_map().await.expect("a map").partitions.len();
     node.stop().await;
 
-    let (expected, mut loader) = (rows(3000, 1000), open(folder.path()).expect("opens"));
+    let expected = rows(3000, 1000);
+    let mut loader = open(folder.path()).expect("opens");
     put_all(&mut loader, full, &expected);
     loader.finish().expect("finishes");
 
@@ -161,13 +166,15 @@ async fn nodes_that_join_later_and_a_recovery_get_the_loaded_rows() {
     let (node, client) = start(&data(1), Level::NEWEST).await;
     let timed = create(&client, "timed").await;
     node.stop().await;
-    let (expected, mut loader) = (rows(3000, 100), open(&data(1)).expect("opens"));
+    let expected = rows(3000, 100);
+    let mut loader = open(&data(1)).expect("opens");
     put_all(&mut loader, DEFAULT, &expected);
     loader.put(timed, b"k", b"v", Some(HOUR)).expect("a row");
     loader.finish().expect("finishes");
 
     let recovered = |id: u64| {
-        let (survivor, mut found) = (Survivor::open(&Env::production(), &data(id)).expect("opens"), State::new());
+        let survivor = Survivor::open(&Env::production(), &data(id)).expect("opens");
+        let mut found = State::new();
         for partition in survivor.partitions().expect("lists") {
             found.extend(survivor.replay(partition).expect("replays").rows().map(|row| row.expect("a row")));
         }
@@ -186,7 +193,8 @@ async fn nodes_that_join_later_and_a_recovery_get_the_loaded_rows() {
         map.partitions.iter().all(|held| held.replicas.len() == 3 && held.replicas.iter().all(|one| one.role == Role::Voter))
     };
     until("three replicas", async || client.refresh_map().await.is_ok_and(|map| is_redundant(&map))).await;
-    let (mut check, mut records) = (client.check_replicas(), 0);
+    let mut check = client.check_replicas();
+    let mut records = 0;
     while let Some(span) = check.next().await.expect("checked") {
         assert_eq!((span.replicas, &span.finding), (3, &None), "{span:?}");
         records += span.records;
@@ -208,7 +216,8 @@ async fn what_a_killed_node_had_only_in_its_log_comes_before_the_loaded_rows() {
     let logged = client.put("logged", "v").await.expect("put");
     cluster.node(1).kill().await;
 
-    let (expected, mut loader) = (rows(100, 8), open(cluster.node(1).data()).expect("opens"));
+    let expected = rows(100, 8);
+    let mut loader = open(cluster.node(1).data()).expect("opens");
     refused(loader.put(DEFAULT, b"k", b"v", None), ErrorKind::Invalid, "already has rows");
     put_all(&mut loader, other, &expected);
     loader.finish().expect("finishes");
@@ -239,7 +248,8 @@ async fn a_directory_in_use_and_bad_rows_are_refused() {
     refused(open(folder.path()), ErrorKind::Storage, "is in use");
     drop(abandoned);
 
-    let (mut loader, invalid) = (open(folder.path()).expect("opens"), ErrorKind::Invalid);
+    let mut loader = open(folder.path()).expect("opens");
+    let invalid = ErrorKind::Invalid;
     loader.put(DEFAULT, b"b", b"v", None).expect("a row");
     refused(loader.put(DEFAULT, b"a", b"v", None), invalid, "does not come after the previous key `b`");
     refused(loader.put(DEFAULT, b"b", b"w", None), invalid, "give each key once");

@@ -16,7 +16,8 @@ use super::{ASK_EVERY, STORAGE, text};
 
 /// Prepares three stopped members. Those in `restored` have a restored data directory.
 async fn lost(restored: &[u64]) -> Cluster {
-    let (old, mut cluster) = (Cluster::start(1, Cuts::Even(2)).await, Cluster::prepare(3, Cuts::Even(2)));
+    let old = Cluster::start(1, Cuts::Even(2)).await;
+    let mut cluster = Cluster::prepare(3, Cuts::Even(2));
     old.client().await.with_timeout(DEADLINE).put("key", "restored").await.expect("put");
     let backup = text(&old.folder().join("backup"));
     program::run_at(&old.addrs(), &["backup", "--to", &backup]).await.expect_ok();
@@ -34,7 +35,8 @@ async fn serves_redundantly(cluster: &mut Cluster) -> Vec<u64> {
         let client = Client::connect([&addr]).await.expect("it answers").with_timeout(DEADLINE);
         assert_eq!(client.get("key").await.expect("get").expect("no empty cluster serves").value, "restored");
     }
-    let (client, until) = (cluster.client().await, Instant::now() + DEADLINE);
+    let client = cluster.client().await;
+    let until = Instant::now() + DEADLINE;
     let is_redundant = |map: &PartitionMap| {
         let is_active = |node| map.node(node).is_some_and(|node| node.state == NodeState::Active);
         let mut replicas = map.partitions.iter().map(|partition| &partition.replicas);
@@ -88,7 +90,8 @@ async fn a_second_restored_member_is_refused_until_it_is_emptied() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_cluster_is_created_beside_a_restored_node_that_was_started_without_its_members() {
     let mut cluster = lost(&[2]).await;
-    let (data, addr) = (text(cluster.node(2).data()), cluster.node(2).addr().to_owned());
+    let data = text(cluster.node(2).data());
+    let addr = cluster.node(2).addr().to_owned();
     let mut alone = Server::alone(cluster.folder());
     alone.set("--data", &data);
     alone.set("--listen", &addr);

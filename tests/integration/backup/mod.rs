@@ -172,12 +172,14 @@ async fn a_backup_under_load_is_of_one_version_and_restores_into_another_cluster
     let client = cluster.client().await.with_timeout(DEADLINE);
     let fill = (0..4000u64).map(|at| client.put(format!("{:02x}/key/{at:04}", at % 251), "x".repeat(2000)));
     futures::stream::iter(fill.map(Ok)).try_for_each_concurrent(64, |put| async { put.await.map(drop) }).await.expect("puts");
-    let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let written = Arc::new(AtomicU64::new(0));
     let writing = tokio::spawn(write_on(client.clone(), stop.clone(), written.clone()));
     until_written(&written, 20).await;
 
     let folder = cluster.folder().join("backups");
-    let (full, next) = (folder.join("full"), folder.join("next"));
+    let full = folder.join("full");
+    let next = folder.join("next");
     let made = interrupted(&cluster, &full).await;
     let first = version(&made);
     assert!(made["parts"].as_u64().expect("parts") > 3, "{made}");
@@ -255,8 +257,10 @@ async fn a_full_disk_costs_a_backup_and_a_restore_nothing_but_a_second_attempt()
     });
     futures::stream::iter(fill.map(Ok)).try_for_each_concurrent(64, |put| async { put.await.map(drop) }).await.expect("puts");
     let expected = state(&client, ReadLevel::Linearizable).await;
-    let (dir, addrs) = (disk.path().join("backup"), cluster.addrs());
-    let (to, backup) = (text(&dir), text(&dir));
+    let dir = disk.path().join("backup");
+    let addrs = cluster.addrs();
+    let to = text(&dir);
+    let backup = text(&dir);
     let backup = ["backup", "--part-bytes", "1000000", "--to", &backup];
     let said = program::run_at(&addrs, &backup).await;
     said.expect_failure(STORAGE, &["No space left", "free space on that disk", "resumes where it stopped"]);
@@ -294,7 +298,9 @@ async fn a_base_that_is_older_than_what_the_cluster_keeps_is_refused() {
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     client.put("key", "value").await.expect("put");
-    let (full, next, addrs) = (cluster.folder().join("full"), cluster.folder().join("next"), cluster.addrs());
+    let full = cluster.folder().join("full");
+    let next = cluster.folder().join("next");
+    let addrs = cluster.addrs();
     let made = json(program::run_at(&addrs, &["-o", "json", "backup", "--to", &text(&full)]).await);
     // Make the backup look two hours old.
     let now = version(&made);

@@ -16,7 +16,8 @@ fn peak_kib(pid: u32) -> Option<u64> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes a gigabyte; see `make drill NAME=proof-memory`"]
 async fn the_memory_of_a_comparison_is_flat_from_100_mb_to_1_gb() {
-    let ((cluster, client), mut peaks) = (start("1h").await, Vec::new());
+    let (cluster, client) = start("1h").await;
+    let mut peaks = Vec::new();
     // Each batch has 100 rows of 1000 bytes.
     for (batches, name, base) in [(0..1000, "100MB", ""), (1000..10_000, "1GB", " --base 100MB")] {
         let batch =
@@ -25,7 +26,8 @@ async fn the_memory_of_a_comparison_is_flat_from_100_mb_to_1_gb() {
         writes.try_for_each(|_| async { Ok(()) }).await.expect("written");
         json(run(&cluster, &format!("backup --to {name}{base}")).await);
         let mut command = program::command(["--endpoints", &cluster.addrs()[0], "backup", "verify", "--compare", name]);
-        let (mut child, mut peak) = (command.current_dir(cluster.folder()).spawn().expect("starts"), 0);
+        let mut child = command.current_dir(cluster.folder()).spawn().expect("starts");
+        let mut peak = 0;
         while let Some(kib) = child.id().and_then(peak_kib) {
             peak = kib;
             sleep(ASK_EVERY).await;

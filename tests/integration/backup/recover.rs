@@ -157,7 +157,8 @@ impl Looking {
 async fn look_on(client: Client, history: Arc<History>, running: Arc<AtomicUsize>) -> BTreeMap<u64, Vec<Look>> {
     let mut looks: BTreeMap<u64, Vec<Look>> = BTreeMap::new();
     loop {
-        let (nodes, before_us) = (running.load(Ordering::Relaxed), history.now_us());
+        let nodes = running.load(Ordering::Relaxed);
+        let before_us = history.now_us();
         if nodes == 0 {
             return looks;
         }
@@ -181,7 +182,8 @@ struct Share {
 
 /// Checks the recovered rows against the clients' history and the report of `recover`.
 fn check(operations: &[Operation], rows: &Rows, looks: &BTreeMap<u64, Vec<Look>>, said: &serde_json::Value) -> Share {
-    let (mut violations, mut share) = (Vec::new(), Share::default());
+    let mut violations = Vec::new();
+    let mut share = Share::default();
     let partitions = said["partitions"].as_array().expect("partitions");
     let last = |id: u64| {
         let of = partitions.iter().find(|partition| partition["partition"] == id).unwrap_or_else(|| panic!("no p{id} in {said}"));
@@ -233,7 +235,8 @@ async fn a_majority_is_lost(nodes: u64, deaths: &[&[u64]], left: &[u64]) -> Shar
     let from: Vec<String> =
         left.iter().flat_map(|node| ["--from".to_owned(), text(cluster.nodes()[*node as usize - 1].data())]).collect();
     let mut next = Cluster::of(|folder| vec![Server::alone_with(folder, &cuts())]);
-    let (to, other) = (text(next.nodes()[0].data()), text(&next.folder().join("other")));
+    let to = text(next.nodes()[0].data());
+    let other = text(&next.folder().join("other"));
     let recover = |options: &str, to: &str| -> Vec<String> {
         let words = options.split_whitespace().chain(["recover"]).map(str::to_owned);
         words.chain(from.clone()).chain(["--to".to_owned(), to.to_owned()]).collect()

@@ -119,7 +119,8 @@ impl New {
         let said = json(program::run([&["-o", "json"], args, &[&text(folder.path())]].concat()).await);
         let node = kontiki::Node::builder(folder.path()).start().await.expect("it starts");
         let client = node.client().with_timeout(DEADLINE);
-        let (rows, map) = (state(&client, ReadLevel::Linearizable).await, client.refresh_map().await.expect("a map"));
+        let rows = state(&client, ReadLevel::Linearizable).await;
+        let map = client.refresh_map().await.expect("a map");
         let start = |held: &Descriptor| String::from_utf8_lossy(&held.range.start[key::NAMESPACE_PREFIX_BYTES..]).into_owned();
         let halves = client.split_at("zz").await.expect("it splits").partitions;
         assert!(halves.iter().any(|half| map.partitions.iter().all(|held| held.id < half.id)), "a new id: {halves:?}");
@@ -231,12 +232,14 @@ async fn a_merge_is_replayed_unless_the_right_partition_has_gone_on() {
     split(&client, "m").await;
     let before = put_all(&client, "second").await;
     cluster.node(1).stop().await;
-    let (data, flushed) = (cluster.node(1).data().to_owned(), cluster.folder().join("flushed"));
+    let data = cluster.node(1).data().to_owned();
+    let flushed = cluster.folder().join("flushed");
     let copied = tokio::process::Command::new("cp").arg("-a").arg(data.join("data")).arg(&flushed).status().await;
     assert!(copied.expect("cp runs").success());
     cluster.start_all();
     let merged = client.merge_at("m").await.expect("merge");
-    let (left, right) = (merged.partitions[0].id, merged.gone.expect("it is gone"));
+    let left = merged.partitions[0].id;
+    let right = merged.gone.expect("it is gone");
     let after = put_all(&client, "third").await;
     cluster.kill_all().await;
     assert_eq!(New::recovered(&cluster, &[1]).await.rows, after);
@@ -244,7 +247,8 @@ async fn a_merge_is_replayed_unless_the_right_partition_has_gone_on() {
     // Recreate the engine as if it had been flushed after the right partition was frozen (sealed), but before the merge.
     std::fs::remove_dir_all(data.join("data")).and_then(|()| std::fs::rename(&flushed, data.join("data"))).expect("put back");
     let mut stopped = Stopped::open(&data);
-    let (seal, epoch) = (stopped.seal_in_log(left), stopped.machine(right).descriptor().epoch);
+    let seal = stopped.seal_in_log(left);
+    let epoch = stopped.machine(right).descriptor().epoch;
     let sealing = Command::Reshape(Box::new(Reshape::Seal { epoch, into: seal.into }));
     assert_eq!(stopped.apply_at(right, seal.index, &sealing), Reply::Sealed(seal));
     stopped.write(Record::Forget { group: right });
@@ -304,7 +308,8 @@ async fn a_parent_that_lags_gives_only_the_keys_that_nothing_newer_holds() {
     let new = New::recovered(&cluster, &[3, 1]).await;
     assert_eq!((&new.rows, new.of(child.id, &source), &new.cuts), (&expected, json!([3, 2, false]), &vec!["m".to_owned()]));
 
-    let (first, third) = (text(cluster.node(1).data()), text(cluster.node(3).data()));
+    let first = text(cluster.node(1).data());
+    let third = text(cluster.node(3).data());
     let to = text(&cluster.folder().join("new"));
     let said = program::run(["recover", "--from", &first, "--to", &to]).await;
     said.expect_failure(STORAGE, &[&format!("no readable replica is left of {}", child.id), "--accept-loss"]);

@@ -26,8 +26,10 @@ fn last_backup_seconds(node: &Node) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_node_of_a_closed_cluster_takes_over_when_the_elected_one_stops() {
-    let (folder, secret) = (tempfile::tempdir().expect("a folder"), Secret::generate().expect("a secret"));
-    let (to, members) = (folder.path().join("backups"), [1_u64, 2, 3].map(|id| (id, free_addr())));
+    let folder = tempfile::tempdir().expect("a folder");
+    let secret = Secret::generate().expect("a secret");
+    let to = folder.path().join("backups");
+    let members = [1_u64, 2, 3].map(|id| (id, free_addr()));
     let starting = members.clone().map(|(id, addr)| {
         let builder = Node::builder(folder.path().join(id.to_string())).node_id(id).listen(addr);
         builder.members(members.clone()).secret(secret.clone()).start()
@@ -37,7 +39,8 @@ async fn another_node_of_a_closed_cluster_takes_over_when_the_elected_one_stops(
         Schedule::new(&node.client(), &to).every(Duration::from_millis(300)).metrics_of(node).start().expect("valid settings")
     };
     // The first node is elected, because the others campaign only after its first backup.
-    let (elected, client) = (schedule(&nodes[0]), nodes[2].client().with_timeout(DEADLINE));
+    let elected = schedule(&nodes[0]);
+    let client = nodes[2].client().with_timeout(DEADLINE);
     let before = client.put("before", "1").await.expect("put");
     let first = backed_up(&elected, before).await;
     let others = [schedule(&nodes[1]), schedule(&nodes[2])];
@@ -70,7 +73,8 @@ async fn a_server_takes_backups_that_are_listed_and_restored_by_their_time() {
     let client = cluster.client().await.with_timeout(DEADLINE);
     let mut found = Vec::new();
     for key in ["a", "b"] {
-        let (written, until) = (client.put(key, "1").await.expect("put"), Instant::now() + DEADLINE);
+        let written = client.put(key, "1").await.expect("put");
+        let until = Instant::now() + DEADLINE;
         found.push(loop {
             // The directory does not exist before the first backup.
             let said = run(&cluster, "backup list backups").await;

@@ -11,7 +11,8 @@ use tracing_subscriber::{EnvFilter, fmt, registry};
 
 /// Returns the log of a cluster's life. The subscriber is set only for the calling thread.
 async fn log_of(filter: &str, nodes: usize, configure: fn(NodeBuilder) -> NodeBuilder) -> String {
-    let (folder, mut file) = (tempfile::tempdir().expect("a folder"), tempfile::NamedTempFile::new().expect("a file"));
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut file = tempfile::NamedTempFile::new().expect("a file");
     let lines = fmt::layer().with_ansi(false).with_thread_names(true).with_span_events(FmtSpan::NEW);
     // While there is only one subscriber, `tracing` lets the threads of other tests disable call sites for it.
     let _second = registry().with(EnvFilter::new("off")).set_default();

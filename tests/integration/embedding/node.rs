@@ -47,7 +47,8 @@ fn a_node_without_a_port_serves_and_grows_into_a_cluster() -> io::Result<()> {
 #[ignore = "the test above starts it"]
 async fn in_its_own_process() -> Result<(), Box<dyn std::error::Error>> {
     let scratch = tempfile::tempdir()?;
-    let (dir, name) = (scratch.path().join("first"), String::from("anna"));
+    let dir = scratch.path().join("first");
+    let name = String::from("anna");
     let node = Node::open(&dir).await?;
     node.client().with_timeout(PATIENCE).put(copied(&name), copied(7_u64.to_be_bytes())).await?;
     assert_eq!(listening()?, 0);

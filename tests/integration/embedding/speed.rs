@@ -15,7 +15,8 @@ fn median(mut values: Vec<f64>) -> f64 {
 
 /// Makes puts one after the other for a while, and returns the duration of each in ms.
 async fn puts(client: Client, time: Duration) -> Vec<f64> {
-    let (until, mut took) = (Instant::now() + time, Vec::new());
+    let until = Instant::now() + time;
+    let mut took = Vec::new();
     while let Some(since) = Some(Instant::now()).filter(|now| *now < until) {
         client.put("key", "value").await.expect("written");
         took.push(since.elapsed().as_secs_f64() * 1000.0);
@@ -29,7 +30,8 @@ fn puts_beside_busy_hosts() {
     let hosts = Hosts::start(3, |builder| builder);
     let leases = [0, 1].map(|host| hosts.on(host, async |client| client.lease("a", TTL).await.expect("granted")));
     let put_ms = |time| median(hosts.on(2, async |client| puts(client, time).await));
-    let (idle, terms) = (put_ms(TTL), hosts.terms());
+    let idle = put_ms(TTL);
+    let terms = hosts.terms();
     let doubts = leases.map(|lease| hosts.runtimes[2].spawn(async move { lease.in_doubt().await }));
     for handler in 0..16 {
         hosts.runtimes[handler % 2].spawn(async {

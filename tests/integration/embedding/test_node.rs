@@ -11,8 +11,10 @@ const SECOND: Duration = Duration::from_secs(1);
 #[tokio::test(start_paused = true)]
 async fn calls_take_no_paused_time_and_sleep_expires_keys_and_dropped_leases() -> Result<(), Error> {
     let node = node().await;
-    let (client, since) = (node.client(), Instant::now());
-    let (held, dropped) = (client.lease("held", 5 * SECOND).await?, client.lease("dropped", 5 * SECOND).await?);
+    let client = node.client();
+    let since = Instant::now();
+    let held = client.lease("held", 5 * SECOND).await?;
+    let dropped = client.lease("dropped", 5 * SECOND).await?;
     let batch = WriteBatch::new().put_for(30 * SECOND, "session", "anna");
     client.write(batch.put_with(&held, "held", "").put_with(&dropped, "dropped", "")).await?;
     drop(dropped);

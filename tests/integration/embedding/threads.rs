@@ -17,7 +17,8 @@ use super::hosts::{Hosts, TTL, WORKERS, runtime};
 fn block(host: &Runtime) -> Vec<mpsc::Sender<()>> {
     let all = Arc::new(Barrier::new(WORKERS + 1));
     let blocked = (0..WORKERS).map(|_| {
-        let ((release, released), all) = (mpsc::channel(), all.clone());
+        let (release, released) = mpsc::channel();
+        let all = all.clone();
         host.spawn(async move {
             all.wait();
             released.recv()
@@ -68,7 +69,8 @@ fn leases_are_renewed_through_other_nodes_after_their_own_has_stopped() {
 #[test]
 fn a_static_node_serves_the_runtimes_of_two_tests() {
     static NODE: OnceLock<Node> = OnceLock::new();
-    let (folder, test) = (tempfile::tempdir().unwrap(), || Builder::new_current_thread().enable_all().build().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let test = || Builder::new_current_thread().enable_all().build().unwrap();
     let lease = test().block_on(async {
         let node = Node::builder(folder.path()).no_network().threads(1).start().await.unwrap();
         let client = NODE.get_or_init(|| node).client();
@@ -87,7 +89,8 @@ fn a_static_node_serves_the_runtimes_of_two_tests() {
 #[test]
 fn a_dropped_node_has_closed_its_directory_before_main_returns() {
     for (is_dropped_inside, begins_to_stop) in [(true, false), (false, false), (true, true)] {
-        let (folder, host) = (tempfile::tempdir().unwrap(), runtime());
+        let folder = tempfile::tempdir().unwrap();
+        let host = runtime();
         let node = host.block_on(Node::builder(folder.path()).threads(1).start()).unwrap();
         host.block_on(node.client().put("a", "1")).unwrap();
         if begins_to_stop {

@@ -51,11 +51,14 @@ fn reads_and_commits_agree_with_a_map() {
         let mut stored = BTreeMap::<Bytes, i64>::new();
         for seed in 0..60 {
             let run = client.transact(async |tx| {
-                let (mut random, mut model) = (SmallRng::seed_from_u64(seed), stored.clone());
+                let mut random = SmallRng::seed_from_u64(seed);
+                let mut model = stored.clone();
                 for step in 0..8 {
                     let [key, other] = [(); 2].map(|()| Bytes::from(vec![random.random_range(b'a'..b'j')]));
-                    let (number, batch) = (random.random_range(-99..99_i64), WriteBatch::new());
-                    let (text, old) = (number.to_string(), model.insert(key.clone(), number));
+                    let number = random.random_range(-99..99_i64);
+                    let batch = WriteBatch::new();
+                    let text = number.to_string();
+                    let old = model.insert(key.clone(), number);
                     // With even seeds, transactions have only plain operations, which take a different commit path.
                     match random.random_range(0..if seed % 2 == 0 { 5 } else { 10 }) {
                         0 if step % 2 == 0 => {
@@ -95,7 +98,8 @@ fn reads_and_commits_agree_with_a_map() {
 fn a_failed_condition_fence_lease_or_add_ends_the_transaction() {
     simulate(|client| async move {
         let held = Lock::new(&client, "lock").acquire().await?;
-        let (fenced, lease) = (WriteBatch::new().guard(&held), client.new_lease("e/lease", HOUR));
+        let fenced = WriteBatch::new().guard(&held);
+        let lease = client.new_lease("e/lease", HOUR);
         commit_once(&client, fenced.clone().put_with(&lease, "b", "leased").put("text", "x")).await?;
         assert_eq!(value(&client, "b").await?.unwrap(), "leased");
         held.release().await?;
@@ -188,7 +192,8 @@ fn overwritten_puts_between_batches_do_not_count_towards_the_size_limit() {
 fn appends_and_jobs_commit_in_order() {
     simulate(|client| async move {
         let client = client.create_namespace("shop", Default::default()).await?;
-        let (queue, lease) = (Queue::new(&client, "mail"), client.new_lease("lease", HOUR));
+        let queue = Queue::new(&client, "mail");
+        let lease = client.new_lease("lease", HOUR);
         let run = client.transact_with(async |tx| {
             tx.put("a", "order");
             tx.also(queue.pushing("anna", "first")?);
@@ -214,7 +219,8 @@ fn appends_and_jobs_commit_in_order() {
 #[test]
 fn an_update_keeps_the_ttl_that_a_transaction_set() {
     simulate(|client| async move {
-        let (ttl, started) = (Duration::from_secs(8), Instant::now());
+        let ttl = Duration::from_secs(8);
+        let started = Instant::now();
         commit_once(&client, WriteBatch::new().put_for(ttl, "session", "a")).await?;
         sleep(ttl / 2).await;
         client.update("session", |old| Ok(old.map(|text| text.to_ascii_uppercase()))).await?;

@@ -14,10 +14,13 @@ use super::{Fronts, healthy, until};
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_protect_the_native_port_and_outlast_a_restart_and_a_recovery() {
     let mut fronts = Fronts::start(1, &[]).await;
-    let (etcd, addrs, folder) = (fronts.at[0].clone(), fronts.cluster.addrs(), tempfile::tempdir().unwrap());
+    let etcd = fronts.at[0].clone();
+    let addrs = fronts.cluster.addrs();
+    let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
     let stranger = fronts.cluster.client().await.with_timeout(DEADLINE).namespace("etcd").await.unwrap();
-    let (mut early, mut native) = (etcd.watch(json!({ "key": "app/1" })).await, stranger.watch(WatchOptions::prefix("")));
+    let mut early = etcd.watch(json!({ "key": "app/1" })).await;
+    let mut native = stranger.watch(WatchOptions::prefix(""));
     until("the watch has caught up", async || native.next().await.unwrap().unwrap().age.is_some()).await;
     etcd.add_root_and_app().await;
     etcd.ok("Auth.AuthEnable", json!({})).await;
@@ -57,7 +60,8 @@ async fn passwords_protect_the_native_port_and_outlast_a_restart_and_a_recovery(
     fronts.cluster.start_all();
     fronts.cluster.all_ready().await;
     healthy(&etcd).await;
-    let (again, read) = (Etcd::new(&etcd.addr), json!({ "key": "app/1" }));
+    let again = Etcd::new(&etcd.addr);
+    let read = json!({ "key": "app/1" });
     assert_eq!(again.call("KV.Range", read.clone()).await.unwrap_err()["message"], "etcdserver: user name is empty");
     assert_eq!(Etcd { token: app.token.clone(), ..again }.ok("KV.Range", read.clone()).await["count"], "1");
 
@@ -103,7 +107,8 @@ async fn any_password_gets_a_token_only_until_authentication_is_enabled() {
     assert!(long["code"] == 3 && long.to_string().contains("73 bytes, the limit is 72"), "{long}");
     // Hold back the body of a call until authentication is enabled. The node's `100 Continue` shows that it has already admitted
     // the call.
-    let (mut held, body) = (BufReader::new(TcpStream::connect(&anyone.addr).await.unwrap()), r#"{"key":"YQ=="}"#);
+    let mut held = BufReader::new(TcpStream::connect(&anyone.addr).await.unwrap());
+    let body = r#"{"key":"YQ=="}"#;
     let head =
         format!("POST /v3/kv/range HTTP/1.1\r\nHost: node\r\nExpect: 100-continue\r\nContent-Length: {}\r\n\r\n", body.len());
     held.write_all(head.as_bytes()).await.unwrap();
@@ -146,7 +151,8 @@ async fn a_call_for_the_rules_that_began_before_auth_enable_gets_no_secrets() {
         etcd.ok("Auth.AuthEnable", json!({})).await;
         RulesRequest { cluster_id: cluster.0.to_vec().into(), known_version: 0 }
     });
-    let (path, codec) = ("/kontiki.v1.Peer/Rules".parse().unwrap(), tonic_prost::ProstCodec::<_, RulesResponse>::default());
+    let path = "/kontiki.v1.Peer/Rules".parse().unwrap();
+    let codec = tonic_prost::ProstCodec::<_, RulesResponse>::default();
     let refused = grpc.client_streaming(tonic::Request::new(late_body), path, codec).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::Unauthenticated, "{refused}");
 }

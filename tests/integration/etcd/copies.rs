@@ -20,7 +20,9 @@ use super::{Fronts, healthy, until};
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_follows_a_running_etcd_and_keeps_revisions_and_leases() {
     let (from, to) = tokio::join!(Fronts::start(1, &[]), Fronts::start(3, &[]));
-    let (source, target, endpoints) = (&from.at[0], &to.at[0], to.cluster.addrs().join(","));
+    let source = &from.at[0];
+    let target = &to.at[0];
+    let endpoints = to.cluster.addrs().join(",");
     futures::future::join_all((0..300).map(async |at| source.put(&format!("k{}", at % 200), &"v".repeat(at)).await)).await;
     source.ok("Lease.LeaseGrant", json!({ "ID": -7, "TTL": 600 })).await;
     source.ok("KV.Put", json!({ "key": "leased", "lease": -7 })).await;
@@ -56,7 +58,9 @@ async fn an_import_follows_a_running_etcd_and_keeps_revisions_and_leases() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_has_the_ttl_of_a_lease_that_etcd_has_granted_just_before_its_end() {
     let (mut from, to) = tokio::join!(Fronts::start(1, &[]), Fronts::start(1, &[]));
-    let (source, target, endpoints) = (from.at[0].clone(), &to.at[0], to.cluster.addrs().join(","));
+    let source = from.at[0].clone();
+    let target = &to.at[0];
+    let endpoints = to.cluster.addrs().join(",");
     let args = ["--endpoints", &endpoints, "etcd", "import", "--from", &source.addr];
     let mut import = program::command(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut said = BufReader::new(import.stderr.take().unwrap()).lines();
@@ -79,7 +83,9 @@ async fn contents(etcd: &Etcd) -> Vec<(Value, Value, i64)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_and_recoveries_keep_pairs_and_never_repeat_a_revision() {
     let mut fronts = Fronts::start(1, &[]).await;
-    let (etcd, addrs, folder) = (fronts.at[0].clone(), fronts.cluster.addrs(), tempfile::tempdir().unwrap());
+    let etcd = fronts.at[0].clone();
+    let addrs = fronts.cluster.addrs();
+    let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
     for (key, value) in [("a", "1"), ("a", "2"), ("gone", "1"), (&"long".repeat(10_000), "1")] {
         etcd.put(key, value).await;
@@ -112,7 +118,8 @@ async fn backups_and_recoveries_keep_pairs_and_never_repeat_a_revision() {
 #[tokio::test(flavor = "multi_thread")]
 async fn own_clients_read_the_namespace_and_neither_write_nor_split_it() {
     let fronts = Fronts::start(1, &[]).await;
-    let (etcd, addrs) = (&fronts.at[0], fronts.cluster.addrs());
+    let etcd = &fronts.at[0];
+    let addrs = fronts.cluster.addrs();
     let version = etcd.put("a", "1").await;
     let own = fronts.cluster.client().await.with_timeout(DEADLINE).namespace("etcd").await.unwrap();
     let row = own.get("a").await.unwrap().unwrap();
@@ -138,7 +145,8 @@ async fn until_refused(etcd: &Etcd) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renamed_or_deleted_namespace_is_not_replaced_by_an_empty_one_even_after_a_restart() {
     let mut fronts = Fronts::start(1, &[]).await;
-    let (etcd, addrs) = (fronts.at[0].clone(), fronts.cluster.addrs());
+    let etcd = fronts.at[0].clone();
+    let addrs = fronts.cluster.addrs();
     etcd.put("a", "1").await;
     let rename = (["namespace", "rename", "etcd", "other"], ["namespace", "rename", "other", "etcd"], 1);
     let delete = (["namespace", "delete", "etcd", "--now"], ["namespace", "create", "etcd", "--pinned"], 0);
@@ -192,7 +200,8 @@ async fn keys_until(watch: &mut Watch, copy: &mut BTreeSet<Bytes>, last: &str) -
 async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
     let fronts = Fronts::start(1, &[]).await;
     let own = fronts.cluster.client().await.with_timeout(DEADLINE).namespace("etcd").await.unwrap();
-    let (mut with_rows, mut without) = (own.watch(WatchOptions::prefix("").rows_first()), own.watch(WatchOptions::prefix("")));
+    let mut with_rows = own.watch(WatchOptions::prefix("").rows_first());
+    let mut without = own.watch(WatchOptions::prefix(""));
     for watch in [&mut with_rows, &mut without] {
         until("the watch has caught up", async || watch.next().await.unwrap().unwrap().age.is_some()).await;
     }
@@ -229,7 +238,9 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_restore_repeats_a_revision_of_an_earlier_restore() {
     let mut fronts = Fronts::start(1, &[]).await;
-    let (etcd, addrs, folder) = (fronts.at[0].clone(), fronts.cluster.addrs(), tempfile::tempdir().unwrap());
+    let etcd = fronts.at[0].clone();
+    let addrs = fronts.cluster.addrs();
+    let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
     etcd.put("a", "monday").await;
     program::run_at(&addrs, &["backup", "--to", &at("monday")]).await.expect_ok();

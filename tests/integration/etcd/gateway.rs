@@ -75,7 +75,8 @@ async fn read(response: http::Response<Incoming>, case: &Value) -> Vec<String> {
         let count = case["lines"].as_u64().map_or(usize::MAX, |count| count as usize);
         return lines(response.into_body(), count).await;
     }
-    let (mut socket, mut heard) = (TokioIo::new(hyper::upgrade::on(response).await.unwrap()), Vec::new());
+    let mut socket = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
+    let mut heard = Vec::new();
     for step in case["steps"].as_array().unwrap() {
         say(&mut socket, step[0].as_str().unwrap(), step[1].as_str().unwrap()).await;
         for _ in 0..step[2].as_u64().unwrap() {
@@ -112,7 +113,8 @@ fn own_status(case: &Value) -> Option<u16> {
 
 async fn replay(addr: &str, case: &Value) {
     let response = send(addr, case).await;
-    let (status, headers) = (response.status().as_u16(), response.headers().clone());
+    let status = response.status().as_u16();
+    let headers = response.headers().clone();
     let got: Vec<_> = read(response, case).await.iter().map(|line| essence(line)).collect();
     if let Some(own) = own_status(case) {
         return assert_eq!(status, own, "{case}\n{got:?}");
@@ -132,7 +134,8 @@ async fn replay(addr: &str, case: &Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_requests_are_answered_as_by_etcd() {
-    let (fronts, mut count) = (Fronts::start(1, &[]).await, 0);
+    let fronts = Fronts::start(1, &[]).await;
+    let mut count = 0;
     for line in include_str!("golden/gateway.jsonl").lines().filter(|line| line.starts_with('{')) {
         let case: Value = serde_json::from_str(line).unwrap();
         timeout(DEADLINE, replay(&fronts.at[0].addr, &case)).await.unwrap_or_else(|_| panic!("no complete response: {line}"));
@@ -163,7 +166,8 @@ async fn a_websocket_delivers_large_responses_whole_and_reports_that_its_node_st
     let next = async |socket: &mut Socket| {
         serde_json::from_str::<Value>(&timeout(DEADLINE, hear(socket)).await.expect("a message comes")).unwrap()
     };
-    let (mut watch, mut range) = (open(&etcd.addr, "/v3/watch").await, open(&etcd.addr, "/v3/kv/range").await);
+    let mut watch = open(&etcd.addr, "/v3/watch").await;
+    let mut range = open(&etcd.addr, "/v3/kv/range").await;
     say(&mut watch, "text", r#"{"create_request":{"key":"YQ=="}}"#).await;
     assert_eq!(next(&mut watch).await["result"]["created"], true);
     etcd.put("a", &"v".repeat(300_000)).await;
@@ -172,7 +176,8 @@ async fn a_websocket_delivers_large_responses_whole_and_reports_that_its_node_st
     assert_eq!(next(&mut range).await["kvs"][0]["value"].as_str().map(str::len), Some(400_000));
 
     let (_, last) = tokio::join!(fronts.cluster.node(1).stop(), next(&mut watch));
-    let (message, reason) = ("etcdserver: server stopped", "Service Unavailable");
+    let message = "etcdserver: server stopped";
+    let reason = "Service Unavailable";
     let error = json!({ "grpc_code": 14, "http_code": 503, "http_status": reason, "code": 14, "message": message });
     assert_eq!(last["error"], error);
 }

@@ -79,11 +79,14 @@ async fn by_gateway(etcd: &Etcd, name: &str, asked: Value) -> Result<Value, Valu
 /// Replays a recording, and returns how many responses were compared. An unexpected extra response on a stream is detected when
 /// the recording next reads from that stream.
 async fn replay(etcd: &Etcd, file: &str, is_gateway: bool, skipped: &[&str]) -> usize {
-    let (mut streams, mut tokens, mut count) = (BTreeMap::new(), BTreeMap::<String, String>::new(), 0);
+    let mut streams = BTreeMap::new();
+    let mut tokens = BTreeMap::<String, String>::new();
+    let mut count = 0;
     for line in file.lines().filter(|line| line.starts_with('{')) {
         let case: Value = serde_json::from_str(line).unwrap();
-        let (name, on, asked) =
-            (case["do"].as_str().unwrap(), case["on"].to_string(), case.get("req").cloned().unwrap_or(json!({})));
+        let name = case["do"].as_str().unwrap();
+        let on = case["on"].to_string();
+        let asked = case.get("req").cloned().unwrap_or(json!({}));
         let token = case["as"].as_str().map(|name| tokens.get(name).map_or(name, String::as_str).to_owned());
         let etcd = &Etcd { token, ..etcd.clone() };
         let (field, mut got) = match name {
@@ -120,7 +123,8 @@ async fn replay(etcd: &Etcd, file: &str, is_gateway: bool, skipped: &[&str]) -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_answers_as_etcd_over_grpc_and_over_the_gateway() {
     let of = async |file, is_gateway| replay(&Fronts::start(1, &[]).await.at[0], file, is_gateway, &[]).await;
-    let (api, newer) = (include_str!("golden/api.jsonl"), include_str!("golden/newer.jsonl"));
+    let api = include_str!("golden/api.jsonl");
+    let newer = include_str!("golden/newer.jsonl");
     assert_eq!(tokio::join!(of(api, false), of(api, true), of(newer, false)), (195, 195, 10));
 }
 
@@ -162,7 +166,8 @@ async fn http_has_the_status_the_headers_and_the_bodies_of_etcd() {
     };
     for case in include_str!("golden/http.txt").split("\n> ").skip(1) {
         let mut told = case.trim().lines();
-        let (asked, status) = (told.next().unwrap().splitn(3, ' ').collect::<Vec<_>>(), told.next().unwrap());
+        let asked = told.next().unwrap().splitn(3, ' ').collect::<Vec<_>>();
+        let status = told.next().unwrap();
         let response = request(&fronts.at[0].addr, asked[0], asked[1], asked[2].to_owned()).await;
         assert_eq!(format!("HTTP/1.1 {}", response.status()), status, "{case}");
         let (headers, body): (Vec<_>, Vec<_>) = told.partition(|line| !line.starts_with('{') && line.contains(": "));

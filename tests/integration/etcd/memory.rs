@@ -60,7 +60,8 @@ async fn a_write_whose_ranges_exceed_half_of_the_budget_is_rejected_and_succeeds
         let put = |at| json!({ "request_put": { "key": format!("k{at:04}{}", "-".repeat(10_000)), "value": "v" } });
         etcd.ok("KV.Txn", json!({ "success": (first..first + 100).map(put).collect::<Vec<_>>() })).await;
     }
-    let (all, put) = (json!({ "key": "k", "range_end": "l" }), json!({ "request_put": { "key": "other", "value": "v" } }));
+    let all = json!({ "key": "k", "range_end": "l" });
+    let put = json!({ "request_put": { "key": "other", "value": "v" } });
     let delete_if_version = |version: &str| {
         let compare = json!({ "key": "absent", "target": "VERSION", "version": version });
         json!({ "compare": [compare], "success": [{ "request_txn": { "success": [{ "request_delete_range": all }] } }] })
@@ -85,7 +86,8 @@ async fn a_write_whose_ranges_exceed_half_of_the_budget_is_rejected_and_succeeds
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_and_the_gateway_share_the_room_for_requests() {
     let fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
-    let (etcd, put) = (&fronts.at[0], json!({ "key": "k", "value": "v".repeat(300 << 10) }));
+    let etcd = &fronts.at[0];
+    let put = json!({ "key": "k", "value": "v".repeat(300 << 10) });
     let text = to_wire("KV.Put", put.clone()).to_string();
     let by_gateway = async || response(post(&etcd.addr, "kv/put", text.len(), &text).await).await;
     // Two incomplete requests reserve all but 192 KiB of the 8 MiB that requests may use, and keep the reservation for two
@@ -132,7 +134,8 @@ async fn huge_lists_are_rejected_and_wide_nested_transactions_are_served() {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_requests_of_grpc_streams_and_gateway_streams_are_counted() {
     let fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
-    let (etcd, key) = (&fronts.at[0], "k".repeat(1200 << 10));
+    let etcd = &fronts.at[0];
+    let key = "k".repeat(1200 << 10);
     let mut first = etcd.open("Watch.Watch", Some(json!({ "create_request": { "key": key } }))).await.unwrap();
     first.next().await.unwrap();
 

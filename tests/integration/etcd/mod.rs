@@ -43,7 +43,8 @@ struct Fronts {
 
 impl Fronts {
     async fn start(count: u64, flags: &[(&str, &'static str)]) -> Self {
-        let (mut cluster, addrs) = (Cluster::prepare(count, Cuts::Even(1)), (0..count).map(|_| free_addr()).collect::<Vec<_>>());
+        let mut cluster = Cluster::prepare(count, Cuts::Even(1));
+        let addrs = (0..count).map(|_| free_addr()).collect::<Vec<_>>();
         (1..).zip(&addrs).for_each(|(id, addr)| cluster.node(id).add("--etcd", addr));
         flags.iter().for_each(|(flag, value)| cluster.each_with(flag, value));
         cluster.start_all();

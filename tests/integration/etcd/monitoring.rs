@@ -30,8 +30,8 @@ async fn the_series_and_the_checks_follow_the_loss_of_the_leader() {
         assert_eq!(series(&etcd, &format!(r#"grpc_server_handled_total{{grpc_code="{code}",grpc_method="Put""#)).await, 1);
     }
     assert_eq!(series(&etcd, r#"grpc_server_handling_seconds_count{grpc_method="Put""#).await, 2);
-    let (watch, cancelled) =
-        (etcd.watch(json!({ "key": "a" })).await, r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch""#);
+    let watch = etcd.watch(json!({ "key": "a" })).await;
+    let cancelled = r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch""#;
     assert_eq!(series(&etcd, r#"grpc_server_started_total{grpc_method="Watch""#).await, 1);
     assert!(!page(&etcd, "/metrics").await.1.contains(cancelled), "an open stream has not ended");
     drop(watch);
@@ -56,7 +56,8 @@ async fn the_series_and_the_checks_follow_the_loss_of_the_leader() {
 
     let lost = [leader as u64 + 1, (leader as u64 + 2) % 3 + 1];
     let failures = format!(r#"etcd_network_peer_sent_failures_total{{To="n{}"}}"#, lost[0]);
-    let (changes, failed) = (series(&etcd, "etcd_server_leader_changes_seen_total ").await, series(&etcd, &failures).await);
+    let changes = series(&etcd, "etcd_server_leader_changes_seen_total ").await;
+    let failed = series(&etcd, &failures).await;
     fronts.cluster.kill_together(&lost).await;
     until("it has no leader", async || series(&etcd, "etcd_server_has_leader ").await == 0).await;
     until("its pings fail", async || series(&etcd, &failures).await > failed).await;
@@ -72,7 +73,8 @@ async fn the_series_and_the_checks_follow_the_loss_of_the_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn health_reports_the_alarm_unless_it_is_excluded() {
     let fronts = Fronts::start(1, &[]).await;
-    let (etcd, addrs) = (&fronts.at[0], fronts.cluster.addrs());
+    let etcd = &fronts.at[0];
+    let addrs = fronts.cluster.addrs();
     assert!(!page(etcd, "/metrics").await.1.contains("etcd_server_quota_backend_bytes"), "there is no quota");
     etcd.put("ballast", &"v".repeat(9000)).await;
     program::run_at(&addrs, &["namespace", "set", "etcd", "--total-bytes", "1KiB"]).await.expect_ok();

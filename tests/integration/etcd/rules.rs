@@ -62,7 +62,8 @@ async fn a_quiet_watcher_gets_progress_and_pages_keep_their_count() {
     let mut notified = etcd.watch(json!({ "key": "quiet", "progress_notify": true })).await;
     assert_eq!(revision(&notified.next().await.unwrap()), 26);
 
-    let (mut key, mut counts) = ("p".to_owned(), Vec::new());
+    let mut key = "p".to_owned();
+    let mut counts = Vec::new();
     for _ in 0..3 {
         let page = etcd.ok("KV.Range", json!({ "key": key, "range_end": "q", "limit": 10, "revision": 26 })).await;
         key = format!("{}\0", page["kvs"].as_array().unwrap().last().unwrap()["key"].as_str().unwrap());
@@ -75,7 +76,8 @@ async fn a_quiet_watcher_gets_progress_and_pages_keep_their_count() {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_requests_pass_up_to_the_limit_and_a_revision_is_cut_only_on_request() {
     let fronts = Fronts::start(3, &[]).await;
-    let (etcd, large) = (&fronts.at[(fronts.leader(0).await + 1) % 3], "x".repeat(1_500_000));
+    let etcd = &fronts.at[(fronts.leader(0).await + 1) % 3];
+    let large = "x".repeat(1_500_000);
     for at in 0..4 {
         etcd.put(&format!("k{at}"), &large).await;
     }
@@ -183,8 +185,10 @@ async fn a_lock_goes_to_callers_in_their_order_and_an_observer_sees_each_leader(
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_announced_promoted_handed_the_lead_and_removed() {
     let mut fronts = Fronts::start(3, &[]).await;
-    let (leader, front) = (fronts.leader(0).await, free_addr());
-    let (etcd, next) = (fronts.at[leader].clone(), (leader + 1) % 3);
+    let leader = fronts.leader(0).await;
+    let front = free_addr();
+    let etcd = fronts.at[leader].clone();
+    let next = (leader + 1) % 3;
     let target = fronts.at[next].all().await["header"]["member_id"].clone();
     assert_eq!(fronts.at[next].call("Maintenance.MoveLeader", json!({ "targetID": target })).await, error(9, "not leader"));
     assert_eq!(revision(&etcd.ok("Maintenance.MoveLeader", json!({ "targetID": target })).await), 1);
@@ -212,13 +216,16 @@ async fn members_are_announced_promoted_handed_the_lead_and_removed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_namespace_raises_the_alarm_and_old_history_is_compacted_on_request() {
     let fronts = Fronts::start(1, &[("--etcd-compact-after", "200ms")]).await;
-    let (etcd, addrs) = (&fronts.at[0], fronts.cluster.addrs());
-    let (old, _) = (etcd.put("a", "1").await, etcd.put("a", "2").await);
+    let etcd = &fronts.at[0];
+    let addrs = fronts.cluster.addrs();
+    let old = etcd.put("a", "1").await;
+    etcd.put("a", "2").await;
     let compacted = error(11, "mvcc: required revision has been compacted");
     until("it is compacted", async || etcd.call("KV.Range", json!({ "key": "a", "revision": old })).await == compacted).await;
 
     program::run_at(&addrs, &["namespace", "set", "etcd", "--bytes", "1MiB"]).await.expect_ok();
-    let (mut at, full) = (0_u64, error(8, "mvcc: database space exceeded"));
+    let mut at = 0_u64;
+    let full = error(8, "mvcc: database space exceeded");
     let mut put = async || {
         at += 1;
         let noise: String = (0..20_000).map(|_| char::from(rand::random::<u8>())).collect();
@@ -238,7 +245,8 @@ async fn a_full_namespace_raises_the_alarm_and_old_history_is_compacted_on_reque
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_namespace_judges_a_transaction_by_the_branches_that_it_takes() {
     let fronts = Fronts::start(1, &[]).await;
-    let (etcd, full) = (&fronts.at[0], error(8, "mvcc: database space exceeded"));
+    let etcd = &fronts.at[0];
+    let full = error(8, "mvcc: database space exceeded");
     let put = |key: &str, bytes: usize| json!({ "request_put": { "key": key, "value": "v".repeat(bytes) } });
     let delete = |key: &str, end: &str| json!({ "request_delete_range": { "key": key, "range_end": end } });
     let if_absent = |key: &str, then: Value, otherwise: Value| {
@@ -257,7 +265,8 @@ async fn a_full_namespace_judges_a_transaction_by_the_branches_that_it_takes() {
     until("the quota is reached", is_full).await;
 
     let read = json!({ "request_range": { "key": "large" } });
-    let (not_taken, taken) = (if_absent("large", put("new", 1), read.clone()), if_absent("new", put("new", 1), read));
+    let not_taken = if_absent("large", put("new", 1), read.clone());
+    let taken = if_absent("new", put("new", 1), read);
     etcd.ok("KV.Txn", not_taken.clone()).await;
     etcd.ok("KV.Txn", if_absent("new", nested(not_taken.clone()), nested(taken.clone()))).await;
     assert_eq!(
@@ -294,10 +303,12 @@ async fn a_call_is_answered_whatever_its_authority_is() {
     for authority in [coded, plain("#initially=[127.0.0.1:2379]"), plain("10.0.0.1:2379,10.0.0.2:2379")] {
         let get = [&[0x82, 0x86, 0x04][..], &plain("/version")].concat();
         // The second request refers to the entry that the first added to HPACK's dynamic table.
-        let (first, second) = ([&get[..], &[0x41], &authority].concat(), [&get[..], &[0xbe]].concat());
+        let first = [&get[..], &[0x41], &authority].concat();
+        let second = [&get[..], &[0xbe]].concat();
         let sent =
             [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[]), frame(1, 5, 1, &first), frame(1, 5, 3, &second)];
-        let (mut connection, mut got) = (TcpStream::connect(&fronts.at[0].addr).await.unwrap(), Vec::new());
+        let mut connection = TcpStream::connect(&fronts.at[0].addr).await.unwrap();
+        let mut got = Vec::new();
         connection.write_all(&sent.concat()).await.unwrap();
         until("both are answered", async || {
             connection.read_buf(&mut got).await.unwrap();

@@ -56,7 +56,8 @@ async fn the_limits_are_those_of_the_called_node_and_all_replicas_apply_what_it_
     node.stop().await;
     RAISED.iter().for_each(|(flag, value)| node.add(flag, value));
     node.start();
-    let (raised, usual) = (&fronts.at[at], &fronts.at[(at + 1) % 3]);
+    let raised = &fronts.at[at];
+    let usual = &fronts.at[(at + 1) % 3];
     healthy(raised).await;
 
     assert_eq!(puts(raised, 16_384).await.unwrap().responses.len(), 16_384);
@@ -91,7 +92,8 @@ async fn large_values_are_imported_and_restored_unless_a_node_is_too_old_for_the
         assert!(refused.code() == Code::InvalidArgument && refused.message().contains("the cluster is at 15"), "{refused}");
     }
     put(&from.at[0], "the-large-one", 6_000_000).await.unwrap();
-    let (import, addrs) = (["etcd", "import", "--once", "--from", &from.at[0].addr], to.cluster.addrs());
+    let import = ["etcd", "import", "--once", "--from", &from.at[0].addr];
+    let addrs = to.cluster.addrs();
     program::run_at(&old.cluster.addrs(), &import).await.expect_failure(2, &["`the-large-one` has 6000013 bytes", "level 15"]);
     program::run_at(&addrs, &import).await.expect_ok();
     assert_eq!(value_bytes(&to.at[0], "the-large-one").await, 6_000_000);
@@ -109,7 +111,8 @@ async fn large_values_are_imported_and_restored_unless_a_node_is_too_old_for_the
 #[tokio::test(flavor = "multi_thread")]
 async fn all_but_the_newest_revisions_are_compacted() {
     let fronts = Fronts::start(1, &[("--etcd-keep-revisions", "5"), ("--etcd-compact-after", "100ms")]).await;
-    let (etcd, mut last) = (&fronts.at[0], 0);
+    let etcd = &fronts.at[0];
+    let mut last = 0;
     for _ in 0..20 {
         last = etcd.put("a", "").await;
     }
@@ -131,7 +134,8 @@ async fn quota_of(addrs: &[String], name: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_never_compacts_meets_nospace_and_gets_out_as_with_etcd() {
     let mut fronts = Fronts::start(3, &[]).await;
-    let (leader, addrs) = (fronts.leader(0).await, fronts.cluster.addrs());
+    let leader = fronts.leader(0).await;
+    let addrs = fronts.cluster.addrs();
     let etcd = fronts.at[(leader + 1) % 3].clone();
     let set = |name| ["namespace", "set", name, "--total-bytes", "1MiB"];
     program::run_at(&addrs, &set("default")).await.expect_failure(2, &["only a pinned"]);
@@ -162,7 +166,9 @@ async fn a_client_that_never_compacts_meets_nospace_and_gets_out_as_with_etcd() 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_quota_of_total_bytes_outlives_a_restart_a_restore_and_a_recovery() {
     let mut fronts = Fronts::start(1, &[]).await;
-    let (etcd, addrs, folder) = (fronts.at[0].clone(), fronts.cluster.addrs(), tempfile::tempdir().unwrap());
+    let etcd = fronts.at[0].clone();
+    let addrs = fronts.cluster.addrs();
+    let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
     put(&etcd, "a", 2000).await.unwrap();
     program::run_at(&addrs, &["namespace", "set", "etcd", "--total-bytes", "1KiB"]).await.expect_ok();
@@ -190,12 +196,14 @@ async fn the_quota_of_total_bytes_outlives_a_restart_a_restore_and_a_recovery() 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_store_is_served_on_several_addresses_and_all_advertised_ones_are_listed() {
     let mut fronts = Fronts::start(1, &[("--etcd-advertise", "one.example:1,two.example:2")]).await;
-    let (first, second) = (fronts.at[0].addr.clone(), free_addr());
+    let first = fronts.at[0].addr.clone();
+    let second = free_addr();
     let node = fronts.cluster.node(1);
     node.stop().await;
     node.set("--etcd", &format!("http://{first},http://{second}"));
     node.start();
-    let (first, second) = (Etcd::new(&first), Etcd::new(&second));
+    let first = Etcd::new(&first);
+    let second = Etcd::new(&second);
     healthy(&second).await;
     assert_eq!(first.put("a", "").await + 1, second.put("a", "").await);
     let listed = second.ok("Cluster.MemberList", json!({})).await;
@@ -212,7 +220,8 @@ async fn shakes_hands(addr: &str, version: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_addresses_for_etcd_take_tls_1_2_and_each_has_its_own_scheme() {
     for takes_old in [true, false] {
-        let (folder, secured) = (tempfile::tempdir().unwrap(), free_addr());
+        let folder = tempfile::tempdir().unwrap();
+        let secured = free_addr();
         let etcd = EtcdOptions::default().also_listen(format!("https://{secured}"));
         let mut builder = Node::builder(folder.path()).listen("127.0.0.1:0").secret(Secret::from_bytes([1; 32]));
         builder.options().etcd = if takes_old { etcd } else { etcd.tls13_only() };

@@ -13,7 +13,8 @@ use super::{Fronts, until};
 
 /// Starts a snapshot, and returns its first response and the stream of the remaining ones.
 async fn begin(etcd: &Etcd) -> Result<(SnapshotResponse, Streaming<SnapshotResponse>), Status> {
-    let (mut grpc, path) = (Grpc::new(etcd.channel.clone()), "/etcdserverpb.Maintenance/Snapshot".parse().unwrap());
+    let mut grpc = Grpc::new(etcd.channel.clone());
+    let path = "/etcdserverpb.Maintenance/Snapshot".parse().unwrap();
     grpc.ready().await.unwrap();
     let codec = ProstCodec::<SnapshotRequest, SnapshotResponse>::default();
     let mut request = Request::new(SnapshotRequest {});
@@ -39,7 +40,9 @@ async fn finish((mut last, mut responses): (SnapshotResponse, Streaming<Snapshot
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_is_restored_into_a_running_cluster_and_as_a_new_one() {
     let fronts = Fronts::start(1, &[]).await;
-    let (etcd, addrs, folder) = (&fronts.at[0], fronts.cluster.addrs(), tempfile::tempdir().unwrap());
+    let etcd = &fronts.at[0];
+    let addrs = fronts.cluster.addrs();
+    let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
     for (key, value) in [("a", "1"), ("a", "2"), ("large", "v".repeat(300_000).as_str())] {
         etcd.put(key, value).await;
@@ -70,7 +73,8 @@ async fn a_snapshot_is_restored_into_a_running_cluster_and_as_a_new_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_holds_one_revision_and_is_read_no_faster_than_its_caller_takes_it() {
     let fronts = Fronts::start(1, &[]).await;
-    let (etcd, value) = (&fronts.at[0], Bytes::from(vec![0; 1 << 20]));
+    let etcd = &fronts.at[0];
+    let value = Bytes::from(vec![0; 1 << 20]);
     let mut grpc = Grpc::new(etcd.channel.clone());
     // Together, these values are several times larger than the connection's buffers and one page of rows.
     for key in 0..24 {
@@ -79,7 +83,8 @@ async fn a_snapshot_holds_one_revision_and_is_read_no_faster_than_its_caller_tak
         grpc.unary(request, "/etcdserverpb.KV/Put".parse().unwrap(), ProstCodec::<PutRequest, ()>::default()).await.unwrap();
     }
     let callers = [Etcd::new(&etcd.addr), Etcd::new(&etcd.addr)];
-    let (first, second) = (begin(&callers[0]).await.unwrap(), begin(&callers[1]).await.unwrap());
+    let first = begin(&callers[0]).await.unwrap();
+    let second = begin(&callers[1]).await.unwrap();
     let deleted = revision(&etcd.ok("KV.DeleteRange", json!({ "key": "k", "range_end": "l" })).await);
     assert!(finish(first).await.unwrap().len() > 24 << 20);
     etcd.ok("KV.Compact", json!({ "revision": deleted })).await;
@@ -101,7 +106,8 @@ async fn no_snapshot_is_taken_of_an_unfinished_import() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_that_passwords_protect_do_not_move_into_an_open_cluster() {
     let (from, to) = tokio::join!(Fronts::start(1, &[]), Fronts::start(1, &[]));
-    let (folder, addrs) = (tempfile::tempdir().unwrap(), to.cluster.addrs());
+    let folder = tempfile::tempdir().unwrap();
+    let addrs = to.cluster.addrs();
     from.at[0].add_root_and_app().await;
     from.at[0].ok("Auth.AuthEnable", json!({})).await;
     let root = from.at[0].login("root", "rootpw").await;

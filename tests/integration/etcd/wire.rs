@@ -152,13 +152,14 @@ impl Etcd {
 
     /// Opens a call and sends its first request. The request stream stays open only for client-streaming methods.
     pub(crate) async fn open(&self, name: &str, first: Option<Value>) -> Result<Stream, Value> {
-        let (method, (requests, sent)) = (method(name), unbounded());
+        let method = method(name);
+        let (requests, sent) = unbounded();
         first.into_iter().for_each(|first| requests.unbounded_send(message(name, first)).unwrap());
         if !method.is_client_streaming() {
             requests.close_channel();
         }
-        let (mut grpc, mut request) =
-            (tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX), Request::new(sent));
+        let mut grpc = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut request = Request::new(sent);
         if self.needs_leader {
             request.metadata_mut().insert("hasleader", "true".parse().unwrap());
         }

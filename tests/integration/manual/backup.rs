@@ -67,7 +67,8 @@ pub(super) async fn three_members() -> Option<Shell> {
     shell.add_hosts(5).await;
     // The first machine uses the data directory from the page.
     for (id, disk) in [(1, "/var/lib/kontiki"), (2, "/var/lib/kontiki-2"), (3, "/var/lib/kontiki-3")] {
-        let (node_id, listen) = (format!("node_id = {id}"), format!("listen = \"10.0.0.{id}"));
+        let node_id = format!("node_id = {id}");
+        let listen = format!("listen = \"10.0.0.{id}");
         let own = [("node_id = 2", node_id.as_str()), ("listen = \"10.0.0.2", listen.as_str()), ("/var/lib/kontiki", disk)];
         shell.save(blocks::LOST_DISKS_SETTINGS, &own, &format!("{id}.toml"));
         paste_on(&mut shell, id, blocks::LOST_DISKS_START).await;
@@ -100,8 +101,10 @@ async fn three_disks_are_lost() {
 #[tokio::test]
 async fn a_majority_is_lost_for_good() {
     let Some(mut shell) = Shell::open().await else { return };
-    let (second, third) = (shell.folder().join("var/lib/kontiki-2"), shell.folder().join("mnt/disk-of-3"));
-    let (second, third) = (second.to_string_lossy().into_owned(), third.to_string_lossy().into_owned());
+    let second = shell.folder().join("var/lib/kontiki-2");
+    let third = shell.folder().join("mnt/disk-of-3");
+    let second = second.to_string_lossy().into_owned();
+    let third = third.to_string_lossy().into_owned();
     shell.line("mkdir -p ./var/lib ./mnt").await;
     hosts(&mut shell, &["./h1", &second, &third, "./h4", "./h5"]).await;
     end_all(&mut shell).await;

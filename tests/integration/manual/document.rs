@@ -30,7 +30,9 @@ pub(crate) struct Fence {
 
 /// Returns all code blocks of a page.
 pub(crate) fn fences(page: &str) -> Vec<Fence> {
-    let (mut found, mut heading, mut lines) = (Vec::new(), "", page.lines().enumerate());
+    let mut found = Vec::new();
+    let mut heading = "";
+    let mut lines = page.lines().enumerate();
     while let Some((at, line)) = lines.next() {
         if let Some(info) = line.trim_start().strip_prefix("```") {
             let inside: Vec<&str> = lines.by_ref().map(|(_, line)| line).take_while(|line| line.trim() != "```").collect();

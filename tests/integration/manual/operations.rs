@@ -35,7 +35,8 @@ pub(super) async fn grown() -> Option<Shell> {
 
 /// Runs only that line of a block which starts the node with this data directory.
 async fn start_as_in(shell: &mut Shell, block: Block, data: &str) {
-    let (text, start) = (block.read().text, format!("kontiki server --data {data} "));
+    let text = block.read().text;
+    let start = format!("kontiki server --data {data} ");
     shell.line(text.lines().find(|line| line.starts_with(&start)).expect("it is started there")).await;
 }
 

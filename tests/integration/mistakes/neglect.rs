@@ -37,7 +37,8 @@ impl Operator {
 
     /// Runs `kontiki check`, and returns whether every partition passes.
     pub(super) async fn check(&self) -> Outcome<bool> {
-        let (mut check, mut passes) = (self.cluster.client().await?.with_timeout(3 * SECOND).check_replicas(), true);
+        let mut check = self.cluster.client().await?.with_timeout(3 * SECOND).check_replicas();
+        let mut passes = true;
         while let Some(span) = check.next().await? {
             passes &= span.finding.is_none();
         }
@@ -83,9 +84,11 @@ pub(super) fn neglect_and_repair(seed: u64) {
         let client = cluster.client().await?.with_timeout(3 * SECOND);
         let mut operator = Operator::new(cluster, 3).await?;
         operator.write_once_healthy().await?;
-        let (mut harmed, mut may_have_one_copy) = (BTreeSet::new(), false);
+        let mut harmed = BTreeSet::new();
+        let mut may_have_one_copy = false;
         for _ in 0..dice.between(2, 6) {
-            let (cluster, node) = (&operator.cluster, NodeId(dice.between(1, nodes)));
+            let cluster = &operator.cluster;
+            let node = NodeId(dice.between(1, nodes));
             match dice.below(8) {
                 0 if harmed.is_empty() && !may_have_one_copy => {
                     harmed.insert(node);

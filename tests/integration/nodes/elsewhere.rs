@@ -60,7 +60,8 @@ async fn every_address_may_change_at_once_if_each_node_is_told_where_the_others_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_address_leads_into_no_other_cluster() {
-    let (mut cluster, mut other) = (Cluster::start(3, cuts()).await, Cluster::start(3, cuts()).await);
+    let mut cluster = Cluster::start(3, cuts()).await;
+    let mut other = Cluster::start(3, cuts()).await;
     cluster.client().await.put("whose", "ours").await.expect("written");
     other.client().await.put("whose", "theirs").await.expect("written");
     assert!(cluster.node(3).stop().await.success());

@@ -31,7 +31,8 @@ async fn refusal(addr: &str, messages: Vec<v1::Envelope>) -> String {
 
 /// Sends invalid messages to the second node, posing as the first.
 pub(crate) async fn is_refused(cluster: &Cluster, client: &Client) {
-    let (from, to) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+    let from = &cluster.nodes()[0];
+    let to = &cluster.nodes()[1];
     let id = statuses(client).await.expect("asked")[&to.id()].cluster;
     let map = client.refresh_map().await.expect("a map");
     let partition = map.partitions.last().expect("not empty");

@@ -73,7 +73,8 @@ async fn two_nodes_that_are_emptied_at_once_do_not_hinder_each_other() {
         cluster.add(Server::joining(cluster.folder(), id, &cluster.addrs())).await;
     }
     let load = Load::start(&cluster).await;
-    let (from_us, addrs) = (load.history().now_us(), cluster.addrs());
+    let from_us = load.history().now_us();
+    let addrs = cluster.addrs();
     let empty = async |node: &str| program::run_at(&addrs, &["node", "decommission", node, "--wait"]).await.expect_ok();
     tokio::join!(empty("1"), empty("2"));
     load.went_on("two nodes emptied at once", from_us);

@@ -76,7 +76,8 @@ async fn until_spread(cluster: &Cluster, client: &Client) {
     loop {
         let leaders = all_led(client, &partitions, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
         let led = |node: u64| leaders.values().filter(|leader| **leader == node).count();
-        let (least, most) = (partitions.len() / cluster.nodes().len(), partitions.len().div_ceil(cluster.nodes().len()));
+        let least = partitions.len() / cluster.nodes().len();
+        let most = partitions.len().div_ceil(cluster.nodes().len());
         if cluster.nodes().iter().all(|node| (least..=most).contains(&led(node.id()))) {
             return;
         }

@@ -74,7 +74,8 @@ async fn an_older_copy_that_is_put_in_the_place_of_a_running_nodes_directory_is_
     let mut cluster = Cluster::start(3, cuts()).await;
     let client = cluster.client().await;
     let load = Load::start(&cluster).await;
-    let (data, copy) = (cluster.node(3).data().to_owned(), cluster.folder().join("copy"));
+    let data = cluster.node(3).data().to_owned();
+    let copy = cluster.folder().join("copy");
     assert!(cluster.node(3).stop().await.success());
     copy_all(&data, &copy);
     cluster.node(3).start();
@@ -123,7 +124,8 @@ async fn a_node_may_move_to_another_address_but_not_to_that_of_another_node() {
     let client = cluster.client().await;
     until("all are registered", &cluster, &client, |map| map.nodes.iter().all(|info| info.store.is_some())).await;
     let load = Load::start(&cluster).await;
-    let (own, taken) = (cluster.nodes()[2].addr().to_owned(), cluster.nodes()[1].addr().to_owned());
+    let own = cluster.nodes()[2].addr().to_owned();
+    let taken = cluster.nodes()[1].addr().to_owned();
 
     // A node that is mistakenly started with the address of node 2 reports the error, and the map keeps its old address.
     assert!(cluster.node(3).stop().await.success());
@@ -179,7 +181,8 @@ async fn a_disk_that_a_partition_needs_is_not_taken_for_lost() {
     cluster.node(3).kill().await;
     let addrs = [cluster.addrs()[0].clone()];
     program::run_at(&addrs, &["node", "remove", "3"]).await.expect_failure(2, &["n3 cannot be removed", "the only replica of"]);
-    let (data, aside) = (cluster.node(3).data().to_owned(), cluster.folder().join("not-mounted"));
+    let data = cluster.node(3).data().to_owned();
+    let aside = cluster.folder().join("not-mounted");
     std::fs::rename(&data, &aside).expect("moved");
     cluster.node(3).start();
     cluster.node(3).says("would take the place of n3, but n3 cannot be removed", "has joined").await;

@@ -114,7 +114,8 @@ fn harmed(
     messages: impl Stream<Item = Envelope> + Send + 'static,
     harms: Harms,
 ) -> impl Stream<Item = Envelope> + Send + 'static {
-    let (mut is_done, mut held) = (false, None);
+    let mut is_done = false;
+    let mut held = None;
     // A `None` ends the stream.
     let pass = move |mut message: Envelope| {
         let is_large = message.attachments.first().is_some_and(|rows| rows.len() as u64 >= VALUE_BYTES);

@@ -32,7 +32,8 @@ fn numbered(_: usize, addrs: Vec<String>) -> Vec<String> {
 async fn start(cluster: &mut Cluster) -> Client {
     cluster.start_all();
     cluster.all_ready().await;
-    let (client, count) = (cluster.client().await, cluster.nodes().len());
+    let client = cluster.client().await;
+    let count = cluster.nodes().len();
     let are_registered = |map: &PartitionMap| map.nodes.len() == count && map.nodes.iter().all(|node| node.store.is_some());
     until("all nodes are registered", cluster, &client, are_registered).await;
     progress::level_risen(&client, DEADLINE).await.expect("the cluster level rises");
@@ -107,7 +108,8 @@ async fn a_node_whose_address_is_not_listed_says_so_and_creates_no_cluster() {
 async fn a_decommissioned_node_returns_only_when_it_is_readmitted() {
     let mut cluster = prepare(4, numbered);
     let client = start(&mut cluster).await;
-    let (addrs, own) = (cluster.addrs()[..3].to_vec(), cluster.node(4).addr().to_owned());
+    let addrs = cluster.addrs()[..3].to_vec();
+    let own = cluster.node(4).addr().to_owned();
     let ask = async |args: &[&str]| program::run_at(&addrs, args).await;
     let respelt = own.replace("127.0.0.1", "LOCALHOST");
     ask(&["node", "readmit", own.as_str()]).await.expect_failure(2, &["n4", "is a member"]);

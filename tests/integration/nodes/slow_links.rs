@@ -36,7 +36,8 @@ impl Tunnels {
         let tunnels = Arc::new(Self { bytes_per_second: FAST_BYTES_PER_SECOND.into(), carried_bytes: 0.into() });
         let mut cluster = Cluster::prepare(nodes, cuts);
         for id in 1..=nodes {
-            let (listener, behind) = (TcpListener::bind(cluster.node(id).addr()).await.expect("a free port"), free_addr());
+            let listener = TcpListener::bind(cluster.node(id).addr()).await.expect("a free port");
+            let behind = free_addr();
             cluster.node(id).set("--listen", &behind);
             tokio::spawn(tunnels.clone().serve(listener, behind));
         }
@@ -51,7 +52,8 @@ impl Tunnels {
         while let Ok((near, _)) = listener.accept().await {
             let Ok(far) = TcpStream::connect(&behind).await else { continue };
             near.set_nodelay(true).and(far.set_nodelay(true)).expect("open sockets");
-            let ((from_near, to_near), (from_far, to_far)) = (near.into_split(), far.into_split());
+            let (from_near, to_near) = near.into_split();
+            let (from_far, to_far) = far.into_split();
             tokio::spawn(self.clone().carry(from_near, to_far));
             tokio::spawn(self.clone().carry(from_far, to_near));
         }
@@ -150,7 +152,8 @@ async fn a_snapshot_arrives_although_one_chunk_takes_longer_than_the_progress_ti
 
 /// Puts a base64-encoded value through the etcd HTTP gateway, with a timeout of a minute. Returns the HTTP response.
 async fn put_through_etcd(addr: &str, value: &str) -> String {
-    let (body, mut answer) = (format!(r#"{{"key":"YQ==","value":"{value}"}}"#), String::new());
+    let body = format!(r#"{{"key":"YQ==","value":"{value}"}}"#);
+    let mut answer = String::new();
     let head = format!("POST /v3/kv/put HTTP/1.1\r\nHost: {addr}\r\nGrpc-Timeout: 60S\r\nConnection: close");
     let mut connection = TcpStream::connect(addr).await.expect("connects");
     connection.write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await.expect("sent");
@@ -170,7 +173,8 @@ async fn a_put_of_etcd_gets_the_timeout_of_its_caller_while_there_is_a_leader() 
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 
     cluster.kill_together(&[2, 3]).await;
-    let (since, answer) = (Instant::now(), put_through_etcd(&etcd, "").await);
+    let since = Instant::now();
+    let answer = put_through_etcd(&etcd, "").await;
     assert!(answer.contains("request timed out") && since.elapsed() < Duration::from_secs(30), "{answer}");
 }
 

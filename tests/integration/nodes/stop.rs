@@ -25,7 +25,8 @@ async fn a_node_that_is_stopped_hands_over_first() {
         // The node must lead a partition, so that it has something to transfer.
         until_spread(&cluster, &load.client).await;
         let leaders = progress::all_led(&load.client, &partitions, DEADLINE).await.expect("every partition is led");
-        let (from_us, since) = (load.history().now_us(), Instant::now());
+        let from_us = load.history().now_us();
+        let since = Instant::now();
         assert!(cluster.node(id).stop().await.success());
         let took = since.elapsed();
         load.serves().await;

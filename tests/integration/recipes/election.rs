@@ -13,7 +13,8 @@ use super::{SECOND, TTL, text};
 fn followers_see_each_leader_until_it_dies_or_resigns() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let (election, node) = (Election::new(&client, "boss"), cluster.leader_of("boss").await?);
+        let election = Election::new(&client, "boss");
+        let node = cluster.leader_of("boss").await?;
         let mut leader = election.follow().await?;
         assert_eq!(leader.now(), None);
         let there = cluster.clone();

@@ -220,7 +220,8 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
     use MismatchKind::{Duplicate, Invalid, Missing, Stale};
     Cluster::builder().boundaries(["users/.rows/"]).run(|cluster| async move {
         let client = cluster.client().await?;
-        let (Schema { users, by_mail, .. }, unaware) = (schema(&client)?, Table::<u64, User>::new(&client, "users")?);
+        let Schema { users, by_mail, .. } = schema(&client)?;
+        let unaware = Table::<u64, User>::new(&client, "users")?;
         let check = async || by_mail.check().await.map(|all| all.into_iter().map(|one| (one.kind, one.key)).collect::<Vec<_>>());
         for (id, mail) in [(1, "a"), (2, "b"), (3, "c")] {
             users.put(&id, &user(mail, 1)).await?;

@@ -31,9 +31,12 @@ fn tolerate<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
 /// Writes until `done`, and returns the number of acknowledged calls.
 async fn write(cluster: &Cluster, name: &str, done: &Cell<bool>) -> Outcome<usize> {
     let client = cluster.client().await?;
-    let (users, mut dice, mut acknowledged) = (schema(&client)?.users, Dice::of(cluster.seed(), name), 0);
+    let users = schema(&client)?.users;
+    let mut dice = Dice::of(cluster.seed(), name);
+    let mut acknowledged = 0;
     while !done.get() {
-        let (id, other) = (dice.below(ROWS / 2), dice.below(ROWS / 2));
+        let id = dice.below(ROWS / 2);
+        let other = dice.below(ROWS / 2);
         let result = match dice.below(6) {
             0 => users.delete(&id).await.map(drop),
             1 => client.transact(async |tx| swap(tx, &users, id, other).await).await,
@@ -87,13 +90,15 @@ async fn scenario(cluster: Cluster) -> Outcome<()> {
     for id in 0..ROWS {
         before.put(&id, &user(&format!("old{id}"), 1)).await?;
     }
-    let (mut mirror, done) = (before.mirror().await?, Cell::new(false));
+    let mut mirror = before.mirror().await?;
+    let done = Cell::new(false);
     let writers = try_join_all(["a", "b", "c", "d"].map(|name| write(&cluster, name, &done)));
     let (acknowledged, (), ()) =
         futures::try_join!(writers, rebuild_and_read(&client, &done), split_and_kill(&cluster, &client, &done))?;
     assert!(acknowledged.iter().sum::<usize>() >= 40, "{acknowledged:?}");
 
-    let (mut stored, mut expected) = (BTreeMap::new(), BTreeMap::new());
+    let mut stored = BTreeMap::new();
+    let mut expected = BTreeMap::new();
     for row in rows(&client, "users/").await? {
         let Some(id) = row.key.strip_prefix(b"users/.rows/") else {
             stored.insert(row.key.to_vec(), row.value.to_vec());

@@ -36,11 +36,15 @@ async fn memory_is_flat_and_no_write_fails() -> Outcome {
         let add = |batch: WriteBatch, id| batch.put(users.stored_key(&id), format!(r#"{{"mail":"{id}@EXAMPLE.COM","age":1}}"#));
         client.write((first..count.min(first + 4000)).fold(WriteBatch::new(), add)).await?;
     }
-    let (began, done, writes, slowest) = (Instant::now(), Cell::new(false), Cell::new(0), Cell::new(Duration::ZERO));
+    let began = Instant::now();
+    let done = Cell::new(false);
+    let writes = Cell::new(0);
+    let slowest = Cell::new(Duration::ZERO);
     let write = async |writer| {
         let mut dice = Dice::of(writer, "rows");
         while !done.get() {
-            let (id, sent) = (dice.below(count), Instant::now());
+            let id = dice.below(count);
+            let sent = Instant::now();
             users.put(&id, &user(&format!("{id}@{writer}.example.com"), 2)).await?;
             writes.set(writes.get() + 1);
             slowest.set(slowest.get().max(sent.elapsed()));
@@ -58,7 +62,8 @@ async fn memory_is_flat_and_no_write_fails() -> Outcome {
     let upgrade = async { users.upgrade(|_, old| Ok(user(&old.mail.to_lowercase(), old.age))).await.inspect(|_| done.set(true)) };
     let (rewritten, samples, _) =
         futures::try_join!(upgrade, sample, try_join_all((0..WRITERS).map(|writer| write(writer + 1))))?;
-    let (early, peak) = (samples[samples.len() / 10], samples.iter().copied().fold(0, u64::max));
+    let early = samples[samples.len() / 10];
+    let peak = samples.iter().copied().fold(0, u64::max);
     println!("upgraded {count} rows in {:.1?}, and rewrote {rewritten}", began.elapsed());
     println!("{} writes beside it, none failed, and the slowest took {:.0?}", writes.get(), slowest.get());
     println!("memory: {early} KiB after a tenth of the time, and at most {peak} KiB");

@@ -18,7 +18,8 @@ const LINE: &str = "job/.lock/";
 #[test]
 fn waiters_hold_one_at_a_time_in_turn_with_rising_numbers() {
     Cluster::builder().run(|cluster| async move {
-        let (client, held) = (cluster.client().await?, RefCell::new(Vec::new()));
+        let client = cluster.client().await?;
+        let held = RefCell::new(Vec::new());
         let hold = async |waiter: u32| {
             sleep(waiter * SECOND / 10).await;
             let lock = Lock::new(&client, "job").ttl(TTL).acquire().await?;
@@ -44,7 +45,8 @@ fn paused_holder(cluster: Builder) {
     cluster.run(|cluster| async move {
         let client = cluster.client().await?;
         let node = cluster.others(cluster.leader_of(LINE).await?)[0];
-        let ((holds, held), (go_on, goes_on)) = (oneshot::channel(), oneshot::channel());
+        let (holds, held) = oneshot::channel();
+        let (go_on, goes_on) = oneshot::channel();
         let first = cluster.on(node, |node| async move {
             let client = node.client();
             let lock = Lock::new(&client, "job").ttl(TTL).acquire().await?;

@@ -30,7 +30,8 @@ async fn worker(node: Arc<Node>) {
 
 /// Checks that the jobs of each order key completed once and in order, starting from 0. Returns the workers' names.
 fn assert_in_turn(sent: &[Row], each: usize) -> BTreeSet<String> {
-    let (mut by_key, mut workers) = (BTreeMap::<_, Vec<usize>>::new(), BTreeSet::new());
+    let mut by_key = BTreeMap::<_, Vec<usize>>::new();
+    let mut workers = BTreeSet::new();
     for row in sent {
         let words: Vec<_> = text(&row.value).split(' ').map(str::to_owned).collect();
         by_key.entry(words[0].clone()).or_default().push(words[1].parse().expect("a number"));
@@ -70,7 +71,8 @@ fn each_job_ends_once_and_in_turn_while_workers_die_stand_still_and_come_back() 
 fn a_worker_that_is_dropped_hands_its_running_job_over_at_once() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let (mail, began) = (Queue::new(&client, "mail").ttl(120 * SECOND), Notify::new());
+        let mail = Queue::new(&client, "mail").ttl(120 * SECOND);
+        let began = Notify::new();
         let number = mail.push("key", "body").await?;
         let stuck = mail.work(1, async |_| {
             began.notify_one();
@@ -90,7 +92,9 @@ fn a_worker_that_is_dropped_hands_its_running_job_over_at_once() {
 fn the_result_of_a_worker_whose_claim_has_ended_is_refused() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let (mail, attempts, ended) = (Queue::new(&client, "mail"), AtomicUsize::new(0), Notify::new());
+        let mail = Queue::new(&client, "mail");
+        let attempts = AtomicUsize::new(0);
+        let ended = Notify::new();
         mail.push("key", "body").await?;
         let work = mail.work(1, async |_| {
             let attempt = attempts.fetch_add(1, Relaxed);
@@ -121,7 +125,8 @@ fn the_result_of_a_worker_whose_claim_has_ended_is_refused() {
 fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let (mail, ran) = (Queue::new(&client, "mail").attempts(3), RefCell::new(Vec::new()));
+        let mail = Queue::new(&client, "mail").attempts(3);
+        let ran = RefCell::new(Vec::new());
         let bad = mail.push("key", "bad").await?;
         mail.push("key", "behind").await?;
         mail.push("other", "refused").await?;
@@ -153,7 +158,8 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
 fn a_backlog_longer_than_what_is_kept_in_memory_runs_in_turn() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
-        let (mail, ran) = (Queue::new(&client, "mail"), RefCell::new(Vec::new()));
+        let mail = Queue::new(&client, "mail");
+        let ran = RefCell::new(Vec::new());
         let size = |job: usize| if job < 5 { 200_000 } else { job };
         let jobs = (0..600).map(|job| mail.pushing("key", vec![0; size(job)])).collect::<Result<Vec<_>, _>>()?;
         client.write(jobs.into_iter().fold(WriteBatch::new(), WriteBatch::and)).await?;
@@ -171,7 +177,8 @@ fn a_backlog_longer_than_what_is_kept_in_memory_runs_in_turn() {
 fn wrong_settings_sizes_and_rows_are_refused() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
-        let (mail, run) = (Queue::new(&client, "mail"), async |_| Ok(WriteBatch::new()));
+        let mail = Queue::new(&client, "mail");
+        let run = async |_| Ok(WriteBatch::new());
         assert_invalid(mail.work(0, run).await, "concurrency 0");
         assert_invalid(mail.clone().attempts(0).work(1, run).await, "0 attempts");
         assert_invalid(mail.clone().ttl(SECOND / 10).work(1, run).await, "the TTL is 100 ms");

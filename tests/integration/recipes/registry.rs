@@ -77,7 +77,8 @@ fn the_channel_leaves_a_dead_instance_within_a_second_and_takes_it_back() {
         assert_eq!(shares(&channel).await?, [(1, 10), (2, 10), (3, 10)]);
 
         cluster.power_cut(2).await?;
-        let (died, mut calls) = (Instant::now(), Vec::new());
+        let died = Instant::now();
+        let mut calls = Vec::new();
         for _ in 0..300 {
             let call = ask(channel.clone());
             calls.push(tokio::spawn(async move { (call.await, died.elapsed()) }));
@@ -153,7 +154,8 @@ fn a_call_waits_for_an_instance_and_none_goes_to_one_that_has_left() {
 fn an_instance_that_was_not_heard_registers_again_and_a_dropped_one_leaves() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let (registry, here) = (Registry::new(&client).ttl(TTL), Instance::at("here:1").zone("a"));
+        let registry = Registry::new(&client).ttl(TTL);
+        let here = Instance::at("here:1").zone("a");
         let mut instances = registry.resolve("search").await?;
         let registration = registry.register("search", here.clone()).await?;
         assert_eq!(instances.changed().await?, std::slice::from_ref(&here));

@@ -88,11 +88,14 @@ async fn second(client: &Client, id_and_nick: Option<(u64, u64)>) -> Result<(), 
 }
 
 async fn program(node: Arc<Node>, deployment: Arc<Deployment>, seed: u64) {
-    let (client, deployed) = (node.client(), &deployment.versions[node.id().0 as usize - 1]);
+    let client = node.client();
+    let deployed = &deployment.versions[node.id().0 as usize - 1];
     let mut dice = Dice::of(seed, &deployment.starts.fetch_add(1, Relaxed).to_string());
     let write = async {
         loop {
-            let (id, name, version) = (dice.below(ROWS / SPACING) * SPACING, ROWS + dice.below(60), deployed.load(Relaxed));
+            let id = dice.below(ROWS / SPACING) * SPACING;
+            let name = ROWS + dice.below(60);
+            let version = deployed.load(Relaxed);
             let result = match version {
                 1 => log_in(&client, id, name).await,
                 2 => second(&client, Some((id, name))).await,
@@ -161,7 +164,8 @@ async fn scenario(cluster: Cluster, deployment: Arc<Deployment>) -> Outcome {
 /// Compares one snapshot of the rows with the counters, and with indexes that are computed here.
 async fn check(client: &Client) -> Outcome {
     let all: BTreeMap<_, _> = rows(client, "").await?.into_iter().map(|row| (Key::new(row.key), Key::new(row.value))).collect();
-    let (mut expected, mut changed_by_both) = (BTreeMap::new(), 0);
+    let mut expected = BTreeMap::new();
+    let mut changed_by_both = 0;
     for id in 0..ROWS {
         let user: Second = serde_json::from_slice(all[&Key::new("users/.rows/").with(id)].as_ref())?;
         let counted =

@@ -50,8 +50,11 @@ fn every_kind_of_rewrite_keeps_unknown_fields() {
 fn an_index_answers_only_while_it_is_complete() {
     on_one_node(|client| async move {
         client.split_at("t/.schema").await?;
-        let (first, second, third) = (numbers(&client, 1)?, numbers(&client, 2)?, numbers(&client, 3)?);
-        let (plain, unique) = (first.index("n", |n| *n)?, second.unique_index("n", |n| *n)?);
+        let first = numbers(&client, 1)?;
+        let second = numbers(&client, 2)?;
+        let third = numbers(&client, 3)?;
+        let plain = first.index("n", |n| *n)?;
+        let unique = second.unique_index("n", |n| *n)?;
         let causes = async || {
             [
                 cause(unique.get(&10).await),
@@ -86,7 +89,8 @@ fn an_index_answers_only_while_it_is_complete() {
 fn a_transaction_that_spans_an_upgrade_is_refused() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
-        let (old, new) = (numbers(&client, 1)?, numbers(&cluster.client().await?, 2)?);
+        let old = numbers(&client, 1)?;
+        let new = numbers(&cluster.client().await?, 2)?;
         let late = client.transact(async |tx| {
             old.put_in(tx, &1, &1).await?;
             new.upgrade(|_, n| Ok(n)).await
@@ -144,7 +148,9 @@ fn an_upgrade_passes_a_row_that_is_written_without_pause() {
             let table = numbers(&cluster.client().await?, 1)?;
             table.unique_index("n", |n| *n).map(|_| table)
         };
-        let (table, busy, done) = (open().await?, open().await?, Cell::new(false));
+        let table = open().await?;
+        let busy = open().await?;
+        let done = Cell::new(false);
         table.put(&1, &1).await?;
         let write = async || {
             while !done.get() {
@@ -193,7 +199,8 @@ fn mistakes_with_versions_are_named() {
 #[test]
 fn a_put_without_a_version_indexes_a_row_that_is_older_than_the_index() {
     on_one_node(|client| async move {
-        let (unaware, indexed) = (Table::<u64, User>::new(&client, "users")?, schema(&client)?);
+        let unaware = Table::<u64, User>::new(&client, "users")?;
+        let indexed = schema(&client)?;
         unaware.put(&1, &user("a", 1)).await?;
         unaware.put(&2, &user("a", 1)).await?;
         indexed.users.put(&1, &user("a", 1)).await?;

@@ -59,7 +59,8 @@ async fn callers_have_their_rights_at_every_node() {
     let compare = vec![pb::Compare { key: "a".into(), ..Default::default() }];
     for (at, node) in cluster.nodes.iter().enumerate() {
         for (credentials, expected) in &callers {
-            let (etcd, peer) = (channel_to(node.etcd_addr().unwrap(), credentials), format!("http://later:{}", at + 1));
+            let etcd = channel_to(node.etcd_addr().unwrap(), credentials);
+            let peer = format!("http://later:{}", at + 1);
             let row = [
                 call(&etcd, "KV/Range", range("b/", "b0")).await,
                 call(&etcd, "KV/Range", range("b/", "\0")).await,
@@ -75,7 +76,8 @@ async fn callers_have_their_rights_at_every_node() {
             assert_eq!(String::from_iter(row), *expected, "at {}", node.id());
         }
     }
-    let (reader, root) = (&callers[2].0, channel_to(cluster.nodes[0].etcd_addr().unwrap(), &callers[5].0));
+    let reader = &callers[2].0;
+    let root = channel_to(cluster.nodes[0].etcd_addr().unwrap(), &callers[5].0);
     let beside = cluster.client(reader.token.as_ref().unwrap()).await.in_namespace(id);
     let all = Query::Read(Op::Range(Range { range: KeyRange::all(), ..Range::default() }).into());
     assert!(matches!(beside.pinned(Call::Query(all, Freshness::Linearizable)).await, Err(CallError::Denied(_))));
@@ -85,8 +87,8 @@ async fn callers_have_their_rights_at_every_node() {
     assert_eq!(call(&root, "Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: 600, id: 5 }).await, '.');
     assert_eq!(call(&root, "KV/Put", pb::PutRequest { lease: 5, ..put("b/2") }).await, '.');
     assert_eq!(call(&reader, "Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 5 }).await, 'P');
-    let (writer, leased) =
-        (channel_to(cluster.nodes[2].etcd_addr().unwrap(), &callers[3].0), |key| pb::PutRequest { lease: 5, ..put(key) });
+    let writer = channel_to(cluster.nodes[2].etcd_addr().unwrap(), &callers[3].0);
+    let leased = |key| pb::PutRequest { lease: 5, ..put(key) };
     for expected in ['.', 'P'] {
         assert_eq!(call(&writer, "KV/Put", leased("b/3")).await, expected);
         assert_eq!(call(&writer, "Lease/LeaseKeepAlive", pb::LeaseKeepAliveRequest { id: 5 }).await, expected);
@@ -96,7 +98,8 @@ async fn callers_have_their_rights_at_every_node() {
     let create = |key: &'static str| pb::WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(pb::WatchCreateRequest { key: key.into(), ..Default::default() })),
     };
-    let (mut grpc, requests) = (Grpc::new(reader), Request::new(stream::iter([create("a"), create("b/1")])));
+    let mut grpc = Grpc::new(reader);
+    let requests = Request::new(stream::iter([create("a"), create("b/1")]));
     grpc.ready().await.unwrap();
     let watch =
         grpc.streaming(requests, "/etcdserverpb.Watch/Watch".parse().unwrap(), ProstCodec::<_, pb::WatchResponse>::default());

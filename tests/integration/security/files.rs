@@ -54,7 +54,8 @@ pub(crate) fn give_files(server: &mut Server, folder: &Path, name: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
     let mut cluster = Cluster::prepare(3, Cuts::Even(1));
-    let (folder, http) = (cluster.folder().to_owned(), free_addr());
+    let folder = cluster.folder().to_owned();
+    let http = free_addr();
     let make =
         "authority ca; authority other; issue n1 ca 10 $host; age n1 ca 10; issue n2 ca 7 $host; issue n3 ca 99 $host; issue n4 other 99 $host
         issue root ca 99; issue ann ca 99 extendedKeyUsage=clientAuth; issue root_foreign other 99; issue root_expired ca 0";

@@ -124,8 +124,10 @@ fn internal(user: &str) -> Bytes {
 }
 
 fn write(part: Part, other: &str) -> Write<Bytes> {
-    let (key, value) = (internal(other), Bytes::new());
-    let (mut conditions, mut ops) = (vec![], vec![Op::Put { key: internal("b/1"), value: value.clone() }]);
+    let key = internal(other);
+    let value = Bytes::new();
+    let mut conditions = vec![];
+    let mut ops = vec![Op::Put { key: internal("b/1"), value: value.clone() }];
     match part {
         Part::Put => ops.push(Op::Put { key, value }),
         Part::Absent => conditions.push(Condition::Absent { key }),
@@ -237,7 +239,8 @@ impl Wire {
     }
 
     async fn send(&self, call: Call, at: Version) -> Result<(), Status> {
-        let (mut kv, route) = (KvClient::new(self.channel.clone()), self.route);
+        let mut kv = KvClient::new(self.channel.clone());
+        let route = self.route;
         let any = Route { partition: PartitionId(2), epoch: Default::default() };
         let question = match call {
             Call::Get(key) => Question::Get(v1::GetRequest { key: key.into(), route, ..Default::default() }),
@@ -336,7 +339,8 @@ async fn caller(cluster: &Closed, name: &str) -> (Credentials, Option<Client>) {
         _ => on("b/"),
     };
     let token = cluster.user(name, &grants).await;
-    let (client, user) = (cluster.client(&token).await, name.to_owned());
+    let client = cluster.client(&token).await;
+    let user = name.to_owned();
     let loss = match name {
         "removed" => AccessChange::RemoveUser { user },
         "expired" => AccessChange::AddUser { user, key: Some(UserKey { expires_ms: Some(1), ..token.key().unwrap() }) },
@@ -352,7 +356,8 @@ async fn caller(cluster: &Closed, name: &str) -> (Credentials, Option<Client>) {
 async fn each_caller_gets_the_same_answer_on_every_way() {
     let cluster = Closed::start(2, |node| node.replicas(1)).await;
     cluster.root.put("a", "").await.unwrap();
-    let (map, at) = (cluster.root.map(), cluster.root.snapshot_version().await.unwrap());
+    let map = cluster.root.map();
+    let at = cluster.root.snapshot_version().await.unwrap();
     for (column, name) in CALLERS.into_iter().enumerate() {
         let (credentials, client) = caller(&cluster, name).await;
         let channels: Vec<_> = cluster.nodes.iter().map(|node| channel(node, &credentials)).collect();
@@ -372,7 +377,8 @@ async fn each_caller_gets_the_same_answer_on_every_way() {
                 _ => "b/1",
             };
             let home = map.lookup(&internal(home)).unwrap();
-            let (node, route) = (home.replicas[0].node.0, convert::route_to(Route { partition: home.id, epoch: home.epoch }));
+            let node = home.replicas[0].node.0;
+            let route = convert::route_to(Route { partition: home.id, epoch: home.epoch });
             for (way, in_stream) in
                 [Way::Routed, Way::Unrouted, Way::Forwarded, Way::Relayed].map(|way| [(way, false), (way, true)]).concat()
             {

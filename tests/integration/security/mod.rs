@@ -61,7 +61,8 @@ struct Closed {
 
 impl Closed {
     async fn start(count: u64, tune: impl Fn(NodeBuilder) -> NodeBuilder) -> Self {
-        let (folder, secret) = (tempfile::tempdir().unwrap(), Secret::generate().unwrap());
+        let folder = tempfile::tempdir().unwrap();
+        let secret = Secret::generate().unwrap();
         let members: Vec<_> = (1..=count).map(|id| (id, free_addr())).collect();
         let builder = |(id, addr): &(u64, String)| {
             let node = Node::builder(folder.path().join(id.to_string())).node_id(*id).listen(addr).members(members.clone());
@@ -108,9 +109,11 @@ fn channel(node: &Node, credentials: &Credentials) -> Channel {
 }
 
 fn channel_to(addr: &str, credentials: &Credentials) -> Channel {
-    let (addr, guard) = (addr.to_owned(), (!credentials.is_empty()).then(|| TcpDial.guard(credentials.clone()).unwrap()));
+    let addr = addr.to_owned();
+    let guard = (!credentials.is_empty()).then(|| TcpDial.guard(credentials.clone()).unwrap());
     Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(move |_| {
-        let (addr, guard) = (addr.clone(), guard.clone());
+        let addr = addr.clone();
+        let guard = guard.clone();
         async move {
             let io = TcpDial.dial(addr.clone()).await?;
             Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))

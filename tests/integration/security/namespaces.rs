@@ -16,10 +16,12 @@ use super::{Closed, channel, remote, until, with_token};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_team_has_its_namespace_and_nothing_of_the_others() {
     let cluster = Closed::start(3, |node| node).await;
-    let (root, node) = (cluster.root.with_timeout(DEADLINE), &cluster.nodes[0]);
+    let root = cluster.root.with_timeout(DEADLINE);
+    let node = &cluster.nodes[0];
     let orders = root.create_namespace("orders", QuotaChange::default()).await.unwrap();
     let payroll = root.create_namespace("payroll", QuotaChange::default()).await.unwrap();
-    let (own, foreign) = (orders.namespace_id(), payroll.namespace_id());
+    let own = orders.namespace_id();
+    let foreign = payroll.namespace_id();
     payroll.put("salary/ann", "1").await.unwrap();
     for at in ["salary/a", "salary/z"] {
         payroll.split_at(at).await.unwrap();
@@ -27,7 +29,8 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
     orders.split_at("own-cut").await.unwrap();
     let token = cluster.user("billing", &[Right::Admin.on_namespace(own)]).await;
     let reader = cluster.user("reader", &[Right::Read.on_prefix("inv/").within(own)]).await;
-    let (billing, reader) = (cluster.client(&token).await, cluster.client(&reader).await.namespace("orders").await.unwrap());
+    let billing = cluster.client(&token).await;
+    let reader = cluster.client(&reader).await.namespace("orders").await.unwrap();
 
     let mine = billing.namespace("orders").await.unwrap();
     mine.put("inv/1", "v").await.unwrap();
@@ -64,10 +67,12 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
     assert_eq!(billing.change_namespace(more).await.unwrap_err().kind(), ErrorKind::Denied);
 
     // Partition boundaries are keys, so they must not leak either.
-    let (real, direct) = (root.refresh_map().await.unwrap(), remote(node, Some(&token)));
+    let real = root.refresh_map().await.unwrap();
+    let direct = remote(node, Some(&token));
     let inner = real.lookup(&key::internal(foreign, b"salary/b")).unwrap();
     until("the node has the map", async || direct.map(DEADLINE).await.unwrap().get(inner.id).is_some()).await;
-    let (map, streamed) = (direct.map(DEADLINE).await.unwrap(), direct.maps(DEADLINE).await.unwrap().try_next().await.unwrap());
+    let map = direct.map(DEADLINE).await.unwrap();
+    let streamed = direct.maps(DEADLINE).await.unwrap().try_next().await.unwrap();
     let get = Read::Get { keys: vec![key::internal(own, b"z")] };
     let stale =
         direct.read(Route { partition: inner.id, epoch: Default::default() }, ReadLevel::Linearizable, get, DEADLINE).await;

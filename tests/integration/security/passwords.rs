@@ -47,14 +47,16 @@ async fn read(etcd: &Etcd, key: &str) -> i64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_identifies_a_user_of_the_cluster_and_disabling_opens_nothing() {
     let (cluster, keys) = start(3).await;
-    let (root, stranger) = (connect(&cluster, 0, true), connect(&cluster, 1, false));
+    let root = connect(&cluster, 0, true);
+    let stranger = connect(&cluster, 1, false);
     assert_eq!(stranger.call("Auth.RoleAdd", json!({ "name": "mine" })).await.unwrap_err()["code"], 3);
     root.add_root_and_app().await;
     root.ok("Auth.AuthEnable", json!({})).await;
     let app = stranger.login("app", "apppw").await;
     app.put("app/1", "secret").await;
     for at in 0..3 {
-        let (anonymous, token) = (connect(&cluster, at, false), app.token.clone());
+        let anonymous = connect(&cluster, at, false);
+        let token = app.token.clone();
         let elsewhere = Etcd { token, ..anonymous.clone() };
         assert_eq!(
             [read(&elsewhere, "app/1").await, read(&elsewhere, "other").await, read(&anonymous, "app/1").await],
@@ -98,7 +100,8 @@ async fn a_password_identifies_a_user_of_the_cluster_and_disabling_opens_nothing
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_and_replaced_namespaces_keep_the_protection() {
-    let ((cluster, keys), folder) = (start(1).await, tempfile::tempdir().unwrap());
+    let (cluster, keys) = start(1).await;
+    let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
     open(&cluster).await;
     let etcd = Etcd::new(cluster.nodes[0].etcd_addr().unwrap());
@@ -137,7 +140,8 @@ async fn backups_and_replaced_namespaces_keep_the_protection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_stranger_reads_during_the_import_of_a_protected_etcd() {
-    let ((cluster, keys), folder) = (start(1).await, tempfile::tempdir().unwrap());
+    let (cluster, keys) = start(1).await;
+    let folder = tempfile::tempdir().unwrap();
     open(&cluster).await;
     let source = Node::builder(folder.path().join("source")).etcd("127.0.0.1:0").start().await.unwrap();
     source.ready(DEADLINE).await.unwrap();
@@ -152,7 +156,8 @@ async fn no_stranger_reads_during_the_import_of_a_protected_etcd() {
     program::run_at(&addrs, &import).await.expect_failure(2, &["this caller would be locked out"]);
     assert!(!cluster.root.logins().await.unwrap().is_used(), "a refused import changes nothing");
 
-    let (etcd, native) = (connect(&cluster, 0, false), Client::connect(addrs).await.unwrap().in_namespace(keys.namespace_id()));
+    let etcd = connect(&cluster, 0, false);
+    let native = Client::connect(addrs).await.unwrap().in_namespace(keys.namespace_id());
     let finds_nothing = async || {
         let found = etcd.call("KV.Range", json!({ "key": "app/1", "serializable": true })).await;
         assert!(!found.is_ok_and(|found| found.get("kvs").is_some()), "a stranger has read on the etcd port");
@@ -183,7 +188,8 @@ async fn no_stranger_reads_during_the_import_of_a_protected_etcd() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_certificate_of_the_authority_gets_the_keys_of_etcd_and_nothing_else() {
-    let (mut cluster, etcd) = (Cluster::prepare(1, Cuts::Even(1)), free_addr());
+    let mut cluster = Cluster::prepare(1, Cuts::Even(1));
+    let etcd = free_addr();
     let make = "authority ca; authority other; issue n1 ca 99 $host; issue root ca 99; issue apiserver ca 99
         issue odd@name ca 99; issue foreign other 99; issue expired ca 0";
     shell(&cluster, make).await.expect_ok();

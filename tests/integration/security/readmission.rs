@@ -13,7 +13,8 @@ use super::{Closed, until};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_node_returns_with_the_secret_once_an_administrator_readmits_it() {
     let cluster = Closed::start(3, |node| node).await;
-    let (root, third) = (cluster.root.with_timeout(DEADLINE), &cluster.nodes[2]);
+    let root = cluster.root.with_timeout(DEADLINE);
+    let third = &cluster.nodes[2];
     level_risen(&root, DEADLINE).await.unwrap();
     let observer = cluster.client(&cluster.user("observer", &[Right::Observe.everywhere()]).await).await;
     root.remove_node(third.id(), true).await.unwrap();

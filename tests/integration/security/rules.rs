@@ -17,7 +17,8 @@ use super::{Closed, remote, until};
 
 /// Reads `z` from one node's replica.
 async fn read_at(cluster: &Closed, node: &Node, token: Option<&UserToken>, level: ReadLevel) -> Result<(), CallError> {
-    let (map, key) = (cluster.root.map(), key::internal(NamespaceId::DEFAULT, b"z"));
+    let map = cluster.root.map();
+    let key = key::internal(NamespaceId::DEFAULT, b"z");
     let route = map.lookup(&key).map(|home| Route { partition: home.id, epoch: home.epoch }).unwrap();
     remote(node, token).read(route, level, Read::Get { keys: vec![key] }, DEADLINE).await.map(drop)
 }
@@ -29,8 +30,10 @@ fn any_age() -> ReadLevel {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_reaches_a_node_without_the_system_partition_by_itself_and_a_late_retry_does_not_undo_it() {
     let cluster = Closed::start(2, |node| node.replicas(1)).await;
-    let (leader, other) = (cluster.nodes[0].endpoint(), &cluster.nodes[1]);
-    let (user, grants) = ("ann".to_owned(), vec![Right::Read.everywhere()]);
+    let leader = cluster.nodes[0].endpoint();
+    let other = &cluster.nodes[1];
+    let user = "ann".to_owned();
+    let grants = vec![Right::Read.everywhere()];
     let token = cluster.user(&user, &grants).await;
     let granted = cluster.root.users().await.unwrap().version;
     read_at(&cluster, other, Some(&token), any_age()).await.unwrap();
@@ -148,7 +151,8 @@ async fn a_rehearsal_counts_each_call_once_and_refuses_none() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_network_limits_a_client_to_the_rights_of_a_user() {
-    let (folder, taken) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let node = Node::builder(folder.path()).listen(taken.local_addr().unwrap().to_string()).no_network().start().await.unwrap();
     node.client().add_user("plugin", None).await.unwrap();
     node.client().grant("plugin", [Right::Write.on_prefix("p/")]).await.unwrap();

@@ -9,7 +9,8 @@ use super::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_https_address_for_etcd_never_serves_plaintext() {
-    let (mut cluster, etcd) = (Cluster::prepare(1, Cuts::Even(1)), free_addr());
+    let mut cluster = Cluster::prepare(1, Cuts::Even(1));
+    let etcd = free_addr();
     let server = format!("timeout 20 $PROGRAM server --data d --listen {}", cluster.addrs()[0]);
     for script in [
         format!("{server} --etcd https://{etcd}"),
@@ -39,7 +40,9 @@ async fn an_https_address_for_etcd_never_serves_plaintext() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_says_that_the_protection_of_etcd_is_not_imported() {
-    let (mut from, mut to, etcd) = (Cluster::prepare(1, Cuts::Even(1)), Cluster::prepare(1, Cuts::Even(1)), free_addr());
+    let mut from = Cluster::prepare(1, Cuts::Even(1));
+    let mut to = Cluster::prepare(1, Cuts::Even(1));
+    let etcd = free_addr();
     let secret = shell(&to, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt").await.expect_ok();
     from.node(1).add("--etcd", &etcd);
     to.node(1).set_env("KONTIKI_SECRET", secret.trim());
@@ -58,7 +61,8 @@ async fn an_import_says_that_the_protection_of_etcd_is_not_imported() {
     shell(&to, "kontiki --secret-file secret access open").await.expect_ok();
     let said = import("b", "--from-user root:pw").await;
     said.expect_failure(0, &["this cluster is open"]);
-    let (warning, advice) = (said.out.find("this cluster is open"), said.out.find("switch its clients"));
+    let warning = said.out.find("this cluster is open");
+    let advice = said.out.find("switch its clients");
     assert!(warning.is_some() && warning < advice, "{said:?}");
     let said = import("c", "").await;
     assert!(said.code == Some(0) && !format!("{said:?}").contains("passwords"), "{said:?}");
@@ -97,7 +101,8 @@ async fn a_node_reports_a_revocation_list_and_a_caller_that_refuses_its_certific
 
 #[tokio::test(flavor = "multi_thread")]
 async fn https_addresses_for_grpc_and_probes_serve_no_plaintext_while_the_cluster_is_open() {
-    let (mut cluster, http) = (Cluster::prepare(1, Cuts::Even(1)), free_addr());
+    let mut cluster = Cluster::prepare(1, Cuts::Even(1));
+    let http = free_addr();
     let embedded = Node::builder(cluster.folder().join("d")).listen("https://127.0.0.1:0").start().await;
     assert!(embedded.is_err_and(|error| error.message().contains("asks for TLS")));
 

@@ -17,7 +17,8 @@ use super::{Closed, channel, with_token};
 async fn a_revocation_ends_the_watches_of_its_user_and_no_equal_one() {
     let cluster = Closed::start(2, |node| node.replicas(1)).await;
     let grants = [Right::Read.on_prefix("b/")];
-    let (ann, bob) = (cluster.user("ann", &grants).await, cluster.user("bob", &grants).await);
+    let ann = cluster.user("ann", &grants).await;
+    let bob = cluster.user("bob", &grants).await;
     let clients = [cluster.client(&ann).await, cluster.nodes[0].client().acting_as("ann"), cluster.client(&bob).await];
     let mut watches = Vec::from(clients.map(|client| client.watch(WatchOptions::prefix("b/"))));
     for watch in &mut watches {

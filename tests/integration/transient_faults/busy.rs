@@ -42,7 +42,8 @@ async fn an_import_leaves_time_for_others() {
     let alone = Alone::start(folder, server).await;
     let args = ["--endpoints", alone.server.addr(), "import", "--concurrency", "32", &file.to_string_lossy()];
     let mut import = program::command(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the import starts");
-    let (mut answers, begun) = (Vec::new(), Instant::now());
+    let mut answers = Vec::new();
+    let begun = Instant::now();
     let status = loop {
         if let Some(status) = import.try_wait().expect("own children can be asked") {
             break status;
@@ -55,7 +56,8 @@ async fn an_import_leaves_time_for_others() {
     };
     assert!(status.success(), "{status}");
     answers.sort();
-    let (late, last) = (answers[answers.len() * 99 / 100], answers[answers.len() - 1]);
+    let late = answers[answers.len() * 99 / 100];
+    let last = answers[answers.len() - 1];
     println!(
         "{mib} MiB in {:?}: of {} probes, 99 % were answered within {late:?}, all within {last:?}",
         begun.elapsed(),

@@ -79,7 +79,8 @@ async fn a_disk_for_everything() {
 /// Writes with several callers until each is refused for a full disk, and returns the MiB that were accepted.
 async fn write_until_full(client: &Client, prefix: &str) -> u64 {
     let writer = async |caller: u64| {
-        let (mut written, value) = (0, Bytes::from(value(caller)));
+        let mut written = 0;
+        let value = Bytes::from(value(caller));
         loop {
             let Err(error) = client.put(format!("{prefix}/{caller}/{written}"), value.clone()).await else {
                 written += value.len() as u64;
@@ -107,11 +108,15 @@ async fn fill_and_drain(mib: u32) {
     let client = client.with_timeout(DEADLINE);
     client.put("keep", "me").await.expect("put");
     // Trimming the log and compactions give back some room, so go on until the disk stays full.
-    let (mut accepted, mut last_accepted) = (0, Instant::now());
+    let mut accepted = 0;
+    let mut last_accepted = Instant::now();
     while last_accepted.elapsed() < Duration::from_secs(3) {
         match write_until_full(&client, &format!("junk/{accepted}")).await {
             0 => sleep(Duration::from_millis(200)).await,
-            more => (accepted, last_accepted) = (accepted + more, Instant::now()),
+            more => {
+                accepted += more;
+                last_accepted = Instant::now();
+            }
         }
     }
     assert!(accepted * 3 > u64::from(mib), "only {accepted} of {mib} MiB can be used");

@@ -163,11 +163,14 @@ impl Pressure {
         }
         if cluster.steps().is_multiple_of(SAMPLE_EVERY_STEPS) {
             self.processes.extend(running(cluster).map(|(host, node)| ((host.name.clone(), host.start()), Reached::of(&node))));
-            let (seen, retention) = (Seen::look(cluster), &cluster.plan().retention);
-            let (delayed, kept) = (delayed_commits(&seen), kept_logs(&seen, retention));
+            let seen = Seen::look(cluster);
+            let retention = &cluster.plan().retention;
+            let delayed = delayed_commits(&seen);
+            let kept = kept_logs(&seen, retention);
             self.sampled.delayed_commits += delayed.intersection(&self.delayed).count() as u64;
             self.sampled.kept_logs += kept.intersection(&self.kept).count() as u64;
-            (self.delayed, self.kept) = (delayed, kept);
+            self.delayed = delayed;
+            self.kept = kept;
         }
     }
 

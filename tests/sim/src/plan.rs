@@ -235,7 +235,8 @@ impl Plan {
             own.extend(chances.into_iter().filter(|(_, of_four)| dice.chance(*of_four, 4)).map(|(kind, _)| kind));
             if dice.chance(1, 2) {
                 // Keep the log so short that a replica that briefly misses a split needs a snapshot.
-                (plan.retention.entries_per_group, plan.retention.every_ms) = (16, 100);
+                plan.retention.entries_per_group = 16;
+                plan.retention.every_ms = 100;
             }
             if dice.chance(1, 2) {
                 // Drop most other faults. A merge needs all replicas and a split needs the system partition, so few succeed
@@ -277,7 +278,8 @@ impl Plan {
         }
         if plan.millicores().is_some() {
             // A load-based split needs one busy node while the others are idle.
-            (plan.partitions, plan.think_ms_max) = (cuts.partitions.map_or(1, |_| plan.partitions), 60);
+            plan.partitions = cuts.partitions.map_or(1, |_| plan.partitions);
+            plan.think_ms_max = 60;
             plan.safety_ms = plan.safety_ms.max(BUSY_MS + QUIET_MS);
         }
         plan.outage = (seed >= OUTAGES_FROM).then(|| Outage::draw(seed, plan.machines()));
@@ -296,7 +298,8 @@ impl Plan {
     fn draw_extras(&mut self, cuts: &Cuts, kinds: &mut BTreeSet<Kind>) {
         let mut dice = Dice::of(self.seed, "extras");
         let on_keys = [Extra::Watchers, Extra::Ends, Extra::Recipes];
-        let (has_any, first) = (dice.chance(1, 2), *dice.pick(&on_keys));
+        let has_any = dice.chance(1, 2);
+        let first = *dice.pick(&on_keys);
         let own = on_keys.into_iter().filter(|extra| has_any && (dice.chance(1, 3) || *extra == first));
         let own = own.chain(Dice::of(self.seed, "namespaces").chance(1, 3).then_some(Extra::Namespaces));
         let own = own.chain(Dice::of(self.seed, "backups").chance(1, 4).then_some(Extra::Backups));
@@ -351,7 +354,8 @@ impl Plan {
             ..LogRetention::default()
         };
         self.log.segment_bytes = 8 * 1024;
-        (self.snapshots.chunk_bytes, self.snapshots.concurrent) = (512, 1);
+        self.snapshots.chunk_bytes = 512;
+        self.snapshots.concurrent = 1;
         self.budgets = Some(Budgets::draw(&mut dice));
     }
 

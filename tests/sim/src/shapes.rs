@@ -18,7 +18,8 @@ pub struct Shape {
 
 /// All replicas of an engine, by id.
 pub(crate) fn of(engine: &MemoryEngine) -> Result<Vec<Shape>, Fault> {
-    let (view, mut shapes) = (engine.view(), Vec::new());
+    let view = engine.view();
+    let mut shapes = Vec::new();
     for partition in Machine::list(engine)? {
         let Some(export) = Machine::export(view.clone(), partition)? else { continue };
         let header = export.header();

@@ -41,11 +41,14 @@ fn plan(seed: u64) -> Plan {
         ..Cuts::default()
     };
     let mut plan = Plan { faults: faults(), keys: 3, transactors: 0, think_ms_max: 60, ..Plan::draw(seed, &cuts) };
-    (plan.latency_ms_max, plan.pace) = (10, Pace { sync_ms_max: 4, work_ms_max: 6 });
-    (plan.retention.bytes_per_group, plan.retention.node_bytes) = (1024, 256 * 1024);
+    plan.latency_ms_max = 10;
+    plan.pace = Pace { sync_ms_max: 4, work_ms_max: 6 };
+    plan.retention.bytes_per_group = 1024;
+    plan.retention.node_bytes = 256 * 1024;
     plan.history.retention_ms = limits::RETENTION_MS;
     let budgets = plan.budgets.as_mut().expect("the extra was asked for");
-    (budgets.admission.reads_max, budgets.away_max) = (2, Duration::from_secs(2));
+    budgets.admission.reads_max = 2;
+    budgets.away_max = Duration::from_secs(2);
     plan
 }
 

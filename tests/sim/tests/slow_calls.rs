@@ -85,7 +85,8 @@ async fn expect_slow_commits(client: &Client, what: &str, fits: impl Fn(&str) ->
         written.map_err(|error| format!("{error}; it {explanation}"))?;
         slow.extend(explanation.reports.into_iter().filter(|report| report.node == Some(N1) && report.took >= SLOW));
     }
-    let (text, listed) = (shown(&slow), listed(client).await?);
+    let text = shown(&slow);
+    let listed = listed(client).await?;
     let fitting = slow.iter().filter(|report| cause(report, Stage::Commit).is_some_and(&fits)).count();
     assert!(2 * fitting > slow.len(), "{fitting} of {} slow writes name {what}:{text}", slow.len());
     let listed_text = shown(&listed);

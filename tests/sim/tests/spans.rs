@@ -22,7 +22,8 @@ impl Log {
     /// Captures this thread's events that pass `filter`. Each new span also adds a line, which begins with the names of the
     /// span's ancestors.
     fn of_this_thread(filter: &str) -> (Self, impl Drop + use<>) {
-        let (log, format) = (Self::default(), tracing_subscriber::fmt().without_time().with_ansi(false));
+        let log = Self::default();
+        let format = tracing_subscriber::fmt().without_time().with_ansi(false);
         let writer = log.clone();
         let subscriber = format.with_env_filter(filter).with_span_events(FmtSpan::NEW).with_writer(move || writer.clone());
         (log, tracing::subscriber::set_default(subscriber.finish()))

@@ -150,7 +150,8 @@ pub struct Callers {
 impl Callers {
     /// Starts a caller whose calls are attributed to `partition` in the history. Callers are numbered from 1.
     pub fn spawn(&mut self, client: &Client, partition: u64, role: Role, key: String) {
-        let (history, stopping) = (Arc::clone(&self.history), Arc::clone(&self.stopping));
+        let history = Arc::clone(&self.history);
+        let stopping = Arc::clone(&self.stopping);
         let id = self.running.len() as u64 + 1;
         self.running.spawn(
             Caller { id, client: client.clone(), partition, key, values: 0, pause: self.pause, history, stopping }.run(role),
@@ -190,7 +191,8 @@ struct Caller {
 impl Caller {
     async fn run(mut self, role: Role) {
         let key = self.key.clone();
-        let (mut count, mut version) = (0_u64, Version::ZERO);
+        let mut count = 0_u64;
+        let mut version = Version::ZERO;
         while self.turn().await {
             let fine = match role {
                 Role::Put => register::put(&mut self, &key, None).await,
@@ -198,7 +200,8 @@ impl Caller {
                 Role::Count => self.count().await,
                 Role::CountAlone => match register::put_if_version(&self, &key, version, (count + 1).to_string()).await {
                     Ok(at) => {
-                        (count, version) = (count + 1, at);
+                        count += 1;
+                        version = at;
                         true
                     }
                     Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Overloaded) => false,
@@ -312,7 +315,8 @@ mod tests {
         history.written(1, Duration::ZERO).await.expect("one was written");
         let error = history.written(2, Duration::ZERO).await.expect_err("only one");
         assert!(error.contains("only 1 of 2"), "{error}");
-        let (now_us, stalls) = (history.now_us(), history.stalls(0));
+        let now_us = history.now_us();
+        let stalls = history.stalls(0);
         assert!(stalls[&7] >= Duration::from_micros(now_us) && stalls[&2] < stalls[&7], "{stalls:?}");
     }
 }

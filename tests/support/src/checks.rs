@@ -23,7 +23,8 @@ pub fn judge(operations: &[Operation], finals: &Finals) -> Vec<String> {
     let last_us = operations.iter().map(|operation| operation.end_us.unwrap_or(operation.start_us)).max().unwrap_or(0);
     let reads = keys.into_iter().map(|key| {
         let (value, version) = finals.get(key).cloned().unzip();
-        let (outcome, at) = (Outcome::Ok { reply: Reply::Value(value), version }, last_us + 1);
+        let outcome = Outcome::Ok { reply: Reply::Value(value), version };
+        let at = last_us + 1;
         Operation { outcome, start_us: at, end_us: Some(at), ..Operation::invoked(0, key, Call::Get) }
     });
     let report = linear::check(&operations.iter().cloned().chain(reads).collect::<Vec<_>>(), Budget::default());

@@ -174,7 +174,8 @@ impl Load {
 
     /// Prints each partition's longest time without an acknowledged write since `from_us`. Returns the maximum, in ms.
     pub fn tell(&self, what: &str, from_us: u64) -> u128 {
-        let (stalls, now) = (self.history().stalls(from_us), self.history().now_us());
+        let stalls = self.history().stalls(from_us);
+        let now = self.history().now_us();
         let stalls: Vec<u128> = self.groups.iter().map(|group| stalls[&group.partition].as_millis()).collect();
         println!(
             "{what}: took {} ms, longest time without an acknowledgement by partition, ms: {stalls:?}",

@@ -89,7 +89,9 @@ impl Collector<'_> {
             FnArg::Receiver(receiver) => receiver.to_token_stream(),
             FnArg::Typed(parameter) => parameter.ty.to_token_stream(),
         });
-        let (generics, bounds, output) = (&signature.generics, &signature.generics.where_clause, &signature.output);
+        let generics = &signature.generics;
+        let bounds = &signature.generics.where_clause;
+        let output = &signature.output;
         let word = if signature.asyncness.is_some() { "async fn" } else { "fn" };
         self.note(member, word, &quote!(#generics (#(#inputs),*) #output #bounds));
         if signature.constness.is_some() {
@@ -234,7 +236,8 @@ fn collect_facts(tree: &Tree, paths: &BTreeMap<Target, Vec<String>>) -> Vec<Fact
             Collector { tree, module, facts: &mut all[at] }.definition(&defined.item);
             continue;
         };
-        let (of_type, implemented) = (&block.self_ty, block.trait_.as_ref().map(|(_, path, _)| path));
+        let of_type = &block.self_ty;
+        let implemented = block.trait_.as_ref().map(|(_, path, _)| path);
         let named = tree.named_by(module, &quote!(#of_type #implemented));
         let Some(&owner) = named.first() else { continue };
         let mut collector = Collector { tree, module, facts: &mut all[owner] };
@@ -266,7 +269,8 @@ impl Listing {
 
         let in_public_crate = |paths: &[String]| paths.iter().any(|path| PUBLIC_CRATES.contains(&crate_of(path)));
         let named = |item: &usize| paths.get(&Target::Item(*item)).is_some_and(|paths| in_public_crate(paths));
-        let (mut exposed, mut reached) = (BTreeSet::new(), (0..facts.len()).filter(named).collect::<Vec<_>>());
+        let mut exposed = BTreeSet::new();
+        let mut reached = (0..facts.len()).filter(named).collect::<Vec<_>>();
         while let Some(item) = reached.pop() {
             if exposed.insert(item) {
                 reached.extend(&facts[item].mentions);
@@ -279,7 +283,8 @@ impl Listing {
                 Target::Module(_) => ("module", Vec::new()),
                 Target::Foreign(_) => ("re-export", Vec::new()),
                 Target::Item(item) => {
-                    let (facts, generated) = (&facts[*item], tree.items[*item].generated);
+                    let facts = &facts[*item];
+                    let generated = tree.items[*item].generated;
                     let hidden = paths.iter().all(|path| crate_of(path) == "kontiki_types");
                     let of_the_log = hidden && LOG_AND_WIRE.iter().any(|name| paths[0].ends_with(&format!("::{name}")));
                     let mut details: Vec<_> = facts.members.iter().map(|member| format!("{member} exists")).collect();

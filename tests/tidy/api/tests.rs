@@ -77,7 +77,8 @@ fn additions_and_private_changes_break_nothing() {
 
 #[test]
 fn an_addition_must_be_recorded() {
-    let (before, after) = (listing("", ""), listing("fn private(&self)", "pub fn report(&self)"));
+    let before = listing("", "");
+    let after = listing("fn private(&self)", "pub fn report(&self)");
     let recorded = parse(&extend(&BTreeSet::new(), &before));
     assert_eq!(check_recorded(&recorded, &after), ["not recorded, run `make generate`: kontiki::Node::report fn(&self)"]);
     assert_eq!(check_recorded(&parse(&extend(&recorded, &after)), &after), [""; 0]);

@@ -42,7 +42,8 @@ fn is_name(word: &str) -> bool {
 /// it.
 pub fn text(tokens: &dyn ToTokens) -> String {
     let words = words_of(tokens);
-    let (mut text, mut previous) = (String::new(), "");
+    let mut text = String::new();
+    let mut previous = "";
     for (at, word) in words.iter().map(String::as_str).enumerate() {
         let next = words.get(at + 1).map_or("", String::as_str);
         let is_module = next == "::" && word.starts_with(char::is_lowercase) && !["impl", "dyn", "mut"].contains(&word);
@@ -82,7 +83,8 @@ pub fn paths(tokens: &dyn ToTokens) -> Vec<Vec<String>> {
 pub fn expand(definition: TokenStream, call: TokenStream) -> Option<TokenStream> {
     let mut groups =
         definition.into_iter().filter_map(|token| if let TokenTree::Group(group) = token { Some(group) } else { None });
-    let (matcher, body) = (groups.next()?, groups.next()?);
+    let matcher = groups.next()?;
+    let body = groups.next()?;
     let matcher: Vec<_> = matcher.stream().into_iter().collect();
     let parameters = matcher.windows(2).filter_map(|pair| match pair {
         [TokenTree::Punct(dollar), TokenTree::Ident(name)] if dollar.as_char() == '$' => Some(name.to_string()),
@@ -93,7 +95,8 @@ pub fn expand(definition: TokenStream, call: TokenStream) -> Option<TokenStream>
 }
 
 fn substitute(body: TokenStream, arguments: &[(String, TokenTree)]) -> Option<TokenStream> {
-    let (mut tokens, mut expanded) = (body.into_iter(), TokenStream::new());
+    let mut tokens = body.into_iter();
+    let mut expanded = TokenStream::new();
     while let Some(token) = tokens.next() {
         expanded.extend(match token {
             TokenTree::Punct(dollar) if dollar.as_char() == '$' => match tokens.next()? {

@@ -126,7 +126,8 @@ impl Tree {
     fn add_unnamed(&mut self, at: &Location, item: Item) {
         match item {
             Item::Mod(child) if !["cfg(test)", "cfg(doctest)"].iter().any(|only| has_attribute(&child.attrs, only)) => {
-                let (module, folder) = (format!("{}::{}", at.module, child.ident), format!("{}/{}", at.folder, child.ident));
+                let module = format!("{}::{}", at.module, child.ident);
+                let folder = format!("{}/{}", at.folder, child.ident);
                 self.bind(
                     &at.module,
                     child.ident.to_string(),

@@ -114,7 +114,8 @@ impl Caller {
     }
 
     fn put(&mut self) -> Result<(), Failure> {
-        let (key, value) = (self.key(), self.value.clone());
+        let key = self.key();
+        let value = self.value.clone();
         black_box(self.runtime.block_on(self.client.put(key, value)).map_err(Failure::doing("a put"))?);
         Ok(())
     }

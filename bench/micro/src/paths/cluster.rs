@@ -24,9 +24,11 @@ const KEYS: u64 = 1024;
 
 /// Makes `count` calls in total. Each caller waits for a response before its next call.
 async fn calls(client: &Client, callers: u64, call: Call, count: u64) -> Result<(), Failure> {
-    let (each, pool) = (count / callers, Source::pool(SEED));
+    let each = count / callers;
+    let pool = Source::pool(SEED);
     let caller = |number: u64| {
-        let (client, mut source) = (client.clone(), Source::new(number, &pool));
+        let client = client.clone();
+        let mut source = Source::new(number, &pool);
         tokio::spawn(async move {
             for n in number * each..(number + 1) * each {
                 let key = workload::key(n % KEYS);

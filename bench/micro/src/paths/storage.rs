@@ -123,7 +123,8 @@ pub(super) fn apply() -> Result<Box<dyn Operation>, Failure> {
 pub(super) fn engine_write() -> Result<Box<dyn Operation>, Failure> {
     let dir = directory()?;
     let engine = rocks(&dir)?;
-    let (mut source, mut version) = (source(), 0);
+    let mut source = source();
+    let mut version = 0;
     let mut batch = || {
         let mut batch = Batch::new();
         for _ in 0..WRITERS {
@@ -203,7 +204,8 @@ fn in_turn(filled: Filled, reads: Vec<Read>, at: Option<Version>) -> Box<dyn Ope
 
 pub(super) fn get() -> Result<Box<dyn Operation>, Failure> {
     let filled = Filled::new()?;
-    let (reads, at) = (Filled::gets(), filled.older());
+    let reads = Filled::gets();
+    let at = filled.older();
     Ok(in_turn(filled, reads, at))
 }
 
@@ -218,7 +220,8 @@ pub(super) fn get_kept() -> Result<Box<dyn Operation>, Failure> {
 }
 
 pub(super) fn scan() -> Result<Box<dyn Operation>, Failure> {
-    let (filled, mut source) = (Filled::new()?, source());
+    let filled = Filled::new()?;
+    let mut source = source();
     let page = |start: Bytes| {
         let range = KeyRange::in_namespace(NamespaceId::DEFAULT, &start, &[]);
         Read::Scan(Scan { range, reverse: false, keys_only: false, rows_max: 100, bytes_max: 1024 * 1024 })

@@ -391,15 +391,15 @@ async fn run_token(rounds: u64, common: &Common) -> Result<(), Failure> {
 }
 
 async fn run_neighbour(plan: &neighbour::Plan, common: &Common) -> Result<(), Failure> {
-    let (server, directory) =
-        (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
+    let server = processes::server_binary(common.server.clone())?;
+    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
     println!("{}", figure::table(&neighbour::run(plan, server, directory, &|line| eprintln!("{line}")).await?));
     Ok(())
 }
 
 async fn run_size(plan: &size::Plan, etcd: Option<PathBuf>, common: &Common) -> Result<(), Failure> {
-    let (server, directory) =
-        (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
+    let server = processes::server_binary(common.server.clone())?;
+    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
     eprint!("{}", Machine::look(&directory, &server)?.text());
     let etcd = Etcd::find(etcd);
     eprintln!("{}", etcd.as_ref().map_or_else(|| etcd::HOW_TO_INSTALL.to_owned(), |etcd| format!("etcd {}", etcd.version)));
@@ -409,16 +409,16 @@ async fn run_size(plan: &size::Plan, etcd: Option<PathBuf>, common: &Common) -> 
 }
 
 async fn run_splits(plan: &splits::Plan, common: &Common) -> Result<(), Failure> {
-    let (server, directory) =
-        (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
+    let server = processes::server_binary(common.server.clone())?;
+    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
     let figures = splits::Run { plan, server, directory, say: &|line| eprintln!("{line}") }.measure().await?;
     println!("{}", figure::table(&figures));
     Ok(())
 }
 
 async fn run_watch(plan: &watch::Plan, etcd: Option<PathBuf>, common: &Common) -> Result<(), Failure> {
-    let (server, directory) =
-        (processes::server_binary(common.server.clone())?, common.dir.clone().map_or_else(beside_this_program, Ok)?);
+    let server = processes::server_binary(common.server.clone())?;
+    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
     eprint!("{}", Machine::look(&directory, &server)?.text());
     let run = watch::Run { plan, server, directory, etcd: Etcd::find(etcd), say: &|line| eprintln!("{line}") };
     let (figures, ended) = run.measure().await;

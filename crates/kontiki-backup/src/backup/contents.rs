@@ -48,7 +48,9 @@ pub(super) async fn manifest(
     // deleted.
     let after = base.as_ref().map_or(Version::ZERO, |base| base.version);
     let least = Version::from_ms(users.as_ref().map_or(0, |users| users.now_ms)).max(after);
-    let (map, mut pinned, mut others) = (client.refresh_map().await?, Pinned::new(), Vec::new());
+    let map = client.refresh_map().await?;
+    let mut pinned = Pinned::new();
+    let mut others = Vec::new();
     for namespace in &namespaces {
         let own = client.namespace_of(namespace);
         if map.lookup(&key::internal(namespace.id, b"")).is_some_and(Descriptor::is_pinned) {
@@ -80,7 +82,8 @@ pub(super) async fn manifest(
 
 /// Adds the users and the revoked keys to the manifest of a backup of one namespace, if the caller may see them.
 pub(super) async fn with_rules(manifest: Manifest, client: &Client, reporter: &Reporter) -> Result<Manifest, Error> {
-    let (mut users, revoked) = (users_of(client, reporter).await?, revoked_keys(client, reporter).await?);
+    let mut users = users_of(client, reporter).await?;
+    let revoked = revoked_keys(client, reporter).await?;
     let logins = logins_of(client, &mut users, reporter).await?;
     Ok(manifest.with_users(users).with_revoked(&revoked).with_logins(&logins))
 }
@@ -221,7 +224,8 @@ async fn mention_settings(client: &Client, reporter: &Reporter) {
             SplitLimit::Off => "off".to_owned(),
             SplitLimit::At(figure) => format!("{figure}{unit}"),
         };
-        let (size, load) = (limit(settings.split_size, ""), limit(settings.split_load, "ms"));
+        let size = limit(settings.split_size, "");
+        let load = limit(settings.split_load, "ms");
         let merge = if settings.merge { "on" } else { "off" };
         reporter.note(format!(
             "the backup holds no partition settings; after a restore, run: kontiki partition settings --split-size {size} \

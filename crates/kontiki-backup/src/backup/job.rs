@@ -54,7 +54,8 @@ impl Job {
             written = self.write_parts() => written,
         };
         let manifest = written?;
-        let (dir, base) = (self.target.dir.clone(), self.base.as_ref().map(|base| base.dir.clone()));
+        let dir = self.target.dir.clone();
+        let base = self.base.as_ref().map(|base| base.dir.clone());
         let committing = self.target.run(move |destination| destination.commit(&manifest, base.as_ref()).map(|()| manifest));
         Ok(Summary::of(&dir, &committing.await?))
     }
@@ -86,7 +87,9 @@ impl Job {
     /// Returns the progress of an interrupted backup, if it matches the requested one.
     fn resumable(&self, found: Option<Progress>) -> Result<Option<Progress>, Error> {
         let Some(progress) = found else { return Ok(None) };
-        let (manifest, to, only) = (&progress.manifest, &self.target.dir, self.only.as_deref());
+        let manifest = &progress.manifest;
+        let to = &self.target.dir;
+        let only = self.only.as_deref();
         // An interrupted backup of other namespaces belongs to another backup job, which may still resume it, so do not discard
         // it.
         if !only.map_or(manifest.only().is_none(), |name| manifest.only().is_some_and(|held| held.is_called(name))) {
@@ -115,7 +118,8 @@ impl Job {
     }
 
     async fn recorded_base(&self) -> Result<Option<Base>, Error> {
-        let (base, to) = (self.base.clone(), self.target.dir.clone());
+        let base = self.base.clone();
+        let to = self.target.dir.clone();
         blocking(move || base.map(|base| base.as_base_of(&to)).transpose()).await
     }
 
@@ -136,7 +140,8 @@ impl Job {
         let Some(from) = progress.next() else { return Ok(progress.manifest) };
         let pages = pages(&self.client, &progress.manifest, self.base.as_ref(), from, self.reporter.clone());
         let (sender, receiver) = mpsc::channel(PAGES_WAITING_MAX);
-        let (folder, part_bytes) = (self.target.dir.join(PARTS), self.part_bytes);
+        let folder = self.target.dir.join(PARTS);
+        let part_bytes = self.part_bytes;
         let writing = self.target.run(move |destination| write(destination, &folder, progress, part_bytes, receiver));
         let read = self.read(pages, sender).await;
         // Check the writer's result first. A writer that fails closes the channel, so its error is the cause of any error in
@@ -150,7 +155,8 @@ impl Job {
         loop {
             let asked = Instant::now();
             let Some(page) = pages.next().await.transpose()? else { return Ok(()) };
-            let (waited, copied) = (asked.elapsed(), size_of_page(&page));
+            let waited = asked.elapsed();
+            let copied = size_of_page(&page);
             if sender.send(page).await.is_err() {
                 return Ok(());
             }
@@ -167,7 +173,8 @@ impl Job {
         manifest.base = self.recorded_base().await?;
         let new = Arc::new(Stored { dir: self.target.dir.clone(), manifest, manifest_crc32: 0, is_one_file: false });
         new.verify(self.pace).await?;
-        let (mut manifest, base) = (new.manifest.clone(), self.base.as_ref().map(|base| base.dir.clone()));
+        let mut manifest = new.manifest.clone();
+        let base = self.base.as_ref().map(|base| base.dir.clone());
         let is_compared = match (&base, &self.lineage) {
             (None, _) => is_resumed,
             (Some(_), Some(lineage)) => !lineage.is_unbroken(&self.client).await,
@@ -220,7 +227,9 @@ fn check_selection(base: &Stored, manifest: &Manifest) -> Result<(), Error> {
         (None, None) => Ok(()),
         (Some(was), Some(now)) if was.id == now.id => Ok(()),
         (Some(was), Some(now)) if now.is_called(&was.name) => {
-            let (name, was, now) = (&was.name, was.id, now.id);
+            let name = &was.name;
+            let was = was.id;
+            let now = now.id;
             Err(usage(format!(
                 "the base {dir} is a backup of a former namespace {name} ({was}), and {now} has the name now; make a full backup, \
                  without --base"

@@ -103,7 +103,8 @@ impl Lineage {
 
     /// Counts a new backup, and returns its position.
     pub(super) async fn advance(&self, client: &Client) -> Result<Position, Error> {
-        let (key, sequence) = (counter_key(self.reached.history), self.reached.sequence.max(self.sequence_max).saturating_add(1));
+        let key = counter_key(self.reached.history);
+        let sequence = self.reached.sequence.max(self.sequence_max).saturating_add(1);
         let unchanged = match self.version {
             Some(version) => WriteBatch::new().if_version(key.clone(), version),
             None => WriteBatch::new().if_absent(key.clone()),
@@ -126,7 +127,8 @@ impl Lineage {
 pub(super) async fn check(client: &Client, chain: Chain, is_resumed: bool, pace: Pace) -> Result<(), Error> {
     // While versions are ahead of the wall clock they merely count, so two histories can give one version to different values.
     let is_ahead = chain.links().iter().any(|link| is_after(link.manifest.version.ms(), link.manifest.time_ms()));
-    let (chain, depth) = (Arc::new(chain), if is_ahead || is_resumed { Depth::Values } else { Depth::Versions });
+    let chain = Arc::new(chain);
+    let depth = if is_ahead || is_resumed { Depth::Values } else { Depth::Versions };
     let scratch = chain.newest().dir.local();
     let mut tally = compare(client, &chain, depth, pace, scratch).await?;
     // An increment raises the versions in a namespace that its base lacks, so only the values can show that such rows differ.

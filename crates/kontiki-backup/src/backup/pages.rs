@@ -30,10 +30,16 @@ pub(crate) fn replaced_name(id: NamespaceId) -> String {
 
 /// Streams the pages starting at the key `from`. A namespace that `base` lacks is read in full.
 pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stored>>, from: Bytes, reporter: Reporter) -> Pages {
-    let (version, after, is_internal) = (manifest.version, manifest.after(), manifest.has_internal_keys());
-    let (from, continued) = (manifest.internal(from), base.map(|base| base.manifest.namespace_ids()).unwrap_or_default());
-    let (lowest, is_of_all) = (*manifest.header(1).versions().start(), manifest.only().is_none());
-    let (first, all, pinned) = (key::namespace_of(&from), manifest.namespaces(), manifest.pinned());
+    let version = manifest.version;
+    let after = manifest.after();
+    let is_internal = manifest.has_internal_keys();
+    let from = manifest.internal(from);
+    let continued = base.map(|base| base.manifest.namespace_ids()).unwrap_or_default();
+    let lowest = *manifest.header(1).versions().start();
+    let is_of_all = manifest.only().is_none();
+    let first = key::namespace_of(&from);
+    let all = manifest.namespaces();
+    let pinned = manifest.pinned();
     let following = all.iter().skip(1).map(|next| key::internal(next.id, b"")).chain([Bytes::new()]);
     let left = all.iter().zip(following).filter(|(namespace, _)| namespace.id >= first);
     let in_base = base.map(|base| base.manifest.pinned()).unwrap_or_default();
@@ -42,7 +48,9 @@ pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stor
         // An interrupted full copy of a pinned namespace must be resumed as a full copy.
         let after = in_base.get(&namespace.id).filter(|_| start.is_empty() || manifest.continues_pinned(namespace.id));
         let compared = base.cloned().zip(after.copied()).map(|(base, after)| {
-            let (namespace, from, reporter) = (namespace.clone(), start.clone(), reporter.clone());
+            let namespace = namespace.clone();
+            let from = start.clone();
+            let reporter = reporter.clone();
             Continued { namespace, base, after, from, client: client.clone(), reporter }
         });
         (client.namespace_of(namespace), start, following, compared)
@@ -86,7 +94,8 @@ pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stor
 /// disappeared.
 async fn unless_replaced(client: Client, vanished: Option<Namespace>, page: Page, reporter: Reporter) -> Result<Page, Error> {
     let Some(old) = vanished else { return Ok(page) };
-    let (id, name) = (old.id, &old.name);
+    let id = old.id;
+    let name = &old.name;
     let listed = client.list_namespaces(Selection::All).await?.namespaces;
     let succeeds = |now: &Namespace| now.id == id || now.is_called(name) || old.aliases.iter().any(|alias| now.is_called(alias));
     // A replaced namespace is renamed to `replaced-ID`. That name identifies it even if it had been renamed before the

@@ -55,7 +55,8 @@ impl Continued {
 
     async fn open(self, all: Pages) -> Result<Pages, Error> {
         let Self { namespace: Namespace { id, name, .. }, base, after, from, client, reporter } = self;
-        let (is_resumed, in_full) = (!from.is_empty(), format!("this incremental backup holds all keys of the namespace {name}"));
+        let is_resumed = !from.is_empty();
+        let in_full = format!("this incremental backup holds all keys of the namespace {name}");
         if !is_resumed && let Some(why) = older_reader(&client).await? {
             reporter.note(format!("{in_full}, so that older programs can restore it: {why}"));
             return Ok(all);
@@ -121,7 +122,8 @@ impl Comparison {
                 None => return Ok(None),
             },
         };
-        let (mut changes, mut removed_bytes) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut removed_bytes = 0;
         while let Some(old) = self.old.take_if(|old| next.is_empty() || old.key < next) {
             changes.extend(rows.drain(..rows.partition_point(|row| row.key < old.key)));
             if removed_bytes >= REMOVED_BYTES_MAX {

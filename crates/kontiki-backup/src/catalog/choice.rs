@@ -37,7 +37,9 @@ pub(crate) async fn choose(
     reporter: &Reporter,
 ) -> Result<Location, Error> {
     let found = Catalog::default().around(location, bases).await?;
-    let (location, bases, wanted) = (location.clone(), bases.to_vec(), wanted.clone());
+    let location = location.clone();
+    let bases = bases.to_vec();
+    let wanted = wanted.clone();
     let choosing = blocking(move || {
         let mut choice = Choice { location, bases, moment: Moment::new(wanted.at_ms.unwrap_or(LATEST)), notes: Vec::new() };
         Ok((choice.among(&found, &wanted)?, choice.notes))
@@ -63,7 +65,8 @@ struct Offer {
 
 impl Choice {
     fn among(&mut self, found: &[Found], wanted: &Wanted) -> Result<Location, Error> {
-        let (location, mut all) = (self.location.clone(), histories(found));
+        let location = self.location.clone();
+        let mut all = histories(found);
         if let Some(id) = &wanted.history {
             let is_meant = |one: &History<'_>| [one.name(), one.cluster.to_string()].contains(&id.trim().to_lowercase());
             if !all.iter().any(is_meant) {
@@ -102,10 +105,13 @@ impl Choice {
 
     /// Fails if another folder casts doubt on the chosen backup.
     fn check_others(&mut self, found: &[Found], chosen: &Member<'_>, has_history: bool) -> Result<(), Error> {
-        let (name, at_ms) = (name_of(chosen), self.moment.at_ms);
-        let (of_cluster, time) = (format!("Z-full-{:08x}-", crc32fast::hash(&chosen.manifest.cluster.0)), show_time(at_ms));
+        let name = name_of(chosen);
+        let at_ms = self.moment.at_ms;
+        let of_cluster = format!("Z-full-{:08x}-", crc32fast::hash(&chosen.manifest.cluster.0));
+        let time = show_time(at_ms);
         for (at, other) in found.iter().enumerate().filter(|(at, _)| *at != chosen.at) {
-            let (dir, why) = (&other.dir, other.problem.as_deref().unwrap_or_default());
+            let dir = &other.dir;
+            let why = other.problem.as_deref().unwrap_or_default();
             if other.differs && chain_of(found, at).take_while(|link| !found[*link].is_proven).any(|link| link == chosen.at) {
                 return Err(bad_file(format!(
                     "{} may be wrong, because {dir} builds on it and differed from the cluster; choose a backup of another chain, or \
@@ -159,7 +165,8 @@ impl Choice {
 
     /// Returns the newest whole backup of a history that is not dated after the requested time.
     fn backup<'a>(&mut self, history: &History<'a>) -> Result<Member<'a>, Error> {
-        let (members, location) = (&history.members, &self.location);
+        let members = &history.members;
+        let location = &self.location;
         let at =
             members.iter().rposition(|member| self.fits(member)).ok_or_else(|| self.none_in(std::slice::from_ref(history)))?;
         let chosen = members[at];
@@ -209,7 +216,8 @@ impl Choice {
     /// Returns the error for histories without a backup that fits.
     fn none_in(&self, all: &[History<'_>]) -> Error {
         let whole = all.iter().flat_map(|history| &history.members).filter(|member| member.found.problem.is_none());
-        let (times, location) = (whole.map(|member| member.time_ms), &self.location);
+        let times = whole.map(|member| member.time_ms);
+        let location = &self.location;
         let Some((oldest, newest)) = times.clone().min().zip(times.max()) else {
             return bad_file(format!(
                 "{location} holds no whole backup that has a time; `kontiki backup list` shows what it holds"

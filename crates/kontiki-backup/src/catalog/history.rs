@@ -63,7 +63,9 @@ pub(crate) fn histories(found: &[Found]) -> Vec<History<'_>> {
     let mut all = Vec::new();
     for (cluster, mut members) in clusters {
         members.sort_by_key(|(_, member)| member.time_ms);
-        let (mut by_id, mut current, mut pending) = (BTreeMap::<u32, Vec<_>>::new(), None, Vec::new());
+        let mut by_id = BTreeMap::<u32, Vec<_>>::new();
+        let mut current = None;
+        let mut pending = Vec::new();
         let apart = |after: Option<u32>| crc32fast::hash(&cluster) ^ after.unwrap_or(0);
         for (history, member) in members {
             let Some(id) = history else {

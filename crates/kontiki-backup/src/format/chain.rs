@@ -43,7 +43,8 @@ impl Stored {
     /// Describes this backup as the base of a new backup in the directory `to`, which must exist.
     pub(crate) fn as_base_of(&self, to: &Location) -> Result<Base, Error> {
         // Resolve symbolic links, because a link such as `latest` may later point to another backup.
-        let (own, to) = (self.dir.resolved()?, to.resolved()?);
+        let own = self.dir.resolved()?;
+        let to = to.resolved()?;
         // A relative path lets sibling backups find each other even after their parent folder has moved.
         let beside = own.shares_store(&to) && own.path.parent().is_some() && own.path.parent() == to.path.parent();
         let directory = match own.path.file_name() {

@@ -24,7 +24,8 @@ impl Feed {
     /// Passes on rows in key order, each with the id of its namespace in the old cluster. Stops at the first error, or when the
     /// writer has given up. Blocks while the writer is behind.
     pub(crate) fn send(&self, rows: impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>>) -> Result<(), Error> {
-        let (mut group, mut bytes) = (Group::new(), 0);
+        let mut group = Group::new();
+        let mut bytes = 0;
         for found in rows {
             let (namespace, row) = found?;
             bytes += ROW_BYTES_MIN.max(row.key.len() + row.value.len());

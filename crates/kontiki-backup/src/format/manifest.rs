@@ -103,7 +103,8 @@ pub(crate) struct Manifest {
 impl Manifest {
     /// The manifest of a backup that holds nothing yet.
     pub(crate) fn new(cluster: ClusterId, version: Version, base: Option<Base>, boundaries: Vec<Bytes>) -> Self {
-        let (format, made_by) = (FORMAT_WITHOUT_NAME, env!("CARGO_PKG_VERSION").to_owned());
+        let format = FORMAT_WITHOUT_NAME;
+        let made_by = env!("CARGO_PKG_VERSION").to_owned();
         Self {
             format,
             made_by,
@@ -124,7 +125,8 @@ impl Manifest {
     #[must_use]
     pub(crate) fn of_cluster_called(mut self, name: String) -> Self {
         if name != DEFAULT_NAME && !name.is_empty() {
-            (self.format, self.cluster_name) = (self.format.max(FORMAT_WITH_NAME), Some(name));
+            self.format = self.format.max(FORMAT_WITH_NAME);
+            self.cluster_name = Some(name);
         }
         self
     }
@@ -134,8 +136,9 @@ impl Manifest {
     #[must_use]
     pub(crate) fn of_namespaces(mut self, namespaces: &[Namespace], of_one: bool) -> Self {
         if of_one || namespaces != self.namespaces() {
-            (self.format, self.namespaces, self.of_one) =
-                (self.format.max(FORMAT_WITH_TENANTS), Some(namespaces.iter().map(Into::into).collect()), of_one);
+            self.format = self.format.max(FORMAT_WITH_TENANTS);
+            self.namespaces = Some(namespaces.iter().map(Into::into).collect());
+            self.of_one = of_one;
         }
         if self.namespaces.iter().flatten().any(|saved| saved.total_bytes.is_some()) {
             self.format = self.format.max(FORMAT_WITH_LOGINS);
@@ -177,7 +180,8 @@ impl Manifest {
     #[must_use]
     pub(crate) fn with_users(mut self, users: Option<Users>) -> Self {
         if let Some(users) = users.filter(|users| users.mode == Mode::Closed || !users.users.is_empty()) {
-            (self.format, self.rules) = (self.format.max(FORMAT_WITH_TENANTS), Some(users.into()));
+            self.format = self.format.max(FORMAT_WITH_TENANTS);
+            self.rules = Some(users.into());
         }
         self
     }
@@ -197,7 +201,8 @@ impl Manifest {
     #[must_use]
     pub(crate) fn with_logins(mut self, logins: &Logins) -> Self {
         if logins.is_used() {
-            (self.format, self.logins) = (self.format.max(FORMAT_WITH_LOGINS), Some(logins.into()));
+            self.format = self.format.max(FORMAT_WITH_LOGINS);
+            self.logins = Some(logins.into());
         }
         self
     }
@@ -337,7 +342,8 @@ impl Progress {
     pub(crate) fn done(&mut self, part: Part, next: Bytes) {
         if part.timed > 0 {
             let format = self.format.max(FORMAT_WITH_TTLS);
-            (self.format, self.manifest.format) = (format, format);
+            self.format = format;
+            self.manifest.format = format;
         }
         self.manifest.parts.push(part);
         self.next = if next.is_empty() { Vec::new() } else { vec![next] };
@@ -346,7 +352,8 @@ impl Progress {
     /// Records that the backup holds only the changes of a pinned namespace since the revision `after`.
     pub(crate) fn continue_pinned(&mut self, id: NamespaceId, after: i64) {
         let format = self.format.max(FORMAT_WITH_PINNED_CHANGES);
-        (self.format, self.manifest.format) = (format, format);
+        self.format = format;
+        self.manifest.format = format;
         if let Some(saved) = self.manifest.namespaces.iter_mut().flatten().find(|saved| saved.id == id.0) {
             saved.after_revision = Some(after);
         }

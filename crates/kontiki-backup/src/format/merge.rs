@@ -49,7 +49,8 @@ pub(crate) fn merged<'a>(
     let mut sources: Vec<Source<'a>> = Vec::new();
     for backup in chain.links().iter().rev() {
         namespaces = &namespaces & &backup.manifest.namespace_ids();
-        let (manifest, selected) = (&backup.manifest, namespaces.clone());
+        let manifest = &backup.manifest;
+        let selected = namespaces.clone();
         let entries = backup.entries(if manifest.base.is_none() { RANGE_BYTES } else { shared_range_bytes });
         sources.push(Box::new(entries.filter_map(move |entry| match entry {
             Ok(_) if !is_wanted() => Some(Err(cancelled())),

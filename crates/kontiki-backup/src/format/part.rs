@@ -351,7 +351,8 @@ fn parse(block: &mut Bytes) -> Option<Entry> {
     }
     let head = block.split_to(ENTRY_HEAD_BYTES);
     let number = |at: usize| head.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
-    let (key_bytes, value_bytes) = (number(1)? as usize, number(5)? as usize);
+    let key_bytes = number(1)? as usize;
+    let value_bytes = number(5)? as usize;
     let version = Version(u64::from_le_bytes(head.get(9..17)?.try_into().ok()?));
     let mut ttl_ms = None;
     if head[0] == PUT_WITH_TTL {
@@ -360,7 +361,8 @@ fn parse(block: &mut Bytes) -> Option<Entry> {
     if key_bytes == 0 || key_bytes > ROW_BYTES_MAX || block.len() < key_bytes.checked_add(value_bytes)? {
         return None;
     }
-    let (key, value) = (block.split_to(key_bytes), block.split_to(value_bytes));
+    let key = block.split_to(key_bytes);
+    let value = block.split_to(value_bytes);
     match head[0] {
         PUT | PUT_WITH_TTL => Some(Entry { key, value: Some(value), version, ttl_ms }),
         REMOVED if value.is_empty() => Some(Entry { key, value: None, version, ttl_ms }),

@@ -41,7 +41,8 @@ pub(crate) fn rows<'a>(
 ) -> Result<impl Iterator<Item = Found> + use<'a>, Error> {
     let mut sources: Vec<Source<'a>> = Vec::new();
     for backup in links {
-        let (start, is_increment) = (key::internal(id, from), backup.manifest.continues_pinned(id));
+        let start = key::internal(id, from);
+        let is_increment = backup.manifest.continues_pinned(id);
         // The changes of a pinned namespace begin with a new part. A full copy may begin inside the part before.
         let skipped = parts_before(backup, &key::internal(id, b""))?.saturating_sub(usize::from(!is_increment));
         let entries = backup.entries_after(skipped, if is_increment { SMALL_RANGE_BYTES } else { RANGE_BYTES });

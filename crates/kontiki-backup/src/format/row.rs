@@ -55,7 +55,9 @@ impl SavedRow {
     /// The inverse of `of_pair`. Returns `None` if the value is too short.
     pub(crate) fn into_pair(mut self) -> Option<Pair> {
         let mut number = || self.value.try_get_i64_le().ok();
-        let (created, modified, version) = (number()?, number()?, number()?);
+        let created = number()?;
+        let modified = number()?;
+        let version = number()?;
         Some(Pair { key: self.key, value: self.value, created, modified, version, lease: NO_LEASE })
     }
 

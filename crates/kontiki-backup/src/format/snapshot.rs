@@ -73,7 +73,8 @@ impl SnapshotWriter {
         let part = part.finish()?;
         let manifest_at = MAGIC.len() as u64 + part.bytes;
         manifest.parts.push(part);
-        let (text, mut bytes) = (manifest.sealed()?, std::mem::take(&mut *unsent.0.lock()));
+        let text = manifest.sealed()?;
+        let mut bytes = std::mem::take(&mut *unsent.0.lock());
         let unpadded = manifest_at + text.len() as u64 + LENGTH_BYTES;
         bytes.extend_from_slice(text.as_bytes());
         bytes.resize(bytes.len() + (unpadded.next_multiple_of(SECTOR_BYTES) - unpadded) as usize, 0);
@@ -107,7 +108,8 @@ pub(super) fn load(file: &Location, length: u64) -> Result<(Manifest, u32), Erro
     if length < SECTOR_BYTES || length % SECTOR_BYTES != CHECKSUM_BYTES {
         return Err(damaged("it is truncated, or something was added to it"));
     }
-    let (checksum_at, mut checksum) = (length - CHECKSUM_BYTES, Sha256::new());
+    let checksum_at = length - CHECKSUM_BYTES;
+    let mut checksum = Sha256::new();
     let hashed = local::open_range(&file.path, 0, checksum_at).and_then(|mut range| io::copy(&mut range, &mut checksum));
     hashed.map_err(|error| failed("reading", file, &error))?;
     if checksum.finalize().to_vec() != read(file, checksum_at, CHECKSUM_BYTES)? {

@@ -55,7 +55,8 @@ impl From<&SavedNamespace> for Namespace {
         let quotas = &mut namespace.quotas;
         [quotas.bytes, quotas.reads, quotas.writes, quotas.total_bytes] =
             [saved.bytes, saved.reads, saved.writes, saved.total_bytes].map(|quota| quota.unwrap_or(Quotas::UNLIMITED));
-        (quotas.weight, namespace.aliases) = (saved.weight, saved.aliases.clone());
+        quotas.weight = saved.weight;
+        namespace.aliases = saved.aliases.clone();
         namespace
     }
 }
@@ -197,7 +198,8 @@ impl From<&SavedLogins> for Logins {
         logins.roles = saved.roles.iter().map(|(name, all)| (name.clone(), all.iter().map(permission).collect())).collect();
         for (name, one) in &saved.accounts {
             let account = logins.accounts.entry(name.clone()).or_default();
-            (account.password, account.roles) = (one.password.clone(), one.roles.clone());
+            account.password = one.password.clone();
+            account.roles = one.roles.clone();
         }
         logins
     }

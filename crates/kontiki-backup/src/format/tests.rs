@@ -155,12 +155,14 @@ fn a_chain_gives_the_newest_of_each_key() {
 fn accounts_and_roles_raise_the_format_and_keep_their_text() {
     use kontiki_types::logins::{Logins, Password, Permission};
     let text_of = |manifest: &Manifest| serde_json::to_string(manifest).expect("JSON");
-    let (plain, mut logins) = (Manifest::new(CLUSTER, Version(1), None, vec![]), Logins::default());
+    let plain = Manifest::new(CLUSTER, Version(1), None, vec![]);
+    let mut logins = Logins::default();
     assert_eq!(plain.clone().with_logins(&logins), plain);
     logins.enabled = true;
     logins.roles.insert("r".to_owned(), vec![Permission::new(b"a", b"b", true, false)]);
     let account = logins.accounts.entry("ann".to_owned()).or_default();
-    (account.password, account.roles) = (Password::Bcrypt("$2b".to_owned()), ["r".to_owned()].into());
+    account.password = Password::Bcrypt("$2b".to_owned());
+    account.roles = ["r".to_owned()].into();
     let text = text_of(&plain.with_logins(&logins));
     let accounts = r#""accounts":{"ann":{"password":{"Bcrypt":"$2b"},"roles":["r"]}}"#;
     let roles = r#""roles":{"r":[{"key":"61","end":"62","reads":true,"writes":false}]}"#;
@@ -279,11 +281,13 @@ fn the_longest_chain_opens_and_cannot_be_continued() {
 fn a_chain_that_is_merged_through_temporary_files_gives_the_same_rows() {
     let folder = tempfile::tempdir().expect("a folder");
     let at = |number: u64| folder.path().join(number.to_string());
-    let (mut base, mut expected) = (None::<Arc<Stored>>, std::collections::BTreeMap::new());
+    let mut base = None::<Arc<Stored>>;
+    let mut expected = std::collections::BTreeMap::new();
     for number in 1..=70 {
         // Keys are overwritten and deleted within a group of increments, and across groups.
         let entry = |step: u64| {
-            let (key, value) = (format!("{step}/{}", number % step), (number % 5 != 0).then(|| Bytes::from(number.to_string())));
+            let key = format!("{step}/{}", number % step);
+            let value = (number % 5 != 0).then(|| Bytes::from(number.to_string()));
             Entry { key: key.into(), value, version: Version(number), ttl_ms: None }
         };
         let entries = [entry(3), entry(67), entry(7)];

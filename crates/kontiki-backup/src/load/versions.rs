@@ -40,7 +40,8 @@ pub(crate) async fn revision(client: &Client) -> Result<Revision, Error> {
 /// Ensures that every later write in the client's namespace gets a version above `floor`. The namespace must not be pinned
 /// (etcd-compatible).
 pub(crate) async fn raise_clocks(client: &Client, floor: Version) -> Result<(), Error> {
-    let (id, mut next) = (client.namespace_id(), Some(Bytes::new()));
+    let id = client.namespace_id();
+    let mut next = Some(Bytes::new());
     while let Some(at) = next {
         client.advance_clock(at.clone(), floor).await?;
         let end = client.map().lookup(&key::internal(id, &at)).map(|home| home.range.end.clone());

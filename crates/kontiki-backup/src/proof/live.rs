@@ -67,7 +67,8 @@ impl Reader {
     async fn pairs(&self, revision: Revision) -> Result<bool, Error> {
         let mut range = Range::first_page(revision);
         loop {
-            let (asked, is_partial) = (Instant::now(), range.revision != revision);
+            let asked = Instant::now();
+            let is_partial = range.revision != revision;
             let query = Query::Read(Op::Range(range.clone()).into());
             let answer = self.client.pinned(Call::Query(query, Freshness::Linearizable)).await?;
             range = match (answer.into_page(), range.smaller_page()) {
@@ -97,7 +98,8 @@ impl Reader {
 
     async fn send(&self, page: Page, asked: Instant) {
         let bytes: usize = page.entries.iter().map(|row| row.key.len() + row.value.as_deref().unwrap_or_default().len()).sum();
-        let (copied, waited) = (Copied { rows: page.entries.len() as u64, bytes: bytes as u64 }, asked.elapsed());
+        let copied = Copied { rows: page.entries.len() as u64, bytes: bytes as u64 };
+        let waited = asked.elapsed();
         // The channel closes early only if reading the chain has failed, and that error ends the comparison.
         let _ = self.pages.send(page).await;
         self.pace.after_page(copied, waited).await;

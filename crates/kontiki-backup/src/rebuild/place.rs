@@ -111,7 +111,8 @@ fn is_left_over(name: &str, below: &[String]) -> bool {
 fn clear(data: &Path) -> Result<(), Error> {
     let mut found = names(data)?;
     found.retain(|name| name != LOST_AND_FOUND);
-    let (mark, is_marked) = (data.join(UNFINISHED), found.iter().any(|name| name == UNFINISHED));
+    let mark = data.join(UNFINISHED);
+    let is_marked = found.iter().any(|name| name == UNFINISHED);
     let below = names(&mark.join(NODE))?;
     if let Some(name) = found.iter().find(|name| !is_marked || !is_left_over(name, &below)) {
         return Err(not_empty(data, format_args!("`{name}`")));

@@ -89,7 +89,9 @@ pub(super) async fn write(
     reporter: Reporter,
     read: impl FnOnce(&mut Intake) -> Result<(), Error> + Send + 'static,
 ) -> Result<(Copied, Option<Spool>), Error> {
-    let (node, scratch, abandoned) = (place.node(), place.scratch(), Arc::new(AtomicBool::new(false)));
+    let node = place.node();
+    let scratch = place.scratch();
+    let abandoned = Arc::new(AtomicBool::new(false));
     let _abandon_on_drop = scopeguard::guard(Arc::clone(&abandoned), |abandoned| abandoned.store(true, Ordering::Relaxed));
     let writing = blocking(move || {
         let loader = Loader::open(&Env::production(), &node)?;

@@ -10,7 +10,8 @@ use crate::format::row::SavedRow;
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_whose_namespace_has_lost_its_name_are_kept_among_the_others() {
     let folder = tempfile::tempdir().expect("a folder");
-    let (lost, named) = (NamespaceId(5), NamespaceId(9));
+    let lost = NamespaceId(5);
+    let named = NamespaceId(9);
     let mut plan = Plan::new("test".to_owned(), Version(1000));
     plan.namespaces = vec![Namespace::new(named, "orders")];
     // The partition that this split creates must have had a leader before rows can be loaded into it.

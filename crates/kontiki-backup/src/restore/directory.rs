@@ -100,9 +100,11 @@ impl DirectoryRestore {
         }
         let chain = self.restore.open().await?;
         let newest = chain.newest();
-        let (backup, namespaces) = (Summary::of(&newest.dir, &newest.manifest), newest.manifest.namespace_ids());
+        let backup = Summary::of(&newest.dir, &newest.manifest);
+        let namespaces = newest.manifest.namespace_ids();
         let plan = self.plan(&newest.manifest);
-        let (cluster_name, is_closed) = (plan.cluster_name.clone(), plan.rules.head.mode == Mode::Closed);
+        let cluster_name = plan.cluster_name.clone();
+        let is_closed = plan.rules.head.mode == Mode::Closed;
         let advice = format!("nothing is restored: {} is not complete, and the same command starts over", self.data.display());
         let sources: Vec<PathBuf> = chain.links().iter().filter_map(|backup| backup.dir.local().map(PathBuf::from)).collect();
         let data = self.data;

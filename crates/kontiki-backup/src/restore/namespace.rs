@@ -77,7 +77,8 @@ async fn check_protected(client: &Client) -> Result<(), Error> {
 impl Restore {
     /// Restores one namespace of the backup as the new namespace `name` of the client's cluster.
     pub fn into_namespace(self, client: &Client, name: impl Into<String>) -> NamespaceRestore {
-        let (client, name) = (client.clone(), name.into());
+        let client = client.clone();
+        let name = name.into();
         NamespaceRestore { restore: self, client, name, source: None, replace: false, cancel: Box::pin(std::future::pending()) }
     }
 }
@@ -102,9 +103,11 @@ impl NamespaceRestore {
     pub async fn run(self) -> Result<RestoredNamespace, Error> {
         let Self { restore, client, name, source, replace, cancel } = self;
         check_name(&name)?;
-        let (chain, client) = (restore.open().await?, &client);
+        let chain = restore.open().await?;
+        let client = &client;
         let newest = chain.newest();
-        let (backup, mut pinned) = (Summary::of(&newest.dir, &newest.manifest), newest.manifest.pinned());
+        let backup = Summary::of(&newest.dir, &newest.manifest);
+        let mut pinned = newest.manifest.pinned();
         let source = choose(newest.manifest.namespaces(), source.as_deref())?;
         pinned.retain(|id, _| *id == source.id);
         if !pinned.is_empty() && newest.manifest.logins().enabled {
@@ -120,7 +123,8 @@ impl NamespaceRestore {
                 // The backup may come from a cluster whose clocks were ahead of this cluster's.
                 raise_clocks(&target, backup.version).await?;
             }
-            let (namespaces, mut targets) = (BTreeSet::from([source.id]), Targets::one(source.id, &target, pinned));
+            let namespaces = BTreeSet::from([source.id]);
+            let mut targets = Targets::one(source.id, &target, pinned);
             let rows = Rows::read(move |feed| send(&chain, namespaces, feed));
             let rows = load(rows, &mut targets, &restore.reporter).await?;
             if let Some(replaced) = &replaced {

@@ -25,7 +25,8 @@ impl Replaced {
     /// Checks, before any row is written, that `old` can be replaced. `is_pinned` says whether the replacement is a pinned
     /// (etcd-compatible) namespace, and `all` lists the cluster's namespaces.
     pub(crate) async fn check(client: &Client, old: &Namespace, all: &[Namespace], is_pinned: bool) -> Result<Self, Error> {
-        let (own, name) = (client.namespace_of(old), &old.name);
+        let own = client.namespace_of(old);
+        let name = &old.name;
         if old.id == NamespaceId::DEFAULT {
             return Err(usage(format!(
                 "the namespace {name} is built in and cannot be replaced in one step; restore with `--into copy`, and either give your \
@@ -38,7 +39,8 @@ impl Replaced {
                 if is_pinned { ("the backup's namespace", &name[..]) } else { (&name[..], "the backup's namespace") };
             return Err(usage(format!("{pinned} is pinned, and {other} is not; choose another backup, or another name")));
         }
-        let (level, needed) = (own.map().level, Level::HARDENING);
+        let level = own.map().level;
+        let needed = Level::HARDENING;
         if level < needed {
             return Err(usage(format!(
                 "--replace needs cluster level {needed}, and the cluster is at {level}; upgrade all nodes, or restore into another name"

@@ -15,7 +15,8 @@ pub(crate) fn new(started_ms: u64, is_full: bool, cluster: ClusterId) -> String 
 
 fn with(started_ms: u64, is_full: bool, cluster: ClusterId, random: u16) -> String {
     // Some file systems and tools do not accept a colon in a name.
-    let (time, kind) = (show_time(started_ms).replace(':', "-"), if is_full { "full" } else { "incr" });
+    let time = show_time(started_ms).replace(':', "-");
+    let kind = if is_full { "full" } else { "incr" };
     format!("{time}-{kind}-{:08x}-{random:04x}", crc32fast::hash(&cluster.0))
 }
 

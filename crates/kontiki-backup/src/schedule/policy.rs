@@ -63,7 +63,8 @@ impl Policy {
     }
 
     fn all_doubts(&self) -> Vec<(String, String)> {
-        let (mut doubts, period) = (self.doubts.clone(), self.keep.period);
+        let mut doubts = self.doubts.clone();
+        let period = self.keep.period;
         let [every, twice, full_every, retention, kept] =
             [self.every, self.every.saturating_mul(2), self.full_every(), self.retention, period].map(as_setting);
         if self.every < self.full_every() && self.every > self.retention / 2 {
@@ -136,7 +137,8 @@ mod tests {
 
     #[test]
     fn the_default_keeps_a_week_and_only_a_doubtful_period_is_overruled() {
-        let (usual, seconds) = (|| Policy::new(HOUR), Duration::from_secs);
+        let usual = || Policy::new(HOUR);
+        let seconds = Duration::from_secs;
         for (policy, doubt, kept) in [
             (usual(), None, "every 30m and a full one every 1d, and keeps about 8 chains, which restore the last 7d"),
             (Policy { every: 2 * WEEK, ..usual() }, None, "7 chains, which restore the last 84d"),

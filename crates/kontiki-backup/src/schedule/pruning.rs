@@ -34,13 +34,16 @@ struct Chain {
 impl Shelf {
     /// Returns the schedule's chains, oldest first. An increment whose full backup is unknown goes with the chain before it.
     fn chains(&self) -> Vec<Chain> {
-        let (mut chains, mut by_root) = (Vec::<Chain>::new(), HashMap::new());
+        let mut chains = Vec::<Chain>::new();
+        let mut by_root = HashMap::new();
         for (at, started_ms) in self.newest_first().rev() {
-            let (found, root) = (&self.found[at], self.root(at));
+            let found = &self.found[at];
+            let root = self.root(at);
             let number = *by_root.entry(root).or_insert_with(|| {
                 let name = &self.found[root].name;
                 if chains.is_empty() || name::is_full(name) {
-                    let (id, is_good) = (crc32fast::hash(name.as_bytes()), self.is_sound(root));
+                    let id = crc32fast::hash(name.as_bytes());
+                    let is_good = self.is_sound(root);
                     chains.push(Chain { id, links: Vec::new(), started_ms, is_good });
                 }
                 chains.len() - 1
@@ -57,13 +60,16 @@ impl Shelf {
         let needed: BTreeSet<usize> =
             (0..self.found.len()).filter(|at| self.own[*at].is_none()).map(|at| self.root(at)).collect();
         let is_old = |ms: u64| keep.period.is_zero() || ms.saturating_add(millis(keep.period)) <= now_ms;
-        let (mut expired, mut newer, mut succeeded_ms) = (Vec::new(), coming, now_ms);
+        let mut expired = Vec::new();
+        let mut newer = coming;
+        let mut succeeded_ms = now_ms;
         for chain in self.chains().into_iter().rev() {
             // A chain from the future is at least as old as the one after it.
             let started_ms = if chain.started_ms > now_ms { succeeded_ms } else { chain.started_ms };
             let is_expired = newer >= keep.chains && is_old(started_ms) && is_old(succeeded_ms);
             if chain.is_good {
-                (newer, succeeded_ms) = (newer + 1, started_ms);
+                newer += 1;
+                succeeded_ms = started_ms;
             }
             if is_expired && !chain.links.iter().any(|at| needed.contains(at)) {
                 expired.push(chain);

@@ -37,7 +37,8 @@ impl Shelf {
         let (present, others): (Vec<_>, Vec<_>) = all
             .into_iter()
             .partition(|one| one.cluster == cluster && (one.id == history || (is_alone && one.sequences.is_none())));
-        let (has_other_histories, is_reverted) = (!others.is_empty(), others.iter().any(|other| other.cluster == cluster));
+        let has_other_histories = !others.is_empty();
+        let is_reverted = others.iter().any(|other| other.cluster == cluster);
         let mut own: Vec<_> = found.iter().map(|one| name::started_ms(&one.name, cluster)).collect();
         others.iter().flat_map(|other| &other.members).for_each(|member| own[member.at] = None);
         let mut order: Vec<usize> = present.iter().flat_map(|one| &one.members).map(|member| member.at).collect();

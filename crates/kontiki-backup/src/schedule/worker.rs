@@ -60,7 +60,9 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn new(schedule: Schedule, newest: watch::Sender<Option<Summary>>) -> Self {
-        let (status, catalog, proof) = (Status::new(schedule.clone(), newest), Catalog::default(), JoinSet::new());
+        let status = Status::new(schedule.clone(), newest);
+        let catalog = Catalog::default();
+        let proof = JoinSet::new();
         Self { schedule, catalog, status, taken: None, proof, proof_failed: None, failures: 0, noted: Arc::default() }
     }
 
@@ -125,7 +127,8 @@ impl Worker {
         loop {
             let pause = match self.turn(is_due).await {
                 Ok(pause) => {
-                    (self.failures, is_due) = (0, true);
+                    self.failures = 0;
+                    is_due = true;
                     self.status.record(Step::Backup, None);
                     pause
                 }
@@ -169,7 +172,8 @@ impl Worker {
 
     /// Takes a backup if `is_due` is set or the newest backup is old enough, and prunes. Returns the time until the next backup.
     pub(crate) async fn turn(&mut self, is_due: bool) -> Result<Duration, Error> {
-        let (since, every) = (Instant::now(), self.schedule.policy.every);
+        let since = Instant::now();
+        let every = self.schedule.policy.every;
         let (shelf, lineage) = self.look().await?;
         // Prune first, to free the space that a killed node's unfinished backup occupies.
         self.prune(&shelf).await;
@@ -212,7 +216,8 @@ impl Worker {
     async fn look(&mut self) -> Result<(Shelf, Lineage), Error> {
         let Schedule { client, to, .. } = &self.schedule;
         let now_ms = client.list_namespaces(Selection::All).await?.now_ms;
-        let (found, cluster) = (self.catalog.survey(to, &[]).await?, self.cluster()?);
+        let found = self.catalog.survey(to, &[]).await?;
+        let cluster = self.cluster()?;
         let lineage = Lineage::read(client, cluster, to, &found).await?;
         let shelf = Shelf::new(found, cluster, lineage.reached.history, now_ms);
         self.status.saw(&shelf);
@@ -236,7 +241,8 @@ impl Worker {
 
     /// Takes an incremental backup if possible, and otherwise a full one.
     async fn back_up(&self, shelf: &Shelf, mut lineage: Lineage) -> Result<Summary, Error> {
-        let (since, policy) = (Instant::now(), &self.schedule.policy);
+        let since = Instant::now();
+        let policy = &self.schedule.policy;
         let why = match shelf.base(policy.every, policy.full_every(), policy.retention) {
             Ok(base) => {
                 lineage.base_begun = self.taken.as_ref().filter(|(dir, _)| *dir == base).map(|(_, begun)| *begun);
@@ -265,7 +271,8 @@ impl Worker {
 
     fn backup(&self, started_ms: u64, base: Option<Location>, lineage: Lineage) -> Result<Backup, Error> {
         let Schedule { client, to, policy, .. } = &self.schedule;
-        let (dir, noted) = (to.join(name::new(started_ms, base.is_none(), self.cluster()?)), Arc::clone(&self.noted));
+        let dir = to.join(name::new(started_ms, base.is_none(), self.cluster()?));
+        let noted = Arc::clone(&self.noted);
         let backup = Backup::new(&client.with_timeout(CALL_TIMEOUT), dir).on_note(move |note| {
             if noted.lock().insert(note.to_owned()) {
                 tracing::info!("{note}");
@@ -277,7 +284,8 @@ impl Worker {
         let mut backup = backup.part_bytes(if to.local().is_some() { LOCAL_PART_BYTES } else { PART_BYTES });
         // A backup must finish before its snapshot version is older than the retention period, so the backup is throttled only
         // for a limited time.
-        (backup.lineage, backup.pace) = (Some(lineage), Pace::slow_for(policy.retention / 4));
+        backup.lineage = Some(lineage);
+        backup.pace = Pace::slow_for(policy.retention / 4);
         Ok(backup)
     }
 }

@@ -94,7 +94,8 @@ fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) ->
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
     for entry in entries {
-        let (path, name) = (entry.path(), format!("{prefix}{}", entry.file_name().to_string_lossy()));
+        let path = entry.path();
+        let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
         let Ok(about) = fs::metadata(&path) else { continue };
         let since_epoch = about.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let modified_ms = since_epoch.map_or(0, millis);
@@ -168,7 +169,8 @@ pub(crate) fn sync_folder(folder: &Path) -> Result<(), Error> {
 
 /// Creates a folder and any missing parents durably.
 pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
-    let (parent, is_there) = (path.parent(), path.is_dir());
+    let parent = path.parent();
+    let is_there = path.is_dir();
     if !is_there {
         parent.filter(|parent| !parent.as_os_str().is_empty()).map_or(Ok(()), create_dir)?;
         match fs::create_dir(path) {

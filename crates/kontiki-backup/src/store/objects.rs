@@ -78,8 +78,9 @@ impl Client {
         &self,
         call: impl Future<Output = object_store::Result<T>> + Send + 'static,
     ) -> io::Result<Call<T>> {
-        let (runtime, deadline, secrets) =
-            (Handle::try_current().map_err(io::Error::other)?, self.deadline, self.secrets.clone());
+        let runtime = Handle::try_current().map_err(io::Error::other)?;
+        let deadline = self.deadline;
+        let secrets = self.secrets.clone();
         Ok(Call(AbortOnDropHandle::new(runtime.spawn(async move {
             match timeout(deadline, call).await {
                 Ok(result) => result.map_err(|error| converted(&error, &secrets)),
@@ -89,24 +90,29 @@ impl Client {
     }
 
     fn get(&self, key: Key, range: Option<Range<u64>>) -> io::Result<Call<Bytes>> {
-        let (store, options) = (self.store.clone(), GetOptions { range: range.map(Into::into), ..GetOptions::default() });
+        let store = self.store.clone();
+        let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
         self.start(async move { store.get_opts(&key, options).await?.bytes().await })
     }
 
     fn length(&self, key: Key) -> io::Result<u64> {
-        let (store, options) = (self.store.clone(), GetOptions { head: true, ..GetOptions::default() });
+        let store = self.store.clone();
+        let options = GetOptions { head: true, ..GetOptions::default() };
         self.start(async move { store.get_opts(&key, options).await.map(|found| found.meta.size) })?.wait()
     }
 
     fn put(&self, key: Key, bytes: Vec<u8>, mode: PutMode) -> io::Result<()> {
-        let (store, payload, options) = (self.store.clone(), PutPayload::from(bytes), PutOptions::from(mode));
+        let store = self.store.clone();
+        let payload = PutPayload::from(bytes);
+        let options = PutOptions::from(mode);
         self.start(async move { store.put_opts(&key, payload, options).await.map(drop) })?.wait()
     }
 }
 
 /// Converts an error, keeping only the kinds that callers act on.
 fn converted(error: &object_store::Error, secrets: &[String]) -> io::Error {
-    let (mut text, mut deepest): (String, &dyn std::error::Error) = (error.to_string(), error);
+    let mut text: String = error.to_string();
+    let mut deepest: &dyn std::error::Error = error;
     while let Some(source) = deepest.source() {
         deepest = source;
     }
@@ -205,14 +211,17 @@ impl Store for Objects {
     }
 
     fn open(&self, path: &Path, range_bytes: u64) -> io::Result<Opened> {
-        let (client, key) = (self.client()?.clone(), key_of(path)?);
+        let client = self.client()?.clone();
+        let key = key_of(path)?;
         let length = self.length(path)?;
         Ok((Box::new(Download { client, key, left: 0..length, range_bytes, range: Bytes::new(), next: None }), length))
     }
 
     fn walk(&self, folder: &Path, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<()> {
-        let (client, folder) = (self.client()?, key_of(folder)?);
-        let (prefix, mut listing) = (folder.to_string(), client.store.list((!folder.is_root()).then_some(&folder)));
+        let client = self.client()?;
+        let folder = key_of(folder)?;
+        let prefix = folder.to_string();
+        let mut listing = client.store.list((!folder.is_root()).then_some(&folder));
         loop {
             let asking = client.start(async move {
                 let mut page: Vec<ObjectMeta> = Vec::new();
@@ -342,7 +351,8 @@ impl Upload {
         if let Some(multipart) = &self.multipart {
             return Ok(Arc::clone(multipart));
         }
-        let (store, key) = (self.client.store.clone(), self.key.clone());
+        let store = self.client.store.clone();
+        let key = self.key.clone();
         let starting = self.client.start(async move { store.put_multipart_opts(&key, PutMultipartOptions::default()).await });
         let multipart = Arc::new(Mutex::new(starting?.wait()?));
         self.multipart = Some(Arc::clone(&multipart));
@@ -350,7 +360,8 @@ impl Upload {
     }
 
     fn send_chunk(&mut self) -> io::Result<()> {
-        let (multipart, payload) = (self.multipart()?, PutPayload::from(std::mem::take(&mut self.chunk)));
+        let multipart = self.multipart()?;
+        let payload = PutPayload::from(std::mem::take(&mut self.chunk));
         self.sending.take().map_or(Ok(()), Call::wait)?;
         self.sending = Some(self.client.start(async move {
             let sending = multipart.lock().await.put_part(payload);

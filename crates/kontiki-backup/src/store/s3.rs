@@ -199,7 +199,9 @@ impl S3 {
             config("no credentials for S3 are given; call `S3::keys`, `S3::web_identity`, `S3::container` or `S3::instance_metadata`")
         })?;
         self.check()?;
-        let (root, settings, bucket) = (format!("s3://{bucket}/"), self.clone(), bucket.to_owned());
+        let root = format!("s3://{bucket}/");
+        let settings = self.clone();
+        let bucket = bucket.to_owned();
         let store = Objects::new(root, Box::new(move || settings.connect(&bucket, credentials)));
         Ok(Location { store: Arc::new(store), path: prefix.into() })
     }

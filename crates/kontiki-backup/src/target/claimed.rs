@@ -130,7 +130,8 @@ impl Destination for Claimed {
         }
         self.may_be_complete.store(true, SeqCst);
         manifest.save(&self.dir)?;
-        let (is_own, has_base) = (self.is_own()?, has_base()?);
+        let is_own = self.is_own()?;
+        let has_base = has_base()?;
         if is_own && has_base {
             return Ok(());
         }

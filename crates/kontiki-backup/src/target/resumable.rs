@@ -35,7 +35,8 @@ pub(crate) struct Resumable {
 impl Resumable {
     /// Creates the directory if it is missing, and locks it against a second backup.
     pub(crate) fn claim(dir: &Path, reporter: Reporter) -> Result<Self, Error> {
-        let (shown, was_created) = (dir.display(), !dir.exists());
+        let shown = dir.display();
+        let was_created = !dir.exists();
         let opened = create_dir(dir).and_then(|()| File::open(dir));
         let lock = opened.map_err(|error| io_error(format!("making {shown}"), &error))?;
         // Some network file systems cannot lock a directory. On those, interference by a second backup is detected when the

@@ -210,8 +210,9 @@ struct Upload {
 #[async_trait]
 impl MultipartUpload for Upload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        let (requests, request, sending) =
-            (Arc::clone(&self.store.requests), format!("chunk {}", self.key), self.inner.put_part(data));
+        let requests = Arc::clone(&self.store.requests);
+        let request = format!("chunk {}", self.key);
+        let sending = self.inner.put_part(data);
         Box::pin(async move {
             let fate = requests.admit(request).await?;
             answer(fate, sending.await)
@@ -219,7 +220,8 @@ impl MultipartUpload for Upload {
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        let (requests, request) = (Arc::clone(&self.store.requests), format!("complete {}", self.key));
+        let requests = Arc::clone(&self.store.requests);
+        let request = format!("complete {}", self.key);
         let fate = requests.admit(request).await?;
         let completed = answer(fate, self.inner.complete().await)?;
         requests.open_uploads.fetch_sub(1, SeqCst);
@@ -227,7 +229,8 @@ impl MultipartUpload for Upload {
     }
 
     async fn abort(&mut self) -> Result<()> {
-        let (requests, request) = (Arc::clone(&self.store.requests), format!("abort {}", self.key));
+        let requests = Arc::clone(&self.store.requests);
+        let request = format!("abort {}", self.key);
         requests.admit(request).await?;
         requests.open_uploads.fetch_sub(1, SeqCst);
         self.inner.abort().await

@@ -111,7 +111,8 @@ async fn a_backup_is_not_chosen_if_its_date_its_history_or_its_rivals_are_unknow
         assert!(error.message().contains(words), "{error}");
     };
     let bucket = Bucket::default();
-    let (root, slow) = (bucket.sound(), Origin { taken_ms: Some(100_000), ..Origin::default() });
+    let root = bucket.sound();
+    let slow = Origin { taken_ms: Some(100_000), ..Origin::default() };
     write_with(root.join("a"), CLUSTER, 200_000, None, slow).await.expect("written");
     refused(Restore::new(&root).at(time_of(150_000)), "may hold writes up to").await;
     refused(Restore::new(&root).named("elsewhere/a"), "no backup named").await;

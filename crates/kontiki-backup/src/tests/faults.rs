@@ -37,8 +37,10 @@ async fn paused_or_ended<T>(task: &mut JoinHandle<T>, requests: &Requests) -> Op
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chain_in_a_bucket_restores_into_a_directory_and_into_a_namespace() {
-    let ((folder, node), bucket) = (node().await, Bucket::default());
-    let (client, root) = (node.client(), bucket.sound());
+    let (folder, node) = node().await;
+    let bucket = Bucket::default();
+    let client = node.client();
+    let root = bucket.sound();
     prepare(&client, &bucket).await;
     client.delete("first").await.expect("delete");
     // Spawning shows that the futures are `Send`.
@@ -62,7 +64,8 @@ async fn a_chain_in_a_bucket_restores_into_a_directory_and_into_a_namespace() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_at_any_request_leaves_a_whole_backup_or_none() {
-    let ((_folder, node), bucket) = (node().await, Bucket::default());
+    let (_folder, node) = node().await;
+    let bucket = Bucket::default();
     prepare(&node.client(), &bucket).await;
     // Failing all requests from one point on leaves the bucket as a killed process or an outage would.
     for (fate, is_lasting) in [(Fate::Fails, false), (Fate::LosesResponse, false), (Fate::Fails, true)] {
@@ -70,7 +73,8 @@ async fn a_failure_at_any_request_leaves_a_whole_backup_or_none() {
             let is_hit = move |number: usize| number == step || (is_lasting && number > step);
             let (root, requests) = bucket.client(move |number, _| if is_hit(number) { fate } else { Fate::Succeeds });
             let name = format!("{fate:?}-{is_lasting}-{step}");
-            let (made, dir) = (increment(&node.client(), &root, &name).run().await, bucket.sound().join(&name));
+            let made = increment(&node.client(), &root, &name).run().await;
+            let dir = bucket.sound().join(&name);
             let log = requests.log();
             assert!(is_whole(&dir).await || made.is_err(), "{log:?}");
             if !is_lasting {
@@ -90,7 +94,8 @@ async fn a_failure_at_any_request_leaves_a_whole_backup_or_none() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_bucket_costs_only_a_second_attempt() {
-    let ((_folder, node), bucket) = (node().await, Bucket::default());
+    let (_folder, node) = node().await;
+    let bucket = Bucket::default();
     prepare(&node.client(), &bucket).await;
     let (full, _) = bucket.client(|_, request| if request == "put new/parts/000002" { Fate::Fails } else { Fate::Succeeds });
     let error = increment(&node.client(), &full, "new").run().await.expect_err("no room");
@@ -103,10 +108,12 @@ async fn a_full_bucket_costs_only_a_second_attempt() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_that_is_cancelled_at_any_request_is_whole_or_gone() {
-    let ((_folder, node), bucket) = (node().await, Bucket::default());
+    let (_folder, node) = node().await;
+    let bucket = Bucket::default();
     prepare(&node.client(), &bucket).await;
     for step in 0.. {
-        let ((root, requests), name) = (bucket.with(step, Fate::Pauses), step.to_string());
+        let (root, requests) = bucket.with(step, Fate::Pauses);
+        let name = step.to_string();
         requests.resumed.cancel();
         let made = increment(&node.client(), &root, &name).cancel_on(requests.paused.clone().cancelled_owned()).run().await;
         let dir = bucket.sound().join(&name);
@@ -124,7 +131,8 @@ async fn a_backup_that_is_cancelled_at_any_request_is_whole_or_gone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_cancelled_while_its_base_does_not_answer() {
-    let ((_folder, node), bucket) = (node().await, Bucket::default());
+    let (_folder, node) = node().await;
+    let bucket = Bucket::default();
     let (root, requests) = bucket.with(0, Fate::Pauses);
     let made = increment(&node.client(), &root, "new").cancel_on(requests.paused.clone().cancelled_owned()).run().await;
     assert_eq!(Cause::of(&made.expect_err("cancelled")), Some(Cause::Cancelled));
@@ -134,11 +142,13 @@ async fn a_backup_is_cancelled_while_its_base_does_not_answer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_writers_to_one_location_exactly_one_succeeds() {
-    let ((_folder, node), bucket) = (node().await, Bucket::default());
+    let (_folder, node) = node().await;
+    let bucket = Bucket::default();
     let client = node.client();
     prepare(&client, &bucket).await;
     for step in 0.. {
-        let ((root, requests), name) = (bucket.with(step, Fate::Pauses), step.to_string());
+        let (root, requests) = bucket.with(step, Fate::Pauses);
+        let name = step.to_string();
         let mut first = tokio::spawn(increment(&client, &root, &name).run());
         if paused_or_ended(&mut first, &requests).await.is_some() {
             assert!(step > 20, "a backup has more requests");
@@ -158,17 +168,20 @@ async fn of_two_writers_to_one_location_exactly_one_succeeds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_writer_and_the_remover_of_its_backup_agree_in_any_order() {
-    let (mut survived, mut removed) = (0, 0);
+    let mut survived = 0;
+    let mut removed = 0;
     'writer: for written in 0.. {
         for removing in 0.. {
             let bucket = Bucket::default();
-            let (dir, (writer, writes)) = (bucket.sound().join("b"), bucket.with(written, Fate::Pauses));
+            let dir = bucket.sound().join("b");
+            let (writer, writes) = bucket.with(written, Fate::Pauses);
             let mut writer = tokio::spawn(write(writer.join("b"), CLUSTER, 1, None));
             if paused_or_ended(&mut writer, &writes).await.is_some() {
                 break 'writer;
             }
             // A schedule removes only what it has listed.
-            let (is_listed, (remover, removes)) = (!files(&dir).await.is_empty(), bucket.with(removing, Fate::Pauses));
+            let is_listed = !files(&dir).await.is_empty();
+            let (remover, removes) = bucket.with(removing, Fate::Pauses);
             let mut remover: JoinHandle<Result<bool, Error>> =
                 tokio::spawn(blocking(move || if is_listed { remove_unfinished(&remover.join("b")) } else { Ok(false) }));
             let has_ended = paused_or_ended(&mut remover, &removes).await.is_some();

@@ -102,7 +102,8 @@ impl World {
     async fn after(root: &Path, events: &[Event]) -> Self {
         // A restore reads the real clock, and no partition may be over 30 days ahead of its node. So this starts 12 days ago.
         let true_ms = millis(UNIX_EPOCH.elapsed().expect("after 1970") - 12 * 24 * 60 * MINUTE);
-        let (root, model) = (root.to_owned(), Model::default());
+        let root = root.to_owned();
+        let model = Model::default();
         fs::create_dir(root.join("scheduled")).expect("made");
         let wall_ms = Arc::new(AtomicU64::new(true_ms));
         let mut world = Self {
@@ -131,7 +132,8 @@ impl World {
         if let Some((node, _)) = &self.running {
             return node.client();
         }
-        let (clock, log) = (Arc::clone(&self.wall_ms), LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() });
+        let clock = Arc::clone(&self.wall_ms);
+        let log = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
         let env = Env { wall_ms: Arc::new(move || clock.load(SeqCst)), ..Env::production() };
         let options = NodeOptions { data_dir: self.root.join("data"), network: false, log, ..NodeOptions::default() };
         let node = Node::start_in(env, options).await.expect("starts");
@@ -172,7 +174,8 @@ impl World {
     }
 
     async fn play(&mut self, event: Event) {
-        let (data, unique) = (self.root.join("data"), self.true_ms.to_string());
+        let data = self.root.join("data");
+        let unique = self.true_ms.to_string();
         match event {
             Event::Put(key) => {
                 self.client().await.put(key.to_string(), unique.clone()).await.expect("put");

@@ -65,7 +65,8 @@ impl Mock {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().expect("an address"));
         let objects = Arc::new(Mutex::new(Objects::new()));
-        let (shared, mut uploads) = (Arc::clone(&objects), BTreeMap::new());
+        let shared = Arc::clone(&objects);
+        let mut uploads = BTreeMap::new();
         let serving = tokio::spawn(async move {
             loop {
                 let mut stream: Box<dyn Io> = Box::new(listener.accept().await.expect("a connection").0);
@@ -99,7 +100,8 @@ impl Mock {
 }
 
 async fn receive(stream: &mut Box<dyn Io>) -> io::Result<Request> {
-    let (mut lines, mut headers) = (BufReader::new(stream).lines(), BTreeMap::new());
+    let mut lines = BufReader::new(stream).lines();
+    let mut headers = BTreeMap::new();
     let first = lines.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     while let Some((name, value)) = lines.next_line().await?.unwrap_or_default().split_once(':') {
         headers.insert(name.to_lowercase(), value.trim().to_owned());
@@ -126,8 +128,8 @@ fn serve(request: &Request, objects: &mut Objects, uploads: &mut BTreeMap<String
     let key = request.key().to_owned();
     match (request.method.as_str(), request.query("uploadId").is_some()) {
         ("GET", _) if request.query("list-type").is_some() => {
-            let (prefix, time) =
-                (request.query("prefix").unwrap_or_default(), "<LastModified>2026-01-05T00:00:00Z</LastModified>");
+            let prefix = request.query("prefix").unwrap_or_default();
+            let time = "<LastModified>2026-01-05T00:00:00Z</LastModified>";
             let listed = objects.iter().filter(|(key, _)| key.starts_with(&prefix));
             let rows =
                 listed.map(|(key, bytes)| format!("<Contents><Key>{key}</Key><Size>{}</Size>{time}</Contents>", bytes.len()));

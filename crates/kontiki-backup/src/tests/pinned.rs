@@ -64,15 +64,18 @@ async fn noted(backup: Backup) -> (Summary, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_increment_of_a_seeded_history_holds_exactly_its_changes() {
-    let ((_folder, node), root) = (node().await, Bucket::default().sound());
-    let (client, mut spaces) = (node.client(), Vec::new());
+    let (_folder, node) = node().await;
+    let root = Bucket::default().sound();
+    let client = node.client();
+    let mut spaces = Vec::new();
     for name in ["one", "two"] {
         let own = client.pin_namespace(name).await.expect("pinned");
         change(&own, Change::Grant { lease: 1, ttl_ms: 3_600_000 }).await;
         spaces.push((own, Contents::new()));
     }
     for number in 0..24_u32 {
-        let (mut rows, mut removed) = (u64::from(number % 3 == 0), 0);
+        let mut rows = u64::from(number % 3 == 0);
+        let mut removed = 0;
         if rows > 0 {
             client.put("first", number.to_string()).await.expect("put");
         }
@@ -105,7 +108,8 @@ async fn each_increment_of_a_seeded_history_holds_exactly_its_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_increment_follows_an_import_and_resumes_among_many_removals() {
     let (folder, node) = node().await;
-    let (root, own) = (Location::from(folder.path().join("saved")), node.client().pin_namespace("etcd").await.expect("pinned"));
+    let root = Location::from(folder.path().join("saved"));
+    let own = node.client().pin_namespace("etcd").await.expect("pinned");
     let pair =
         |at: usize| Pair { key: format!("{at:03}").repeat(5000).into(), created: 2, modified: 2, version: 1, ..Pair::default() };
     let copy = |pairs| Change::Import(Import::Copy { revision: 9, range: KeyRange::all(), pairs });
@@ -115,7 +119,8 @@ async fn an_increment_follows_an_import_and_resumes_among_many_removals() {
     // The revision stays the same.
     change(&own, copy([0, 199, 200].map(pair).into())).await;
     // Once the backup runs, a folder takes the name of its second part.
-    let (obstacle, increment) = (root.path.join("1/parts/000002"), || link(&own, &root, 1).namespace("etcd").part_bytes(1));
+    let obstacle = root.path.join("1/parts/000002");
+    let increment = || link(&own, &root, 1).namespace("etcd").part_bytes(1);
     let path = obstacle.clone();
     increment().on_progress(move |_| std::fs::create_dir_all(&path).expect("made")).run().await.expect_err("interrupted");
     std::fs::remove_dir(obstacle).expect("removed");
@@ -130,8 +135,10 @@ async fn an_increment_follows_an_import_and_resumes_among_many_removals() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_increment_says_why_it_holds_all_keys() {
-    let ((_folder, node), bucket) = (node().await, Bucket::default());
-    let (root, own) = (bucket.sound(), node.client().pin_namespace("etcd").await.expect("pinned"));
+    let (_folder, node) = node().await;
+    let bucket = Bucket::default();
+    let root = bucket.sound();
+    let own = node.client().pin_namespace("etcd").await.expect("pinned");
     for key in ["a", "b"] {
         change(&own, put(key, 0)).await;
     }
@@ -161,7 +168,8 @@ async fn an_increment_says_why_it_holds_all_keys() {
 /// `gone` and adds `new`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stored_chain_of_format_8_is_restored() {
-    let ((_folder, node), stored) = (node().await, concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/format8/incremental"));
+    let (_folder, node) = node().await;
+    let stored = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/format8/incremental");
     Restore::new(stored).into_namespace(&node.client(), "copy").source("etcd").run().await.expect("restored");
     let rows = served(&node.client().namespace("copy").await.expect("there")).await;
     let pairs = rows.into_iter().filter_map(|(key, value)| SavedRow::new(key, value, None).into_pair());

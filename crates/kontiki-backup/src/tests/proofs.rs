@@ -54,7 +54,8 @@ fn append(rows: &mut Vec<Entry>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_kind_of_difference_is_found_and_later_changes_are_none() {
-    let ((_folder, node), root) = (node().await, Bucket::default().sound());
+    let (_folder, node) = node().await;
+    let root = Bucket::default().sound();
     let client = node.client();
     client.create_namespace("other", QuotaChange::default()).await.expect("created").put("o", "1").await.expect("put");
     let etcd = client.pin_namespace("etcd").await.expect("pinned");
@@ -95,7 +96,8 @@ async fn has(node: &Node, code: &str, words: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_difference_is_listed_is_not_restored_and_is_followed_by_a_proven_full_backup() {
-    let ((_folder, node), root) = (node().await, Bucket::default().sound());
+    let (_folder, node) = node().await;
+    let root = Bucket::default().sound();
     let client = node.client();
     for name in ["other", ELECTIONS] {
         client.create_namespace(name, QuotaChange::default()).await.expect("created");
@@ -132,7 +134,8 @@ async fn the_chain_of_an_older_release_is_continued_only_if_it_matches_and_is_ot
         client.create_namespace(name, QuotaChange::default()).await.expect("created");
     }
     for is_reverted in [false, true] {
-        let (root, now_ms) = (Bucket::default().sound(), client.put("now", "1").await.expect("put").ms());
+        let root = Bucket::default().sound();
+        let now_ms = client.put("now", "1").await.expect("put").ms();
         let old = root.join(name::new(now_ms, true, client.cluster().expect("an id")));
         Backup::new(&client, &old).run().await.expect("made");
         if is_reverted {

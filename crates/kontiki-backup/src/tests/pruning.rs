@@ -136,7 +136,8 @@ proptest! {
         stops_at in 0..24_usize,
     ) {
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(async {
-            let (bucket, mut history) = (Bucket::default(), History::default());
+            let bucket = Bucket::default();
+            let mut history = History::default();
             let root = bucket.sound();
             for (ms, event) in (1000..).zip(events) {
                 history.add(&root, ms, event).await;
@@ -208,7 +209,8 @@ async fn a_backup_that_is_being_written_stays_until_it_is_idle_or_overtaken() {
 
 #[tokio::test]
 async fn a_backup_is_incremental_only_on_a_young_and_unchanged_chain_of_the_own_cluster() {
-    let (root, second) = (Bucket::default().sound(), Duration::from_secs(1));
+    let root = Bucket::default().sound();
+    let second = Duration::from_secs(1);
     let base = async |now_ms: u64, full_every: Duration| shelf(&root, now_ms).await.base(second, full_every, HOUR);
     write(root.join(name::new(500, true, ClusterId([7; 16]))), ClusterId([7; 16]), 500, None).await.expect("written");
     assert_eq!(base(1000, HOUR).await, Err("there is no backup of this cluster yet"));

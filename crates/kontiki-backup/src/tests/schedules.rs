@@ -24,8 +24,11 @@ async fn next(client: &Client, scheduler: &Scheduler) -> Summary {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_schedule_outlasts_failures_rereads_no_chain_and_replaces_a_damaged_chain() {
-    let ((_folder, node), bucket, refusals) = (node().await, Bucket::default(), Arc::new(AtomicUsize::new(0)));
-    let (client, counted) = (node.client(), Arc::clone(&refusals));
+    let (_folder, node) = node().await;
+    let bucket = Bucket::default();
+    let refusals = Arc::new(AtomicUsize::new(0));
+    let client = node.client();
+    let counted = Arc::clone(&refusals);
     // A leader resigns after three failures, so the fourth failure happens in its next term.
     let (root, requests) = bucket.client(move |_, request| {
         let is_part = request.starts_with("put ") && request.contains("/parts/");
@@ -56,7 +59,8 @@ async fn a_schedule_outlasts_failures_rereads_no_chain_and_replaces_a_damaged_ch
 #[tokio::test(flavor = "multi_thread")]
 async fn the_election_is_hidden_from_users_and_from_backups() {
     let (folder, node) = node().await;
-    let (client, at) = (node.client(), |name: &str| folder.path().join(name));
+    let client = node.client();
+    let at = |name: &str| folder.path().join(name);
     let scheduler = Schedule::new(&client, at("scheduled")).every(EVERY).metrics_of(&node).start().expect("valid");
     assert_eq!(next(&client, &scheduler).await.namespaces, ["default"]);
     let keys: Vec<_> = client.scan(ScanOptions::all()).map_ok(|row| row.key).try_collect().await.expect("scan");

@@ -46,7 +46,8 @@ async fn a_refusal_that_repeats_the_request_shows_its_code_and_no_credential() {
     let (listener, s3) = server().await;
     let serving = tokio::spawn(async move {
         loop {
-            let (mut stream, mut request) = (listener.accept().await.expect("a connection").0, Vec::new());
+            let mut stream = listener.accept().await.expect("a connection").0;
+            let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(stream.read_u8().await.expect("a request"));
             }

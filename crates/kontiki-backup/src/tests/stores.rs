@@ -43,7 +43,9 @@ async fn works(s3: &S3) {
 async fn works_in_chunks(s3: &S3) {
     let Location { store, path } = ours(s3).join("large");
     let copying = blocking(move || {
-        let (mut sink, bytes, mut found) = (store.create(&path)?, b"1234567".repeat(1_200_000), Vec::new());
+        let mut sink = store.create(&path)?;
+        let bytes = b"1234567".repeat(1_200_000);
+        let mut found = Vec::new();
         sink.write(&bytes).and_then(|()| sink.finish())?;
         store.open(&path, 5_000_000).and_then(|(mut file, _)| file.read_to_end(&mut found)).expect("read");
         Ok(found == bytes)
@@ -75,7 +77,8 @@ async fn a_store_that_refuses_conditional_puts_takes_backups_with_a_warning() {
     let (_folder, node) = node().await;
     for (status, code) in [(501, "NotImplemented"), (400, "InvalidArgument")] {
         let mock = Mock::start(move |request, _| only_if(request.header("if-none-match").is_empty(), status, code)).await;
-        let (dir, notes) = (ours(&mock.s3()), Arc::new(Mutex::new(String::new())));
+        let dir = ours(&mock.s3());
+        let notes = Arc::new(Mutex::new(String::new()));
         let noted = Arc::clone(&notes);
         let backup = Backup::new(&node.client(), &dir).on_note(move |note| noted.lock().push_str(note));
         timeout(SOON, backup.run()).await.expect("not retried").expect("made");
@@ -206,7 +209,8 @@ async fn a_wrong_setting_or_an_expired_token_fails_the_whole_listing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_to_the_cluster_do_not_time_out_while_the_store_is_away() {
     const TIMEOUT: Duration = Duration::from_secs(4);
-    let ((_folder, node), bucket) = (node().await, Bucket::for_large_files());
+    let (_folder, node) = node().await;
+    let bucket = Bucket::for_large_files();
     for at in 0..40 {
         node.client().put(format!("k{at}"), vec![0; 300_000]).await.expect("put");
     }

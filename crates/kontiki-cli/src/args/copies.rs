@@ -12,7 +12,8 @@ use crate::values::times::At;
 
 /// Parses the `--level-max` of `restore` and `recover`.
 pub fn level_max(typed: &str) -> Result<Level, String> {
-    let (level, needed) = (settings::level(typed)?, Level::HARDENING);
+    let level = settings::level(typed)?;
+    let needed = Level::HARDENING;
     if level < needed {
         return Err(format!(
             "the new cluster needs level {needed} to reject the sessions of the old one; give at least {needed}, here and in \

@@ -39,7 +39,8 @@ impl AddArgs {
             return Err(Failure::usage(format!("--min {min} is above --max {max}; swap or change them")));
         }
         let mut increment = Increment::by(self.amount);
-        (increment.min, increment.max) = (self.min, self.max);
+        increment.min = self.min;
+        increment.max = self.max;
         Ok(self.ttl.map_or(increment, |ttl| increment.ttl(ttl)))
     }
 }

@@ -442,7 +442,9 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
         keys if keys.trim_matches(',').is_empty() => args.partitions.map(Cut::Even),
         keys => Some(Cut::at(&SettingList::Joined(keys), encoding)?),
     };
-    let (replicas, cluster_name, level_max) = (args.replicas, args.cluster_name, args.level_max);
+    let replicas = args.replicas;
+    let cluster_name = args.cluster_name;
+    let level_max = args.level_max;
     Ok(Task::Restore(Restore { cut, from, is_chosen, data, replicas, cluster_name, level_max }))
 }
 
@@ -453,7 +455,8 @@ fn backup(args: BackupArgs) -> Result<Task, Failure> {
         }
         (_, Some(BackupCommand::List { location })) => Ok(Task::ListBackups(location.location()?)),
         (Some(to), None) => {
-            let (to, base) = (to.location()?, args.base.map(TypedLocation::location).transpose()?);
+            let to = to.location()?;
+            let base = args.base.map(TypedLocation::location).transpose()?;
             Ok(Task::Backup(BackupTo { to, base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))
         }
         (None, None) => Err(Failure::usage("say where the backup goes: --to DIR")),
@@ -525,7 +528,8 @@ fn span(args: &RangeArgs, encoding: Encoding) -> Result<KeySpan, Failure> {
         |what: &str, typed: &Option<String>| typed.as_deref().map_or(Ok(Bytes::new()), |typed| encoding.decode(what, typed));
     let span = KeySpan { start: end_of("start", &args.start)?, end: end_of("end", &args.end)? };
     if !span.end.is_empty() && span.start > span.end {
-        let (start, end) = (encoding.show(&span.start), encoding.show(&span.end));
+        let start = encoding.show(&span.start);
+        let end = encoding.show(&span.end);
         return Err(Failure::usage(format!("the range is reversed: start `{start}` lies after end `{end}`")));
     }
     Ok(span)
@@ -558,7 +562,9 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
         Some(PathBuf::from(name))
     };
     let state = args.state.or_else(beside);
-    let (restart, concurrency, patience) = (args.restart, args.concurrency as usize, args.patience);
+    let restart = args.restart;
+    let concurrency = args.concurrency as usize;
+    let patience = args.patience;
     Task::Import(Import { file, state, restart, concurrency, patience })
 }
 

@@ -97,7 +97,10 @@ fn rate(typed: &str) -> Result<u64, String> {
 impl QuotaArgs {
     fn quotas(&self) -> QuotaChange {
         let mut change = QuotaChange::default();
-        (change.bytes, change.reads, change.writes, change.weight) = (self.bytes, self.reads, self.writes, self.weight);
+        change.bytes = self.bytes;
+        change.reads = self.reads;
+        change.writes = self.writes;
+        change.weight = self.weight;
         change.total_bytes = self.total_bytes;
         change
     }

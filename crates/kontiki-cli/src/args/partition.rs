@@ -87,7 +87,8 @@ impl PartitionCommand {
                 }
                 keys.sort();
                 keys.dedup();
-                let (count, most) = (keys.len(), limits::PARTITIONS_MAX as usize - 2);
+                let count = keys.len();
+                let most = limits::PARTITIONS_MAX as usize - 2;
                 if count > most {
                     return Err(Failure::usage(format!(
                         "--at names {count} keys, a cluster has at most {most} split keys; give fewer"
@@ -98,7 +99,9 @@ impl PartitionCommand {
             Self::Merge(MergeArgs { at }) => PartitionTask::Merge(cut(&at, encoding)?),
             Self::Settings(args) => {
                 let mut change = SettingsChange::default();
-                (change.split_size, change.split_load, change.merge) = (args.split_size, args.split_load, args.merge);
+                change.split_size = args.split_size;
+                change.split_load = args.split_load;
+                change.merge = args.merge;
                 change.applied_to(PartitionSettings::default()).map_err(|reject| Failure::usage(reject.to_string()))?;
                 PartitionTask::Settings(change)
             }
@@ -159,7 +162,8 @@ mod tests {
     #[test]
     fn keys_stay_as_typed_and_limits_take_units() {
         let split = |keys: &[&'static [u8]]| PartitionTask::Split(keys.iter().copied().map(Bytes::from_static).collect());
-        let (none, at) = (SettingsChange::default(), SplitLimit::At);
+        let none = SettingsChange::default();
+        let at = SplitLimit::At;
         for (line, expected) in [
             ("split --at t --at a,b --at t --at -1", split(&[b"-1", b"a,b", b"t"])),
             ("split -e hex --at ff00", split(&[b"\xff\x00"])),

@@ -103,7 +103,8 @@ fn the_settings_page_is_current() {
 /// The settings page lists only the flags, and gives this rule for the other spellings.
 #[test]
 fn every_setting_has_a_variable_and_both_spellings_in_the_file() {
-    let (program, folder) = (program(), tempfile::tempdir().expect("a folder"));
+    let program = program();
+    let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("node.toml");
     for arg in settings(&program) {
         let flag = arg.get_long().expect("a setting has a flag");

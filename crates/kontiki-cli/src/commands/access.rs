@@ -82,7 +82,8 @@ pub fn status_json(status: &AccessStatus) -> Value {
 async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let health = Health::survey(client, false).await?;
     let now_ms = now_ms();
-    let (mut rows, mut nodes) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut nodes = Vec::new();
     for Member { info: node, status, own, .. } in &health.nodes {
         let (cells, mut json) = match status.as_ref().map(|status| &status.access) {
             Err(error) => (vec!["unreachable".to_owned()], json!({ "error": error.to_string() })),

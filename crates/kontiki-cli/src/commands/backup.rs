@@ -64,7 +64,8 @@ pub async fn compare(client: &Client, output: Output, backup: Restore) -> Result
 }
 
 fn verified(output: Output, chain: &[Summary], verdict: &str, mut object: Value) -> Result<(), Stop> {
-    (object["ok"], object["backups"]) = (json!(true), chain.iter().map(described).collect());
+    object["ok"] = json!(true);
+    object["backups"] = chain.iter().map(described).collect();
     let rows = chain.iter().map(|backup| {
         vec![
             backup.location.to_string(),
@@ -102,8 +103,10 @@ pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
     let object = |Listed { location, summary, problem, history, is_proven, .. }: &Listed| {
         let mut object = summary.as_ref().map_or_else(|| json!({ "directory": location.to_string() }), described);
         object["time"] = json!(summary.as_ref().and_then(time));
-        (object["whole"], object["problem"]) = (json!(problem.is_none()), json!(problem));
-        (object["history"], object["proven"]) = (json!(history), json!(is_proven));
+        object["whole"] = json!(problem.is_none());
+        object["problem"] = json!(problem);
+        object["history"] = json!(history);
+        object["proven"] = json!(is_proven);
         object
     };
     let mut header = vec!["BACKUP", "KIND", "TIME", "ROWS", "REMOVED", "BYTES", "CLUSTER", "HISTORY", "STATE"];

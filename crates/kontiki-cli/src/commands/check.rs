@@ -21,7 +21,8 @@ const NAMED_MAX: usize = 8;
 /// Checks one partition or all of them. Exits with 1 if a check found a problem, and otherwise with 3 if a partition could not be
 /// checked.
 pub async fn run(client: &Client, output: Output, only: Option<PartitionId>) -> Result<(), Stop> {
-    let (started, down) = (Instant::now(), down_nodes(client).await);
+    let started = Instant::now();
+    let down = down_nodes(client).await;
     let mut check = Check { client, format: output.format, bar: bar(None), down, outcomes: Vec::new(), printed: Ok(()) };
     let ended = match only {
         Some(partition) => check.partition(partition).await.map(drop),
@@ -30,10 +31,13 @@ pub async fn run(client: &Client, output: Output, only: Option<PartitionId>) -> 
     let Check { bar, outcomes, printed, .. } = check;
     bar.finish_and_clear();
     ended?;
-    let (took, bytes) = (started.elapsed(), outcomes.iter().map(|outcome| outcome.bytes).sum());
+    let took = started.elapsed();
+    let bytes = outcomes.iter().map(|outcome| outcome.bytes).sum();
     let human = || {
         let passed = outcomes.iter().filter(|outcome| outcome.findings.is_empty() && outcome.error.is_none()).count();
-        let (all, bytes, seconds) = (counted(outcomes.len() as u64, "partition"), show_bytes(bytes), took.as_secs_f64());
+        let all = counted(outcomes.len() as u64, "partition");
+        let bytes = show_bytes(bytes);
+        let seconds = took.as_secs_f64();
         format!("{passed} of {all} passed; checked {bytes} in {seconds:.1} s")
     };
     let json = || {
@@ -91,7 +95,8 @@ impl Check<'_> {
     async fn partition(&mut self, partition: PartitionId) -> Result<Bytes, Error> {
         let client = self.client;
         let range_end = || client.map().get(partition).map(|descriptor| descriptor.range.end.clone());
-        let (mut outcome, mut end) = (Outcome { partition, ..Outcome::default() }, range_end());
+        let mut outcome = Outcome { partition, ..Outcome::default() };
+        let mut end = range_end();
         outcome.error = self.missing_voters(partition);
         if outcome.error.is_none() {
             let compared = async {
@@ -164,7 +169,8 @@ impl Outcome {
     }
 
     fn to_text(&self) -> String {
-        let (partition, mut lines) = (self.partition, Vec::new());
+        let partition = self.partition;
+        let mut lines = Vec::new();
         for finding in &self.findings {
             let [detail, span, outcome] = findings::describe(finding);
             lines.push(format!("{partition}: FAILED: {detail}"));
@@ -237,7 +243,8 @@ mod tests {
     #[test]
     fn a_finding_is_told_apart_from_a_partition_that_could_not_be_checked() {
         let mut finding = Finding::default();
-        (finding.detail, finding.span) = ("the replicas on n1, n2 differ".into(), "from key `\u{7}` to its end".into());
+        finding.detail = "the replicas on n1, n2 differ".into();
+        finding.span = "from key `\u{7}` to its end".into();
         let outcomes = [
             Outcome { partition: PartitionId(1), replicas: Some(2), records: 1, bytes: 9, ..Outcome::default() },
             Outcome { partition: PartitionId(2), error: Some("no\nanswer".into()), ..Outcome::default() },

@@ -404,7 +404,9 @@ mod tests {
         let view = View { descriptor: &descriptor, replicas: BTreeMap::new(), boundary: Some(BoundaryReason::Size) };
         let output = Output { format: OutputFormat::Table, encoding: Encoding::Text };
         let mut figures = Figures::default();
-        (figures.size_bytes, figures.load_us, figures.hot) = (3 << 20, 519_600, Some(Hot::Key(internal(b"counter"))));
+        figures.size_bytes = 3 << 20;
+        figures.load_us = 519_600;
+        figures.hot = Some(Hot::Key(internal(b"counter")));
         assert_eq!(view.cells(Some(&figures), output)[5], "-", "an older leader reports no stored bytes");
         figures.stored_bytes = Some(5 << 20);
         assert_eq!(

@@ -49,7 +49,8 @@ pub async fn run(client: Client, output: Output, listen: SocketAddr) -> Result<(
     let listener = TcpListener::bind(listen).await.map_err(failed)?;
     let random = || Uuid::new_v4().simple().to_string();
     let path = format!("/{}/", &random()[..12]);
-    let (link, cookie) = (format!("{path}open/{}", random()), format!("kontiki-console={}", random()));
+    let link = format!("{path}open/{}", random());
+    let cookie = format!("kontiki-console={}", random());
     let url = format!("http://{}{link}", listener.local_addr().map_err(failed)?);
     output.print(|| url.clone(), || json!({ "url": url }))?;
     say("kontiki: open this link in a browser; it works once. Ctrl-C ends the console");

@@ -37,8 +37,9 @@ fn source(asked: &EtcdImport) -> Result<Source, Failure> {
     let mut options = SourceOptions::default();
     options.endpoints = asked.from.iter().filter(|url| !url.trim().is_empty()).cloned().collect();
     if asked.from_ca.is_some() {
-        let (certificate, key, authorities) =
-            (pem(asked.from_cert.as_ref())?, pem(asked.from_key.as_ref())?, pem(asked.from_ca.as_ref())?);
+        let certificate = pem(asked.from_cert.as_ref())?;
+        let key = pem(asked.from_key.as_ref())?;
+        let authorities = pem(asked.from_ca.as_ref())?;
         options.certificates = Some(Certificates::from_pem(&Pem { certificate, key, authorities })?);
     }
     if let Some(user) = asked.from_user.as_ref().filter(|user| !user.is_empty()) {
@@ -87,7 +88,9 @@ async fn import_users(source: &mut Source, client: &Client) -> Result<Option<Use
 /// Returns what the operator must know about the imported users before clients switch. `unset` lists the users without a
 /// password.
 fn notes_on(users: &Users, unset: &[String], asked: &EtcdImport) -> Vec<String> {
-    let ((user_count, role_count), administrators, mut notes) = (users.counts(), users.administrators(), Vec::new());
+    let (user_count, role_count) = users.counts();
+    let administrators = users.administrators();
+    let mut notes = Vec::new();
     if !users.is_listed() {
         notes.push(
             "etcd's users and roles are not imported, because etcd lists them only for a user with the role root".to_owned(),
@@ -129,7 +132,8 @@ fn line(progress: &Progress, once: bool) -> (u8, String, Duration) {
 /// Copies etcd's data and keeps replaying its changes, until a signal ends the import or, with `--once`, until the import has
 /// caught up.
 pub async fn import(client: &Client, namespace: Option<&str>, output: Output, asked: EtcdImport) -> Result<(), Stop> {
-    let (mut source, name) = (source(&asked)?, namespace.map_or_else(|| EtcdOptions::default().namespace, str::to_owned));
+    let mut source = source(&asked)?;
+    let name = namespace.map_or_else(|| EtcdOptions::default().namespace, str::to_owned);
     let client = client.pin_namespace(&name).await?;
     let mut users = if asked.keys_only { None } else { import_users(&mut source, &client).await? };
     let warning = if users.as_ref().is_some_and(Users::has_auth) { None } else { protection_warning(&client, &asked).await };
@@ -141,7 +145,9 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
     }
     // SIGHUP keeps its default effect: a terminal that closes must not finish the import.
     let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);
-    let (finish, is_following, mut last_report) = (CancellationToken::new(), AtomicBool::new(false), None::<(u8, Instant)>);
+    let finish = CancellationToken::new();
+    let is_following = AtomicBool::new(false);
+    let mut last_report = None::<(u8, Instant)>;
     let mut tell = |progress: Progress| {
         if !matches!(progress, Progress::Delayed(_)) {
             is_following.store(matches!(progress, Progress::Following { .. }), Ordering::Relaxed);

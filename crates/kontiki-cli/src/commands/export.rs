@@ -126,7 +126,8 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
     }));
     // A progress bar would get in the way of rows printed to the terminal.
     let bar = if sink.stdout && std::io::stdout().is_terminal() { indicatif::ProgressBar::hidden() } else { bar(None) };
-    let (mut version, mut leased) = (None, 0);
+    let mut version = None;
+    let mut leased = 0;
     let ended = loop {
         let (page, lifetimes) = tokio::select! {
             biased;
@@ -218,7 +219,8 @@ mod tests {
     #[test]
     fn an_export_of_a_vanished_namespace_is_not_to_be_resumed() {
         let mut sink = Sink::new(Box::new(tokio::io::sink()), "rows", false);
-        (sink.rows, sink.last) = (1, Some(Bytes::from_static(b"a")));
+        sink.rows = 1;
+        sink.last = Some(Bytes::from_static(b"a"));
         let advice = |kind| sink.advised(kontiki::Error::new(kind, "failed").into(), Encoding::Text).message;
         assert!(advice(ErrorKind::Unavailable).contains("--append"));
         assert!(!advice(ErrorKind::NoNamespace).contains("--append"));

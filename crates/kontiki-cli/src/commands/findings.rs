@@ -48,7 +48,9 @@ mod tests {
     #[test]
     fn a_finding_stays_text_and_says_whether_a_replica_is_replaced() {
         let mut finding = Finding::default();
-        (finding.at_ms, finding.detail, finding.span) = (u64::MAX, "two\nlines".into(), "from \u{1b}[2J".into());
+        finding.at_ms = u64::MAX;
+        finding.detail = "two\nlines".into();
+        finding.span = "from \u{1b}[2J".into();
         let undecided = describe(&finding).join("; ");
         assert!(undecided.starts_with(r"two\x0alines; in the span from \x1b[2J; no majority"), "{undecided}");
         assert!(advice(PartitionId(2), &finding).ends_with("`kontiki check --partition p2`"));

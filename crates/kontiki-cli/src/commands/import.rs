@@ -236,7 +236,8 @@ where
     let mut keys = HashSet::new();
     let mut bytes = ByteWindow { in_flight: 0, limit: WINDOW_BYTES_MIN };
     let mut held: Option<InputRow> = None;
-    let (mut reading, mut stopped) = (true, false);
+    let mut reading = true;
+    let mut stopped = false;
     // An invalid line is reported only after the rows before it are acknowledged.
     let mut bad_line = None;
     while reading || held.is_some() || !pending_puts.is_empty() {

@@ -92,8 +92,10 @@ fn row(key: &str, value: &str) -> String {
 async fn all_rows_arrive_and_the_window_holds() {
     let text: String = (0..500).map(|at| row(&format!("k{at}"), &at.to_string())).collect();
     let files = Files::new(&text);
-    let (store, mut progress) = (Store::new(0), files.progress());
-    let (put, mut lines) = (store.put(), files.lines().await);
+    let store = Store::new(0);
+    let mut progress = files.progress();
+    let put = store.put();
+    let mut lines = files.lines().await;
     // No put completes until the maximum number of puts is in flight.
     let full = async {
         while store.under_way.lock().expect("not poisoned").len() < 16 {
@@ -123,7 +125,8 @@ async fn a_later_row_of_the_same_key_wins() {
 async fn after_a_failure_the_import_goes_on_from_what_is_acknowledged() {
     let rows = |bad: &str| row("a", "1") + &row("b", "2") + &row(bad, "3") + &row("d", "4");
     let files = Files::new(&rows("bad"));
-    let (store, mut progress) = (Store::new(100), files.progress());
+    let store = Store::new(100);
+    let mut progress = files.progress();
     let failure =
         put_rows(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending()).await.expect_err("bad");
     assert!(failure.message.contains("line 3 (key `bad`): refused"), "{failure}");
@@ -131,7 +134,8 @@ async fn after_a_failure_the_import_goes_on_from_what_is_acknowledged() {
     assert!(progress.save());
     // Repair the row. The input before it is unchanged, so the checkpoint still matches.
     std::fs::write(files.input(), rows("good")).expect("writes");
-    let (store, mut progress) = (Store::new(100), files.progress());
+    let store = Store::new(100);
+    let mut progress = files.progress();
     put_rows(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending()).await.expect("goes on");
     let keys: Vec<_> = store.rows().into_iter().map(|(key, _)| key).collect();
     assert_eq!(keys, ["good", "d"]);
@@ -141,7 +145,8 @@ async fn after_a_failure_the_import_goes_on_from_what_is_acknowledged() {
 #[tokio::test]
 async fn an_import_goes_on_where_no_checkpoint_can_be() {
     let files = Files::new(&(row("a", "1") + &row("b", "2")));
-    let (store, mut progress) = (Store::new(100), files.progress());
+    let store = Store::new(100);
+    let mut progress = files.progress();
     progress.state = Some(files.folder.path().join("gone/state"));
     progress.saved = Instant::now() - SAVE_EVERY;
     put_rows(&mut files.lines().await, &store.put(), 1, &mut progress, std::future::pending()).await.expect("imports");
@@ -152,7 +157,8 @@ async fn an_import_goes_on_where_no_checkpoint_can_be() {
 #[tokio::test]
 async fn a_bad_line_is_told_after_the_rows_before_it() {
     let files = Files::new(&(row("a", "1") + "nonsense\n" + &row("c", "3")));
-    let (store, mut progress) = (Store::new(100), files.progress());
+    let store = Store::new(100);
+    let mut progress = files.progress();
     let failure =
         put_rows(&mut files.lines().await, &store.put(), 8, &mut progress, std::future::pending()).await.expect_err("bad");
     assert!(failure.message.starts_with("line 2 of"), "{failure}");
@@ -164,8 +170,10 @@ async fn a_bad_line_is_told_after_the_rows_before_it() {
 async fn an_interruption_waits_for_what_is_under_way_and_keeps_it() {
     let text: String = (0..100).map(|at| row(&format!("k{at}"), "v")).collect();
     let files = Files::new(&text);
-    let (store, mut progress) = (Store::new(10), files.progress());
-    let (permits, puts) = (store.permits.clone(), store.puts.clone());
+    let store = Store::new(10);
+    let mut progress = files.progress();
+    let permits = store.permits.clone();
+    let puts = store.puts.clone();
     // After ten puts, the rest wait for permits. The permits are released together with the interruption.
     let stop = async move {
         while puts.lock().expect("not poisoned").len() < 10 {
@@ -185,7 +193,8 @@ async fn a_checkpoint_on_disk_is_never_ahead_of_the_puts() {
     let text: String = (0..20).map(|at| row(&format!("k{at}"), "v")).collect();
     let files = Files::new(&text);
     // Block the first put. Later puts complete, but the checkpoint does not pass them, because it advances in input order.
-    let (store, mut progress) = (Store::new(100), files.progress());
+    let store = Store::new(100);
+    let mut progress = files.progress();
     let put = store.put();
     let first_waits = move |row: SavedRow| -> BoxFuture<'static, Result<(), Error>> {
         if row.key == "k0" { Box::pin(std::future::pending()) } else { put(row) }

@@ -23,7 +23,8 @@ pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> Resu
             if !client.end_lease(id, lease.at.clone()).await? {
                 return Err(missing(id).into());
             }
-            let (count, at) = (lease.key_count, output.cell(&lease.at));
+            let count = lease.key_count;
+            let at = output.cell(&lease.at);
             let keys = if count == 1 { "key" } else { "keys" };
             output.confirm(|| format!("revoked the lease {id} at `{at}`, with {count} {keys}"), || object(output, &lease))
         }

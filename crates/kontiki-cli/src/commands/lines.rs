@@ -202,7 +202,8 @@ fn parse(line: &[u8], encoding: Encoding) -> Result<SavedRow, String> {
     let value = take_field(&mut object, "value", encoding)?;
     object.remove("version");
     let ttl_ms = object.remove("ttl_ms").filter(|given| !given.is_null()).map(|given| {
-        let (least, most) = (kontiki::limits::TTL_MS_MIN, kontiki::limits::TTL_MS_MAX);
+        let least = kontiki::limits::TTL_MS_MIN;
+        let most = kontiki::limits::TTL_MS_MAX;
         let ttl_ms = given.as_u64().filter(|ttl_ms| (least..=most).contains(ttl_ms));
         ttl_ms.ok_or_else(|| format!("its `ttl_ms` is not a whole number from {least} to {most}"))
     });

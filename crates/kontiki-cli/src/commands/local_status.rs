@@ -52,7 +52,8 @@ pub async fn run(
             return Err(Failure::usage(why).into());
         }
     };
-    let (name, until) = (server.advertise.unwrap_or_else(|| address.clone()), Instant::now() + asked.timeout);
+    let name = server.advertise.unwrap_or_else(|| address.clone());
+    let until = Instant::now() + asked.timeout;
     let mut answer = Err(CallError::unavailable("it accepts only TLS, and there are no credentials"));
     if !server.is_tls_only && !asked.asks_for_tls {
         answer = is_ready(&address, &address, &ClientOptions::default(), until).await;

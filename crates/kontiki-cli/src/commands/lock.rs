@@ -146,8 +146,11 @@ impl Supervisor<'_> {
     /// Forwards signals to the command until all its processes have exited or the lock may have been lost.
     async fn wait(&mut self, held: &Held, acquired_at: Instant, signals: &mut Signals) -> Outcome {
         let mut lost = std::pin::pin!(held.lost());
-        let (mut checked_at, mut ended_at, mut interrupted_at) = (acquired_at, None, None::<Instant>);
-        let (mut has_explained, mut is_abandoned) = (self.output.format != OutputFormat::Table, false);
+        let mut checked_at = acquired_at;
+        let mut ended_at = None;
+        let mut interrupted_at = None::<Instant>;
+        let mut has_explained = self.output.format != OutputFormat::Table;
+        let mut is_abandoned = false;
         loop {
             let is_over = self.job.is_over();
             let result = self.job.ended().filter(|_| is_over || (self.asked.only_command && !is_abandoned));
@@ -193,7 +196,8 @@ impl Supervisor<'_> {
     }
 
     fn explain_waiting(&mut self) {
-        let (name, left) = (self.name, self.job.show_processes());
+        let name = self.name;
+        let left = self.job.show_processes();
         say(&format!(
             "kontiki: the command has ended; the lock `{name}` is held until the processes that it has started end: {left} \
              (--only-command does not wait for them)"
@@ -213,7 +217,8 @@ impl Supervisor<'_> {
 
     /// Stops the command after the lock was lost, and returns a failure that explains the loss.
     async fn stop(mut self, held: Held, lost_since: Instant) -> Failure {
-        let (name, ttl) = (self.name, self.asked.ttl);
+        let name = self.name;
+        let ttl = self.asked.ttl;
         if !self.job.stop(lost_since + self.asked.kill_after).await {
             // Leak the guard. Dropping it would revoke the lease, and let the next holder start sooner while these processes
             // still run.

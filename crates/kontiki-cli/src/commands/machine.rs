@@ -109,12 +109,14 @@ mod tests {
     fn the_default_is_half_of_the_lowest_limit() {
         let machine = (4096, "half of the machine's memory of 8192 MiB".to_owned());
         assert_eq!(budget(&[]), machine);
-        let (second, own) = (("/proc/self/cgroup", "0::/a.slice/b\n"), "/sys/fs/cgroup/a.slice/b/memory.max");
+        let second = ("/proc/self/cgroup", "0::/a.slice/b\n");
+        let own = "/sys/fs/cgroup/a.slice/b/memory.max";
         assert_eq!(budget(&[second, (own, "max\n")]), machine);
         let nested = budget(&[second, (own, "2147483648\n"), ("/sys/fs/cgroup/a.slice/memory.high", "1073741824\n")]);
         assert_eq!(nested, (512, "half of the cgroup's limit of 1024 MiB".to_owned()));
 
-        let (first, root) = (("/proc/self/cgroup", "4:memory:/docker/f0\n0::/\n"), "/sys/fs/cgroup/memory/memory.limit_in_bytes");
+        let first = ("/proc/self/cgroup", "4:memory:/docker/f0\n0::/\n");
+        let root = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(budget(&[first, (root, "9223372036854771712\n")]), machine);
         assert_eq!(budget(&[first, (root, "1073741824\n")]).0, 512);
         assert_eq!(budget(&[first, (root, "104857600\n")]).0, MEMORY_BYTES_MIN >> 20, "a small container still starts");

@@ -98,7 +98,8 @@ fn remark(one: &Namespace, now_ms: u64) -> Option<String> {
 }
 
 fn described(one: &Namespace, usage: Usage) -> Value {
-    let (limit, quotas) = (|quota: u64| (quota != Quotas::UNLIMITED).then_some(quota), one.quotas);
+    let limit = |quota: u64| (quota != Quotas::UNLIMITED).then_some(quota);
+    let quotas = one.quotas;
     let mut described = json!({
         "namespace": one.name,
         "id": one.id.0,

@@ -113,7 +113,8 @@ pub async fn decommission(client: &Client, output: Output, node: &NodeName, wait
     }
     // Check again, because the node may have rejoined under a new id with a new disk during the wait.
     refuse_replaced(&map, node)?;
-    let (gone, left) = (is_gone(&map), holds(&map, node));
+    let gone = is_gone(&map);
+    let left = holds(&map, node);
     output.confirm(
         || {
             if gone {

@@ -37,7 +37,9 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
     for key in &keys {
         let reshaped = client.split_at(key.clone()).await.map_err(|error| {
             let failure = unfinished(error, "run the same command again");
-            let (key, count, all) = (show_key(key, encoding), done.len(), keys.len());
+            let key = show_key(key, encoding);
+            let count = done.len();
+            let all = keys.len();
             if all == 1 { failure } else { failure.with_advice(format!("stopped at {key}, after {count} of {all} splits")) }
         })?;
         done.push((key, reshaped));
@@ -76,7 +78,8 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
 /// Returns the nodes' statuses once the new partitions have leaders, or after `LEADERS_TIMEOUT`. The splits have succeeded
 /// either way.
 async fn await_leaders<'a>(client: &Client, partitions: impl Iterator<Item = &'a Descriptor> + Clone) -> Statuses {
-    let (client, until) = (client.with_timeout(LEADERS_TIMEOUT), Instant::now() + LEADERS_TIMEOUT);
+    let client = client.with_timeout(LEADERS_TIMEOUT);
+    let until = Instant::now() + LEADERS_TIMEOUT;
     loop {
         let statuses = client.status().await.unwrap_or_default();
         if Instant::now() >= until || partitions.clone().all(|descriptor| leader_of(descriptor, &statuses).is_some()) {

@@ -66,15 +66,22 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let mut lines = lines(&survey, output.encoding);
     lines.extend(damage(&survey, &losses, output.encoding).map(|damage| format!("\n{damage}")));
     let cluster_name = asked.cluster_name.unwrap_or_else(|| survey.cluster_name.clone());
-    let (table, mut plan) = (policy.namespaces(), Plan::new(cluster_name, survey.clock()));
+    let table = policy.namespaces();
+    let mut plan = Plan::new(cluster_name, survey.clock());
     plan.namespaces = table.all().filter(|namespace| !namespace.is_reserved()).cloned().collect();
-    (plan.rules, plan.pinned) = (policy.rules().clone(), survey.pinned());
+    plan.rules = policy.rules().clone();
+    plan.pinned = survey.pinned();
     plan.logins = policy.logins().shown(true);
     plan.pinned.retain(|id, _| !table.is_gone(*id) && table.get(*id).is_none_or(|namespace| !namespace.is_reserved()));
-    (plan.boundaries, plan.inherits_cut, plan.partitioning) = (boundaries(&survey.pieces), true, survey.partitioning.clone());
-    (plan.replicas, plan.level_max) = (asked.replicas, asked.level_max);
+    plan.boundaries = boundaries(&survey.pieces);
+    plan.inherits_cut = true;
+    plan.partitioning = survey.partitioning.clone();
+    plan.replicas = asked.replicas;
+    plan.level_max = asked.level_max;
     let start = start_with(&asked.to, plan.rules.head.mode == Mode::Closed);
-    let (old, to, bar) = (survey.cluster, asked.to.display().to_string(), bar(None));
+    let old = survey.cluster;
+    let to = asked.to.display().to_string();
+    let bar = bar(None);
     plan.report_to(note, shown_in(&bar));
     // The closure owns the survey, so the copied data directories are closed before they are removed.
     let building = plan.build(place, format!("{to} is not complete, and the same command starts over"), move |intake| {

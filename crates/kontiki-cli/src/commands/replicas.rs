@@ -95,7 +95,8 @@ pub async fn run(client: &Client, name: Option<&str>, output: Output, change: Op
 /// Prints the cluster's replication factor, and then that of the namespace `only`. Without `only`, lists each namespace that has
 /// its own factor.
 async fn show(client: &Client, only: Option<NamespaceId>, output: Output) -> Result<(), Stop> {
-    let (factors, map) = (client.replication().await?, client.refresh_map().await?);
+    let factors = client.replication().await?;
+    let map = client.refresh_map().await?;
     let mut listed = client.list_namespaces(Selection::All).await?.namespaces;
     listed.retain(|one| only.map_or_else(|| factors.namespaces.contains_key(&one.id), |only| only == one.id));
     let cluster = Progress::of(&map, &factors, None);

@@ -29,7 +29,8 @@ pub fn start_with(data: &Path, is_closed: bool) -> String {
 /// Adds the backup that `--at` has chosen to a JSON result.
 fn naming(chosen: Option<&Summary>, mut result: Value) -> Value {
     if let Some(backup) = chosen {
-        (result["backup"], result["time"]) = (json!(backup.location.to_string()), json!(time(backup)));
+        result["backup"] = json!(backup.location.to_string());
+        result["time"] = json!(time(backup));
     }
     result
 }
@@ -53,11 +54,14 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     let restored = restore.run().await;
     bar.finish_and_clear();
     let RestoredDirectory { backup, rows, cluster, cluster_name, is_closed, .. } = restored?;
-    let (data, version, start) = (asked.data.display().to_string(), backup.version, start_with(&asked.data, is_closed));
+    let data = asked.data.display().to_string();
+    let version = backup.version;
+    let start = start_with(&asked.data, is_closed);
     output.confirm(
         || format!("restored {} of version {version} into {data}: the cluster {cluster}\nstart it: {start}", show_rows(rows)),
         || {
-            let (version, cluster) = (output::version(version), cluster.to_string());
+            let version = output::version(version);
+            let cluster = cluster.to_string();
             let result =
                 json!({ "rows": rows, "version": version, "cluster": cluster, "cluster_name": cluster_name, "data": data });
             naming(asked.is_chosen.then_some(&backup), result)
@@ -67,7 +71,8 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
 
 /// Restores one namespace of a backup into a running cluster.
 pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: RestoreInto) -> Result<(), Stop> {
-    let (bar, name) = (bar(None), asked.name);
+    let bar = bar(None);
+    let name = asked.name;
     let mut restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_namespace(client, name.as_str());
     restore = source.into_iter().fold(restore, NamespaceRestore::source);
     if asked.replace {
@@ -79,7 +84,8 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
     let restored = restore.cancel_on(signalled).run().await;
     bar.finish_and_clear();
     let RestoredNamespace { backup, rows, source, replaced, unconfirmed, .. } = restored?;
-    let (version, unconfirmed) = (backup.version, super::user::unconfirmed_nodes(&unconfirmed));
+    let version = backup.version;
+    let unconfirmed = super::user::unconfirmed_nodes(&unconfirmed);
     let into = if replaced {
         format!("{name}; `kontiki namespace list` shows the replaced namespace, which is kept for 24 hours")
     } else {

@@ -69,7 +69,8 @@ fn budgeted(settings: &ServerSettings) -> NodeBuilder {
 
 /// Returns a problem if the memory budget exceeds the memory that exists, of which the default budget is half.
 fn excessive_memory(settings: &ServerSettings) -> Option<Problem> {
-    let (given, existing) = (settings.memory.as_ref()?.bytes >> 20, machine::default_budget()?.bytes >> 19);
+    let given = settings.memory.as_ref()?.bytes >> 20;
+    let existing = machine::default_budget()?.bytes >> 19;
     let summary = format!("--memory is {given} MiB, but the node can use only {existing} MiB, so it may be killed under load");
     (given > existing).then(|| Problem::new("bad-setting", Severity::Warning, summary, "lower --memory, or leave it out"))
 }
@@ -176,7 +177,8 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     settings.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
     ignored_settings::variables();
     announce_traces(&settings.diagnostics);
-    let (replicas, is_cut) = (settings.replicas, settings.cut.is_some());
+    let replicas = settings.replicas;
+    let is_cut = settings.cut.is_some();
     let Credentials { secret, certificates, node_names, token: _ } = settings.credentials.load()?;
     let security = SecurityOptions {
         secret,
@@ -187,7 +189,8 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     };
     let bad_settings: Vec<_> = settings.problems.iter().cloned().chain(excessive_memory(&settings)).collect();
     let console_hosts = settings.console_hosts.clone();
-    let (backups, retention) = (settings.backups.clone(), settings.retention);
+    let backups = settings.backups.clone();
+    let retention = settings.retention;
     let mut builder = budgeted(&settings).etcd_snapshots(kontiki_backup::etcd_snapshot).version(env!("PROGRAM_VERSION"));
     if let Some(threshold) = settings.diagnostics.slow_call {
         builder = builder.slow_call(threshold);

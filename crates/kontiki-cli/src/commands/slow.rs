@@ -60,7 +60,9 @@ mod tests {
     fn whatever_a_node_reports_stays_on_one_line() {
         let took = Duration::from_millis(321);
         let mut call = CallReport::new("write\n", took);
-        (call.node, call.ended_ms, call.error) = (Some(NodeId(2)), u64::MAX, Some("\t".to_owned()));
+        call.node = Some(NodeId(2));
+        call.ended_ms = u64::MAX;
+        call.error = Some("\t".to_owned());
         call.add(StageTime::new(Stage::Commit, took, "\u{1b}[2J"));
         let expected = [
             r"TIME                      NODE  OPERATION  PARTITION  TOOK    ERROR  STAGES",

@@ -28,8 +28,8 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     let map = client.map();
     let decider = |txn: &TxnStatus| map.lookup(&kontiki::key::internal(txn.namespace, &txn.anchor)).map(|home| home.id);
     let rows = all.iter().map(|txn| {
-        let (age, decider) =
-            (format!("{:.1} s", txn.age_ms as f64 / 1000.0), decider(txn).map(|id| id.to_string()).unwrap_or_default());
+        let age = format!("{:.1} s", txn.age_ms as f64 / 1000.0);
+        let decider = decider(txn).map(|id| id.to_string()).unwrap_or_default();
         vec![
             txn.id.clone(),
             txn.partition.to_string(),

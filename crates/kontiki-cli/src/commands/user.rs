@@ -29,7 +29,8 @@ pub async fn run(client: &Client, namespace: Option<&str>, output: Output, comma
         }
         UserCommand::Add { name, no_token: false, valid } => {
             let (token, changed) = client.add_user(&name, valid).await?;
-            let (key, unconfirmed) = (token.key()?, unconfirmed(&changed));
+            let key = token.key()?;
+            let unconfirmed = unconfirmed(&changed);
             if token.authority()?.is_empty() {
                 say("kontiki: the nodes have no secret, so a client needs --tls-ca beside this token");
             }

@@ -102,9 +102,11 @@ fn kind(event: &Event) -> &'static str {
 
 /// Prints events until the watch fails, a signal arrives, or standard output is closed.
 pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_only: bool) -> Result<(), Stop> {
-    let (mut signals, mut reader_gone) = (Signals::listen_with_deadline(), std::pin::pin!(output::reader_gone()));
+    let mut signals = Signals::listen_with_deadline();
+    let mut reader_gone = std::pin::pin!(output::reader_gone());
     let mut printer = Printer { output, keys_only, marked_at: None, is_stale: false, is_in_rows: false };
-    let (mut watch, mut mark) = (client.watch(options), None::<Mark>);
+    let mut watch = client.watch(options);
+    let mut mark = None::<Mark>;
     let failure = loop {
         let update = tokio::select! {
             biased;

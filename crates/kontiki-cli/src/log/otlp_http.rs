@@ -52,7 +52,8 @@ impl HttpExporter {
         let request = Request::post(&self.path).header(HOST, &self.address).header(CONTENT_TYPE, "application/x-protobuf");
         let mut request = request.body(Body::from(spans.encode_to_vec()))?;
         request.headers_mut().extend(self.headers.clone());
-        let (timeout, posted) = (self.timeout, post(self.address.clone(), request));
+        let timeout = self.timeout;
+        let posted = post(self.address.clone(), request);
         self.runtime.spawn(async move { tokio::time::timeout(timeout, posted).await }).await??
     }
 }

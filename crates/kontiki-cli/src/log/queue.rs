@@ -55,7 +55,8 @@ impl Queue {
     fn write_next(&self, sink: &mut impl Write) -> u64 {
         let waiting = self.0.changed.wait_while(self.lock(), |waiting| waiting.text.is_empty());
         let mut waiting = waiting.unwrap_or_else(PoisonError::into_inner);
-        let (text, lost) = (std::mem::take(&mut waiting.text), std::mem::take(&mut waiting.lost));
+        let text = std::mem::take(&mut waiting.text);
+        let lost = std::mem::take(&mut waiting.lost);
         waiting.writing = true;
         drop(waiting);
         // Ignore a write error, such as a full disk. These lines are lost, but later writes may succeed.

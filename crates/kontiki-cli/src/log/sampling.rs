@@ -93,7 +93,8 @@ impl Sampler {
     pub fn admit(&self, now: Instant) -> bool {
         let (since, traces) = &mut *self.second.lock().unwrap_or_else(PoisonError::into_inner);
         if now.saturating_duration_since(*since) >= Duration::from_secs(1) {
-            (*since, *traces) = (now, 0);
+            *since = now;
+            *traces = 0;
         }
         let has_room = *traces < TRACES_PER_SECOND_MAX;
         *traces += u32::from(has_room);

@@ -168,13 +168,15 @@ fn the_ratio_is_the_share_of_requests_that_are_traced() {
 
 #[test]
 fn traces_are_capped_for_each_second() {
-    let (sampler, now) = (Sampler::new(1.0), Instant::now());
+    let sampler = Sampler::new(1.0);
+    let now = Instant::now();
     let admitted = |after_ms| (0..1500).filter(|_| sampler.admit(now + Duration::from_millis(after_ms))).count();
     assert_eq!([1000, 1999, 2000].map(admitted), [1000, 0, 1000]);
 
     let since = Instant::now();
     let flood = || (0..20_000).for_each(|at| drop(request((at % 2 == 0).then_some(TRACEPARENT))));
     let (_, spans) = observe("info", LogFormat::Text, Some(1.0), flood);
-    let (cap, seconds) = (TRACES_PER_SECOND_MAX as usize, since.elapsed().as_secs() as usize + 1);
+    let cap = TRACES_PER_SECOND_MAX as usize;
+    let seconds = since.elapsed().as_secs() as usize + 1;
     assert!((cap..=cap * seconds).contains(&spans.len()), "{} in {seconds} s", spans.len());
 }

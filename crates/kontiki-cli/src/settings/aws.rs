@@ -120,7 +120,8 @@ impl Settings<'_> {
 
     /// Returns the endpoint, unless it is Amazon's usual one, and whether the bucket's name belongs before its host.
     fn address(&self, bucket: &str) -> Result<(Option<String>, bool), String> {
-        let (mut endpoint, by_switch) = (self.endpoint()?, self.switch(&["AWS_VIRTUAL_HOSTED_STYLE_REQUEST"])?);
+        let mut endpoint = self.endpoint()?;
+        let by_switch = self.switch(&["AWS_VIRTUAL_HOSTED_STYLE_REQUEST"])?;
         let style = self.get(&["AWS_S3_ADDRESSING_STYLE", "s3.addressing_style", "addressing_style"]);
         let is_hosted = by_switch.or(match style.map(|style| style.to_lowercase()).as_deref() {
             None | Some("auto") => None,

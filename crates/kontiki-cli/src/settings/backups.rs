@@ -139,7 +139,8 @@ mod tests {
         };
         assert_eq!(merged(&ServerArgs::default(), file), Ok(expected.clone()));
         let args = ServerArgs { backup_to: Some("/mnt/b".into()), backup_keep: Some("2d".into()), ..ServerArgs::default() };
-        let (to, keep) = (Some("/mnt/b".into()), Some(Keep::For(Duration::from_secs(2 * 86_400))));
+        let to = Some("/mnt/b".into());
+        let keep = Some(Keep::For(Duration::from_secs(2 * 86_400)));
         assert_eq!(merged(&args, file), Ok(Backups { to, keep, ..expected }));
     }
 

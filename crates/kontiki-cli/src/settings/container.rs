@@ -51,7 +51,8 @@ impl ContainerArgs {
     fn keep_existing_data(&self, settings: &mut ServerSettings) {
         let Some(default) = self.default_data.as_deref().map(Path::new) else { return };
         if settings.data != default && default.join("IDENTITY").exists() {
-            let (used, named) = (default.display(), settings.data.display());
+            let used = default.display();
+            let named = settings.data.display();
             let doubt =
                 format!("{used} holds a node, so it is used instead of {named}; stop the container, and move its files there");
             settings.doubts.push(doubt);

@@ -217,7 +217,8 @@ impl CredentialSources {
     }
 
     async fn follow(self, certificates: Certificates, first: Pem) {
-        let (mut handled, mut before) = (Ok(first.clone()), Ok(first));
+        let mut handled = Ok(first.clone());
+        let mut before = Ok(first);
         loop {
             tokio::time::sleep(POLL_EVERY).await;
             let sources = self.clone();
@@ -278,7 +279,8 @@ fn line<T: FromStr<Err = Error>>(file: Option<&Path>, name: &str) -> Result<Opti
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
-    let (shown, mut bytes) = (path.display(), Vec::new());
+    let shown = path.display();
+    let mut bytes = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     if read.map_err(|error| Failure::file(format!("reading {shown}"), &error))? as u64 > FILE_BYTES_MAX {
         return Err(Failure::config(format!("{shown} has more than {FILE_BYTES_MAX} bytes; give the file with the credential")));

@@ -19,7 +19,8 @@ pub(super) fn ports(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) 
     let advertise = from.several("etcd_advertise", Vec::from_iter(args.etcd_advertise.clone()), file.etcd_advertise.clone());
     let asks_for_tls = is_https(&listen) || is_https(&advertise);
     let mut listens = read(listen, |typed| listened(typed, asks_for_tls))?.unwrap_or_default().into_iter();
-    let (first, mut etcd) = (listens.next(), EtcdOptions::default());
+    let first = listens.next();
+    let mut etcd = EtcdOptions::default();
     if first.as_ref().map_or(asks_for_tls, |(_, is_tls_only)| *is_tls_only) {
         etcd = etcd.tls_only();
     }
@@ -115,7 +116,8 @@ mod tests {
     use super::*;
 
     fn options(text: &str) -> Result<EtcdOptions, Failure> {
-        let (args, file): (_, SettingsFile) = (ServerArgs::default(), toml::from_str(text).expect("it is TOML"));
+        let args = ServerArgs::default();
+        let file: SettingsFile = toml::from_str(text).expect("it is TOML");
         let from = Sources { from_environment: &[], file: Path::new("node.toml") };
         limits(ports(&args, &file, &from)?, &args, &file, &from)
     }

@@ -28,7 +28,8 @@ impl LocalServer {
         let config = variable("KONTIKI_CONFIG").map(|config| paths::setting(config.as_ref(), Path::new("")));
         let config = config.transpose().map_err(Failure::config)?;
         let file = config.as_deref().map_or_else(|| Ok(SettingsFile::default()), SettingsFile::read)?;
-        let (from_environment, path) = (["listen", "advertise"].map(str::to_owned), config.unwrap_or_default());
+        let from_environment = ["listen", "advertise"].map(str::to_owned);
+        let path = config.unwrap_or_default();
         let from = Sources { from_environment: &from_environment, file: &path };
         let listen = from.one("listen", variable("KONTIKI_LISTEN"), file.listen);
         let advertise = from.one("advertise", variable("KONTIKI_ADVERTISE"), file.advertise);

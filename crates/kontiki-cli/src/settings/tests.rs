@@ -170,7 +170,8 @@ const CASES: &[Case] = &[
 
 /// Builds the arguments that clap would produce for one flag.
 fn flag(name: &str, value: &str) -> ServerArgs {
-    let (mut args, value) = (ServerArgs { data: Some("d".into()), ..Default::default() }, value.to_owned());
+    let mut args = ServerArgs { data: Some("d".into()), ..Default::default() };
+    let value = value.to_owned();
     let line = match name {
         "members" => return ServerArgs { members: vec![value], ..args },
         "join" => return ServerArgs { join: vec![value], ..args },
@@ -210,7 +211,8 @@ fn every_setting_is_taken_in_every_form_from_every_source() {
         for form in *forms {
             let settings = merge(flag(name, form), "").unwrap_or_else(|failure| panic!("{name} {form}: {failure}"));
             assert_eq!(actual(&settings), *expected, "--{name} {form}");
-            let (text, dashes) = (toml::Value::from(*form), name.replace('_', "-"));
+            let text = toml::Value::from(*form);
+            let dashes = name.replace('_', "-");
             let bare = if form.parse::<u64>().is_ok() { (*form).to_owned() } else { text.to_string() };
             for line in [format!("{name} = {text}"), format!("{dashes} = {text}"), format!("{name} = {bare}")] {
                 let settings = merge(flag("zone", ""), &line).unwrap_or_else(|failure| panic!("{line}: {failure}"));

@@ -37,7 +37,8 @@ impl Order {
 
 /// Decodes a complete text.
 pub fn decode(bytes: &[u8], order: Order) -> Result<String, String> {
-    let (mut left, mut text) = (BytesMut::from(bytes), BytesMut::new());
+    let mut left = BytesMut::from(bytes);
+    let mut text = BytesMut::new();
     take(&mut left, order, &mut text).map_err(|error| error.to_string())?;
     if !left.is_empty() {
         return Err(cut().to_string());

@@ -32,7 +32,8 @@ pub fn duration(typed: &str) -> Result<Duration, String> {
     if text.is_empty() {
         return Err(example());
     }
-    let (mut total, mut rest) = (Duration::ZERO, text);
+    let mut total = Duration::ZERO;
+    let mut rest = text;
     while !rest.is_empty() {
         let (number, unit, after) = amount(rest);
         let number: f64 = number.parse().map_err(|_| example())?;
@@ -183,7 +184,9 @@ mod tests {
         /// Programs may pass on a Go `time.Duration` in its text form.
         #[test]
         fn a_time_of_go_is_read_back(ms in 1_u64..1_000_000_000) {
-            let (hours, minutes, left) = (ms / 3_600_000, ms / 60_000 % 60, ms % 60_000);
+            let hours = ms / 3_600_000;
+            let minutes = ms / 60_000 % 60;
+            let left = ms % 60_000;
             let text = match hours {
                 0 => format!("{minutes}m{}.{:03}s", left / 1000, left % 1000),
                 _ => format!("{hours}h{minutes}m{}.{:03}s", left / 1000, left % 1000),

@@ -80,7 +80,8 @@ fn with_month_name(text: &str) -> Option<String> {
     let mut take = |is_it: &dyn Fn(&str) -> bool| words.iter().position(|word| is_it(word)).map(|at| words.remove(at));
     let name = take(&|word| MONTHS.contains(&word))?;
     let month = MONTHS.iter().position(|month| *month == name)? + 1;
-    let (year, day) = (take(&|word| word.len() == 4 && is_digits(word))?, take(&is_digits)?);
+    let year = take(&|word| word.len() == 4 && is_digits(word))?;
+    let day = take(&is_digits)?;
     Some(format!("{year}-{month:02}-{day:0>2} {}", words.join(" ")).trim_end().to_owned())
 }
 
@@ -120,7 +121,8 @@ fn time(text: &str) -> Option<(SystemTime, bool)> {
         [hour, minute, second] => (hour, minute, second),
         _ => return None,
     };
-    let (whole, fraction) = (format!("{date}T{hour:0>2}:{minute}:{second}"), fraction.unwrap_or("0"));
+    let whole = format!("{date}T{hour:0>2}:{minute}:{second}");
+    let fraction = fraction.unwrap_or("0");
     if whole.len() != "2026-01-05T02:30:00".len() || hour.is_empty() || fraction.is_empty() {
         return None;
     }
@@ -212,7 +214,8 @@ mod tests {
     proptest! {
         #[test]
         fn any_time_ago_is_counted_from_now(hours in 1..9999_u64, minutes in 0..99_u64) {
-            let (now, back) = (time_of(1_800_000_000_000), Duration::from_secs(hours * 3600 + minutes * 60));
+            let now = time_of(1_800_000_000_000);
+            let back = Duration::from_secs(hours * 3600 + minutes * 60);
             prop_assert_eq!(seen_from(now, &format!("{hours} hours {minutes}m ago")), Ok(At::Time(now - back)));
         }
 

@@ -17,7 +17,8 @@ async fn endpoints_may_be_urls() {
 
 #[tokio::test]
 async fn a_wrong_server_is_named_without_waiting_for_the_timeout() {
-    let (http, etcd) = (free_addr(), free_addr());
+    let http = free_addr();
+    let etcd = free_addr();
     let server = Server::start(&["--http", &http, "--etcd", &etcd], &[], Stdio::null()).await;
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let other = listener.local_addr().expect("it is bound").to_string();
@@ -30,8 +31,10 @@ async fn a_wrong_server_is_named_without_waiting_for_the_timeout() {
         }
     });
     for (wrong, answer) in [(&http, "Unimplemented"), (&etcd, "Unimplemented"), (&other, "`SSH-2.0-Example`")] {
-        let (folder, sentence) = (tempfile::tempdir().expect("a folder"), format!("no Kontiki node serves gRPC at {wrong}"));
-        let (data, listen) = (folder.path().to_string_lossy(), free_addr());
+        let folder = tempfile::tempdir().expect("a folder");
+        let sentence = format!("no Kontiki node serves gRPC at {wrong}");
+        let data = folder.path().to_string_lossy();
+        let listen = free_addr();
         let get = command(&["--endpoints", wrong, "--timeout", "10m", "get", "a"]);
         for mut command in [get, command(&["server", "--data", &data, "--listen", &listen, "--join", wrong])] {
             let (code, _, said) = run(&mut command).await;
@@ -48,11 +51,14 @@ async fn a_wrong_server_is_named_without_waiting_for_the_timeout() {
 
 #[tokio::test]
 async fn a_node_that_waits_for_its_first_members_is_not_reported_as_missing() {
-    let (folder, [first, own, third]) = (tempfile::tempdir().expect("a folder"), [(); 3].map(|()| free_addr()));
-    let (data, members) = (folder.path().to_string_lossy(), format!("1={first},2={own},3={third}"));
+    let folder = tempfile::tempdir().expect("a folder");
+    let [first, own, third] = [(); 3].map(|()| free_addr());
+    let data = folder.path().to_string_lossy();
+    let members = format!("1={first},2={own},3={third}");
     let mut server = command(&["server", "--data", &data, "--node-id", "2", "--listen", &own, "--members", &members]);
     let _server = server.stderr(Stdio::null()).spawn().expect("it can be started");
-    let (endpoints, until) = (format!("{own},{third}"), tokio::time::Instant::now() + crate::DEADLINE);
+    let endpoints = format!("{own},{third}");
+    let until = tokio::time::Instant::now() + crate::DEADLINE;
     loop {
         let (code, _, said) = run(&mut command(&["--endpoints", &endpoints, "--timeout", "1s", "get", "a"])).await;
         assert!(code == Some(3) && tokio::time::Instant::now() < until, "{code:?}: {said}");

@@ -45,7 +45,8 @@ impl Running {
     /// Waits until no process holds the command's standard error open. Returns the exit code, as a shell reports it, and the
     /// standard error.
     async fn end(&mut self) -> (Option<i32>, String) {
-        let (mut err, mut said) = (self.child.stderr.take().expect("piped"), String::new());
+        let mut err = self.child.stderr.take().expect("piped");
+        let mut said = String::new();
         timeout(DEADLINE, err.read_to_string(&mut said)).await.expect("all its processes end").expect("text");
         let status = self.child.wait().await.expect("its own child");
         (status.code().or(status.signal().map(|signal| 128 + signal)), said)

@@ -77,7 +77,8 @@ async fn every_single_call_is_explained_on_standard_error_even_if_it_fails() {
 #[tokio::test]
 async fn bad_options_are_refused_before_anything_starts() {
     let folder = tempfile::tempdir().expect("a folder");
-    let (data, collector) = (folder.path().join("data"), free_addr());
+    let data = folder.path().join("data");
+    let collector = free_addr();
     for (option, value, words) in [
         ("--slow-call", "soon", "--slow-call is `soon`: give a number with a unit, such as 500ms, 10s or 1m30s, or off"),
         ("--trace-ratio", "5", "--trace-ratio is `5`: give a number from 0 to 1"),

@@ -66,7 +66,8 @@ impl Server {
 
     /// Like `start`, using the directory `data` in `folder`.
     async fn start_in(folder: TempDir, options: &[&str], variables: &[(&str, &str)], log: Stdio) -> Self {
-        let (addr, data) = (free_addr(), folder.path().join("data").to_string_lossy().into_owned());
+        let addr = free_addr();
+        let data = folder.path().join("data").to_string_lossy().into_owned();
         let mut command = command(&["server", "--data", &data, "--listen", &addr]);
         command.args(options).envs(variables.iter().copied()).stdout(Stdio::null()).stderr(log);
         let mut server =

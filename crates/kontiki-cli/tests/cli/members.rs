@@ -23,7 +23,8 @@ async fn local_status(variables: &[(&str, &str)], code: i32) -> String {
 async fn the_local_status_finds_the_server_by_its_own_settings_and_needs_no_permission() {
     let secret = run(&mut command(&["secret"])).await.1;
     let server = Server::start(&[], &[("KONTIKI_SECRET", secret.trim())], Stdio::null()).await;
-    let (addr, elsewhere) = (server.addr.clone(), format!("{},{}", free_addr(), free_addr()));
+    let addr = server.addr.clone();
+    let elsewhere = format!("{},{}", free_addr(), free_addr());
     let everywhere = addr.replace("127.0.0.1", "0.0.0.0");
     local_status(&[("KONTIKI_ENDPOINTS", addr.as_str())], 0).await;
     local_status(&[("KONTIKI_LISTEN", everywhere.as_str()), ("KONTIKI_ENDPOINTS", elsewhere.as_str())], 0).await;

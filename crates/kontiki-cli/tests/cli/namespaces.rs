@@ -74,7 +74,8 @@ async fn renaming_a_pinned_namespace_warns_about_its_revisions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_one_namespace_is_restored_into_a_running_cluster_under_another_name() {
-    let (server, folder) = (Server::start(&[], &[], Stdio::inherit()).await, tempfile::tempdir().expect("a folder"));
+    let server = Server::start(&[], &[], Stdio::inherit()).await;
+    let folder = tempfile::tempdir().expect("a folder");
     let dir = folder.path().display();
     let longest = "k".repeat(kontiki::limits::KEY_BYTES_MAX);
     ok(&server, "namespace create orders --weight 3").await;
@@ -107,10 +108,12 @@ async fn a_backup_of_one_namespace_is_restored_into_a_running_cluster_under_anot
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_and_recover_keep_all_namespaces_with_their_users() {
-    let (folder, secret) = (tempfile::tempdir().expect("a folder"), run(&mut command(&["secret"])).await.1);
+    let folder = tempfile::tempdir().expect("a folder");
+    let secret = run(&mut command(&["secret"])).await.1;
     let dir = folder.path().display();
     std::fs::write(folder.path().join("secret"), secret).expect("written");
-    let (file, root) = (format!("{dir}/secret"), format!("--secret-file {dir}/secret"));
+    let file = format!("{dir}/secret");
+    let root = format!("--secret-file {dir}/secret");
     let start = async |data| Server::start_in(data, &["--secret-file", &file], &[], Stdio::inherit()).await;
     let old = start(tempfile::tempdir().expect("a folder")).await;
     std::fs::write(folder.path().join("token"), ok(&old, &format!("user add billing {root}")).await).expect("written");
@@ -142,7 +145,8 @@ async fn restore_and_recover_keep_all_namespaces_with_their_users() {
 
     let recover = format!("recover --force --from {}/data --to", data.path().display());
     for line in [format!("restore --from {dir}/4 --data"), recover] {
-        let (new, billing) = (start(built(&line).await).await, format!("--token-file {dir}/token"));
+        let new = start(built(&line).await).await;
+        let billing = format!("--token-file {dir}/token");
         for (name, expected) in [("default", "k=default"), ("paused", "k=paused"), ("orders", "k=sales")] {
             assert_eq!(rows(&new, &format!("-n {name} {root}")).await, expected, "{line}");
         }
@@ -156,8 +160,10 @@ async fn restore_and_recover_keep_all_namespaces_with_their_users() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_all_leaves_out_a_namespace_that_is_deleted_meanwhile() {
-    let (server, folder) = (Server::start(&[], &[], Stdio::inherit()).await, tempfile::tempdir().expect("a folder"));
-    let (dir, large) = (folder.path().display(), "v".repeat(100_000));
+    let server = Server::start(&[], &[], Stdio::inherit()).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let dir = folder.path().display();
+    let large = "v".repeat(100_000);
     for line in ["namespace create slow", "namespace create last", "-n last put k v", &format!("-n slow put k {large}")] {
         ok(&server, line).await;
     }
@@ -176,7 +182,8 @@ async fn a_backup_of_all_leaves_out_a_namespace_that_is_deleted_meanwhile() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_namespace_is_replaced_from_a_backup_and_refuses_what_was_held_of_the_former_one() {
-    let (server, folder) = (Server::start(&[], &[], Stdio::inherit()).await, tempfile::tempdir().expect("a folder"));
+    let server = Server::start(&[], &[], Stdio::inherit()).await;
+    let folder = tempfile::tempdir().expect("a folder");
     let dir = folder.path().display();
     for line in [
         "namespace create sales",
@@ -249,7 +256,8 @@ async fn a_namespace_is_replaced_from_a_backup_and_refuses_what_was_held_of_the_
 async fn rows_that_are_restored_into_another_cluster_get_versions_above_the_backups() {
     let (from, to) = tokio::join!(Server::start(&[], &[], Stdio::inherit()), Server::start(&[], &[], Stdio::inherit()));
     let folder = tempfile::tempdir().expect("a folder");
-    let (dir, source) = (folder.path().display(), kontiki::Client::connect([from.addr.clone()]).await.expect("connects"));
+    let dir = folder.path().display();
+    let source = kontiki::Client::connect([from.addr.clone()]).await.expect("connects");
     let ahead = Version::from_ms(source.put("k", "v").await.expect("written").ms() + 3_600_000);
     source.advance_clock("", ahead).await.expect("advances");
     ok(&from, &format!("backup --to {dir}/all")).await;

@@ -20,7 +20,8 @@ pub(crate) fn check(name: &str, generated: &str) {
 
 /// Escapes what Markdown would take for markup in a help text, except between backquotes.
 pub(crate) fn escaped(text: &str) -> String {
-    let (mut markdown, mut is_code) = (String::new(), false);
+    let mut markdown = String::new();
+    let mut is_code = false;
     for character in text.chars() {
         is_code ^= character == '`';
         if !is_code && matches!(character, '\\' | '<' | '*') {

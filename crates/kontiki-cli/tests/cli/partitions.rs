@@ -22,7 +22,8 @@ async fn splits_and_merges_say_what_is_so_and_can_be_repeated() {
     let keys: Vec<String> = cells[1..].iter().map(|row| row[1..4].join(" ")).collect();
     assert_eq!(keys, ["-inf .. \"m\"", "\"m\" .. \"t\"", "\"t\" .. +inf"]);
     assert!(cells[1..].iter().all(|row| row[4] == "n1"), "{table}");
-    let (left, middle) = (cells[1][0], cells[2][0]);
+    let left = cells[1][0];
+    let middle = cells[2][0];
     assert_eq!(said("partition split --at m").await, format!("{middle} begins at \"m\" already; nothing to do\n"));
     assert_eq!(said("partition merge --at m").await, format!("{left} holds -inf .. \"t\" now; {middle} is gone\n"));
     assert_eq!(said("partition merge --at m").await, "no partition begins at \"m\"; nothing to do\n");

@@ -80,7 +80,8 @@ fn registered() -> Vec<String> {
 
 /// Scrapes a node. Fails if a registered family is absent, or if the labels of a family are unknown.
 async fn scrape(addr: &str, registered: &[String]) -> Result<BTreeMap<String, Family>, String> {
-    let (mut stream, mut text) = (TcpStream::connect(addr).await.expect("the node listens"), String::new());
+    let mut stream = TcpStream::connect(addr).await.expect("the node listens");
+    let mut text = String::new();
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.expect("sent");
     timeout(DEADLINE, stream.read_to_string(&mut text)).await.expect("in time").expect("text");
     let families = parse(&text);
@@ -120,7 +121,8 @@ async fn cause_events(server: &Server, secret: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_metrics_page_is_current() {
     let (_, secret, _) = run(&mut command(&["secret"])).await;
-    let (etcd, names) = (free_addr(), registered());
+    let etcd = free_addr();
+    let names = registered();
     let options = ["--etcd", etcd.as_str(), "--http-open"];
     let server = Server::start(&options, &[("KONTIKI_SECRET", secret.trim())], Stdio::inherit()).await;
     cause_events(&server, secret.trim()).await;

@@ -29,7 +29,8 @@ pub(crate) struct Shell {
 impl Shell {
     /// Starts a script without a terminal.
     pub(crate) fn start(endpoints: &str, script: &str) -> Self {
-        let ((stdin, input), (output, stdout)) = (std::io::pipe().expect("a pipe"), std::io::pipe().expect("a pipe"));
+        let (stdin, input) = std::io::pipe().expect("a pipe");
+        let (output, stdout) = std::io::pipe().expect("a pipe");
         Self::spawn(&[], endpoints, script, [stdin.into(), stdout.into(), input.into(), output.into()])
     }
 
@@ -52,7 +53,8 @@ impl Shell {
         command.stdin(Stdio::from(stdin)).stderr(stdout.try_clone().expect("an open file")).stdout(stdout).kill_on_drop(true);
         let (sender, receiver) = mpsc::channel(1);
         std::thread::spawn(move || {
-            let (mut output, mut buffer) = (File::from(output), [0; 4096]);
+            let mut output = File::from(output);
+            let mut buffer = [0; 4096];
             while let Ok(size @ 1..) = output.read(&mut buffer)
                 && sender.blocking_send(buffer[..size].to_vec()).is_ok()
             {}

@@ -61,7 +61,8 @@ async fn sigint_never_makes_a_server_leave() {
 
 /// Waits for a notification that contains `text`, and returns the earlier notifications.
 async fn notified(systemd: &UnixDatagram, text: &str) -> String {
-    let (mut before, mut buffer) = (String::new(), [0; 4096]);
+    let mut before = String::new();
+    let mut buffer = [0; 4096];
     loop {
         let size = timeout(DEADLINE, systemd.recv(&mut buffer)).await.expect(text).expect("a datagram");
         match String::from_utf8_lossy(&buffer[..size]) {
@@ -74,10 +75,12 @@ async fn notified(systemd: &UnixDatagram, text: &str) -> String {
 #[tokio::test]
 async fn systemd_hears_that_a_node_is_ready_only_once_it_has_a_majority() {
     let folder = tempfile::tempdir().expect("a folder");
-    let (socket, addrs) = (folder.path().join("notify"), [free_addr(), free_addr()]);
+    let socket = folder.path().join("notify");
+    let addrs = [free_addr(), free_addr()];
     let systemd = UnixDatagram::bind(&socket).expect("a socket");
     let member = |id: usize| {
-        let (members, addr) = (format!("1={},2={}", addrs[0], addrs[1]), &addrs[id - 1]);
+        let members = format!("1={},2={}", addrs[0], addrs[1]);
+        let addr = &addrs[id - 1];
         format!("exec kontiki server --data data --node-id {id} --listen {addr} --members {members} --log error")
     };
     let mut first = Shell::start("", &format!("NOTIFY_SOCKET={} {}", socket.display(), member(1)));

@@ -33,7 +33,8 @@ async fn serves_and_stops_promptly(server: Server) {
 #[tokio::test]
 async fn a_collector_that_is_down_costs_one_warning() {
     let mut server = Server::start(&["--otlp", &free_addr(), "--trace-ratio", "1"], &[], Stdio::piped()).await;
-    let (mut log, mut text) = (BufReader::new(server.log()), String::new());
+    let mut log = BufReader::new(server.log());
+    let mut text = String::new();
     while !text.contains("spans are lost") {
         let size = timeout(DEADLINE, log.read_line(&mut text)).await.expect("it warns in time").expect("read");
         assert!(size > 0, "the log has ended: {text}");
@@ -50,7 +51,8 @@ async fn a_collector_that_never_answers_delays_neither_calls_nor_the_stop() {
     // The log filter must not keep spans from being exported.
     let variables = [("KONTIKI_OTLP", url.as_str()), ("KONTIKI_TRACE_RATIO", "1"), ("KONTIKI_LOG", "off")];
     let mut server = Server::start(&[], &variables, Stdio::piped()).await;
-    let (mut log, mut text) = (server.log(), String::new());
+    let mut log = server.log();
+    let mut text = String::new();
     let _connection = timeout(DEADLINE, collector.accept()).await.expect("it connects in time").expect("accepted");
     // These calls create more spans than the export queue holds. If a full queue blocked, the calls would time out.
     let client = kontiki::Client::connect([server.addr.clone()]).await.expect("connects").with_timeout(STOPS_WITHIN);
@@ -115,7 +117,8 @@ async fn a_disabled_sdk_exports_nothing() {
     let url = format!("http://{}", collector.local_addr().expect("it is bound"));
     let variables = [("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str()), ("OTEL_SDK_DISABLED", "true")];
     let mut server = Server::start(&["--trace-ratio", "1"], &variables, Stdio::piped()).await;
-    let (mut log, mut text) = (server.log(), String::new());
+    let mut log = server.log();
+    let mut text = String::new();
     // If an export were running, it would send its spans no later than when the server stops.
     serves_and_stops_promptly(server).await;
     collector.set_nonblocking(true).expect("a socket");

@@ -38,7 +38,8 @@ async fn quotes_and_spaces_that_no_shell_has_removed_are_no_part_of_a_value() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_runs_with_a_longer_heartbeat_and_refuses_one_out_of_range() {
     let folder = tempfile::tempdir().expect("a folder");
-    let (data, path) = (folder.path().join("data"), folder.path().join("log"));
+    let data = folder.path().join("data");
+    let path = folder.path().join("log");
     let mut refused = command(&["server", "--heartbeat", "2s", "--listen", "127.0.0.1:0", "--data"]);
     let (code, _, err) = run(refused.arg(&data)).await;
     assert!(code == Some(2) && err.contains("--heartbeat is `2s`: give a time from 100ms to 300ms") && !data.exists(), "{err}");

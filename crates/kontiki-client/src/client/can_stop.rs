@@ -131,7 +131,8 @@ fn shortfall(quorum: &Quorum<'_>, voters: &[NodeId]) -> Option<String> {
 fn voter_sets(voters: &[NodeId], descriptor: Option<&Descriptor>) -> Vec<Vec<NodeId>> {
     let role = |node: NodeId| Some(descriptor?.replica_on(node)?.role);
     let without = |left_out| voters.iter().copied().filter(|node| role(*node) != Some(left_out)).collect::<Vec<_>>();
-    let (old, new) = (without(Role::Joining), without(Role::Leaving));
+    let old = without(Role::Joining);
+    let new = without(Role::Leaving);
     // The new set cannot take over while a joining replica is still a learner.
     let is_learner = |replica: &Replica| replica.role == Role::Joining && !voters.contains(&replica.node);
     let may_switch = |descriptor: &&Descriptor| old.len() < voters.len() || !descriptor.replicas.iter().any(is_learner);
@@ -263,7 +264,8 @@ mod tests {
     #[test]
     fn only_voters_that_answer_and_have_caught_up_count() {
         let of = |applied: &[(u64, u64)], stopping: &[u64]| obstacle(&[Role::Voter; 3], &[1, 2, 3], applied, stopping);
-        let (current, lagging) = ([(1, 100), (2, 100), (3, 100)], [(1, 100), (2, 100), (3, 99)]);
+        let current = [(1, 100), (2, 100), (3, 100)];
+        let lagging = [(1, 100), (2, 100), (3, 99)];
         assert_eq!(of(&current, &[1]), None);
         assert!(of(&current, &[1, 2]).is_some_and(|why| why.contains("would keep 1 of its 3 voters")));
         assert!(of(&lagging, &[2]).is_some_and(|why| why.contains("n3 has not caught up")));
@@ -276,7 +278,8 @@ mod tests {
     #[test]
     fn a_joint_configuration_needs_both_majorities() {
         // n3 is down, and n4 replaces it.
-        let (roles, applied) = ([Role::Voter, Role::Voter, Role::Leaving, Role::Joining], [(1, 100), (2, 100), (4, 100)]);
+        let roles = [Role::Voter, Role::Voter, Role::Leaving, Role::Joining];
+        let applied = [(1, 100), (2, 100), (4, 100)];
         assert!(obstacle(&roles, &[1, 2, 3], &applied, &[2]).is_some(), "a learner does not count");
         assert!(obstacle(&roles, &[1, 2, 3, 4], &applied, &[2]).is_some(), "the old set would lose its majority");
         assert_eq!(obstacle(&roles, &[1, 2, 4], &applied, &[2]), None);

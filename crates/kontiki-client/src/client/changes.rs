@@ -36,14 +36,17 @@ pub struct ChangesOptions {
 impl ChangesOptions {
     /// Selects the changes after this version.
     pub fn after(version: Version) -> Self {
-        let (start, end) = (Bytes::new(), Bytes::new());
-        let (page_rows_max, page_bytes_max) = (SCAN_ROWS_MAX, SCAN_PAGE_BYTES_MAX);
+        let start = Bytes::new();
+        let end = Bytes::new();
+        let page_rows_max = SCAN_ROWS_MAX;
+        let page_bytes_max = SCAN_PAGE_BYTES_MAX;
         Self { start, end, after: version, version: None, page_rows_max, page_bytes_max }
     }
 
     /// Selects only changes to keys in `[start, end)`. An empty `end` means no upper bound.
     pub fn range(mut self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        (self.start, self.end) = (start.into(), end.into());
+        self.start = start.into();
+        self.end = end.into();
         self
     }
 
@@ -140,7 +143,8 @@ impl Pager {
         }
         let page = router.changes_page(&self.left, version, self.client.call()).await;
         let (served, cut) = page.map_err(Failure::into_call)?;
-        let (partition, seen) = (served.partition, served.seen(&ReadLevel::Snapshot(version)));
+        let partition = served.partition;
+        let seen = served.seen(&ReadLevel::Snapshot(version));
         let ReadData::Changes { changes, resume } = served.reply.data else {
             return Err(CallError::unavailable("the node answered with something other than changes"));
         };

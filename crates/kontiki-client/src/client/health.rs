@@ -86,7 +86,8 @@ impl Health {
     }
 
     pub(super) async fn survey_once(client: &Client, shows_keys: bool) -> Result<Self, Error> {
-        let (map, began) = (client.map_for_all().await?, Instant::now());
+        let map = client.map_for_all().await?;
+        let began = Instant::now();
         let members = map.nodes.iter().filter(|node| node.state.is_member());
         let asked: Vec<_> = members.map(|node| Member::ask(client, &map, node, began)).collect();
         let (mut nodes, reports): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
@@ -180,10 +181,12 @@ impl Partition {
 
     /// Copies the results of replica checks from a replica's report.
     pub fn note_checks(&mut self, report: &ReplicaReport, shows_keys: bool) {
-        (self.checked_ms, self.finding) = (report.checked_ms, report.finding.clone());
+        self.checked_ms = report.checked_ms;
+        self.finding = report.finding.clone();
         if let Some(finding) = self.finding.as_mut().filter(|_| !shows_keys) {
+            finding.span = String::new();
             // The detail may quote an error of the storage engine, and is hidden like the message of a fault.
-            (finding.span, finding.detail) = (String::new(), "kontiki status shows the details".to_owned());
+            finding.detail = "kontiki status shows the details".to_owned();
         }
     }
 

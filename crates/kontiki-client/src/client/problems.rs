@@ -140,7 +140,8 @@ impl Health {
     }
 
     fn of_node(&self, node: &Member, now_ms: u64) -> Vec<Problem> {
-        let (id, mut problems) = (node.info.id, Vec::new());
+        let id = node.info.id;
+        let mut problems = Vec::new();
         let mut add =
             |code, severity, summary: String, remedy: &str| problems.push(Problem::new(code, severity, summary, remedy));
         let status = match &node.status {
@@ -232,7 +233,8 @@ impl Health {
 
     /// Blames a clock that agrees with no majority. The time that the responses took counts in its favour.
     fn of_clock(&self, node: &Member) -> Option<Problem> {
-        let (own, clocks) = (node.clock_ms.as_ref()?, self.nodes.iter().flat_map(|node| &node.clock_ms));
+        let own = node.clock_ms.as_ref()?;
+        let clocks = self.nodes.iter().flat_map(|node| &node.clock_ms);
         let offsets = clocks.map(|other| own.start().saturating_sub(*other.end()).max(other.start().saturating_sub(*own.end())));
         let (far, near): (Vec<_>, Vec<_>) = offsets.partition(|ms| *ms > CLOCK_OFFSET_MS_MAX);
         let seconds = far.iter().min().filter(|_| far.len() >= near.len())? / 1000;

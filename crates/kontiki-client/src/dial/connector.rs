@@ -45,7 +45,8 @@ impl Connector {
     pub async fn connect(&self) -> io::Result<Box<dyn Io>> {
         let mut late = self.late.lock().take().filter(|late| Instant::now() < late.until);
         // A panic in the application's `Dial` would end the task that makes all later connections to this address.
-        let (dial, addr) = (Arc::clone(&self.dial), self.addr.clone());
+        let dial = Arc::clone(&self.dial);
+        let addr = self.addr.clone();
         let caught = AssertUnwindSafe(async move { dial.dial(addr).await }.boxed()).catch_unwind();
         let mut dialling = caught.map(|caught| caught.unwrap_or_else(|_| Err(io::Error::other("the `Dial` panicked")))).boxed();
         let earlier = async {

@@ -42,7 +42,8 @@ impl Frames {
                 return;
             }
             let [high, middle, low, kind, flags, ..] = self.header;
-            (self.skip, self.filled) = (u32::from_be_bytes([0, high, middle, low]) as usize, 0);
+            self.skip = u32::from_be_bytes([0, high, middle, low]) as usize;
+            self.filled = 0;
             self.is_next_prescribed = HEADER_BLOCK_TYPES.contains(&kind) && flags & END_HEADERS == 0;
             found(kind, flags);
         }
@@ -66,7 +67,9 @@ mod tests {
         let parts = [PREFACE.to_vec(), frame(4, 0, 0), frame(1, 0, 5), frame(9, END_HEADERS, 2), frame(0, 1, 300)];
         let end_of = |part: usize| parts[..=part].concat().len();
         for piece in [1, 2, 7, 9, 10, 1000] {
-            let (mut frames, mut found, mut position) = (Frames::after(PREFACE.len()), Vec::new(), 0);
+            let mut frames = Frames::after(PREFACE.len());
+            let mut found = Vec::new();
+            let mut position = 0;
             for bytes in parts.concat().chunks(piece) {
                 frames.advance(bytes, |kind, flags| found.push((kind, flags)));
                 position += bytes.len();

@@ -192,15 +192,18 @@ impl Monitored {
     fn note_written(&mut self, bytes: &[u8]) {
         self.outgoing.advance(bytes, |kind, flags| {
             if kind == PING && flags & ACK == 0 {
-                (self.pinged_for, self.reports_since_ping) = (Some(Duration::ZERO), 0);
+                self.pinged_for = Some(Duration::ZERO);
+                self.reports_since_ping = 0;
             }
         });
     }
 
     /// Updates the liveness and congestion state at the end of a timer tick, and decides which report to send to the peer.
     fn end_tick(&mut self) -> io::Result<()> {
-        let (tick, period) = (std::mem::take(&mut self.tick), self.ticks.period());
-        let (is_receiving, is_received) = (tick.read_bytes >= TRANSFER_BYTES_MIN, tick.reported & RECEIVING != 0);
+        let tick = std::mem::take(&mut self.tick);
+        let period = self.ticks.period();
+        let is_receiving = tick.read_bytes >= TRANSFER_BYTES_MIN;
+        let is_received = tick.reported & RECEIVING != 0;
         let is_heard = tick.read_bytes > 0 || tick.was_unblocked;
         self.silent_for = if is_heard { Duration::ZERO } else { self.silent_for + period };
         self.pinged_for = self.pinged_for.map(|age| age + period);
@@ -263,7 +266,8 @@ impl Monitored {
     fn poll_write_report(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.due_flags != 0 && self.report_unwritten == 0 && self.outgoing.allows_insertion() {
             self.report = [0, 0, 0, REPORT, std::mem::take(&mut self.due_flags), 0, 0, 0, 0];
-            (self.report_unwritten, self.is_report_unflushed) = (HEADER_BYTES, true);
+            self.report_unwritten = HEADER_BYTES;
+            self.is_report_unflushed = true;
         }
         while self.report_unwritten > 0 {
             match ready!(Pin::new(&mut self.io).poll_write(cx, &self.report[HEADER_BYTES - self.report_unwritten..]))? {

@@ -53,7 +53,8 @@ pub(super) async fn connect<T, F: Future<Output = io::Result<T>>>(
 
 /// Alternates between IPv6 and IPv4, of which a network may drop one, and moves the address at index `first` to the front.
 fn ordered(addrs: Vec<SocketAddr>, first: usize) -> Vec<SocketAddr> {
-    let (mut counts, mut ranked) = ([0_usize; 2], Vec::new());
+    let mut counts = [0_usize; 2];
+    let mut ranked = Vec::new();
     for addr in addrs {
         let count = &mut counts[usize::from(addr.is_ipv6())];
         *count += 1;
@@ -67,7 +68,8 @@ fn ordered(addrs: Vec<SocketAddr>, first: usize) -> Vec<SocketAddr> {
 
 /// Returns the first connection that is established, or the last error.
 async fn race<T, F: Future<Output = io::Result<T>>>(addrs: Vec<SocketAddr>, open: &impl Fn(SocketAddr) -> F) -> io::Result<T> {
-    let (mut untried, mut attempts) = (addrs.into_iter(), FuturesUnordered::new());
+    let mut untried = addrs.into_iter();
+    let mut attempts = FuturesUnordered::new();
     let mut last = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
     loop {
         attempts.extend(untried.next().map(open));

@@ -274,8 +274,10 @@ impl Endpoint for Remote {
     }
 
     fn pinned(&self, route: Route, call: pinned::Call, timeout: Duration) -> Answer<pinned::Answer> {
-        let (this, applies) = (self.clone(), matches!(call, pinned::Call::Change(_)));
-        let (encoded, is_small) = (Bytes::from(encoding::encode(&call)), call.is_small());
+        let this = self.clone();
+        let applies = matches!(call, pinned::Call::Change(_));
+        let encoded = Bytes::from(encoding::encode(&call));
+        let is_small = call.is_small();
         Box::pin(async move {
             let question =
                 || Question::Pinned(v1::PinnedRequest { call: encoded.clone(), route: Some(convert::route_to(route)) });
@@ -418,7 +420,8 @@ impl Remote {
     where
         F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
     {
-        let (this, call) = (self.clone(), send(self.node.access.clone(), self.request(message, timeout)));
+        let this = self.clone();
+        let call = send(self.node.access.clone(), self.request(message, timeout));
         Box::pin(async move { this.call(timeout, applies, call).await.map(Response::into_inner) })
     }
 }

@@ -12,7 +12,8 @@ use crate::endpoint::Answer;
 
 impl Remote {
     pub(super) fn send_check(&self, call: CheckCall, timeout: Duration) -> Answer<CheckReply> {
-        let (this, mut node) = (self.clone(), DiagnosticsClient::new(self.node.channel.clone()));
+        let this = self.clone();
+        let mut node = DiagnosticsClient::new(self.node.channel.clone());
         Box::pin(async move {
             match call {
                 CheckCall::Span(route, from) => {

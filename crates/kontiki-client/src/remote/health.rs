@@ -16,7 +16,8 @@ const SERVING: u32 = 1;
 
 impl Remote {
     pub(super) async fn send_health(self, timeout: Duration) -> Result<NodeResponse, CallError> {
-        let (mut grpc, request) = (Grpc::new(self.node.channel.clone()), self.request((), timeout));
+        let mut grpc = Grpc::new(self.node.channel.clone());
+        let request = self.request((), timeout);
         let check = async move {
             grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
             // An empty request asks about the whole node. The response's only field is a number, so it can be decoded as a plain

@@ -14,7 +14,8 @@ use crate::endpoint::Answer;
 
 impl Remote {
     pub(super) fn send_renew(&self, route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>> {
-        let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
+        let this = self.clone();
+        let mut node = LeasesClient::new(self.node.channel.clone());
         Box::pin(async move {
             let space = Space::of_first(leases.iter().map(|lease| &lease.at));
             let named = leases
@@ -47,7 +48,8 @@ impl Remote {
         listing: Listing,
         timeout: Duration,
     ) -> Answer<Vec<LeaseStatus>> {
-        let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
+        let this = self.clone();
+        let mut node = LeasesClient::new(self.node.channel.clone());
         Box::pin(async move {
             let space = Space::named(namespace.0);
             let message = v1::ListLeasesRequest {
@@ -62,7 +64,8 @@ impl Remote {
     }
 
     pub(super) fn send_ttl(&self, route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>> {
-        let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
+        let this = self.clone();
+        let mut node = LeasesClient::new(self.node.channel.clone());
         Box::pin(async move {
             let space = Space::of(&key);
             let message = v1::TtlRequest {
@@ -76,7 +79,8 @@ impl Remote {
     }
 
     pub(super) fn send_lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
-        let (this, mut node) = (self.clone(), LeasesClient::new(self.node.channel.clone()));
+        let this = self.clone();
+        let mut node = LeasesClient::new(self.node.channel.clone());
         Box::pin(async move {
             let space = Space::of(&range.start);
             let (start, end) = space.user_range(&range)?;

@@ -11,13 +11,15 @@ use crate::endpoint::Answer;
 
 impl Remote {
     pub(super) fn send_selection(&self, selection: Selection, timeout: Duration) -> Answer<NamespaceList> {
-        let (this, mut node) = (self.clone(), NamespacesClient::new(self.node.channel.clone()));
+        let this = self.clone();
+        let mut node = NamespacesClient::new(self.node.channel.clone());
         let request = self.request(v1::ListNamespacesRequest::from(selection), timeout);
         Box::pin(async move { Ok(this.call(timeout, false, node.list(request)).await?.into_inner().try_into()?) })
     }
 
     pub(super) fn send_namespace_change(&self, change: NamespaceChange, after: u64, timeout: Duration) -> Answer<u64> {
-        let (this, mut node) = (self.clone(), NamespacesClient::new(self.node.channel.clone()));
+        let this = self.clone();
+        let mut node = NamespacesClient::new(self.node.channel.clone());
         Box::pin(async move {
             let request = this.request(change_request(change, after)?, timeout);
             Ok(this.call(timeout, true, node.change(request)).await?.into_inner().version)
@@ -25,7 +27,8 @@ impl Remote {
     }
 
     pub(super) fn send_usage_query(&self, query: UsageQuery, timeout: Duration) -> Answer<Usages> {
-        let (this, mut node) = (self.clone(), NamespacesClient::new(self.node.channel.clone()));
+        let this = self.clone();
+        let mut node = NamespacesClient::new(self.node.channel.clone());
         let request = self.request(v1::UsageRequest::from(query), timeout);
         Box::pin(async move { Ok(usages(this.call(timeout, false, node.usage(request)).await?.into_inner().usages)) })
     }

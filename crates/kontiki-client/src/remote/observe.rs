@@ -49,8 +49,8 @@ impl Remote {
             _ => status,
         };
         Box::pin(async move {
-            let (mut node, request) =
-                (DiagnosticsClient::new(this.node.channel.clone()), this.request(v1::SlowCallsRequest {}, timeout));
+            let mut node = DiagnosticsClient::new(this.node.channel.clone());
+            let request = this.request(v1::SlowCallsRequest {}, timeout);
             let response =
                 this.call(timeout, false, async { node.slow_calls(request).await.map_err(too_old) }).await?.into_inner();
             Ok(NodeResponse::SlowCalls(NodeId(response.node_id), response.calls.into_iter().map(Into::into).collect()))
@@ -64,8 +64,8 @@ impl Remote {
             _ => status,
         };
         Box::pin(async move {
-            let (mut node, request) =
-                (DiagnosticsClient::new(this.node.channel.clone()), this.request(v1::ProblemsRequest {}, timeout));
+            let mut node = DiagnosticsClient::new(this.node.channel.clone());
+            let request = this.request(v1::ProblemsRequest {}, timeout);
             let response = this.call(timeout, false, async { node.problems(request).await.map_err(too_old) }).await?;
             Ok(NodeResponse::Problems(response.into_inner().into()))
         })

@@ -17,7 +17,8 @@ use crate::endpoint::Answer;
 
 impl Remote {
     pub(super) fn send_reshape(&self, bound: Bound, at: &Bytes, timeout: Duration) -> Answer<Reshaped> {
-        let (key, namespace_id) = (at.slice(key::NAMESPACE_PREFIX_BYTES.min(at.len())..), Space::of(at).field());
+        let key = at.slice(key::NAMESPACE_PREFIX_BYTES.min(at.len())..);
+        let namespace_id = Space::of(at).field();
         let message = v1::ReshapeRequest { key, local_only: true, namespace: String::new(), namespace_id };
         let answer = self.partitioning(message, timeout, move |mut node, request| async move {
             match bound {
@@ -58,7 +59,8 @@ impl Remote {
     where
         F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
     {
-        let (this, call) = (self.clone(), send(self.node.partitioning.clone(), self.request(message, timeout)));
+        let this = self.clone();
+        let call = send(self.node.partitioning.clone(), self.request(message, timeout));
         Box::pin(async move { this.call(timeout, false, call).await.map(Response::into_inner) })
     }
 }

@@ -60,7 +60,8 @@ impl WatchStream {
             Some(failure) => Err(error::from_failure(failure)),
             None => {
                 let mark = Mark::from_bytes(&response.mark).map_err(|error| Status::unavailable(error.to_string()))?;
-                let (events, made_at) = (Arc::new(response.events.into_iter().map(Into::into).collect()), Instant::now());
+                let events = Arc::new(response.events.into_iter().map(Into::into).collect());
+                let made_at = Instant::now();
                 // The response may have been delayed in transit, so count its age from `stamp_ms`: the node's estimate of the
                 // send time on this process's clock.
                 let sent_at = self.began.checked_add(Duration::from_millis(response.stamp_ms)).map(|at| at.min(made_at));
@@ -87,7 +88,8 @@ impl Reader {
             Ok(responses) => responses.left_stream(),
             Err(status) => stream::iter([Err(status)]).right_stream(),
         });
-        let (mut responses, mut ticks) = (std::pin::pin!(responses), interval(STAMP_EVERY));
+        let mut responses = std::pin::pin!(responses);
+        let mut ticks = interval(STAMP_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let response = tokio::select! {
@@ -123,7 +125,8 @@ struct WatchHandle {
 
 impl WatchHandle {
     fn on(shared: Arc<WatchStream>, create: v1::CreateWatch) -> Self {
-        let (id, (sender, queue)) = (shared.next_id.fetch_add(1, Ordering::Relaxed), mpsc::unbounded_channel());
+        let id = shared.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, queue) = mpsc::unbounded_channel();
         if let Some(queues) = &mut *shared.queues.lock() {
             queues.insert(id, sender);
         }
@@ -163,7 +166,8 @@ impl Remote {
         if let Some(shared) = known.upgrade().filter(|shared| shared.queues.lock().is_some()) {
             return shared;
         }
-        let ((requests, mut waiting), began) = (mpsc::unbounded_channel(), Instant::now());
+        let (requests, mut waiting) = mpsc::unbounded_channel();
+        let began = Instant::now();
         let shared =
             Arc::new(WatchStream { requests, queues: Mutex::new(Some(BTreeMap::new())), next_id: AtomicU64::new(1), began });
         *known = Arc::downgrade(&shared);
@@ -188,7 +192,8 @@ impl Remote {
                 let mut watched = WatchHandle::on(this.watch_stream(), create);
                 watched.next().await.map(|first| (first, watched))
             };
-            let ((first, watched), addr) = (this.call(timeout, false, opening).await?, this.node.addr.clone());
+            let (first, watched) = this.call(timeout, false, opening).await?;
+            let addr = this.node.addr.clone();
             let rest = stream::unfold(watched, |mut watched| async { Some((watched.next().await, watched)) });
             let rest = rest.map(move |next| next.map_err(|status| with_addr(&addr, error::from_status(&status, false))));
             Ok(stream::iter([Ok(first)]).chain(rest).boxed())
@@ -198,7 +203,8 @@ impl Remote {
     pub(super) fn open_maps(&self, timeout: Duration) -> Answer<Answers<PartitionMap>> {
         let this = self.clone();
         Box::pin(async move {
-            let (mut node, request) = (this.watch_client(), this.addressed(v1::PartitionsRequest {}));
+            let mut node = this.watch_client();
+            let request = this.addressed(v1::PartitionsRequest {});
             let maps = this.call(timeout, false, node.partitions(request)).await?.into_inner();
             Ok(maps.map(|map| convert::partition_map(map.map_err(|status| error::from_status(&status, false))?)).boxed())
         })

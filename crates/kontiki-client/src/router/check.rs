@@ -32,9 +32,11 @@ impl Router {
             let is_same = |route: &Route| (route.partition, route.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds);
             let from = resume.filter(|(route, _)| is_same(route)).map(|(_, from)| from.clone()).unwrap_or_default();
             let reply = target.endpoint.check(CheckCall::Span(target.route, from), time);
-            let (clearest, since) = (clearest.clone(), Instant::now());
+            let clearest = clearest.clone();
+            let since = Instant::now();
             let note = move |error: &CallError| {
-                let (mut clearest, took) = (clearest.lock(), since.elapsed());
+                let mut clearest = clearest.lock();
+                let took = since.elapsed();
                 if is_unavailable(error) && clearest.as_ref().is_none_or(|(longest, _)| took >= *longest) {
                     *clearest = Some((took, error.clone()));
                 }

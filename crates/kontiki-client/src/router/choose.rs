@@ -21,7 +21,8 @@ impl Router {
     /// Chooses the node and endpoint for the next attempt. The first attempt goes to the node most likely to serve the call.
     /// After a failure the other nodes are tried, and the node that just failed comes last.
     pub(super) fn choose(&self, map: &PartitionMap, descriptor: &Descriptor, aim: Aim, call: &Call) -> Option<Way> {
-        let (replicas, leader) = (&descriptor.replicas, self.map.leader(descriptor.id));
+        let replicas = &descriptor.replicas;
+        let leader = self.map.leader(descriptor.id);
         // Fast path: nearly every call goes to a known leader that is responsive.
         if let Some(leader) = leader.filter(|_| aim == Aim::Leader && call.turn == 0)
             && let Some(direct) = self.peers.node(map, leader).filter(|direct| self.peers.is_open(direct.as_ref()))
@@ -66,7 +67,8 @@ impl Router {
     /// proxy only if none of them responds directly.
     fn way(&self, map: &PartitionMap, of: &Descriptor, nodes: &[NodeId], leader: Option<NodeId>, turn: usize) -> Option<Way> {
         let detour = |node| Some((node, self.peers.detour(map, node, turn)?, true));
-        let (mut silent, mut found) = (Vec::new(), None);
+        let mut silent = Vec::new();
+        let mut found = None;
         for node in nodes {
             let Some(direct) = self.peers.node(map, *node) else { continue };
             if self.peers.is_open(direct.as_ref()) {
@@ -134,7 +136,8 @@ impl Router {
         };
         let deadline = Instant::now() + self.attempt_time(call)?;
         let ask = |endpoint: &Arc<dyn Endpoint>| {
-            let (endpoint, left) = (endpoint.clone(), deadline.saturating_duration_since(Instant::now()));
+            let endpoint = endpoint.clone();
+            let left = deadline.saturating_duration_since(Instant::now());
             let answer = call.through(endpoint.clone()).map(|endpoint| send(endpoint.as_ref(), left));
             async move { limited(call, endpoint.as_ref(), left, answer?, false).await }
         };

@@ -121,7 +121,9 @@ impl Router {
         running.retain(|_, search| !search.task.is_finished());
         let replicas = &target.view.map.partitions[target.at].replicas;
         let voters: Vec<_> = replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
-        let (peers, map, route) = (self.peers.clone(), self.map.clone(), target.route);
+        let peers = self.peers.clone();
+        let map = self.map.clone();
+        let route = target.route;
         let (found, leader) = watch::channel(None);
         let task = runtime.spawn(async move {
             if let Ok((gateway, node)) = timeout(SEARCH_TIMEOUT, race(&peers, route, &voters, head_start)).await {
@@ -137,7 +139,9 @@ impl Router {
 
 /// Probes in rounds until one probe succeeds. Each round but the first adds a new connection.
 async fn race(peers: &Peers, route: Route, voters: &[NodeId], head_start: Duration) -> (Gateway, NodeId) {
-    let (since, mut probes, mut spare) = (Instant::now(), FuturesUnordered::new(), None::<Gateway>);
+    let since = Instant::now();
+    let mut probes = FuturesUnordered::new();
+    let mut spare = None::<Gateway>;
     let mut round_ends = since + head_start;
     loop {
         // The spare is kept for the whole round, so that the searches for other partitions can share it.
@@ -159,7 +163,8 @@ async fn race(peers: &Peers, route: Route, voters: &[NodeId], head_start: Durati
 /// Sends a linearizable read to each voter through the gateway, and returns the one that serves it.
 async fn probe(gateway: Gateway, route: Route, voters: &[NodeId]) -> Option<(Gateway, NodeId)> {
     while gateway.endpoint.contact() != Contact::Answers {
-        let (since, level) = (Instant::now(), ReadLevel::BoundedStale { age_ms_max: u64::MAX });
+        let since = Instant::now();
+        let level = ReadLevel::BoundedStale { age_ms_max: u64::MAX };
         let _ = gateway.endpoint.read(route, level, Read::Clock, PROBE_TIMEOUT).await;
         // A refusal is final, but a slow handshake continues in the background.
         if gateway.endpoint.contact() != Contact::Answers && since.elapsed() < SPARE_EVERY {
@@ -171,7 +176,8 @@ async fn probe(gateway: Gateway, route: Route, voters: &[NodeId]) -> Option<(Gat
         let answer = gateway.endpoint.toward(node)?.read(route, ReadLevel::Linearizable, Read::Clock, PROBE_TIMEOUT);
         answers.push(async move { (node, answer.await) });
     }
-    let (mut reached, mut refusing) = (0, None);
+    let mut reached = 0;
+    let mut refusing = None;
     while let Some((node, answer)) = answers.next().await {
         match answer.map_err(|error| decide(&error)) {
             Ok(_) => return Some((gateway, node)),

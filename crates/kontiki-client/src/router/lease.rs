@@ -29,7 +29,9 @@ impl Router {
 
     /// Groups leases into renewal requests. Each request covers one partition and one namespace.
     pub(crate) fn group_leases<T>(&self, leases: Vec<T>, named: impl Fn(&T) -> &LeaseRef) -> Vec<Vec<T>> {
-        let (view, mut calls, mut open) = (self.map.view(), Vec::new(), BTreeMap::new());
+        let view = self.map.view();
+        let mut calls = Vec::new();
+        let mut open = BTreeMap::new();
         for lease in leases {
             let at = &named(&lease).at;
             let (call, bytes): &mut (Vec<T>, usize) = open.entry((view.map.index_of(at), key::namespace_of(at))).or_default();
@@ -148,7 +150,8 @@ fn joined(pages: Vec<Vec<LeaseStatus>>) -> Vec<LeaseStatus> {
     let mut all = BTreeMap::new();
     for part in pages.into_iter().flat_map(|(page, _)| page).filter(|part| last.is_none_or(|last| part.id <= last)) {
         let whole = all.entry((part.id, part.at.clone())).or_insert_with(|| LeaseStatus::new(part.id, part.at.clone()));
-        (whole.ttl_ms, whole.left_ms) = (whole.ttl_ms.max(part.ttl_ms), whole.left_ms.max(part.left_ms));
+        whole.ttl_ms = whole.ttl_ms.max(part.ttl_ms);
+        whole.left_ms = whole.left_ms.max(part.left_ms);
         whole.key_count += part.key_count;
         let room = (limits::SCAN_PAGE_BYTES_MAX as usize).saturating_sub(whole.keys.iter().map(|key| key.len()).sum());
         whole.keys.extend(part.keys.into_iter().scan(room, |room, key| {

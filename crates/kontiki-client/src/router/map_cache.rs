@@ -52,7 +52,8 @@ impl MapCache {
         if self.is_closed.load(Ordering::Relaxed) {
             return;
         }
-        let (before, now) = (self.view.load(), map.partitions.iter().map(|descriptor| descriptor.id).collect::<BTreeSet<_>>());
+        let before = self.view.load();
+        let now = map.partitions.iter().map(|descriptor| descriptor.id).collect::<BTreeSet<_>>();
         let mut gone = before.gone.clone();
         if map.tiles() {
             for id in std::mem::take(known).difference(&now) {
@@ -172,7 +173,8 @@ mod tests {
 
     #[test]
     fn an_old_map_does_not_hide_the_nodes_that_have_joined() {
-        let (cache, nodes) = (MapCache::default(), NODES.map(|id| NodeInfo { id, ..NodeInfo::default() }));
+        let cache = MapCache::default();
+        let nodes = NODES.map(|id| NodeInfo { id, ..NodeInfo::default() });
         cache.install(PartitionMap { nodes: nodes.to_vec(), ..whole() });
         cache.install(PartitionMap { nodes: nodes[..1].to_vec(), ..whole() });
         assert_eq!(cache.view().map.nodes, nodes);

@@ -85,14 +85,16 @@ impl Router {
     /// Returns the follower to try before `target`, the presumed leader. A remote follower serves only gets, so it is considered
     /// only if `read` is a get.
     pub(super) fn follower_for(&self, call: &Call, target: &Target, read: Option<&Read>) -> Option<Way> {
-        let (map, local) = (&target.view.map, self.peers.local());
+        let map = &target.view.map;
+        let local = self.peers.local();
         if local == Some(target.node) || map.level < Level::FEW_PARTITIONS {
             return None;
         }
         let descriptor = &map.partitions[target.at];
         let own = local.filter(|local| descriptor.replica_on(*local).is_some());
         let mut choice = self.nearest.of(target.partition);
-        let (is_paused, quickest) = (choice.is_paused(), choice.quickest);
+        let is_paused = choice.is_paused();
+        let quickest = choice.quickest;
         let node = match (own, read) {
             (Some(own), _) => {
                 drop(choice);
@@ -131,7 +133,8 @@ impl Router {
         (node, endpoint): Way,
         send: impl FnOnce(&dyn Endpoint, Duration) -> Answer<T>,
     ) -> Option<T> {
-        let (since, time) = (Instant::now(), self.attempt_time(call).ok()?.min(call.left() / 2));
+        let since = Instant::now();
+        let time = self.attempt_time(call).ok()?.min(call.left() / 2);
         let answer = call.traced(self, target.partition, node, send(endpoint.as_ref(), time));
         let error = match limited(call, endpoint.as_ref(), time, answer, false).await {
             Ok(answer) => {
@@ -157,7 +160,10 @@ impl Router {
     fn measure(&self, call: &Call, target: &Target, descriptor: &Descriptor, get: &Read) {
         let others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != target.node);
         let followers: Vec<_> = others.filter_map(|replica| self.way_to_follower(call, target, replica.node)).collect();
-        let (nearest, leader, route, get) = (self.nearest.clone(), target.endpoint.clone(), target.route, get.clone());
+        let nearest = self.nearest.clone();
+        let leader = target.endpoint.clone();
+        let route = target.route;
+        let get = get.clone();
         nearest.0.lock().retain(|partition, _| !target.view.gone.contains(partition));
         if followers.is_empty() {
             return;

@@ -77,7 +77,8 @@ impl Router {
         };
         let refusal = if let CallError::Retry(retry) = error { retry.to_string() } else { kind_of(error).to_owned() };
         let cause = format!("the last failed attempt was at {node}: {refusal}");
-        let (mut report, last) = (CallReport::new(operation, call.elapsed()), since.elapsed());
+        let mut report = CallReport::new(operation, call.elapsed());
+        let last = since.elapsed();
         report.partition = Some(target.partition);
         report.add(StageTime::new(Stage::Routing, report.took.saturating_sub(last), cause));
         report.add(StageTime::new(Stage::Other, last, format!("the last attempt, at {}", target.node)));

@@ -72,7 +72,9 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub(crate) fn new(local: Option<(NodeId, Arc<dyn Endpoint>)>, seeds: Vec<String>, connect: Connect) -> Self {
-        let (by_addr, is_outside, checked) = (Mutex::default(), AtomicBool::new(false), Mutex::default());
+        let by_addr = Mutex::default();
+        let is_outside = AtomicBool::new(false);
+        let checked = Mutex::default();
         let gateway_addrs = Mutex::new(seeds.clone());
         Self {
             local,
@@ -111,7 +113,8 @@ impl Peers {
 
     /// Returns the gateways that are in use.
     pub(super) fn gateways(&self) -> Vec<Gateway> {
-        let (addrs, by_addr) = (self.gateway_addrs.lock(), self.by_addr.lock());
+        let addrs = self.gateway_addrs.lock();
+        let by_addr = self.by_addr.lock();
         let known = addrs.iter().filter_map(|addr| Some(Gateway { addr: addr.clone(), endpoint: by_addr.get(addr)?.clone() }));
         known.filter(|gateway| gateway.endpoint.contact() == Contact::Answers).collect()
     }
@@ -119,7 +122,8 @@ impl Peers {
     /// Returns a connection that may reach another node: it takes the seeds in turn, and then each name's next address. Callers
     /// within [`SPARE_EVERY`] share one.
     pub(super) fn spare(&self) -> Option<Gateway> {
-        let (addrs, mut spare) = (self.gateway_addrs.lock(), self.spare.lock());
+        let addrs = self.gateway_addrs.lock();
+        let mut spare = self.spare.lock();
         if let Some(last) = spare.as_ref().filter(|last| last.opened_at.elapsed() < SPARE_EVERY) {
             return Some(Gateway { addr: last.addr.clone(), endpoint: last.endpoint.upgrade()? });
         }
@@ -132,7 +136,8 @@ impl Peers {
 
     /// Makes this the only gateway in use. The connections of the others close when their last calls end.
     pub(super) fn adopt(&self, gateway: Gateway) {
-        let (addrs, mut by_addr) = (self.gateway_addrs.lock(), self.by_addr.lock());
+        let addrs = self.gateway_addrs.lock();
+        let mut by_addr = self.by_addr.lock();
         by_addr.retain(|addr, endpoint| !addrs.contains(addr) || endpoint.contact() != Contact::Answers);
         by_addr.insert(gateway.addr, gateway.endpoint);
     }

@@ -230,7 +230,9 @@ impl Router {
         place: impl Fn(&PartitionMap) -> Location<Read>,
     ) -> Result<Served, Failure> {
         call.name("read");
-        let (mut aim, mut clock_moves, mut has_tried_follower) = (aim_of(level), 0, false);
+        let mut aim = aim_of(level);
+        let mut clock_moves = 0;
+        let mut has_tried_follower = false;
         loop {
             let (target, read) = self.target(call, aim, &place).await?;
             if aim == Aim::Leader
@@ -253,7 +255,8 @@ impl Router {
                 && !suffices(token, &target.view, target.partition)
             {
                 if !Box::pin(self.refresh_for_token(call)).await {
-                    (level, aim) = (&ReadLevel::Linearizable, Aim::Leader);
+                    level = &ReadLevel::Linearizable;
+                    aim = Aim::Leader;
                 }
                 continue;
             }
@@ -305,7 +308,8 @@ impl Router {
                 let view = self.map.view();
                 shape(&view.map, &KeyRange::all()).into_iter().filter(|(id, _)| *id != PartitionId::SYSTEM).collect::<Vec<_>>()
             };
-            let (generation, asked) = (self.map.view().generation, users());
+            let generation = self.map.view().generation;
+            let asked = users();
             let clocks = join_all(asked.iter().map(|(partition, _)| self.clock_boxed(*partition, call.part()))).await;
             let newest = clocks.iter().filter_map(|clock| clock.as_ref().ok().copied()).max().unwrap_or_default();
             if newest < version {

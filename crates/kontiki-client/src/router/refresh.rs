@@ -33,10 +33,13 @@ impl Router {
         }
         likely_first(&mut everyone, |endpoint| (self.peers.is_open(endpoint.as_ref()), endpoint.is_reachable()));
         let mut last = CallError::unavailable("no address is known; give the client at least one");
-        let (count, mut untrusted) = (everyone.len(), Vec::new());
-        let (mut wrong, mut is_being_created) = (Vec::new(), false);
+        let count = everyone.len();
+        let mut untrusted = Vec::new();
+        let mut wrong = Vec::new();
+        let mut is_being_created = false;
         for endpoint in everyone {
-            let (time, endpoint) = (self.attempt_time(call)?, call.extensible(endpoint));
+            let time = self.attempt_time(call)?;
+            let endpoint = call.extensible(endpoint);
             // A new client that has several seeds first tries each of them once.
             let may_hedge =
                 (count == 1 || view.generation > 0 || endpoint.contact() != Contact::Untried) && self.peers.needs_gateway();
@@ -117,7 +120,8 @@ impl Router {
         };
         let mut own = pin!(limited(call, endpoint, time, endpoint.map(time), false));
         let mut other = pin!(async {
-            let (spare, time) = (self.peers.spare()?, self.attempt_time(call).ok()?);
+            let spare = self.peers.spare()?;
+            let time = self.attempt_time(call).ok()?;
             let map = spare.endpoint.map(time).await.ok().filter(|map| !map.partitions.is_empty())?;
             self.peers.adopt(spare);
             Some(map)

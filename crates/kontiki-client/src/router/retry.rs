@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_pauses() {
-        let (a, b) = (pace(100), pace(100));
+        let a = pace(100);
+        let b = pace(100);
         assert!((0..20).all(|repeat| a.pause(repeat) == b.pause(repeat)));
     }
 }

@@ -307,7 +307,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writes_that_are_not_polled_keep_no_other_write_waiting() {
-        let (sessions, place) = (Sessions::default(), (P, NamespaceId::DEFAULT));
+        let sessions = Sessions::default();
+        let place = (P, NamespaceId::DEFAULT);
         let begin = async |opened| {
             let begun = timeout(2 * FULL_FOR_MAX, sessions.begin(place, async || Ok(id(opened))));
             begun.await.expect("in time").expect("a number")
@@ -318,7 +319,8 @@ mod tests {
         for _ in 1..SESSION_REPLIES_MAX {
             assert_eq!(begin(2).await.session(), id(1));
         }
-        let (since, mut all_paused) = (Instant::now(), vec![begin(2).await]);
+        let since = Instant::now();
+        let mut all_paused = vec![begin(2).await];
         assert!(since.elapsed() < FULL_FOR_MAX && all_paused[0].session() == id(2));
         assert_eq!(paused.request_id(), RequestId { session: id(1), sequence: 1, acknowledged_below: 1 });
         for _ in 1..SESSION_REPLIES_MAX {

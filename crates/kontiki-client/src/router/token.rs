@@ -25,7 +25,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 /// `partition`. After a split, the child's versions are above the parent's clock at the split, so a replica of the parent that
 /// has reached such a version has applied the split.
 pub(super) fn suffices(token: &Token, view: &View, partition: PartitionId) -> bool {
-    let (own, partitions) = (token.at(partition), &view.map.partitions);
+    let own = token.at(partition);
+    let partitions = &view.map.partitions;
     // Fast path: until the first split or merge, partition ids are consecutive in key order.
     let is_in_place = |id: PartitionId| partitions.get(id.0.wrapping_sub(1) as usize).is_some_and(|known| known.id == id);
     let higher = token.seen.iter().filter(|(id, seen)| **seen > own && !is_in_place(**id) && !view.gone.contains(id));

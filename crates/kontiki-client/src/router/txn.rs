@@ -97,7 +97,8 @@ impl Router {
     async fn validate_in(&self, route: Route, mut left: Vec<ReadRange>, mut call: Call) -> Result<Option<Version>, Failure> {
         let largest = left.iter().map(|read| read.range.start.len() + read.range.end.len()).max().unwrap_or_default();
         let most = (limits::REQUEST_BYTES_MAX / largest.max(1)).clamp(1, limits::BATCH_GET_KEYS_MAX);
-        let (mut count, mut lowest) = (if left.len() > PROBED_ABOVE { 1 } else { most }, Version::MAX);
+        let mut count = if left.len() > PROBED_ABOVE { 1 } else { most };
+        let mut lowest = Version::MAX;
         while !left.is_empty() {
             let reads = left.split_off(left.len().saturating_sub(count));
             let send = |target: &Target, (), time| target.endpoint.validate(target.route, reads.clone(), time);
@@ -107,7 +108,8 @@ impl Router {
             // Every write and every lock advances the partition's clock, so ranges that were read at the current clock value are
             // unchanged.
             left.retain(|read| read.since < clock);
-            (count, lowest) = (most, lowest.min(clock));
+            count = most;
+            lowest = lowest.min(clock);
         }
         Ok(Some(lowest))
     }

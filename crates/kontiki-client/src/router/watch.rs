@@ -68,8 +68,9 @@ impl Router {
             let mut call = match partition_stream.open.as_mut() {
                 None => call(),
                 Some((target, deliveries)) => {
+                    let deadline = Some(call().deadline);
                     // On a slow link, a delivery may be queued behind other data or take a long time to transfer.
-                    let (deadline, last_transfer) = (Some(call().deadline), || target.endpoint.last_transfer());
+                    let last_transfer = || target.endpoint.last_transfer();
                     let next = unless_stalled(SILENT_AFTER, deadline, last_transfer, deliveries.next()).await;
                     let error = match next.flatten() {
                         Some(Ok(delivery)) => {
@@ -92,7 +93,8 @@ impl Router {
                     call
                 }
             };
-            (partition_stream.stale_since, partition_stream.was_young) = (None, false);
+            partition_stream.stale_since = None;
+            partition_stream.was_young = false;
             partition_stream.open = Some(self.subscribe(&partition_stream.asked, &mut call).await?);
         }
     }

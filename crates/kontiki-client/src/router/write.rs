@@ -55,9 +55,11 @@ impl Router {
             Level::COUNTERS => Box::pin(self.await_level(Level::COUNTERS, "adds and puts that keep a TTL", call)).await?,
             _ => {}
         }
-        let (request, demanded) = (txn.write.request, txn.after);
+        let request = txn.write.request;
+        let demanded = txn.after;
         txn.after = demanded.max(seen);
-        let (mut ticket, namespace) = (None::<Ticket>, txn.namespace());
+        let mut ticket = None::<Ticket>;
+        let namespace = txn.namespace();
         loop {
             let (target, others) = match self.target(call, Aim::Leader, |map| place(map, txn, extent)).await {
                 Ok(found) => found,

@@ -145,7 +145,8 @@ async fn over_grpc_too() {
 }
 
 async fn check(over_grpc: bool) {
-    let (mut acknowledged, mut in_doubt) = (0, 0);
+    let mut acknowledged = 0;
+    let mut in_doubt = 0;
     for seed in 1..=25 {
         let (sure, doubt, _) = run(seed, over_grpc).await;
         acknowledged += sure;

@@ -263,7 +263,8 @@ impl Partition {
         if scan.reverse {
             keys.reverse();
         }
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         let mut keys = keys.into_iter().peekable();
         while let Some(key) = keys.next() {
             let Some(mut row) = self.get(key, at) else { continue };
@@ -396,7 +397,8 @@ impl State {
         }
         let request = write.request.expect("every write has an id");
         let content = Write { request: None, epoch: Default::default(), ..write.clone() };
-        let (session, sequence) = (request.session, request.sequence);
+        let session = request.session;
+        let sequence = request.sequence;
         let expired = Reject::SessionExpired { session, sequence };
         let Some(remembered) = partition.sessions.get_mut(&session) else { return Err(expired.into()) };
         remembered.floor = remembered.floor.max(request.acknowledged_below);

@@ -58,7 +58,8 @@ impl Name {
 async fn a_failed_gateway_is_left_whichever_node_led() {
     for (is_balancer, is_silent) in [(false, false), (false, true), (true, false), (true, true)] {
         for (failing, leader) in (0..3).flat_map(|failing| (1..=3).map(move |leader| (failing, leader))) {
-            let (failing, healthy) = (NODES[failing], NODES[(failing + 2) % 3]);
+            let healthy = NODES[(failing + 2) % 3];
+            let failing = NODES[failing];
             let case = format!("{failing} fails, n{leader} led, balancer {is_balancer}, silent {is_silent}");
             let cluster = Cluster::new(&[]);
             cluster.lead(2, Some(leader));

@@ -64,7 +64,8 @@ impl Service {
 
     async fn read(&self, asked: Result<Asked<(ReadLevel, Read)>, Reject>) -> Result<(Answerer, ReadReply), Status> {
         let asked = asked.map_err(refused)?;
-        let (route, (level, read)) = (asked.route.expect("routed"), asked.body);
+        let route = asked.route.expect("routed");
+        let (level, read) = asked.body;
         let reply = self.node.read(route, level, read, TIME).await.map_err(|error| to_status(&error))?;
         Ok((self.from(route), reply))
     }
@@ -169,7 +170,8 @@ impl Kv for Service {
         if self.streams.are_unknown.load(Ordering::SeqCst) {
             return Err(Status::unimplemented(""));
         }
-        let (service, streams) = (self.clone(), self.streams.clone());
+        let service = self.clone();
+        let streams = self.streams.clone();
         let calls = request.into_inner().take_while(|message| std::future::ready(message.is_ok())).flat_map(move |message| {
             let calls = message.expect("taken while it is fine").calls;
             streams.messages.fetch_add(1, Ordering::SeqCst);
@@ -354,7 +356,8 @@ impl Dial for Dialer {
                 pipes.silent.lock().push(far);
                 return Ok(Box::new(near) as Box<dyn Io>);
             }
-            let (mut middle, (mut other, end)) = (far, tokio::io::duplex(64 * 1024));
+            let mut middle = far;
+            let (mut other, end) = tokio::io::duplex(64 * 1024);
             let carrying = tokio::spawn(async move { drop(tokio::io::copy_bidirectional(&mut middle, &mut other).await) });
             pipes.carrying.lock().push(carrying);
             let own = pipes.tunnels.lock().get(&addr).copied().unwrap_or_else(|| node_at(&addr));
@@ -364,7 +367,8 @@ impl Dial for Dialer {
                     .max_decoding_message_size(kontiki_types::limits::MESSAGE_BYTES_MAX)
                     .max_encoding_message_size(kontiki_types::limits::MESSAGE_BYTES_MAX)
             };
-            let (kvs, clusters) = (NODES.map(kv), NODES.map(|id| ClusterServer::new(service(id))));
+            let kvs = NODES.map(kv);
+            let clusters = NODES.map(|id| ClusterServer::new(service(id)));
             let passed_on = &pipes.passed_on;
             let server = tonic::transport::Server::builder()
                 .add_service(PassingOn { own, nodes: kvs, passed_on: passed_on.clone(), cut_off: pipes.cut_off.clone() })

@@ -9,7 +9,8 @@ use crate::problems::Problems;
 use crate::text;
 
 pub(super) fn page(health: &Health) -> Markup {
-    let (problems, first) = (Problems::of(health), health.statuses().next());
+    let problems = Problems::of(health);
+    let first = health.statuses().next();
     let serving = health.statuses().filter(|status| status.ready && status.fault.is_none()).count();
     let led = health.partitions.iter().filter(|partition| partition.leader.is_some()).count();
     let measured: Vec<_> = health.partitions.iter().filter_map(|partition| partition.figures.as_ref()).collect();

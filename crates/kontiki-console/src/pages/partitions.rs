@@ -23,7 +23,8 @@ pub(super) fn page(health: &Health, shows_keys: bool) -> Markup {
 }
 
 fn row(partition: &Partition, shows_keys: bool) -> Markup {
-    let (id, (tone, word)) = (partition.descriptor.id, crate::health::of_partition(partition));
+    let id = partition.descriptor.id;
+    let (tone, word) = crate::health::of_partition(partition);
     html! {
         tr id=(id) {
             th { (id) @if id == PartitionId::SYSTEM { " " span.muted { "system" } } }

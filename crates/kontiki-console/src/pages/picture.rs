@@ -59,7 +59,8 @@ pub(super) fn draw(health: &Health) -> Markup {
 }
 
 fn band(health: &Health, partitions: &[Partition], step: usize, full_bytes: u64) -> Markup {
-    let (bottom, width) = (TOP + health.nodes.len() * ROW + BAR + GAP, step - GAP);
+    let bottom = TOP + health.nodes.len() * ROW + BAR + GAP;
+    let width = step - GAP;
     html! {
         svg viewBox={ "0 0 " (WIDTH) " " (bottom) } role="group" aria-label="Partitions on nodes" {
             @for (row, node) in health.nodes.iter().enumerate() {

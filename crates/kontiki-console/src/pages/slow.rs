@@ -20,7 +20,8 @@ const NOTHING: &str = "No slow call has been recorded. A call that takes longer 
 pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
     let answers = client.slow_calls().await?;
     let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
-    let (mut all, mut missing) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut missing = Vec::new();
     for (node, answer) in answers {
         match answer {
             Ok(calls) => all.extend(calls.into_iter().rev().map(|call| (node.id, call))),
@@ -69,7 +70,8 @@ fn notable(call: &CallReport) -> impl Iterator<Item = &StageTime> {
 fn bar(call: &CallReport) -> Markup {
     let total = notable(call).map(|time| time.took.as_secs_f64()).sum::<f64>();
     let parts = notable(call).scan(0.0, |end, time| {
-        let (start, width) = (*end, time.took.as_secs_f64() / total * WIDTH);
+        let start = *end;
+        let width = time.took.as_secs_f64() / total * WIDTH;
         *end += width;
         Some((time.stage.name(), format!("{start:.1}"), format!("{width:.1}")))
     });

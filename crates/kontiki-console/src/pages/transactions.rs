@@ -13,7 +13,8 @@ const ROWS_MAX: usize = 200;
 pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
     let answers = client.transactions().await?;
     let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
-    let (mut all, mut missing) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut missing = Vec::new();
     for (node, answer) in answers {
         match answer {
             Ok(listed) => all.extend(listed),

@@ -80,7 +80,8 @@ impl Next {
     }
 
     fn after(self, byte: &mut u8) -> Self {
-        let (goes_on, low) = (*byte & 0x80 != 0, usize::from(*byte & 0x7f));
+        let goes_on = *byte & 0x80 != 0;
+        let low = usize::from(*byte & 0x7f);
         match self {
             Self::Field => {
                 let (mask, has_value) =
@@ -131,15 +132,18 @@ impl Frames {
     fn rewrite(&mut self, mut bytes: &mut [u8]) {
         while let Some(byte) = bytes.first_mut().filter(|_| !self.is_other_protocol) {
             let end = |[a, b, c, ..]: [u8; HEAD_BYTES]| HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize;
-            let (kind, mut taken) = (self.head[3], 1);
+            let kind = self.head[3];
+            let mut taken = 1;
             if self.greeted < PREFACE.len() {
-                (self.is_other_protocol, self.greeted) = (*byte != PREFACE[self.greeted], self.greeted + 1);
+                self.is_other_protocol = *byte != PREFACE[self.greeted];
+                self.greeted += 1;
                 bytes = &mut bytes[1..];
                 continue;
             }
             let has = |flag| usize::from(kind == HEADERS && self.head[4] & flag != 0);
             if self.at < HEAD_BYTES {
-                (self.head[self.at], self.padding) = (*byte, 0);
+                self.head[self.at] = *byte;
+                self.padding = 0;
             } else if kind != HEADERS && kind != CONTINUATION {
                 taken = bytes.len().min(end(self.head) - self.at);
             } else if self.at < HEAD_BYTES + has(PADDED) {
@@ -254,7 +258,8 @@ mod tests {
                 let block: Vec<_> = fields.iter().flat_map(one).collect();
                 let (first, second) = block.split_at(cut % (block.len() + 1));
                 let padded = [&[padding, 0x41, 0x41, 0x41, 0x41, 0x41][..], first, &vec![0x41; padding.into()]].concat();
-                let (data, plain) = (frame(0, PADDED, &field(0, b"data")), frame(HEADERS, 0, &block));
+                let data = frame(0, PADDED, &field(0, b"data"));
+                let plain = frame(HEADERS, 0, &block);
                 [PREFACE.to_vec(), frame(4, 0, &[]), frame(HEADERS, PADDED | PRIORITY, &padded), frame(CONTINUATION, 4, second), data, plain].concat()
             };
             prop_assert_eq!(rewritten(sent(false), piece), sent(true));

@@ -48,7 +48,8 @@ impl Connection {
 
     /// Checks that this connection may make a request, whichever user makes it.
     pub(super) fn check<B>(&self, request: &Request<B>, target: Target) -> Result<(), (StatusCode, String)> {
-        let (caller, host) = (&self.caller, &self.current.host);
+        let caller = &self.caller;
+        let host = &self.current.host;
         caller.check_certificate(target != Target::Page).map_err(|why| (StatusCode::FORBIDDEN, why))?;
         let (status, why) = if caller.is_monitoring_only() && (target != Target::Page || request.uri().path() == "/version") {
             (StatusCode::NOT_FOUND, "this address serves only metrics and health checks; call an address of --etcd")

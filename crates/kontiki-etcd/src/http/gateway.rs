@@ -56,7 +56,8 @@ fn http_status(code: Code) -> StatusCode {
 /// Builds an error response. It contains the message twice, because older clients read `error` and newer ones read
 /// `message`.
 fn failure(status: &Status) -> Response<Body> {
-    let (text, code) = (Value::from(status.message()), status.code() as i32);
+    let text = Value::from(status.message());
+    let code = status.code() as i32;
     page(http_status(status.code()), "application/json", format!(r#"{{"error":{text},"code":{code},"message":{text}}}"#))
 }
 
@@ -123,7 +124,8 @@ async fn call(
         }
         Handler::Stream(answer) => {
             let requests = stream::iter([Ok(first)]).chain(until_malformed(requests)).boxed();
-            let (kind, answers) = (kinds.output(), handling.stream(requests, |requests| answer(call, requests)));
+            let kind = kinds.output();
+            let answers = handling.stream(requests, |requests| answer(call, requests));
             let lines = answers.map(move |answer| line(answer.and_then(|message| json::text(kind.clone(), message))));
             let until_error = lines.scan(false, |is_over, (line, is_error)| {
                 std::future::ready((!std::mem::replace(is_over, is_error)).then_some(Ok::<_, Infallible>(Frame::data(line))))
@@ -188,7 +190,9 @@ fn line(answer: Result<Vec<u8>, Status>) -> (Bytes, bool) {
     match answer {
         Ok(text) => ([&br#"{"result":"#[..], &text, b"}\n"].concat().into(), false),
         Err(status) => {
-            let (code, http, text) = (status.code() as i32, http_status(status.code()), Value::from(status.message()));
+            let code = status.code() as i32;
+            let http = http_status(status.code());
+            let text = Value::from(status.message());
             let of_http =
                 format!(r#""http_code":{},"http_status":"{}""#, http.as_u16(), http.canonical_reason().unwrap_or_default());
             let error = format!(r#"{{"grpc_code":{code},{of_http},"code":{code},"message":{text}}}"#);

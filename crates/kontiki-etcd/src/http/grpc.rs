@@ -149,7 +149,8 @@ impl Answers {
 
     fn push(&mut self, message: &[u8]) {
         let Ok(length) = u32::try_from(message.len()) else {
-            (self.coming, self.end) = (None, Some(Err(Status::resource_exhausted("grpc: the response has more than 4 GiB"))));
+            self.coming = None;
+            self.end = Some(Err(Status::resource_exhausted("grpc: the response has more than 4 GiB")));
             return;
         };
         self.buffer.reserve(PREFIX_BYTES + message.len());
@@ -168,7 +169,10 @@ impl http_body::Body for Answers {
         while let Some(coming) = this.coming.as_mut().filter(|_| this.buffer.len() < WRITE_BYTES) {
             match coming.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(message))) => this.push(&message),
-                Poll::Ready(end) => (this.coming, this.end) = (None, Some(end.transpose().map(drop))),
+                Poll::Ready(end) => {
+                    this.coming = None;
+                    this.end = Some(end.transpose().map(drop));
+                }
                 Poll::Pending if this.buffer.is_empty() => return Poll::Pending,
                 Poll::Pending => break,
             }

@@ -33,7 +33,8 @@ pub(super) fn method(name: &str) -> Option<MethodDescriptor> {
 /// default values.
 pub(super) fn text(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let unwritten = |why: String| Status::internal(format!("kontiki: the response cannot be written as JSON: {why}"));
-    let (message, mut text) = (DynamicMessage::decode(kind, message).map_err(|error| unwritten(error.to_string()))?, Vec::new());
+    let message = DynamicMessage::decode(kind, message).map_err(|error| unwritten(error.to_string()))?;
+    let mut text = Vec::new();
     let options = SerializeOptions::new().use_proto_field_name(true);
     message
         .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
@@ -44,15 +45,24 @@ pub(super) fn text(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, S
 /// Returns the number of objects, and the number of commas plus arrays, in the first JSON value of `text`, which may be
 /// incomplete. These counts are limited because a parsed item can take a hundred times more memory than its text.
 fn count_values(text: &[u8]) -> (usize, usize) {
-    let (mut objects, mut values, mut depth) = (0, 0, 0_usize);
-    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut objects = 0;
+    let mut values = 0;
+    let mut depth = 0_usize;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     for byte in text {
         match byte {
             _ if is_escaped => is_escaped = false,
             b'"' => is_in_string = !is_in_string,
             _ if is_in_string => is_escaped = *byte == b'\\',
-            b'{' => (objects, depth) = (objects + 1, depth + 1),
-            b'[' => (values, depth) = (values + 1, depth + 1),
+            b'{' => {
+                objects += 1;
+                depth += 1;
+            }
+            b'[' => {
+                values += 1;
+                depth += 1;
+            }
             b',' => values += 1,
             b'}' | b']' => depth = depth.saturating_sub(1),
             _ => {}
@@ -79,7 +89,8 @@ pub(super) struct Limits {
 
 impl Limits {
     pub(super) fn new(tuning: &Tuning, is_stream: bool) -> Self {
-        let (message_bytes, items) = (tuning.message_bytes_max(is_stream), tuning.items_max());
+        let message_bytes = tuning.message_bytes_max(is_stream);
+        let items = tuning.items_max();
         // In JSON, an operation is up to 256 bytes larger than in protobuf, because of its field names.
         let names_bytes = 256 * tuning.txn_ops_max;
         let text_bytes = (2 * message_bytes).max(message_bytes / 3 * 4 + if is_stream { 0 } else { names_bytes });
@@ -185,8 +196,10 @@ mod tests {
 
     /// Parses a body that arrives in chunks of the given size, and returns all requests up to the first error.
     fn all(body: &[u8], piece: usize) -> Result<Vec<Bytes>, String> {
-        let (kind, limits) = (method("etcdserverpb.KV/Txn").unwrap().input(), Limits::new(&Tuning::default(), false));
-        let (mut requests, mut found) = (Requests::new(kind, limits), Vec::new());
+        let kind = method("etcdserverpb.KV/Txn").unwrap().input();
+        let limits = Limits::new(&Tuning::default(), false);
+        let mut requests = Requests::new(kind, limits);
+        let mut found = Vec::new();
         for (bytes, is_over) in body.chunks(piece).map(|bytes| (bytes, false)).chain([(&[][..], true)]) {
             requests.push(bytes);
             while let Some(request) = requests.next(is_over).map_err(|status| format!("{:?}", status.code()))? {

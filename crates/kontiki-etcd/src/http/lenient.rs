@@ -212,7 +212,8 @@ fn integer<T: TryFrom<i128>>(json: &Json) -> Option<T> {
 fn decimal(text: &str) -> Option<i128> {
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
-    let (unsigned, exponent) = (whole.strip_prefix(['-', '+']).unwrap_or(whole), exponent.parse::<i32>().ok()?);
+    let unsigned = whole.strip_prefix(['-', '+']).unwrap_or(whole);
+    let exponent = exponent.parse::<i32>().ok()?;
     if [unsigned, fraction].iter().any(|part| part.is_empty() || !part.bytes().all(|byte| byte.is_ascii_digit())) {
         return None;
     }
@@ -257,7 +258,9 @@ mod tests {
 
         #[test]
         fn every_spelling_of_a_number_is_exact(lease: i64, shift in 0..30_usize) {
-            let (sign, digits, zeros) = (if lease < 0 { "-" } else { "" }, lease.unsigned_abs().to_string(), "0".repeat(shift));
+            let sign = if lease < 0 { "-" } else { "" };
+            let digits = lease.unsigned_abs().to_string();
+            let zeros = "0".repeat(shift);
             let spellings = [
                 lease.to_string(),
                 format!(r#"" {lease} ""#),

@@ -13,7 +13,8 @@ use crate::services::metrics_text;
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 pub(super) async fn answer(Connection { current, caller }: Connection, request: Request<Incoming>) -> Response<Body> {
-    let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+    let path = request.uri().path();
+    let query = request.uri().query().unwrap_or_default();
     let checks = Checks::of(path, query);
     if checks.is_none() && !["/version", "/health", "/metrics"].contains(&path) {
         return refusal(StatusCode::NOT_FOUND, "404 page not found");

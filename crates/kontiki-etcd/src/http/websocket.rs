@@ -102,7 +102,8 @@ pub(super) async fn serve(connection: Connection, mut handshake: Request<()>) ->
     let config = config.max_message_size(Some(RECEIVED_BYTES_MAX)).max_frame_size(Some(RECEIVED_BYTES_MAX));
     let mut socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
     let (sender, mut response) = call(connection, handshake);
-    let (mut received, mut line) = (None::<Bytes>, Vec::<u8>::new());
+    let mut received = None::<Bytes>;
+    let mut line = Vec::<u8>::new();
     loop {
         tokio::select! {
             biased;

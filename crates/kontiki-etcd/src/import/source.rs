@@ -73,10 +73,13 @@ fn channel(
         ("https", None) => return Err(wrong("speaks TLS; give the authority of its certificate (--from-ca)")),
         _ => return Err(wrong("has an unknown scheme; give http or https")),
     };
-    let (dial, addr) = (dial.clone(), addr.to_owned());
+    let dial = dial.clone();
+    let addr = addr.to_owned();
     let keep_alive = KeepAlive::new(PING_EVERY, PING_TIMEOUT);
     let connector = tower::service_fn(move |_: Uri| {
-        let (dialling, guard, addr) = (dial.dial(addr.clone()), guard.clone(), addr.clone());
+        let dialling = dial.dial(addr.clone());
+        let guard = guard.clone();
+        let addr = addr.clone();
         let activity = activity.clone();
         async move {
             let io = dialling.await?;
@@ -159,7 +162,8 @@ impl Source {
         Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
-        let (until, mut left) = (Instant::now() + CALL_TIMEOUT, self.channels.len());
+        let until = Instant::now() + CALL_TIMEOUT;
+        let mut left = self.channels.len();
         loop {
             let answer = match self.log_in().await {
                 Ok(()) => self.attempt(method, request.clone()).await,

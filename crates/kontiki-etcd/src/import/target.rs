@@ -54,7 +54,9 @@ impl Target {
 
     /// Checks that the namespace can hold a key-value pair. The error names the key.
     pub(super) fn check(&self, pair: &Pair) -> Result<(), Error> {
-        let (key_bytes, bytes, level) = (pair.key.len(), pair.key.len() + pair.value.len(), self.level);
+        let key_bytes = pair.key.len();
+        let bytes = pair.key.len() + pair.value.len();
+        let level = self.level;
         // A batch also holds the bounds of its range: the successor of the previous batch's last key, and the successor of this
         // batch's last key.
         let room = self.revision_bytes_max().saturating_sub(size_of::<Pair>() + self.copied.len() + key_bytes + 1);
@@ -72,7 +74,8 @@ impl Target {
         } else {
             return Ok(());
         };
-        let (shown, more) = (&pair.key[..key_bytes.min(SHOWN_BYTES_MAX)], if key_bytes > SHOWN_BYTES_MAX { "..." } else { "" });
+        let shown = &pair.key[..key_bytes.min(SHOWN_BYTES_MAX)];
+        let more = if key_bytes > SHOWN_BYTES_MAX { "..." } else { "" };
         Err(Error::new(ErrorKind::Invalid, format!("the key `{}{more}` {why}", shown.escape_ascii())))
     }
 
@@ -95,8 +98,8 @@ impl Target {
     }
 
     async fn copy_upto(&mut self, end: Bytes) -> Result<(), Error> {
-        let (range, pairs) =
-            (KeyRange::new(std::mem::replace(&mut self.copied, end.clone()), end), std::mem::take(&mut self.waiting));
+        let range = KeyRange::new(std::mem::replace(&mut self.copied, end.clone()), end);
+        let pairs = std::mem::take(&mut self.waiting);
         self.waiting_bytes = 0;
         self.step(Import::Copy { revision: self.revision, range, pairs }).await
     }

@@ -165,7 +165,8 @@ impl Users {
     pub async fn copy(&self, source: &mut Source, client: &Client) -> Result<(), Error> {
         let changes = if self.is_listed { self.logins.changes() } else { Vec::new() };
         // Detect invalid names and exceeded size limits before anything is changed.
-        let (mut logins, mut rules) = (Logins::default(), Rules::default());
+        let mut logins = Logins::default();
+        let mut rules = Rules::default();
         for one in &changes {
             one.apply(&mut logins, &mut rules, [0; 32])
                 .map_err(|reject| Error::new(ErrorKind::Invalid, format!("cannot {one}: {reject}")))?;
@@ -204,7 +205,8 @@ impl Users {
         if !self.is_listed || !now.is_listed {
             return Ok(());
         }
-        let (old, mut new) = (&self.logins, now.logins.clone());
+        let old = &self.logins;
+        let mut new = now.logins.clone();
         new.roles.retain(|name, permissions| old.roles.get(name) != Some(&*permissions));
         new.accounts.retain(|name, account| old.accounts.get(name).is_none_or(|known| known.roles != account.roles));
         new.enabled &= !old.enabled;

@@ -60,14 +60,17 @@ fn rejected(error: CallError) -> Status {
 
 /// Changes the users, roles or authentication state, and returns the response header.
 async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeader>, Status> {
-    let (began, within) = (Instant::now(), call.timeout.unwrap_or(CHANGE_TIMEOUT));
+    let began = Instant::now();
+    let within = call.timeout.unwrap_or(CHANGE_TIMEOUT);
     // The token may have been revoked while a new password was waiting to be hashed.
     call.identity.check()?;
     check_admin(call)?;
-    let (header, client) = (header(call).await?, call.caller.administrator(&call.store.client));
+    let header = header(call).await?;
+    let client = call.caller.administrator(&call.store.client);
     let version = Box::pin(client.with_timeout(within.max(CHANGE_TIMEOUT)).commit_logins(&change)).await.map_err(rejected)?;
     // The change is made, so the response must arrive before the caller's deadline.
-    let (left, map) = (CONFIRM_TIMEOUT.min(within.saturating_sub(began.elapsed()) / 2), call.store.host.map());
+    let left = CONFIRM_TIMEOUT.min(within.saturating_sub(began.elapsed()) / 2);
+    let map = call.store.host.map();
     let members = map.nodes.iter().filter(|node| node.state.is_member());
     let confirmations: Vec<_> = members.map(|node| until_enforced(call, node.id, version, left)).collect();
     join_all(confirmations).await;
@@ -115,7 +118,8 @@ async fn new_password(call: &Call, plain: String, hashed: &str) -> Result<Passwo
 
 pub(super) async fn status(call: &Call, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
     let policy = call.store.host.policy();
-    let (enabled, auth_revision) = (policy.logins().enabled, policy.logins().revision());
+    let enabled = policy.logins().enabled;
+    let auth_revision = policy.logins().revision();
     if enabled {
         check_admin(call)?;
     }
@@ -126,7 +130,8 @@ pub(super) async fn status(call: &Call, _: pb::AuthStatusRequest) -> Result<pb::
 /// continue without a token.
 pub(super) async fn authenticate(call: &Call, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
     static WARNED: Once = Once::new();
-    let (pb::AuthenticateRequest { name, password: given }, policy) = (request, call.store.host.policy());
+    let pb::AuthenticateRequest { name, password: given } = request;
+    let policy = call.store.host.policy();
     if !policy.logins().enabled {
         WARNED
             .call_once(|| tracing::warn!("an etcd client has sent a password, which is not checked until `etcdctl auth enable`"));

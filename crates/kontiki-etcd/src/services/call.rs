@@ -244,7 +244,9 @@ impl Call {
     /// Wraps a response stream so that it ends when the node stops, when etcd's authentication gets enabled, or when the caller
     /// requires a leader and there is none. The stream ends with an error that makes clients reconnect.
     pub(super) fn until_cut_off(&self, answers: Messages) -> Messages {
-        let (store, needs_leader, has_auth) = (self.store.clone(), self.needs_leader, self.identity.has_auth);
+        let store = self.store.clone();
+        let needs_leader = self.needs_leader;
+        let has_auth = self.identity.has_auth;
         let cut_off = Box::pin(async move {
             let mut leader = store.leader.subscribe();
             let leaderless = async {

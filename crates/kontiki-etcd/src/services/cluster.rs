@@ -31,7 +31,8 @@ async fn find(call: &Call, id: u64) -> Result<Listed, Status> {
 /// Validates the new peer URLs of a member.
 async fn check_urls(call: &Call, id: u64, urls: &[String]) -> Result<(), Status> {
     let addrs = urls.iter().map(|url| host_and_port(url)).collect::<Option<Vec<_>>>().filter(|addrs| !addrs.is_empty());
-    let (addrs, all) = (addrs.ok_or_else(|| invalid("given member URLs are invalid"))?, members(call).await?);
+    let addrs = addrs.ok_or_else(|| invalid("given member URLs are invalid"))?;
+    let all = members(call).await?;
     let mut taken =
         all.iter().filter(|other| other.id != id).flat_map(|other| &other.peer_ur_ls).filter_map(|url| host_and_port(url));
     if taken.any(|addr| addrs.contains(&addr)) { Err(etcd(Code::FailedPrecondition, "Peer URLs already exists")) } else { Ok(()) }
@@ -98,7 +99,8 @@ pub(super) async fn promote(call: &Call, request: pb::MemberPromoteRequest) -> R
         let Some(node) = node.filter(|node| call.store.lacks_vote(node.id)) else {
             return Err(etcd(Code::FailedPrecondition, "can only promote a learner member"));
         };
-        let (id, name) = (node.id, &call.store.settings.namespace);
+        let id = node.id;
+        let name = &call.store.settings.namespace;
         return Err(Status::failed_precondition(format!(
             "kontiki: {id} is listed as a learner because it has no voting replica of the namespace; to give five members a vote, \
              run `kontiki replicas set 5 -n {name}`"

@@ -50,7 +50,8 @@ fn is_list(range: &Range) -> bool {
 }
 
 pub(super) async fn range(call: &Call, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
-    let (is_serializable, asked) = (request.serializable, convert::range(request)?);
+    let is_serializable = request.serializable;
+    let asked = convert::range(request)?;
     if is_list(&asked) {
         call.reserve_list(is_serializable).await?;
     }
@@ -75,8 +76,8 @@ pub(super) async fn delete_range(call: &Call, request: pb::DeleteRangeRequest) -
 }
 
 pub(super) async fn txn(call: &Call, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-    let (fits, (txn, is_serializable)) =
-        (check_size(call, &request), convert::txn(request, call.store.host.tuning().txn_ops_max)?);
+    let fits = check_size(call, &request);
+    let (txn, is_serializable) = convert::txn(request, call.store.host.tuning().txn_ops_max)?;
     if txn.writes() {
         fits?;
     } else if txn.ops().any(|op| matches!(op, Op::Range(range) if is_list(range))) {

@@ -32,10 +32,13 @@ fn is_on(listed: &Listed, node: Option<NodeId>) -> bool {
 }
 
 pub(super) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
-    let (members, (revision, status)) = (call.store.members(&call.client).await?, own_status(call).await?);
+    let members = call.store.members(&call.client).await?;
+    let (revision, status) = own_status(call).await?;
     let record_of = |node| members.iter().find(|listed| is_on(listed, node)).map(|listed| &listed.record);
-    let (header, db_size) = (call.header(revision), status.bytes.max(BYTES_MIN).cast_signed());
-    let (own, node) = (header.unwrap_or_default(), call.store.host.identity().1);
+    let header = call.header(revision);
+    let db_size = status.bytes.max(BYTES_MIN).cast_signed();
+    let own = header.unwrap_or_default();
+    let node = call.store.host.identity().1;
     let mut errors = Vec::from_iter(status.leader.is_none().then(|| "etcdserver: no leader".to_owned()));
     errors.extend(status.is_full.then(|| format!("memberID:{} alarm:NOSPACE", own.member_id)));
     Ok(pb::StatusResponse {
@@ -95,11 +98,13 @@ pub(super) async fn hash_kv(call: &Call, request: pb::HashKvRequest) -> Result<p
 }
 
 pub(super) async fn move_leader(call: &Call, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Status> {
-    let (host, leader) = (&call.store.host, own_status(call).await?.1.leader);
+    let host = &call.store.host;
+    let leader = own_status(call).await?.1.leader;
     if leader != Some(host.identity().1) {
         return Err(etcd(Code::FailedPrecondition, "not leader"));
     }
-    let (members, map) = (call.store.members(&call.client).await?, host.map());
+    let members = call.store.members(&call.client).await?;
+    let map = host.map();
     let target = members.into_iter().find(|listed| listed.record.id == request.target_id).and_then(|listed| listed.node);
     let partition = map.lookup(&KeyRange::namespace(call.client.namespace_id()).start);
     let voter = partition.zip(target).filter(|(of, node)| of.replica_on(node.id).is_some_and(|replica| replica.votes()));
@@ -114,7 +119,7 @@ pub(super) async fn move_leader(call: &Call, request: pb::MoveLeaderRequest) -> 
 
 /// Checks that the namespace can serve a read: a linearizable read or, with `is_serializable`, a read from the nearest replica.
 pub(crate) async fn check_health(current: &Current, is_serializable: bool) -> Result<(), Status> {
-    let (store, freshness) =
-        (current.store().await?, if is_serializable { Freshness::AtLeast(0) } else { Freshness::Linearizable });
+    let store = current.store().await?;
+    let freshness = if is_serializable { Freshness::AtLeast(0) } else { Freshness::Linearizable };
     store.ask(&store.client, pinned::Call::Query(Query::Members, freshness), Some(HEALTH_TIMEOUT)).await.map(drop).map_err(failed)
 }

@@ -21,7 +21,8 @@ impl Calls {
         page.describe("grpc_server_handled_total", "counter", "Calls of etcd clients that have ended, by status code");
         for (labels, counts) in &all {
             for (number, count) in (0..).zip(&counts.handled) {
-                let (code, count) = (Code::from_i32(number), count.load(Relaxed));
+                let code = Code::from_i32(number);
+                let count = count.load(Relaxed);
                 // Prometheus's `rate` misses the first events of a series that appears late, so the most important codes are
                 // exported even while their count is 0.
                 if count > 0 || matches!(code, Code::Ok | Code::Unavailable) {
@@ -96,7 +97,9 @@ impl Page {
 }
 
 fn write_namespace(store: &Store, page: &mut Page) {
-    let (figures, status, own) = (&store.figures, store.figures.status(), store.host.identity().1);
+    let figures = &store.figures;
+    let status = store.figures.status();
+    let own = store.host.identity().1;
     let id = store.header(0).unwrap_or_default().member_id;
     page.info("etcd_server_id", "Always 1; the label is the member id", &format!(r#"server_id="{id:x}""#));
     let is_leader = *store.leader.borrow() == Some(own);

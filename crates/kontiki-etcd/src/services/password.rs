@@ -38,7 +38,8 @@ pub(crate) fn hash(password: &str) -> Result<Password, Status> {
 pub(crate) fn supplied(hashed: &str) -> Result<Password, Status> {
     let hash = BASE64_STANDARD.decode(hashed).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     hash.filter(|hash| is_usable(hash)).map(Password::Bcrypt).ok_or_else(|| {
-        let (least, most) = (COSTS.start(), COSTS.end());
+        let least = COSTS.start();
+        let most = COSTS.end();
         Status::invalid_argument(format!(
             "kontiki: hashedPassword is not valid; give a bcrypt hash of cost {least} to {most}, in base64"
         ))

@@ -68,7 +68,8 @@ fn responses(file: Messages) -> Messages {
             let Some(more) = file.try_next().await? else { break };
             unsent = more;
         }
-        let (is_over, remaining_bytes) = (blob.is_empty(), unsent.len() as u64);
+        let is_over = blob.is_empty();
+        let remaining_bytes = unsent.len() as u64;
         let response = encoded(&pb::SnapshotResponse { header: None, remaining_bytes, blob });
         Ok::<_, Status>((!is_over).then_some((response, (file, unsent))))
     };

@@ -110,12 +110,15 @@ async fn acquire(call: &Call, name: Bytes, mut lease: i64, value: Option<Bytes>)
     if lease == NO_LEASE {
         lease = lease::grant(call, LeaseGrantRequest { ttl: OWN_TTL, id: 0 }).await?.id;
     }
-    let (queue, sign) = (queue_of(&name), if lease < 0 { "-" } else { "" });
+    let queue = queue_of(&name);
+    let sign = if lease < 0 { "-" } else { "" };
     let key = Bytes::from([&queue.start, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
     let own = || Op::Range(Range { range: KeyRange::of_key(&key), ..Range::default() });
-    let (first, entry) = (|| end_of(&queue, Order::Ascending, 0), put(&key, value.clone().unwrap_or_default(), lease));
+    let first = || end_of(&queue, Order::Ascending, 0);
+    let entry = put(&key, value.clone().unwrap_or_default(), lease);
     let (mut revision, mut reply) = run(call, was_created(&key, 0), vec![entry, own(), first()], vec![own(), first()]).await?;
-    let (mut before, own_pair) = (found(reply.replies.pop()), found(reply.replies.pop()).ok_or_else(mixed_up)?);
+    let mut before = found(reply.replies.pop());
+    let own_pair = found(reply.replies.pop()).ok_or_else(mixed_up)?;
     let rev = own_pair.created;
     let mut guard = WaiterGuard { call, leaving: Some(leaving(&queue, &key, rev)) };
     if let Some(value) = value.filter(|value| *value != own_pair.value) {

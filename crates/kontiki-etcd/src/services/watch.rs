@@ -85,7 +85,8 @@ struct Stream {
 
 /// Serves a watch stream. The responses continue even after the client has closed its request side.
 pub(super) fn watch(call: Call, requests: BoxStream<'static, Result<WatchRequest, Status>>) -> Messages {
-    let (wake, every) = (Arc::<Notify>::default(), call.store.settings.progress_every);
+    let wake = Arc::<Notify>::default();
+    let every = call.store.settings.progress_every;
     let mut ticks = interval_at(Instant::now() + every, every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let stream = Stream {
@@ -137,7 +138,9 @@ impl Stream {
     }
 
     async fn wait(&mut self) -> Result<(), Status> {
-        let (hub, upto, awaits_feed) = (&self.call.store.hub, self.upto, self.progress_from.is_some());
+        let hub = &self.call.store.hub;
+        let upto = self.upto;
+        let awaits_feed = self.progress_from.is_some();
         let fed = async { hub.upto.subscribe().wait_for(|now| *now > upto).await.is_ok() };
         tokio::select! {
             biased;
@@ -207,7 +210,8 @@ impl Stream {
     /// Returns the current revision, which is at least as high as any revision that this node has returned to a client. Waits
     /// briefly for the node's event feed to reach it.
     async fn current(&mut self) -> Result<Revision, Status> {
-        let (seen, mut upto) = (self.call.store.revision(), self.call.store.hub.upto.subscribe());
+        let seen = self.call.store.revision();
+        let mut upto = self.call.store.hub.upto.subscribe();
         if !timeout(CALL_TIMEOUT, upto.wait_for(|upto| *upto > 0)).await.is_ok_and(|fed| fed.is_ok()) {
             return Err(timed_out());
         }
@@ -262,13 +266,15 @@ impl Stream {
         self.served = id;
         self.due.remove(&id);
         let Some(watcher) = self.watchers.get(&id) else { return Ok(()) };
-        let (store, upto) = (&self.call.store, self.upto);
+        let store = &self.call.store;
+        let upto = self.upto;
         let buffered = if watcher.has_caught_up { store.hub.buffered(from, upto, RESPONSE_REVISIONS_MAX) } else { None };
         let found = match buffered {
             Some(buffered) => Ok((buffered.last().map_or(upto, |last| revision_of(last)), buffered)),
             None if from < store.compacted() => Err(store.compacted()),
             None => {
-                let (range, with_previous) = (watcher.range.clone(), watcher.asked.prev_kv);
+                let range = watcher.range.clone();
+                let with_previous = watcher.asked.prev_kv;
                 Box::pin(history(&self.call, History { range, from, upto, with_previous, is_live: false })).await?
             }
         };
@@ -289,10 +295,13 @@ impl Stream {
     fn deliver(&mut self, id: i64, revisions: &[Items]) -> Option<Revision> {
         let watcher = self.watchers.get_mut(&id)?;
         let is_apart = watcher.has_caught_up && revisions.len() <= APART_REVISIONS_MAX;
-        let (mut fields, mut bytes, mut last) = (Vec::new(), 0, 0);
+        let mut fields = Vec::new();
+        let mut bytes = 0;
+        let mut last = 0;
         for (at, items) in revisions.iter().enumerate() {
             for field in items.iter().filter(|item| watcher.wants(item)).map(|item| item.encoded(watcher.asked.prev_kv)) {
-                (bytes, last) = (bytes + field.len(), revision_of(items));
+                bytes += field.len();
+                last = revision_of(items);
                 fields.push(field);
             }
             let is_full = bytes >= UPDATE_BYTES_MAX;
@@ -322,7 +331,9 @@ fn denial(checked: Result<(), Status>) -> Result<Option<String>, Status> {
 /// Reads one page of past events from the stored history, and the revision up to which that page is complete. If the events have
 /// been compacted, the inner error is the compact revision.
 async fn history(call: &Call, asked: History) -> Result<Result<(Revision, Vec<Items>), Revision>, Status> {
-    let (store, from, has_all) = (&call.store, asked.from, Freshness::AtLeast(asked.upto));
+    let store = &call.store;
+    let from = asked.from;
+    let has_all = Freshness::AtLeast(asked.upto);
     match store.ask(&store.client, pinned::Call::Query(Query::History(asked), has_all), None).await {
         Ok(Answer { body: Ok(Body::Events(events, reached)), .. }) => Ok(Ok((reached, by_revision(events)))),
         // Always report a compact revision above `from`. If an import started at the compact revision, even that revision's
@@ -336,11 +347,13 @@ async fn history(call: &Call, asked: History) -> Result<Result<(Revision, Vec<It
 /// large is split into fragments.
 fn responses(mut head: WatchResponse, mut fields: &[&Bytes], may_fragment: bool, ready: &mut VecDeque<Bytes>) {
     while !fields.is_empty() {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some(next) =
             fields.get(count).filter(|next| !may_fragment || count == 0 || bytes + next.len() <= FRAGMENT_BYTES_MAX)
         {
-            (count, bytes) = (count + 1, bytes + next.len());
+            count += 1;
+            bytes += next.len();
         }
         head.fragment = count < fields.len();
         let mut response = BytesMut::with_capacity(head.encoded_len() + bytes);

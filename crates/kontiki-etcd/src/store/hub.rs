@@ -125,7 +125,8 @@ impl Hub {
     /// Registers a watcher, and returns the revision that the event feed has reached. Later events in `range` flag the watcher as
     /// pending. Returns `None` if the node has too many watchers.
     pub(crate) fn add(&self, name: WatcherKey, range: &KeyRange) -> Option<Revision> {
-        let (mut state, bounds) = (self.state.lock(), (range.start.clone(), range.end.clone()));
+        let mut state = self.state.lock();
+        let bounds = (range.start.clone(), range.end.clone());
         state.count = Some(state.count + 1).filter(|count| *count <= WATCHES_MAX)?;
         if !range.is_one_key() {
             state.wide.insert(bounds.clone());
@@ -135,7 +136,8 @@ impl Hub {
     }
 
     pub(crate) fn remove(&self, name: WatcherKey, range: &KeyRange) {
-        let (state, bounds) = (&mut *self.state.lock(), (range.start.clone(), range.end.clone()));
+        let state = &mut *self.state.lock();
+        let bounds = (range.start.clone(), range.end.clone());
         state.streams.get_mut(&name.0).map(|mailbox| mailbox.pending.remove(&name.1));
         let Some(names) = state.watchers.get_mut(&bounds) else { return };
         state.count -= usize::from(names.remove(&name));
@@ -170,7 +172,8 @@ impl Hub {
         let mut keys: Vec<_> = revisions.iter().flat_map(|items| items.iter()).map(|item| &item.event.pair).collect();
         keys.sort_by_key(|pair| &pair.key);
         keys.dedup_by_key(|pair| &pair.key);
-        let (state, first) = (&mut *self.state.lock(), revisions.first().map_or(upto, |items| revision_of(items)));
+        let state = &mut *self.state.lock();
+        let first = revisions.first().map_or(upto, |items| revision_of(items));
         for pair in keys.iter().take_while(|_| state.watchers.len() > state.wide.len()) {
             let KeyRange { start, end } = KeyRange::of_key(&pair.key);
             state.watchers.get(&(start, end)).inspect(|names| flag_pending(&mut state.streams, names, pair.modified));
@@ -194,7 +197,9 @@ impl Hub {
     pub(super) fn skip_to(&self, upto: Revision) {
         let state = &mut *self.state.lock();
         state.watchers.values().for_each(|names| flag_pending(&mut state.streams, names, state.upto + 1));
-        (state.buffered, state.buffered_bytes, state.upto) = (VecDeque::new(), 0, upto);
+        state.buffered = VecDeque::new();
+        state.buffered_bytes = 0;
+        state.upto = upto;
         self.upto.send_replace(upto);
     }
 
@@ -202,7 +207,9 @@ impl Hub {
     pub(super) fn pause_if_idle(&self) -> bool {
         let mut state = self.state.lock();
         if state.streams.is_empty() {
-            (state.buffered, state.buffered_bytes, state.upto) = (VecDeque::new(), 0, 0);
+            state.buffered = VecDeque::new();
+            state.buffered_bytes = 0;
+            state.upto = 0;
             self.upto.send_replace(0);
         }
         state.streams.is_empty()

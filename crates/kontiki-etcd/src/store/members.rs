@@ -49,7 +49,8 @@ impl Store {
     }
 
     fn listed(&self, mut records: Vec<Member>) -> Vec<Listed> {
-        let (map, mut all) = (self.host.map(), Vec::new());
+        let map = self.host.map();
+        let mut all = Vec::new();
         for node in map.nodes.iter().filter(|node| node.state.is_member()) {
             let is_awaited = |record: &Member| {
                 record.node.is_none() && record.peer_urls.iter().any(|url| host_and_port(url) == Some(&node.addr))
@@ -67,7 +68,8 @@ impl Store {
     /// Returns whether a node has no voting replica of the namespace. Such a node is shown to clients as a learner, because
     /// clients use the number of voting members to compute how many failures the cluster survives.
     pub(crate) fn lacks_vote(&self, node: NodeId) -> bool {
-        let (map, keys) = (self.host.map(), KeyRange::namespace(self.client.namespace_id()));
+        let map = self.host.map();
+        let keys = KeyRange::namespace(self.client.namespace_id());
         map.lookup(&keys.start).is_some_and(|partition| partition.replica_on(node).is_none_or(|replica| !replica.votes()))
     }
 
@@ -96,7 +98,8 @@ impl Store {
     /// Stores the client URL of this node's front end, and removes the records of nodes that have left.
     pub(super) async fn announce(&self) -> Result<(), Status> {
         let (_, Body::Members(records)) = self.query(&self.client, Query::Members).await? else { return Err(mixed_up()) };
-        let (map, (_, own)) = (self.host.map(), self.host.identity());
+        let map = self.host.map();
+        let (_, own) = self.host.identity();
         let has_left = |record: &&Member| record.node.and_then(|node| map.node(node)).is_some_and(|node| !node.state.is_member());
         for record in records.iter().filter(has_left) {
             self.change(&self.client, Change::RemoveMember(record.id)).await?;

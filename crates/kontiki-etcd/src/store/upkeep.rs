@@ -57,7 +57,8 @@ impl Store {
     /// Tracks the leader. Returns when the namespace is deleted or renamed, because all nodes must serve the namespace that
     /// currently has the name.
     async fn follow_leader(&self) -> Denied {
-        let (name, mut was_known) = (&self.settings.namespace, false);
+        let name = &self.settings.namespace;
+        let mut was_known = false;
         loop {
             let is_known = self.host.pinned(name) == Some(self.client.namespace_id());
             if std::mem::replace(&mut was_known, is_known) && !is_known {

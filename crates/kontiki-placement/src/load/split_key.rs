@@ -82,7 +82,8 @@ impl SplitKeyFinder {
 
     fn close_window(&mut self) {
         let window = Window::of(std::mem::take(&mut self.samples));
-        (self.age, self.seen) = (Duration::ZERO, 0);
+        self.age = Duration::ZERO;
+        self.seen = 0;
         let best = window.best();
         self.finding = match (self.before.take(), &best) {
             (Some(Finding::Cut { at, .. }), Some(_)) if window.smaller_side(&at).is_some() => best.clone(),
@@ -115,7 +116,8 @@ impl Window {
 
     /// Returns the number of samples on the smaller side of a split key, or `None` if it is not a good split key.
     fn smaller_side(&self, at: &Bytes) -> Option<usize> {
-        let ((left, right), all) = (self.sides(at), self.firsts.len());
+        let (left, right) = self.sides(at);
+        let all = self.firsts.len();
         (left.min(right) * 4 >= all && (left + right) * 2 > all).then_some(left.min(right))
     }
 

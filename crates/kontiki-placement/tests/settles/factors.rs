@@ -30,7 +30,9 @@ fn cluster(zones: &[&str], partitions: Vec<Descriptor>) -> View {
 /// Returns the measurements of partitions that have long been empty and idle.
 fn idle(view: &View) -> BTreeMap<PartitionId, Figures> {
     let mut figures = Figures::default();
-    (figures.peak_load_us, figures.peak_calls_us, figures.peak_apply_us) = (Some(0), Some(0), Some(0));
+    figures.peak_load_us = Some(0);
+    figures.peak_calls_us = Some(0);
+    figures.peak_apply_us = Some(0);
     figures.stored_bytes = Some(0);
     view.map.partitions.iter().map(|descriptor| (descriptor.id, figures.clone())).collect()
 }
@@ -102,7 +104,8 @@ proptest! {
     ) {
         let mut view = cluster(&zones, initial_partitions(&[], &[NodeId(1)]));
         for factors in series {
-            (view.factor, view.namespace_factors) = (factors.cluster as usize, factors.namespaces.clone());
+            view.factor = factors.cluster as usize;
+            view.namespace_factors = factors.namespaces.clone();
             settle(&mut view)?;
             let mut needed = factors.bounds();
             needed.insert(KeyRange::namespace(NamespaceId::DEFAULT).start);
@@ -123,7 +126,8 @@ proptest! {
         are_dead in prop::collection::btree_map((2..=7_u64).prop_map(NodeId), any::<bool>(), 0..=3),
         factor in select(vec![1_usize, 3, 5]),
     ) {
-        let (id, all) = (PartitionId(2), Vec::from_iter((1..=7).map(NodeId)));
+        let id = PartitionId(2);
+        let all = Vec::from_iter((1..=7).map(NodeId));
         let mut view = cluster(&zones, vec![Descriptor::new(id, KeyRange::namespace(NamespaceId::DEFAULT), &all)]);
         view.factor = factor;
         for (node, is_dead) in are_dead {

@@ -51,7 +51,8 @@ fn keys_of(descriptor: &Descriptor) -> std::ops::Range<usize> {
 /// Returns the split key that divides the partition's per-key `amounts` most evenly, and the sum to its left.
 fn middle(amounts: &[u64], descriptor: &Descriptor) -> Option<(Bytes, u64)> {
     let keys = keys_of(descriptor);
-    let (all, mut left) = (amounts[keys.clone()].iter().sum::<u64>(), 0);
+    let all = amounts[keys.clone()].iter().sum::<u64>();
+    let mut left = 0;
     let cuts = keys.skip(1).map(|at| {
         left += amounts[at - 1];
         (at, left)
@@ -85,16 +86,20 @@ impl World {
         figures.load_us = self.loads[keys_of(descriptor)].iter().sum();
         figures.peak_load_us = Some(figures.load_us);
         let sum = |amounts: &[u64]| amounts[keys_of(descriptor)].iter().sum::<u64>();
-        (figures.stored_bytes, figures.apply_us) = (Some(figures.size_bytes + sum(&self.history)), sum(&self.applies));
+        figures.stored_bytes = Some(figures.size_bytes + sum(&self.history));
+        figures.apply_us = sum(&self.applies);
         let stored: Vec<_> = self.sizes.iter().zip(&self.history).map(|(live, old)| live + old).collect();
         figures.stored_cut = middle(&stored, descriptor).map(|(at, _)| at);
-        (figures.calls_us, figures.peak_calls_us) = (figures.load_us, figures.peak_load_us);
-        (figures.peak_apply_us, figures.lease_percent) = (Some(figures.apply_us), sum(&self.leases) / 10);
+        figures.calls_us = figures.load_us;
+        figures.peak_calls_us = figures.peak_load_us;
+        figures.peak_apply_us = Some(figures.apply_us);
+        figures.lease_percent = sum(&self.leases) / 10;
         figures.lease_cut = middle(&self.leases, descriptor).map(|(at, _)| at);
         let is_good = |(_, left): &(Bytes, u64)| (*left).min(figures.load_us - left) * 4 >= figures.load_us;
         figures.hot = middle(&self.loads, descriptor).filter(is_good).map(|(at, left_load_us)| Hot::Cut { at, left_load_us });
         if let Some(Hot::Cut { at, left_load_us }) = &figures.hot {
-            (figures.calls_cut, figures.left_calls_us) = (Some(at.clone()), *left_load_us);
+            figures.calls_cut = Some(at.clone());
+            figures.left_calls_us = *left_load_us;
         }
         figures
     }
@@ -110,7 +115,9 @@ impl World {
     }
 
     fn settle(&mut self) -> Result<(), TestCaseError> {
-        let (mut made, mut removed, mut steps) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut made = BTreeSet::new();
+        let mut removed = BTreeSet::new();
+        let mut steps = Vec::new();
         let mut merged = BTreeSet::new();
         while let Some(step) = self.plan(&self.all_figures(), 1) {
             match &step {
@@ -212,8 +219,9 @@ proptest! {
 fn two_looks_agree_on_a_split_whose_key_has_moved() {
     let mut world = World::new(3, &[100], vec![20 * MIB; usize::from(KEYS)], vec![0; usize::from(KEYS)]);
     let first = world.plan(&world.all_figures(), 1).expect("a split");
+    world.sizes[0] = 500 * MIB;
     // The other partition grows faster.
-    (world.sizes[0], world.sizes[150]) = (500 * MIB, 900 * MIB);
+    world.sizes[150] = 900 * MIB;
     let second = world.plan(&world.all_figures(), 1).expect("a split");
     assert!(first != second && first.is_same_decision(&second), "{first:?}, {second:?}");
     carry_out(&mut world.view, &second).expect("split");

@@ -72,14 +72,16 @@ impl Reports {
     }
 
     fn set(&mut self, view: &View, what: &str, partition: PartitionId, value: &str) -> Outcome<()> {
-        let (figures, start) = (self.figures.entry(partition).or_default(), start(view, partition)?);
+        let figures = self.figures.entry(partition).or_default();
+        let start = start(view, partition)?;
         let (value, detail) = value.split_once('/').unwrap_or((value, ""));
         let (figure, key) = value.split_once('@').map_or((value, None), |(figure, key)| (figure, Some(key)));
         let key = key.map(|key| Bytes::from([&start[..PREFIX_BYTES], key.as_bytes()].concat()));
         match what {
             "size" => {
-                (figures.size_bytes, figures.size_cut, figures.writes_at_end) =
-                    (figure.parse::<u64>()? * MIB, key, detail == "end")
+                figures.size_bytes = figure.parse::<u64>()? * MIB;
+                figures.size_cut = key;
+                figures.writes_at_end = detail == "end";
             }
             "peak" => figures.peak_load_us = figure.parse::<u64>().ok().map(|ms| ms * 1000),
             _ => {
@@ -95,7 +97,8 @@ impl Reports {
 
     fn tremble(&mut self, percent: u64) {
         for figures in self.figures.values_mut() {
-            (figures.size_bytes, figures.load_us) = (figures.size_bytes * percent / 100, figures.load_us * percent / 100);
+            figures.size_bytes = figures.size_bytes * percent / 100;
+            figures.load_us = figures.load_us * percent / 100;
             if let Some(Hot::Cut { left_load_us, .. }) = &mut figures.hot {
                 *left_load_us = *left_load_us * percent / 100;
             }
@@ -107,7 +110,8 @@ impl Reports {
     pub(crate) fn follow(&mut self, step: &Step, child: PartitionId, has_new_leader: impl Fn(PartitionId) -> bool) {
         let fresh = |size_bytes, load_us| {
             let mut figures = Figures::default();
-            (figures.size_bytes, figures.load_us) = (size_bytes, load_us);
+            figures.size_bytes = size_bytes;
+            figures.load_us = load_us;
             figures
         };
         match step {

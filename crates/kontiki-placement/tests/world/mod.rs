@@ -46,7 +46,8 @@ pub(crate) fn carry_out(view: &mut View, step: &Step) -> Result<(), String> {
             Ok(())
         }
         Step::Merge { left, right } => {
-            let (left, right) = (to_merge(view, left)?, to_merge(view, right)?);
+            let left = to_merge(view, left)?;
+            let right = to_merge(view, right)?;
             if left.range.end != right.range.start || BTreeSet::from_iter(nodes(&left)) != BTreeSet::from_iter(nodes(&right)) {
                 return Err(format!("{} and {} are no neighbours on the same nodes", left.id, right.id));
             }

@@ -15,7 +15,9 @@ impl From<Finding> for v1::Finding {
 impl From<v1::Finding> for Finding {
     fn from(wire: v1::Finding) -> Self {
         let mut finding = Self::default();
-        (finding.at_ms, finding.detail, finding.span) = (wire.at_ms, wire.detail, wire.span);
+        finding.at_ms = wire.at_ms;
+        finding.detail = wire.detail;
+        finding.span = wire.span;
         finding.replaced = wire.replaced.into_iter().map(replica).collect();
         finding
     }
@@ -30,8 +32,12 @@ impl From<CheckedSpan> for v1::CheckSpanResponse {
 impl From<v1::CheckSpanResponse> for CheckedSpan {
     fn from(wire: v1::CheckSpanResponse) -> Self {
         let mut span = Self::default();
-        (span.partition, span.replicas, span.next) = (PartitionId(wire.partition_id), wire.replicas, wire.next);
-        (span.records, span.bytes, span.finding) = (wire.records, wire.bytes, wire.finding.map(Into::into));
+        span.partition = PartitionId(wire.partition_id);
+        span.replicas = wire.replicas;
+        span.next = wire.next;
+        span.records = wire.records;
+        span.bytes = wire.bytes;
+        span.finding = wire.finding.map(Into::into);
         span
     }
 }

@@ -74,7 +74,10 @@ impl From<v1::LeaseStatus> for LeaseStatus {
     fn from(told: v1::LeaseStatus) -> Self {
         let lease = told.lease.unwrap_or_default();
         let mut status = Self::new(LeaseId(lease.id), lease.at);
-        (status.ttl_ms, status.left_ms, status.key_count, status.keys) = (told.ttl_ms, told.left_ms, told.key_count, told.keys);
+        status.ttl_ms = told.ttl_ms;
+        status.left_ms = told.left_ms;
+        status.key_count = told.key_count;
+        status.keys = told.keys;
         status
     }
 }

@@ -16,7 +16,10 @@ fn quotas_to(QuotaChange { bytes, reads, writes, weight, total_bytes, .. }: Quot
 
 fn quotas(wire: v1::Quotas) -> QuotaChange {
     let mut change = QuotaChange::default();
-    (change.bytes, change.reads, change.writes, change.weight) = (wire.bytes, wire.reads, wire.writes, wire.weight);
+    change.bytes = wire.bytes;
+    change.reads = wire.reads;
+    change.writes = wire.writes;
+    change.weight = wire.weight;
     change.total_bytes = wire.total_bytes;
     change
 }
@@ -80,7 +83,10 @@ pub fn usages_to(usages: Usages) -> BTreeMap<u32, v1::Usage> {
 pub fn usages(wire: BTreeMap<u32, v1::Usage>) -> Usages {
     let one = |wire: v1::Usage| {
         let mut usage = Usage::default();
-        (usage.bytes, usage.reads, usage.writes, usage.load_us) = (wire.bytes, wire.reads, wire.writes, wire.load_us);
+        usage.bytes = wire.bytes;
+        usage.reads = wire.reads;
+        usage.writes = wire.writes;
+        usage.load_us = wire.load_us;
         usage.total_bytes = wire.total_bytes;
         usage
     };
@@ -91,7 +97,9 @@ impl From<NamespaceList> for v1::ListNamespacesResponse {
     fn from(NamespaceList { version, namespaces, usages, now_ms, .. }: NamespaceList) -> Self {
         let limit = |value: u64| (value != Quotas::UNLIMITED).then_some(value);
         let one = |Namespace { id, name, aliases, quotas, gone_at_ms, named_at, .. }| {
-            let (bytes, reads, writes) = (limit(quotas.bytes), limit(quotas.reads), limit(quotas.writes));
+            let bytes = limit(quotas.bytes);
+            let reads = limit(quotas.reads);
+            let writes = limit(quotas.writes);
             let quotas =
                 Some(v1::Quotas { bytes, reads, writes, weight: Some(quotas.weight), total_bytes: limit(quotas.total_bytes) });
             v1::Namespace { id: id.0, name, aliases, quotas, gone_at_ms, named_at: named_at.0 }
@@ -107,13 +115,16 @@ impl TryFrom<v1::ListNamespacesResponse> for NamespaceList {
         let one = |wire: v1::Namespace| {
             let mut namespace = Namespace::new(NamespaceId(wire.id), wire.name);
             namespace.quotas = quotas(wire.quotas.unwrap_or_default()).applied_to(Quotas::default())?;
-            (namespace.aliases, namespace.gone_at_ms) = (wire.aliases, wire.gone_at_ms);
+            namespace.aliases = wire.aliases;
+            namespace.gone_at_ms = wire.gone_at_ms;
             namespace.named_at = Version(wire.named_at);
             Ok(namespace)
         };
         let mut list = Self::default();
         list.namespaces = wire.namespaces.into_iter().map(one).collect::<Result<_, Reject>>()?;
-        (list.version, list.usages, list.now_ms) = (wire.version, usages(wire.usages), wire.now_ms);
+        list.version = wire.version;
+        list.usages = usages(wire.usages);
+        list.now_ms = wire.now_ms;
         Ok(list)
     }
 }

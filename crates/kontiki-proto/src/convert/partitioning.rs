@@ -54,7 +54,8 @@ impl From<SettingsChange> for v1::PartitionSettings {
 impl From<v1::PartitionSettings> for SettingsChange {
     fn from(wire: v1::PartitionSettings) -> Self {
         let mut change = Self::default();
-        (change.split_size, change.split_load) = (wire.split_size.map(Into::into), wire.split_load.map(Into::into));
+        change.split_size = wire.split_size.map(Into::into);
+        change.split_load = wire.split_load.map(Into::into);
         change.merge = wire.merge;
         change
     }
@@ -90,8 +91,10 @@ impl From<ReplicaReport> for v1::ReplicaReport {
         });
         let boundaries =
             boundaries.into_iter().map(|(key, reason)| v1::Boundary { key, reason: reason.name().to_owned() }).collect();
-        let (descriptor, figures) = (Some(descriptor_to(&descriptor)), figures.map(Into::into));
-        let (checked_ms, finding) = (report.checked_ms, report.finding.map(Into::into));
+        let descriptor = Some(descriptor_to(&descriptor));
+        let figures = figures.map(Into::into);
+        let checked_ms = report.checked_ms;
+        let finding = report.finding.map(Into::into);
         Self {
             node_id: node.0,
             descriptor,
@@ -118,17 +121,20 @@ impl TryFrom<v1::ReplicaReport> for ReplicaReport {
             let epoch = Epoch { conf: seal.into_conf, bounds: seal.into_bounds };
             Seal { into: Route { partition: PartitionId(seal.into_partition_id), epoch }, index: seal.index }
         });
-        (report.has_state, report.figures) = (wire.has_state, wire.figures.map(Into::into));
+        report.has_state = wire.has_state;
+        report.figures = wire.figures.map(Into::into);
         report.capacity = wire.capacity.map(|wire| {
             let mut capacity = Capacity::default();
             capacity.millicores = wire.millicores;
-            (capacity.disk_bytes, capacity.disk_free_bytes) = (wire.disk_bytes, wire.disk_free_bytes);
+            capacity.disk_bytes = wire.disk_bytes;
+            capacity.disk_free_bytes = wire.disk_free_bytes;
             capacity
         });
         report.boundaries = wire.boundaries.into_iter().map(|wire| (wire.key, BoundaryReason::named(&wire.reason))).collect();
         report.is_requested_leader = wire.is_requested_leader;
         report.merges_unknown = wire.merges_unknown;
-        (report.checked_ms, report.finding) = (wire.checked_ms, wire.finding.map(Into::into));
+        report.checked_ms = wire.checked_ms;
+        report.finding = wire.finding.map(Into::into);
         Ok(report)
     }
 }
@@ -168,12 +174,21 @@ impl From<Figures> for v1::Figures {
 impl From<v1::Figures> for Figures {
     fn from(wire: v1::Figures) -> Self {
         let mut all = Self::default();
-        (all.size_bytes, all.size_cut, all.writes_at_end) = (wire.size_bytes, wire.size_cut, wire.writes_at_end);
-        (all.load_us, all.peak_load_us) = (wire.load_us, wire.peak_load_us);
-        (all.stored_bytes, all.apply_us, all.peak_apply_us) = (wire.stored_bytes, wire.apply_us, wire.peak_apply_us);
-        (all.lease_percent, all.lease_cut, all.stored_cut) = (wire.lease_percent, wire.lease_cut, wire.stored_cut);
-        (all.calls_us, all.peak_calls_us) = (wire.calls_us, wire.peak_calls_us);
-        (all.calls_cut, all.left_calls_us) = (wire.calls_cut, wire.left_calls_us);
+        all.size_bytes = wire.size_bytes;
+        all.size_cut = wire.size_cut;
+        all.writes_at_end = wire.writes_at_end;
+        all.load_us = wire.load_us;
+        all.peak_load_us = wire.peak_load_us;
+        all.stored_bytes = wire.stored_bytes;
+        all.apply_us = wire.apply_us;
+        all.peak_apply_us = wire.peak_apply_us;
+        all.lease_percent = wire.lease_percent;
+        all.lease_cut = wire.lease_cut;
+        all.stored_cut = wire.stored_cut;
+        all.calls_us = wire.calls_us;
+        all.peak_calls_us = wire.peak_calls_us;
+        all.calls_cut = wire.calls_cut;
+        all.left_calls_us = wire.left_calls_us;
         all.hot = wire.hot.map(|hot| match hot {
             figures::Hot::HotCut(at) => Hot::Cut { at, left_load_us: wire.left_load_us },
             figures::Hot::HotKey(key) => Hot::Key(key),

@@ -39,8 +39,10 @@ impl From<CallReport> for v1::CallReport {
 impl From<v1::CallReport> for CallReport {
     fn from(message: v1::CallReport) -> Self {
         let mut report = Self::new(message.operation, Duration::from_micros(message.took_us));
-        (report.node, report.partition) = (message.node_id.map(NodeId), message.partition_id.map(PartitionId));
-        (report.ended_ms, report.error) = (message.ended_ms, message.error);
+        report.node = message.node_id.map(NodeId);
+        report.partition = message.partition_id.map(PartitionId);
+        report.ended_ms = message.ended_ms;
+        report.error = message.error;
         for time in message.stages {
             report.add(StageTime::new(Stage::named(&time.stage), Duration::from_micros(time.took_us), time.cause));
         }
@@ -74,7 +76,9 @@ mod tests {
     fn an_explanation_arrives_whole_or_without_its_quickest_reports() {
         let report = |took_us| {
             let mut report = CallReport::new("write", Duration::from_micros(took_us));
-            (report.node, report.partition, report.error) = (Some(NodeId(1)), Some(PartitionId(2)), Some("unavailable".into()));
+            report.node = Some(NodeId(1));
+            report.partition = Some(PartitionId(2));
+            report.error = Some("unavailable".into());
             report.add(StageTime::new(Stage::Commit, report.took, "x".repeat(1000)));
             report
         };

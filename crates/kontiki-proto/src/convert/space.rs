@@ -51,7 +51,8 @@ impl Space {
         if key::namespace_of(internal) == self.0 {
             return Ok(internal.slice(key::NAMESPACE_PREFIX_BYTES..));
         }
-        let (key, namespace) = (key::display(internal), self.0);
+        let key = key::display(internal);
+        let namespace = self.0;
         Err(Reject::invalid(format!("the key `{key}` is not in {namespace}; give one call the keys of one namespace")))
     }
 

@@ -214,7 +214,8 @@ fn the_map_comes_back_and_can_be_read() {
 fn keys_of_the_system_or_of_two_namespaces_have_no_place_on_the_wire() {
     let error = user_key(&key::internal(NamespaceId::SYSTEM, b"map")).expect_err("a system key");
     assert!(error.to_string().contains("is not in ns1"), "{error}");
-    let (route, keys) = (route_from(v1::Route::default()), [2, 3].map(|id| key::internal(NamespaceId(id), b"k")));
+    let route = route_from(v1::Route::default());
+    let keys = [2, 3].map(|id| key::internal(NamespaceId(id), b"k"));
     assert_eq!(batch_get_request(route, &ReadLevel::Linearizable, &keys[..1]).expect("of one").namespace_id, 2);
     let error = batch_get_request(route, &ReadLevel::Linearizable, &keys).expect_err("of two");
     assert!(error.to_string().contains("give one call the keys of one namespace"), "{error}");

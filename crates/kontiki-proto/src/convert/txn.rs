@@ -54,7 +54,9 @@ impl From<TxnStatus> for v1::TransactionStatus {
 impl From<v1::TransactionStatus> for TxnStatus {
     fn from(wire: v1::TransactionStatus) -> Self {
         let mut status = Self::new(wire.id, PartitionId(wire.partition_id), wire.anchor);
-        (status.locks, status.committed, status.age_ms) = (wire.locks, wire.committed_version.map(Version), wire.age_ms);
+        status.locks = wire.locks;
+        status.committed = wire.committed_version.map(Version);
+        status.age_ms = wire.age_ms;
         status.namespace = Space::named(wire.namespace_id).id();
         status
     }

@@ -134,7 +134,9 @@ fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
         Some(Change::EndLease(lease)) => Ok(Op::End { lease: LeaseId(lease.id), at: space.key(&lease.at) }),
         Some(Change::Add(add)) => {
             let mut increment = Box::new(Increment::by(add.delta));
-            (increment.min, increment.max, increment.ttl_ms) = (add.min, add.max, add.ttl_ms);
+            increment.min = add.min;
+            increment.max = add.max;
+            increment.ttl_ms = add.ttl_ms;
             Ok(Op::Add { key: space.key(&add.key), increment })
         }
         Some(Change::PutKeepingTtl(put)) => Ok(Op::PutKeepingTtl { key: space.key(&put.key), value: put.value }),

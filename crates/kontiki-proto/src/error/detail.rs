@@ -147,7 +147,8 @@ pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
         Detail::FaultCorrupt(wire) => Fault::corrupt(wire.place, wire.detail).into(),
         Detail::FaultFormat(wire) => {
             let byte = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
-            let (found, known) = (byte(wire.found), byte(wire.known));
+            let found = byte(wire.found);
+            let known = byte(wire.known);
             Fault::Format { place: wire.place, found, known, advice: wire.advice }.into()
         }
         Detail::FaultInvariant(wire) => Fault::Invariant(wire.message).into(),

@@ -111,7 +111,8 @@ fn table() -> String {
 fn codes_and_reasons_are_what_the_proto_file_says() {
     let text = table();
     let session = SessionId { partition: PartitionId(2), opened: Version(3) };
-    let (partition, key) = (PartitionId(2), key::internal(NamespaceId::DEFAULT, b"k"));
+    let partition = PartitionId(2);
+    let key = key::internal(NamespaceId::DEFAULT, b"k");
     let errors: Vec<CallError> = vec![
         Reject::ConditionFailed { index: 0, key: key.clone(), version: None }.into(),
         counter::reject(key.clone(), AddRefusal::NotANumber).into(),

@@ -36,7 +36,8 @@ fn calls() -> impl Strategy<Value = v1::StreamCall> {
     let put = |value| v1::Op { op: Some(v1::op::Op::Put(v1::PutOp { key: "k".into(), value })) };
     let ops = || vec(bytes().prop_map(put), 0..4);
     let write = (0..4_usize, ops(), ops(), vec(any::<u64>(), 0..4)).prop_map(|(conditions, ops, otherwise, participant_ids)| {
-        let (conditions, else_branch) = (vec![v1::Condition::default(); conditions], Some(v1::ElseBranch { ops: otherwise }));
+        let conditions = vec![v1::Condition::default(); conditions];
+        let else_branch = Some(v1::ElseBranch { ops: otherwise });
         Request::Write(v1::WriteRequest { conditions, ops, else_branch, participant_ids, ..Default::default() })
     });
     let get = (vec(bytes(), 0..4), btree_map(any::<u64>(), any::<u64>(), 0..4)).prop_map(|(keys, seen)| {

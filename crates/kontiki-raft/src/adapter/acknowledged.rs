@@ -64,7 +64,8 @@ impl Acknowledged {
         let mut followers = self.followers.lock();
         let matched = matched.map(|id| id.index);
         if let Some(follower) = entry(&mut followers, to, vote).filter(|follower| matched > follower.matched) {
-            (follower.matched, follower.matched_at) = (matched, Some(Instant::now()));
+            follower.matched = matched;
+            follower.matched_at = Some(Instant::now());
         }
     }
 
@@ -252,7 +253,8 @@ mod tests {
 
     #[test]
     fn a_leader_is_proven_by_a_majority_of_each_set_of_voters() {
-        let (acknowledged, start) = (Acknowledged::default(), Instant::now());
+        let acknowledged = Acknowledged::default();
+        let start = Instant::now();
         let at = |ms| start + std::time::Duration::from_millis(ms);
         let led = |term, voters: &[&[u64]]| {
             let voters: Vec<_> = voters.iter().map(|set| set.iter().copied().collect()).collect();

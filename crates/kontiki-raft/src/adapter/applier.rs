@@ -57,7 +57,8 @@ impl Applier {
 
     /// Returns a prefetcher that uses only the threads that are free at the time, so an apply never waits for a prefetch.
     pub(super) fn prefetcher(&self) -> Prefetcher {
-        let (disk, places) = (self.disk.clone(), self.prefetch_places.clone());
+        let disk = self.disk.clone();
+        let places = self.prefetch_places.clone();
         Arc::new(move |prefetch: &Arc<Prefetch>| {
             let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
             for place in (0..prefetch.threads()).map_while(|_| places.clone().try_acquire_owned().ok()) {
@@ -91,7 +92,8 @@ impl Applier {
         let mut gathered = self.gathered.lock();
         gathered.0.push(job);
         gathered.1 += bytes;
-        let (is_first, is_full) = (gathered.0.len() == 1, gathered.1 > limits::SHARED_BYTES_MAX);
+        let is_first = gathered.0.len() == 1;
+        let is_full = gathered.1 > limits::SHARED_BYTES_MAX;
         drop(gathered);
         if is_full {
             self.start_gathered();
@@ -132,9 +134,11 @@ impl Applier {
     }
 
     fn spawn(&self, work: impl FnOnce(&DiskWatch) + Send + 'static) {
-        let (disk, places) = (self.disk.clone(), self.places.clone());
+        let disk = self.disk.clone();
+        let places = self.places.clone();
         tokio::spawn(async move {
-            let (_place, watched) = (places.acquire().await, disk.clone());
+            let _place = places.acquire().await;
+            let watched = disk.clone();
             disk.blocking_apply(Box::new(move || work(&watched))).await;
         });
     }
@@ -225,14 +229,16 @@ mod tests {
 
     #[tokio::test]
     async fn prefetching_takes_a_bounded_number_of_threads_and_no_apply_waits_for_them() {
-        let (folder, exec) = (tempfile::tempdir().expect("a folder"), Arc::new(Hanging::default()));
+        let folder = tempfile::tempdir().expect("a folder");
+        let exec = Arc::new(Hanging::default());
         let engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
         let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
         machine.set_prefetcher(Applier::new(DiskWatch::new(exec.clone())).prefetcher());
         // Applies operations and returns the number of threads in use afterwards.
         let mut apply = |ops: Vec<Op<Bytes>>| {
             let writes = vec![Write { epoch: descriptor().epoch, request: None, conditions: vec![], ops }];
-            let (command, index) = (encoding::encode(&Command::Writes { stamp_ms: 1, writes }), machine.applied_index() + 1);
+            let command = encoding::encode(&Command::Writes { stamp_ms: 1, writes });
+            let index = machine.applied_index() + 1;
             machine
                 .apply(&[machine::Entry { index, position: b"p", membership: None, command: Some(&command) }])
                 .expect("applies");

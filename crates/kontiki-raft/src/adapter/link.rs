@@ -97,10 +97,11 @@ impl Links {
 
     fn start(&self, to: NodeId, address: Address, lane: Lane) -> Arc<Link> {
         let (queue, queued) = mpsc::channel(limits::LINK_APPENDS_MAX);
-        let (state, dropped) = (Arc::<Mutex<State>>::default(), CancellationToken::new());
+        let state = Arc::<Mutex<State>>::default();
+        let dropped = CancellationToken::new();
         let link = Link { taken: Arc::default(), queue, state: state.clone(), _open: dropped.clone().drop_guard() };
-        let (endpoints, transport) =
-            (Endpoints { identity: self.identity.clone(), to, lane, address, taken: link.taken.clone() }, self.transport.clone());
+        let endpoints = Endpoints { identity: self.identity.clone(), to, lane, address, taken: link.taken.clone() };
+        let transport = self.transport.clone();
         worker::spawn(async move {
             let carried = dropped.run_until_cancelled(endpoints.carry(transport.as_ref(), queued, &state)).await;
             let why = carried.and_then(Result::err);
@@ -137,7 +138,8 @@ impl Link {
             return Err(why.clone());
         }
         state.last_number += 1;
-        let (number, (answer, answered)) = (state.last_number, oneshot::channel());
+        let number = state.last_number;
+        let (answer, answered) = oneshot::channel();
         let queued = self.queue.try_send(Append { number, address, request });
         queued.map_err(|error| TransportError::Unreachable(format!("the link takes no appends: {error}")))?;
         state.unanswered.insert(number, answer);

@@ -93,7 +93,8 @@ impl Attempt<'_> {
         // A failure here is not logged. openraft retries a down node every second for each of its replicas, and the
         // transport has already logged the failure once.
         let channel = self.open().await?;
-        let (partition, to) = (self.peer.from.partition, self.peer.to_node);
+        let partition = self.peer.from.partition;
+        let to = self.peer.to_node;
         self.transfer(channel).await.inspect_err(|error| {
             tracing::info!(%partition, %to, %error, "a snapshot was interrupted; the next attempt resumes it");
         })
@@ -138,7 +139,9 @@ impl Attempt<'_> {
     async fn open(&self) -> Result<TransferStream, TransportError> {
         let (out, queue) = mpsc::channel(WINDOW_CHUNKS);
         let Pin { id, last, membership, export, .. } = &*self.pin;
-        let (last, membership, must_restart) = (*last, membership.clone(), self.pin.must_restart(self.peer.to_replica));
+        let last = *last;
+        let membership = membership.clone();
+        let must_restart = self.pin.must_restart(self.peer.to_replica);
         let offer =
             Up::Offer { id: *id, vote: self.vote, last, membership, header: export.header().encode().into(), must_restart };
         // The channel has room, because nothing has been sent yet.
@@ -191,7 +194,8 @@ impl Attempt<'_> {
     /// Sends one chunk and returns where the next one begins.
     async fn chunk(&self, channel: &mut TransferStream, start: &ChunkStart, chunk: Chunk) -> Result<ChunkStart, TransportError> {
         let shared = &self.peer.snapshots.shared;
-        let (number, bytes) = (start.before.chunks, chunk.rows.bytes().len());
+        let number = start.before.chunks;
+        let bytes = chunk.rows.bytes().len();
         let crc = chunk_crc(number, &chunk.from, &chunk.to, chunk.rows.bytes());
         shared.rate.take(bytes).await;
         let rows = vec![chunk.rows.bytes().clone()];
@@ -206,7 +210,8 @@ impl Attempt<'_> {
     /// Reads the chunk that begins at `from`. Returns `None` after the last chunk.
     async fn read(&self, from: Bytes) -> Result<Option<Chunk>, TransportError> {
         let SnapshotSending { shared, exec, .. } = &self.peer.snapshots;
-        let (pin, bytes_max) = (self.pin.clone(), shared.options.chunk_bytes());
+        let pin = self.pin.clone();
+        let bytes_max = shared.options.chunk_bytes();
         let read = run_blocking(exec.as_ref(), move || pin.export.chunk(&from, bytes_max)).await;
         let failed = |fault: Fault| TransportError::Unreachable(format!("the snapshot cannot be read here: {fault}"));
         read.ok_or_else(|| TransportError::Unreachable("this node is stopping".to_owned()))?.map_err(failed)

@@ -144,7 +144,9 @@ impl StateMachine {
         let next = machine.position().map_or(0, |_| machine.applied_index() + 1);
         let (applied, watched) = watch::channel(next);
         let machine = Some(Box::new(machine));
-        let (snapshot_at, replayed_to, this) = (None, log.committed(), partition);
+        let snapshot_at = None;
+        let replayed_to = log.committed();
+        let this = partition;
         let machine = Self {
             machine,
             partition: this,
@@ -339,7 +341,8 @@ impl StateMachine {
     /// index is published, because readers of that snapshot wait for that index.
     async fn follow_check(&mut self, effects: &[Effect]) -> Result<(), Fault> {
         if effects.contains(&Effect::CheckBegun) {
-            let (engine, begun) = (self.engine.clone(), self.machine()?.applied_index());
+            let engine = self.engine.clone();
+            let begun = self.machine()?.applied_index();
             self.check_view.keep(begun, try_blocking(self.exec.as_ref(), "taking a view", move || Ok(engine.view())).await?);
         } else if effects.contains(&Effect::CheckEnded) {
             self.check_view.release();
@@ -350,7 +353,8 @@ impl StateMachine {
     /// Publishes the new applied index, and sends the replies for the chunk's entries.
     async fn complete(&mut self, chunk: Chunk, outcome: machine::Applied) -> Result<(), Fault> {
         let Some((last, _)) = chunk.last() else { return Ok(()) };
-        let (last_id, last_index) = (last.log_id, last.log_id.index);
+        let last_id = last.log_id;
+        let last_index = last.log_id.index;
         let membership = chunk.iter().rev().find_map(|(entry, _)| membership_of(entry));
         let bears = outcome.effects.iter().any(|effect| matches!(effect, Effect::Born(_)));
         let _unopened = bears.then(|| self.progress.unopened_child());
@@ -389,7 +393,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
             bytes += entry_bytes(&entry);
             chunk.push((entry, responder));
@@ -426,7 +431,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::View(pin) }));
         }
         let (last_log_id, last_membership) = applied_state(self.machine()?)?;
-        let (engine, partition) = (self.engine.clone(), self.partition);
+        let engine = self.engine.clone();
+        let partition = self.partition;
         let export = move || Machine::export(engine.view(), partition);
         let export = try_blocking(self.exec.as_ref(), "reading a snapshot", export).await;
         let export = self.noted(export)?;

@@ -115,14 +115,16 @@ impl Identity {
     /// Checks the receiver's identity. The message must be addressed to this data directory, and to the node's current start
     /// (incarnation) or, if the sender's map is stale, an earlier one.
     fn check_to(&self, message: &Envelope) -> Result<(), TransportError> {
-        let (node, own) = (self.node, self.store);
+        let node = self.node;
+        let own = self.store;
         let why = if message.to_store != StoreId::default() && message.to_store != own {
             format!(
                 "the message is meant for store {}, this is {own}: the data directory of {node} was replaced",
                 message.to_store
             )
         } else if self.lineage.is_older_copy_of(message.to_incarnation) {
-            let (known, own) = (message.to_incarnation.starts, self.incarnation.starts);
+            let known = message.to_incarnation.starts;
+            let own = self.incarnation.starts;
             format!("the message is meant for start {known} of {node}, this is start {own}: an older copy of its data directory")
         } else {
             return Ok(());
@@ -133,7 +135,8 @@ impl Identity {
 
     /// Checks the sender's identity against the map.
     fn check_from(&self, message: &Envelope) -> Result<(), TransportError> {
-        let (from, known) = (message.from_node, self.known(message.from_node));
+        let from = message.from_node;
+        let known = self.known(message.from_node);
         let refuse = |refusal, why: String| Err(TransportError::refused(refusal, why));
         if !known.state.is_member() {
             let why = format!("{from} is {}: it no longer takes part; join its process as a new node", known.state);

@@ -176,7 +176,8 @@ impl Default for HistoryOptions {
 impl HistoryOptions {
     /// Checks that the retention is not below its minimum. Otherwise returns an `ErrorKind::Config` error.
     pub fn check(&self) -> Result<(), Error> {
-        let (given, least) = (self.retention_ms, limits::RETENTION_MS_MIN);
+        let given = self.retention_ms;
+        let least = limits::RETENTION_MS_MIN;
         if given >= least {
             return Ok(());
         }

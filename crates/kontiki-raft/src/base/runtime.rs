@@ -163,7 +163,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deadlines_expire_at_the_ticks_of_the_worker() {
-        let (worker, begun) = (worker::Worker::start(Duration::from_millis(50)), tokio::time::Instant::now());
+        let worker = worker::Worker::start(Duration::from_millis(50));
+        let begun = tokio::time::Instant::now();
         for (wait_ms, expires_ms) in [(1, 50), (60, 150)] {
             let deadline = <Runtime as AsyncRuntime>::Instant::now() + Duration::from_millis(wait_ms);
             assert!(worker.enter(async { Runtime::timeout_at(deadline, std::future::pending::<()>()).await }).await.is_err());

@@ -159,10 +159,12 @@ impl Drop for Turn {
 }
 
 async fn run(mut arriving: mpsc::UnboundedReceiver<Task>) {
-    let (mut tasks, ready) = (FuturesUnordered::new(), Arc::new(Ready::default()));
+    let mut tasks = FuturesUnordered::new();
+    let ready = Arc::new(Ready::default());
     let waker = Waker::from(ready.clone());
     poll_fn(|worker| {
-        let (turn, mut context) = (Turn::begin(), Context::from_waker(&waker));
+        let turn = Turn::begin();
+        let mut context = Context::from_waker(&waker);
         drop(ready.worker.take());
         for _ in 0..TURN_PASSES_MAX {
             ready.is_set.store(false, Ordering::SeqCst);
@@ -192,16 +194,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deadlines_move_to_the_next_tick() {
-        let (worker, now) = (Worker::start(Duration::from_millis(50)), Instant::now());
+        let worker = Worker::start(Duration::from_millis(50));
+        let now = Instant::now();
         let moved = worker.enter(async { [1, 50, 51].map(|ms| (tick_for(now + Duration::from_millis(ms)) - now).as_millis()) });
         assert_eq!(moved.await, [50, 50, 100]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_is_deferred_follows_all_tasks_of_the_turn() {
-        let (worker, (tell, mut told)) = (Worker::start(Duration::ZERO), mpsc::channel(8));
+        let worker = Worker::start(Duration::ZERO);
+        let (tell, mut told) = mpsc::channel(8);
         for _ in 0..2 {
-            let (at_end, child) = (tell.clone(), tell.clone());
+            let at_end = tell.clone();
+            let child = tell.clone();
             worker.spawn(async move {
                 defer(move || at_end.try_send("end").unwrap());
                 spawn(async move { child.try_send("child").unwrap() });
@@ -214,7 +219,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_that_panics_or_is_always_ready_holds_up_no_other() {
-        let (worker, (tell, told)) = (Worker::start(Duration::ZERO), oneshot::channel());
+        let worker = Worker::start(Duration::ZERO);
+        let (tell, told) = oneshot::channel();
         worker.spawn(async { panic!("as the test wants") });
         worker.spawn(poll_fn(|context| {
             context.waker().wake_by_ref();

@@ -84,7 +84,8 @@ mod tests {
     #[test]
     fn entries_count_until_they_are_applied_truncated_or_dropped() {
         let node = Arc::new(NodeBacklog::default());
-        let (mut one, mut other) = (Backlog::new(node.clone()), Backlog::new(node.clone()));
+        let mut one = Backlog::new(node.clone());
+        let mut other = Backlog::new(node.clone());
         (1..=5).for_each(|index| one.push(index, 10));
         other.push(1, 7);
         one.remove_before(3);

@@ -41,7 +41,8 @@ impl CacheShare {
     /// Returns how many bytes the group may cache now.
     pub(crate) fn bytes_max(&self) -> usize {
         let CacheTotal { bytes_max, bytes, groups } = &*self.total;
-        let (most, of_others) = (bytes_max.load(Relaxed), bytes.load(Relaxed).saturating_sub(self.bytes.load(Relaxed)));
+        let most = bytes_max.load(Relaxed);
+        let of_others = bytes.load(Relaxed).saturating_sub(self.bytes.load(Relaxed));
         most.saturating_sub(of_others).max(most / groups.load(Relaxed).max(1)).min(LOG_CACHE_BYTES_PER_GROUP)
     }
 
@@ -66,7 +67,8 @@ mod tests {
     #[test]
     fn a_group_gets_what_the_others_leave_and_at_least_an_equal_share() {
         let total = Arc::new(CacheTotal::default());
-        let (first, second) = (CacheShare::new(total.clone()), CacheShare::new(total.clone()));
+        let first = CacheShare::new(total.clone());
+        let second = CacheShare::new(total.clone());
         assert_eq!(first.bytes_max(), LOG_CACHE_BYTES_PER_GROUP);
         total.set_bytes_max(1000);
         first.note(900);

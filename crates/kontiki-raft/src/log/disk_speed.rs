@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn each_fsync_is_counted_in_the_first_bucket_that_holds_it() {
-        let (mut fsyncs, us) = (Fsyncs::default(), Duration::from_micros);
+        let mut fsyncs = Fsyncs::default();
+        let us = Duration::from_micros;
         for took in [1, 125, 126, 1000, 8_192_000, 8_192_001, 60_000_000] {
             fsyncs.note(us(took));
         }

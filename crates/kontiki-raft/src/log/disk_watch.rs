@@ -158,7 +158,9 @@ impl DiskWatch {
         if [working, lasted].iter().any(|checks| *checks > 0 && checks.is_multiple_of(PROBE_EVERY_CHECKS))
             && let Ok(place) = self.probe_place.clone().try_acquire_owned()
         {
-            let (this, engine, probing) = (self.clone(), engine.clone(), self.probes.begin());
+            let this = self.clone();
+            let engine = engine.clone();
+            let probing = self.probes.begin();
             tokio::spawn(self.exec.blocking(Box::new(move || {
                 engine.probe_disk();
                 this.note_flush(engine.flush_progress());

@@ -65,12 +65,15 @@ impl Preallocator {
 
     /// Prepares all segments that are currently needed, pausing between pieces.
     async fn prepare(&mut self, exec: &dyn Exec) -> Result<(), Fault> {
-        let (mut spares, mut used_at) = (0, Instant::now());
+        let mut spares = 0;
+        let mut used_at = Instant::now();
         while self.preallocation.wanted() {
-            let (preallocation, since) = (self.preallocation.clone(), Instant::now());
+            let preallocation = self.preallocation.clone();
+            let since = Instant::now();
             let has_surplus = preallocation.has_surplus();
             if spares != preallocation.ready() {
-                (spares, used_at) = (preallocation.ready(), since);
+                spares = preallocation.ready();
+                used_at = since;
             }
             if has_surplus && spares <= REUSED_SPARES_MAX && since - used_at < REUSED_WITHIN {
                 if !self.pause(SURPLUS_PAUSE).await {
@@ -113,7 +116,8 @@ mod tests {
         for record in (0..6).map(entry).chain([purge, entry(6)]) {
             log.write(&[record]).and_then(|()| log.sync()).expect("writes");
         }
-        let (spares, (_writer, wanted)) = (log.preallocation(), mpsc::channel(1));
+        let spares = log.preallocation();
+        let (_writer, wanted) = mpsc::channel(1);
         let freed = spares.ready();
         assert!(spares.has_surplus());
         let mut preallocator = Preallocator::new(spares.clone(), wanted);

@@ -57,7 +57,9 @@ pub(crate) fn log_queue(log: Log, exec: Arc<dyn Exec>) -> (LogQueue, LogWriter, 
     let (sender, queue) = mpsc::channel(REQUESTS_QUEUED_MAX);
     let (progress, watched) = watch::channel(Progress::default());
     let fsyncs = Fsyncs::default();
-    let (next_ticket, backlog, cached) = (Arc::default(), Arc::default(), Arc::default());
+    let next_ticket = Arc::default();
+    let backlog = Arc::default();
+    let cached = Arc::default();
     let preallocation = log.preallocation();
     let queue_end = LogQueue {
         sender,

@@ -51,7 +51,8 @@ impl Groups {
     /// Serves a stream that carries the appends of a single group.
     fn serve_single(self: Arc<Self>, head: Envelope, messages: BoxStream<'static, Envelope>) -> Answers {
         let answers = messages.map(move |message| {
-            let (groups, fits) = (self.clone(), self.check_fits(&message, &head, kind::APPEND));
+            let groups = self.clone();
+            let fits = self.check_fits(&message, &head, kind::APPEND);
             // With tokio's cooperative budget disabled, each append reaches its replica in its first poll, which preserves
             // the order.
             tokio::task::coop::unconstrained(async move {
@@ -69,8 +70,11 @@ impl Groups {
     }
 
     fn serve_batched(self: Arc<Self>, head: Envelope, messages: BoxStream<'static, Envelope>) -> Answers {
-        let ((answers, answered), (end, ended)) = (mpsc::channel(limits::LINK_APPENDS_MAX), oneshot::channel());
-        let (groups, identity, to) = (self.clone(), self.identity().clone(), head.from_node);
+        let (answers, answered) = mpsc::channel(limits::LINK_APPENDS_MAX);
+        let (end, ended) = oneshot::channel();
+        let groups = self.clone();
+        let identity = self.identity().clone();
+        let to = head.from_node;
         self.worker().spawn(async move { groups.feed(&head, messages, answers, end).await });
         let payloads = stream::unfold(answered, |mut answered| async move {
             let mut answers = vec![worker::recv_after_turn(&mut answered).await?];
@@ -90,7 +94,9 @@ impl Groups {
         answers: mpsc::Sender<NumberedReply>,
         end: oneshot::Sender<TransportError>,
     ) {
-        let (mut messages, mut under_way, mut bytes) = (messages.fuse(), FuturesUnordered::new(), 0);
+        let mut messages = messages.fuse();
+        let mut under_way = FuturesUnordered::new();
+        let mut bytes = 0;
         let feeding = async {
             while !(messages.is_done() && under_way.is_empty()) {
                 let has_room = under_way.len() < limits::LINK_APPENDS_MAX && bytes < limits::LINK_BYTES_MAX;
@@ -104,7 +110,8 @@ impl Groups {
                         let Some(message) = message else { continue };
                         self.check_fits(&message, head, kind::APPENDS)?;
                         for append in batched::decode_appends(&message)? {
-                            let (number, size) = (append.number, append_bytes(&append.request));
+                            let number = append.number;
+                            let size = append_bytes(&append.request);
                             bytes += size;
                             under_way.push(self.append(head.from_node, append).map(move |reply| ((number, reply), size)));
                         }
@@ -130,7 +137,8 @@ impl Groups {
             Box::pin(self.await_birth(append.address.partition)).await;
         }
         check_well_formed(&append.request, append.address.from.0)?;
-        let (group, committed_next) = (self.replica_at(from, append.address)?, committed_next(&append.request));
+        let group = self.replica_at(from, append.address)?;
+        let committed_next = committed_next(&append.request);
         let reply = self.deliver(&group, append.request).await?;
         self.pace(&group, committed_next, &reply).await;
         Ok(reply)

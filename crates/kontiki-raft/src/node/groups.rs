@@ -170,7 +170,10 @@ impl Groups {
         config.exec = watch.clone();
         let raft_config = config.options.config(config.cluster_name.clone());
         let raft_config = raft_config.map_err(|error| Fault::Invariant(format!("unchecked Raft options: {error}")))?;
-        let (disk, store, options, had_log) = (config.disk.clone(), config.store, config.log.clone(), config.had_log);
+        let disk = config.disk.clone();
+        let store = config.store;
+        let options = config.log.clone();
+        let had_log = config.had_log;
         let engine = config.engine.clone();
         let opened = try_blocking(config.exec.as_ref(), "opening the raft log", move || {
             let held = Machine::list(engine.as_ref())?;
@@ -192,7 +195,9 @@ impl Groups {
             members: config.members.clone(),
             level: config.level.clone(),
         };
-        let (requests, log, most_bytes) = (queue.counter(), reader.clone(), config.retention.node_bytes);
+        let requests = queue.counter();
+        let log = reader.clone();
+        let most_bytes = config.retention.node_bytes;
         let backlog = queue.backlog().clone();
         let log_load =
             move || LogLoad { requests: requests(), bytes: backlog.appended_bytes(), is_full: log.needed_bytes() > most_bytes };

@@ -52,7 +52,8 @@ pub(crate) fn malformed(error: &dyn std::fmt::Display) -> TransportError {
 /// On a follower: quiesces if it is up to date with its leader, and returns whether it did. The leader is known to have
 /// built its heartbeat after `answered_at`.
 fn try_quiesce(group: &Group, leader_on: NodeId, idle: &IdleGroup, answered_at: Option<Instant>) -> bool {
-    let (vote, last) = (Vote::from(idle.vote), LogId::from(idle.last));
+    let vote = Vote::from(idle.vote);
+    let last = LogId::from(idle.last);
     let agrees = {
         let watched = group.raft().metrics();
         let now = watched.borrow_watched();

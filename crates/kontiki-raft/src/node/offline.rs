@@ -226,7 +226,8 @@ impl Offline {
         let release = (!steps.is_empty()).then_some(Command::Steps { stamp_ms: 0, after: Version::ZERO, steps });
         let mut machine = self.machine(partition)?;
         for command in unseal.into_iter().chain(release) {
-            let (command, position) = (encoding::encode(&command), machine.position().unwrap_or_default().to_vec());
+            let command = encoding::encode(&command);
+            let position = machine.position().unwrap_or_default().to_vec();
             let index = not_applied(&machine);
             machine.apply(&[machine::Entry { index, position: &position, membership: None, command: Some(&command) }])?;
         }
@@ -290,7 +291,8 @@ impl Offline {
         mut take: impl FnMut(&[Entry]) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
         let Some(last) = self.recovered.groups.get(&partition).and_then(|log| log.last_index) else { return Ok(()) };
-        let (mut next, last) = (*wanted.start(), last.min(*wanted.end()));
+        let mut next = *wanted.start();
+        let last = last.min(*wanted.end());
         while next <= last {
             let stored = self.reader.read(partition, next..last + 1, REPLAY_BYTES)?;
             if stored.first().is_none_or(|(index, _)| *index != next) {

@@ -166,7 +166,8 @@ impl Session {
         if position != Some(*last) || header.applied_index != last.index || stored.ok().as_ref() != Some(membership) {
             return Some(format!("it is said to end at {last}, but its header says otherwise"));
         }
-        let (own, new) = (self.group.descriptor(), &header.descriptor);
+        let own = self.group.descriptor();
+        let new = &header.descriptor;
         if new.id != own.id {
             return Some(format!("it is of {}, not of {}", new.id, own.id));
         }
@@ -237,7 +238,9 @@ impl Session {
     }
 
     async fn begin(&mut self, offer: &Offer) -> Result<Result<Staged, Fault>, TransportError> {
-        let (engine, header, room) = (self.groups.engine().clone(), offer.header.clone(), self.room());
+        let engine = self.groups.engine().clone();
+        let header = offer.header.clone();
+        let room = self.room();
         let begin = move || room.check().and_then(|()| Import::begin(engine.as_ref(), header));
         let begun = run_blocking(self.groups.exec(), begin).await.ok_or_else(stopping)?;
         let id = offer.id;
@@ -262,7 +265,8 @@ impl Session {
             *place = Some(staged);
             return Err(malformed(&format!("chunk {number} of a snapshot came, chunk {expected} was expected")));
         }
-        let (rows, bytes) = (chunk.rows.len() as u64, chunk.rows.bytes().len() as u64);
+        let rows = chunk.rows.len() as u64;
+        let bytes = chunk.rows.bytes().len() as u64;
         let room = self.room();
         let added = run_blocking(self.groups.exec(), move || {
             let added = room.check().and_then(|()| staged.import.add(&chunk));
@@ -315,7 +319,8 @@ impl Session {
         tracing::debug!(%partition, "a snapshot is durable; it takes the place of what the replica holds");
         let meta = SnapshotMeta { last_log_id: Some(offer.last), last_membership: offer.membership.clone() };
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(received) };
-        let (group, vote) = (self.group.clone(), offer.vote);
+        let group = self.group.clone();
+        let vote = offer.vote;
         let installing = Box::pin(group.raft().install_full_snapshot(vote, snapshot));
         let installed = self.meanwhile(installing).await?;
         let response = installed.map_err(|fatal| TransportError::Unreachable(format!("the replica has stopped: {fatal}")))?;
@@ -328,7 +333,8 @@ impl Session {
     /// time out and restart from the first chunk.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> Result<T, TransportError> {
         let mut work = std::pin::pin!(work);
-        let (mut still, began) = (interval(INSTALLING_EVERY), Instant::now());
+        let mut still = interval(INSTALLING_EVERY);
+        let began = Instant::now();
         still.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -348,7 +354,8 @@ impl Session {
 
     async fn next(&mut self) -> Result<Envelope, TransportError> {
         let patience = self.groups.snapshots().options.progress_timeout();
-        let (transport, sender) = (self.groups.config().transport.as_ref(), self.template.from_node);
+        let transport = self.groups.config().transport.as_ref();
+        let sender = self.template.from_node;
         let message = tokio::select! {
             message = while_progressing(transport, sender, patience, self.messages.next()) => message,
             () = self.taken_over.cancelled() => return Err(TransportError::Unreachable("another attempt has begun".to_owned())),

@@ -86,7 +86,9 @@ pub(crate) struct Freshness {
 impl Freshness {
     /// Creates the state of a replica that has had no contact with a leader yet. `applied` watches the next index to apply.
     pub(crate) fn new(from: ReplicaIdentity, transport: Arc<dyn Transport>, applied: watch::Receiver<u64>) -> Self {
-        let (fresh_at, probed, probed_unasked_at) = (Arc::default(), Arc::default(), Arc::default());
+        let fresh_at = Arc::default();
+        let probed = Arc::default();
+        let probed_unasked_at = Arc::default();
         Self { fresh_at, probed, probed_unasked_at, from, transport, applied, runtime: Handle::current() }
     }
 

@@ -123,7 +123,8 @@ impl Group {
         let Parts { node, partition, replica, raft, reader, applied, acknowledged, log, disk, quiescence, wall_ms, .. } = parts;
         let bypass = Bypass::default();
         let timeline = Arc::new(Timeline::new(acknowledged.clone(), log.clone()));
-        let (level, wall) = (parts.level, wall_ms.clone());
+        let level = parts.level;
+        let wall = wall_ms.clone();
         let proposer = Proposer::start(
             partition,
             raft.clone(),

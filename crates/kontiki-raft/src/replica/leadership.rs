@@ -48,7 +48,8 @@ pub(crate) struct Leadership {
 impl Leadership {
     /// Tracks the leader until the replica stops, and calls `announce` with each new one. `own` is this replica's id.
     pub(crate) fn follow(raft: &Raft, own: ReplicaId, latency: Latency, announce: impl Fn(NodeId) + Send + 'static) -> Self {
-        let ((sender, known), (handed_over, hands_over)) = (watch::channel(None), watch::channel(None));
+        let (sender, known) = watch::channel(None);
+        let (handed_over, hands_over) = watch::channel(None);
         let unplanned = Arc::<Mutex<Unplanned>>::default();
         // On a follower, openraft's server metrics change with every append and wake this task. It runs on the Raft worker, where
         // that wake-up is cheapest.
@@ -105,7 +106,8 @@ async fn follow(
     unplanned: Arc<Mutex<Unplanned>>,
     announce: impl Fn(NodeId),
 ) {
-    let (mut server, mut metrics) = (raft.server_metrics(), raft.metrics());
+    let mut server = raft.server_metrics();
+    let mut metrics = raft.metrics();
     drop(raft);
     loop {
         let (leader, term, leads_in) = {

@@ -70,8 +70,9 @@ impl LeaseTime {
         &self,
         ask: impl FnOnce(u64, u64) -> F,
     ) -> Result<bool, CallError> {
+        let term = self.term();
         // Read the index first, so that the clock value reflects every timestamp in the log up to that index.
-        let (term, applied_index) = (self.term(), self.shared.reader.applied_index());
+        let applied_index = self.shared.reader.applied_index();
         self.tick();
         let Some(led_ms) = self.clock.to_compare(term) else { return Ok(true) };
         let is_agreed = ask(applied_index, led_ms).await?;
@@ -106,9 +107,11 @@ impl LeaseTime {
 
     fn input(&self) -> TickInput {
         let leader = || self.shared.raft.metrics().borrow_watched().vote.leader_id;
-        let (before, confirmed_ago) = (leader(), self.shared.confirmed_ago());
+        let before = leader();
+        let confirmed_ago = self.shared.confirmed_ago();
         let leads = confirmed_ago.filter(|_| leader() == before).map(|ago| (before, ago));
-        let (ends, is_sealed) = (self.shared.reader.ends(), self.shared.reader.seal().is_some());
+        let ends = self.shared.reader.ends();
+        let is_sealed = self.shared.reader.seal().is_some();
         let next = *self.shared.applied.borrow();
         let awaited = self.shared.log.last_index().is_some_and(|last| last >= next).then_some(next);
         let disk_hangs = self.shared.disk.hang().is_some();

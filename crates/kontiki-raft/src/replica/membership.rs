@@ -190,8 +190,8 @@ impl MembershipChanges {
         F: Future<Output = Result<(), CallError>> + Send + 'static,
     {
         let lock = timeout(STEP_TIMEOUT, self.changing.clone().lock_owned()).await;
-        let (lock, shared) =
-            (lock.map_err(|_| self.shared.late("an earlier change did not finish", STEP_TIMEOUT))?, self.shared.clone());
+        let lock = lock.map_err(|_| self.shared.late("an earlier change did not finish", STEP_TIMEOUT))?;
+        let shared = self.shared.clone();
         let changing = tokio::spawn(async move {
             let _lock = lock;
             let turn = apply_log(&shared).await?;
@@ -212,7 +212,8 @@ async fn apply_log(shared: &Shared) -> Result<Turn, CallError> {
     });
     let (leader, last_next, membership) = state.await.map_err(|fatal| shared.stopped(&fatal))?;
     let leader = leader.ok_or(Retry::NotLeader { partition: shared.partition, leader: None })?;
-    let (mut applied, mut leadership) = (shared.applied.clone(), shared.leadership.watch());
+    let mut applied = shared.applied.clone();
+    let mut leadership = shared.leadership.watch();
     tokio::select! {
         biased;
         is_applied = async { applied.wait_for(|next| *next >= last_next).await.is_ok() } => {

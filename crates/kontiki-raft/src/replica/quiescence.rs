@@ -138,7 +138,8 @@ impl Quiescence {
 
     /// On a leader whose log ends at `last`: returns how long it has been idle.
     pub(crate) fn idle_for(&self, last: LogId) -> Duration {
-        let (now, was_needed) = (Instant::now(), self.was_needed.swap(false, Ordering::Relaxed));
+        let now = Instant::now();
+        let was_needed = self.was_needed.swap(false, Ordering::Relaxed);
         let mut seen = self.seen.lock();
         let idle = seen.idle.filter(|(ended, _)| *ended == last && !was_needed).unwrap_or((last, now));
         seen.idle = Some(idle);
@@ -247,7 +248,8 @@ impl Quiescence {
     /// competing with the target of a leadership transfer or with the next candidate in a fast failover.
     fn start_timers(self: &Arc<Self>) {
         self.raft.runtime_config().tick(true);
-        let (this, elects_after) = (Arc::downgrade(self), self.elects_after);
+        let this = Arc::downgrade(self);
+        let elects_after = self.elects_after;
         tokio::spawn(async move {
             sleep(elects_after).await;
             let Some(this) = this.upgrade() else { return };

@@ -52,7 +52,8 @@ impl Surveyor {
         if self.shared.reader.is_short(&survey, SHORT_KEYS_MAX.min(self.shared.disk.keys_per_survey_step())) {
             return Ok((patience, None));
         }
-        let (began, limit) = (Instant::now(), patience.map_or(Duration::MAX, |patience| patience.max(TIMEOUT_MIN)));
+        let began = Instant::now();
+        let limit = patience.map_or(Duration::MAX, |patience| patience.max(TIMEOUT_MIN));
         let late = |what| {
             let limit_ms = usize::try_from(limit.as_millis()).unwrap_or(usize::MAX);
             self.shared.outage().unwrap_or_else(|| overloaded(what, limit_ms))
@@ -94,7 +95,8 @@ impl Surveyor {
     /// Returns a pre-scan of only those branches that an etcd transaction would take now. A write that is applied before the
     /// transaction can still change which branches it takes.
     async fn survey_of_chosen_branches(&self, txn: &pinned::Txn) -> Result<Survey, CallError> {
-        let (reader, compares) = (self.shared.reader.clone(), txn.only_compares());
+        let reader = self.shared.reader.clone();
+        let compares = txn.only_compares();
         let kind = if compares.is_small() { ReadKind::OneKey } else { ReadKind::Other };
         let answer = Box::pin(self.shared.disk.read(kind, move || reader.query(&Query::Read(compares), None))).await??;
         let Ok(Body::Txn(branches)) = answer.body else { return Ok(Survey::default()) };

@@ -80,7 +80,8 @@ impl Timeline {
     /// Call this when a majority has the entry at `index`. Records the commit time once the entry is durable on the leader too,
     /// because the leader applies the entry only then.
     pub(crate) async fn committed(&self, number: usize, index: u64) {
-        let (follower, own_fsync) = (self.acknowledged.last_to_match(index), self.log.fsync_of(index));
+        let follower = self.acknowledged.last_to_match(index);
+        let own_fsync = self.log.fsync_of(index);
         if own_fsync.is_none() && Box::pin(self.log.wait_durable(index)).await.is_err() {
             return;
         }
@@ -92,7 +93,8 @@ impl Timeline {
     /// Records that an entry has completed, and that its writes are about to get their replies.
     /// Returns how long it took to commit and then to apply, if that is known.
     pub(crate) fn ended(&self, number: usize) -> Option<(Duration, Duration)> {
-        let (mut recent, now) = (self.recent.lock(), Instant::now());
+        let mut recent = self.recent.lock();
+        let now = Instant::now();
         let entry = recent.get_mut(number)?;
         entry.ended_at = Some(now);
         entry.commit.map(|commit| (commit.at - entry.proposed_at, now - commit.at))
@@ -182,28 +184,31 @@ mod tests {
     /// Builds an entry from times in ms after `start`. `answer` and `fsync` are how long the follower's reply and the leader's
     /// fsync took.
     fn entry(start: Instant, [queued, proposed, committed, applied]: [u64; 4], (answer, fsync): (u64, u64)) -> Entry {
-        let (ms, at) = (Duration::from_millis, |time| start + Duration::from_millis(time));
+        let ms = Duration::from_millis;
+        let at = |time| start + Duration::from_millis(time);
         let commit = Commit { at: at(committed), follower: Some((NodeId(3), at(proposed + answer))), own_fsync: Some(ms(fsync)) };
         Entry { last_queued_at: at(queued), proposed_at: at(proposed), commit: Some(commit), ended_at: Some(at(applied)) }
     }
 
     fn told(recent: &Recent, start: Instant, queued_ms: u64, now_ms: u64) -> Vec<String> {
         let causes = Causes { peer: &|_| String::new(), uncommitted: &|| "no answer from n2".to_owned(), apply: String::new() };
-        let (queued_at, now) = (start + Duration::from_millis(queued_ms), start + Duration::from_millis(now_ms));
+        let queued_at = start + Duration::from_millis(queued_ms);
+        let now = start + Duration::from_millis(now_ms);
         let stages = recent.find(queued_at, now).map_or_else(Vec::new, |found| found.stages(queued_at, now, &causes));
         stages.iter().filter(|time| !time.took.is_zero()).map(StageTime::to_string).collect()
     }
 
     #[test]
     fn a_write_finds_its_entry_and_what_held_it_up() {
-        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut recent = Recent::default();
+        let start = Instant::now();
         recent.push(entry(start, [0, 0, 300, 310], (300, 20)));
         recent.push(entry(start, [200, 310, 400, 420], (10, 90)));
         recent.push(Entry { commit: None, ended_at: None, ..entry(start, [500, 500, 0, 0], (0, 0)) });
         let first = "commit 300 ms (n3 answered after 300 ms; own fsync 20 ms)";
         assert_eq!(told(&recent, start, 0, 310), [first, "apply 10 ms"]);
-        let (queue, commit) =
-            (format!("queue 210 ms (behind an entry with {first})"), "commit 90 ms (own fsync 90 ms; n3 answered after 10 ms)");
+        let queue = format!("queue 210 ms (behind an entry with {first})");
+        let commit = "commit 90 ms (own fsync 90 ms; n3 answered after 10 ms)";
         assert_eq!(told(&recent, start, 100, 450), [&queue, commit, "apply 20 ms", "reply 30 ms"]);
         assert_eq!(told(&recent, start, 500, 900), ["commit 400 ms (no answer from n2)"]);
         assert_eq!(told(&recent, start, 600, 900), ["queue 300 ms (behind an entry with commit 400 ms (no answer from n2))"]);
@@ -211,7 +216,8 @@ mod tests {
 
     #[test]
     fn a_commit_that_neither_a_follower_nor_its_fsync_explains_blames_the_leader() {
-        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut recent = Recent::default();
+        let start = Instant::now();
         recent.push(entry(start, [0, 0, 400, 400], (20, 10)));
         let cause = "this node waited 380 ms for a processor or an earlier fsync; n3 answered after 20 ms; own fsync 10 ms";
         assert_eq!(told(&recent, start, 0, 400), [format!("commit 400 ms ({cause})")]);
@@ -219,7 +225,8 @@ mod tests {
 
     #[test]
     fn a_write_whose_entry_is_forgotten_is_not_given_another() {
-        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut recent = Recent::default();
+        let start = Instant::now();
         for number in 0..100 {
             assert_eq!(recent.push(entry(start, [number; 4], (0, 0))) as u64, number);
         }

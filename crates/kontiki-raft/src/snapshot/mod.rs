@@ -193,7 +193,8 @@ pub(crate) fn count(counter: &AtomicU64, by: u64) {
 impl Shared {
     pub(crate) fn new(options: SnapshotOptions, log: LogLook) -> Arc<Self> {
         let places = || Arc::new(Semaphore::new(options.concurrent));
-        let (sending, receiving) = (places(), places());
+        let sending = places();
+        let receiving = places();
         let is_capped = options.bytes_per_second != SnapshotOptions::default().bytes_per_second;
         let rate = Rate::new(options.bytes_per_second, is_capped, log);
         Arc::new(Self { rate, sending, receiving, counts: Counts::default(), options })

@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn bytes_are_spread_over_time_and_an_idle_line_saves_nothing_up() {
-        let (rate, start) = (Rate::new(1000, true, Arc::new(LogLoad::default)), Instant::now());
+        let rate = Rate::new(1000, true, Arc::new(LogLoad::default));
+        let start = Instant::now();
         let after = |ms: u64| start + Duration::from_millis(ms);
         assert_eq!(rate.book(start, 500), start, "the first may go at once");
         assert_eq!(rate.book(start, 250), after(500));
@@ -130,7 +131,8 @@ mod tests {
 
     #[test]
     fn while_clients_write_a_quarter_is_left_unless_the_log_is_full() {
-        let (log, start) = (Arc::new(Mutex::new(LogLoad { requests: 1000, ..LogLoad::default() })), Instant::now());
+        let log = Arc::new(Mutex::new(LogLoad { requests: 1000, ..LogLoad::default() }));
+        let start = Instant::now();
         let rate = |most: u64| {
             let log = log.clone();
             Rate::new(most, true, Arc::new(move || *log.lock()))
@@ -155,7 +157,8 @@ mod tests {
     #[test]
     fn a_transfer_outruns_the_log_unless_its_rate_is_a_cap() {
         let lasts_ms = |is_capped: bool| {
-            let (log, start) = (Arc::new(Mutex::new(LogLoad::default())), Instant::now());
+            let log = Arc::new(Mutex::new(LogLoad::default()));
+            let start = Instant::now();
             let read = log.clone();
             let rate = Rate::new(RATE, false, Arc::new(move || *read.lock()));
             if is_capped {

@@ -21,7 +21,8 @@ impl Room {
     pub(crate) fn check(&self) -> Result<(), Fault> {
         let free = self.disk.free_bytes().map_err(|error| Fault::io("asking how much room the disk has", error))?;
         let Some(free) = free.filter(|free| *free < self.reserve_bytes) else { return Ok(()) };
-        let (at, kept) = (self.disk.place(""), self.reserve_bytes);
+        let at = self.disk.place("");
+        let kept = self.reserve_bytes;
         let why = format!("{free} bytes are free at {at}, and the last {kept} are kept for the raft log; make room on that disk");
         Err(Fault::io("looking for room on the disk", io::Error::new(io::ErrorKind::StorageFull, why)))
     }

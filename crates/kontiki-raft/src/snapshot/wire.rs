@@ -182,7 +182,8 @@ mod tests {
     #[test]
     fn messages_round_trip_and_junk_is_refused() {
         let leader_id = LeaderId { term: 3, node_id: 2 };
-        let (vote, last) = (Vote { leader_id, committed: true }, LogId { leader_id, index: 9 });
+        let vote = Vote { leader_id, committed: true };
+        let last = LogId { leader_id, index: 9 };
         let id = TransferId { start: 1, term: 3, leader: 2, index: 9, view: 4 };
         let membership = StoredMembership::new(Some(last), crate::base::type_config::Membership::default());
         let totals = Totals::default().plus(3, 100, 7).plus(1, 10, 8);

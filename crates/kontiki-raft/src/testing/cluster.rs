@@ -144,7 +144,8 @@ impl Cluster {
     }
 
     pub(crate) fn empty() -> Self {
-        let (retention, snapshots) = (LogRetention::default(), SnapshotOptions::default());
+        let retention = LogRetention::default();
+        let snapshots = SnapshotOptions::default();
         Self {
             wires: Wires::default(),
             nodes: vec![],

@@ -29,7 +29,8 @@ impl Absence {
         let retention = LogRetention { bytes_per_group, entries_per_group: KEPT, every_ms: 5, ..LogRetention::default() };
         let cluster = Cluster::start_with(3, retention).await;
         let leader = cluster.leader().await;
-        let (stays, away) = ((cluster.place_of(&leader) + 1) % 3, (cluster.place_of(&leader) + 2) % 3);
+        let stays = (cluster.place_of(&leader) + 1) % 3;
+        let away = (cluster.place_of(&leader) + 2) % 3;
         write(&leader, "old", 10 * KEPT).await;
         let lacks = leader.status().last_next;
         eventually("all have everything", async || leader.status().caught_up.contains(&cluster.nodes[away].id)).await;
@@ -80,7 +81,8 @@ async fn write(leader: &Group, prefix: &str, count: u64) {
 async fn a_short_absence_needs_no_snapshot_even_under_a_new_leader() {
     let absence = Absence::begin(Duration::from_secs(600)).await;
     absence.write_on().await;
-    let (cluster, successor) = (&absence.cluster, absence.cluster.nodes[absence.stays].id);
+    let cluster = &absence.cluster;
+    let successor = absence.cluster.nodes[absence.stays].id;
     cluster.on_leader("the hand-over", async |leader| leader.transfer_leader(successor).await).await;
     assert_eq!(absence.end().await, 0);
     absence.is_given_up_at(absence.stays).await;

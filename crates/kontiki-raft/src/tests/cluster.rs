@@ -273,7 +273,8 @@ async fn a_peer_that_is_gone_is_dialled_at_a_measured_pace() {
     let leader = cluster.leader().await;
     let gone = [NodeId(1), NodeId(2), NodeId(3)].into_iter().find(|node| leader.leader() != Some(*node)).expect("two follow");
     cluster.wires.cut(gone, true);
-    let (before, since) = (cluster.wires.dialled(gone), tokio::time::Instant::now());
+    let before = cluster.wires.dialled(gone);
+    let since = tokio::time::Instant::now();
     while since.elapsed() < Duration::from_secs(1) {
         leader.write(put("k", "v", None)).await.expect("two of three are enough");
     }

@@ -35,7 +35,8 @@ async fn every_replica_trims_its_log_and_nothing_is_lost() {
         let stats = groups.log_stats();
         assert!(stats.entries <= 116 && stats.trims > 0 && stats.flushes > 0 && stats.flushed_ago_ms.is_some(), "{stats:?}");
         for group in groups.all() {
-            let (applied, durable) = (group.progress().applied().0, group.progress().durable().0);
+            let applied = group.progress().applied().0;
+            let durable = group.progress().durable().0;
             assert!(Some(purged(&group)) <= durable.map(|id| id.index) && durable <= applied, "purged <= durable <= applied");
         }
     }
@@ -172,7 +173,8 @@ async fn an_idle_group_does_not_keep_the_log_from_being_recycled() {
 async fn all_replicas_of_a_child_vote_for_its_first_without_any_message() {
     let cluster = Cluster::start_patient().await;
     let leader = cluster.leader().await;
-    let (child, epoch) = (PartitionId(3), leader.descriptor().epoch);
+    let child = PartitionId(3);
+    let epoch = leader.descriptor().epoch;
     cluster.wires.silence(Some(child));
     leader.split(Split { epoch, at: user("m"), child_is_left: false, child, first: NodeId(2) }).await.expect("splits");
     for at in 0..3 {
@@ -186,7 +188,9 @@ async fn all_replicas_of_a_child_vote_for_its_first_without_any_message() {
 async fn a_child_that_the_map_announces_first_opens_without_a_flush() {
     let cluster = Cluster::start_patient().await;
     let leader = cluster.leader().await;
-    let (child, epoch, at) = (PartitionId(3), leader.descriptor().epoch, cluster.place_of(&leader));
+    let child = PartitionId(3);
+    let epoch = leader.descriptor().epoch;
+    let at = cluster.place_of(&leader);
     let groups = cluster.groups(at);
     let unopened = groups.hold_opening(child).await;
     // Queue for the lock ahead of the split's own task.
@@ -202,7 +206,8 @@ async fn a_child_that_the_map_announces_first_opens_without_a_flush() {
 async fn a_parent_keeps_its_log_until_its_child_has_committed() {
     let cluster = Cluster::start_with(3, LogRetention { age_ms: 1, every_ms: 5, ..LogRetention::default() }).await;
     let leader = cluster.leader().await;
-    let (child, epoch) = (PartitionId(3), leader.descriptor().epoch);
+    let child = PartitionId(3);
+    let epoch = leader.descriptor().epoch;
     cluster.wires.silence(Some(child));
     let groups = cluster.groups(cluster.place_of(&leader));
     let unopened = groups.hold_opening(child).await;

@@ -30,7 +30,8 @@ fn stall_apply(cluster: &Cluster, places: &[usize], stalls: bool) {
 
 /// Writes ten times the backlog limit, one value at a time.
 fn import(leader: &Group) -> JoinHandle<()> {
-    let (leader, value) = (leader.clone(), "v".repeat(VALUE_BYTES));
+    let leader = leader.clone();
+    let value = "v".repeat(VALUE_BYTES);
     tokio::spawn(async move {
         for i in 0..WRITES {
             leader.write(put(&format!("k{i}"), &value, None)).await.expect("writes");
@@ -41,7 +42,8 @@ fn import(leader: &Group) -> JoinHandle<()> {
 /// Writes until a write is refused, and returns its key and the error. Earlier writes may remain in flight.
 async fn first_refusal(leader: &Group) -> (String, CallError) {
     for i in 0..10 {
-        let (key, patience) = (format!("impatient{i}"), Duration::from_millis(100));
+        let key = format!("impatient{i}");
+        let patience = Duration::from_millis(100);
         if let Ok(Err(error)) = timeout(10 * patience, leader.write_after(put(&key, "v", None), Version::ZERO, patience)).await {
             return (key, error);
         }
@@ -78,7 +80,8 @@ async fn a_majority_that_does_not_apply_holds_writes_back_without_an_election() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_overloaded_leader_answers_the_retry_of_a_write_that_it_has_applied() {
     let (cluster, leader, _) = cluster().await;
-    let (session, at_leader) = (leader.open_session().await.expect("opens"), [cluster.place_of(&leader)]);
+    let session = leader.open_session().await.expect("opens");
+    let at_leader = [cluster.place_of(&leader)];
     let write = put("k", "v", Some(RequestId { session, sequence: 1, acknowledged_below: 1 }));
     let logged = leader.log().last_index();
     stall_apply(&cluster, &at_leader, true);

@@ -184,7 +184,8 @@ async fn a_learner_or_a_voter_with_an_old_membership_and_the_leader_confirm_no_r
 async fn a_new_leader_sends_no_read_index_before_its_first_entry() {
     let cluster = Cluster::start_patient().await;
     let (old, followers) = settled(&cluster).await;
-    let (new, follower) = (&followers[0], &followers[1]);
+    let new = &followers[0];
+    let follower = &followers[1];
     stall_applies(&cluster, new, true);
     old.transfer_leader(new.node()).await.expect("transferred");
     eventually("the follower knows the new leader", async || follower.leader() == Some(new.node())).await;
@@ -241,7 +242,8 @@ async fn the_reply_brings_the_commit_index_to_the_follower() {
     let (leader, followers) = settled(&cluster).await;
     let hold_replies = |follower: &Group, hold| cluster.wires.hold((follower.node(), leader.node(), Part::Answers), hold);
     followers.iter().for_each(|follower| hold_replies(follower, true));
-    let (writer, last_next) = (leader.clone(), leader.status().last_next);
+    let writer = leader.clone();
+    let last_next = leader.status().last_next;
     let writing = tokio::spawn(async move { writer.write(put("k", "new", None)).await });
     eventually("the follower has the entry", async || followers[0].status().last_next > last_next).await;
     hold_appends(&cluster, &leader, &followers[0], true);

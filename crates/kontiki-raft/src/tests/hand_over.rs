@@ -36,7 +36,8 @@ impl Caller {
     async fn call(&mut self, writes: Option<&str>) -> u64 {
         let mut redirects = 0;
         loop {
-            let (group, asked) = (&self.groups[self.at], Instant::now());
+            let group = &self.groups[self.at];
+            let asked = Instant::now();
             let answer = match writes {
                 Some(key) => group.write(put(key, "v", None)).await.map(drop),
                 None => group.read(&ReadLevel::Linearizable, &Read::Clock, WAIT).await.map(drop),
@@ -63,13 +64,16 @@ async fn callers_are_sent_once_to_a_leader_that_serves() {
     let cluster = Cluster::start().await;
     cluster.leader().await;
     let groups = Arc::new(cluster.running().collect::<Vec<_>>());
-    let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let written = Arc::new(AtomicU64::new(0));
     let mut callers: JoinSet<u64> = JoinSet::new();
     for writer in 0..WRITERS {
-        let (stop, written) = (stop.clone(), written.clone());
+        let stop = stop.clone();
+        let written = written.clone();
         let mut caller = Caller { at: Caller::leads(&groups), groups: groups.clone() };
         callers.spawn(async move {
-            let (mut most, key) = (0, format!("k{writer}"));
+            let mut most = 0;
+            let key = format!("k{writer}");
             while !stop.load(Ordering::Relaxed) {
                 most = most.max(caller.call(Some(&key)).await).max(caller.call(None).await);
                 written.fetch_add(1, Ordering::Relaxed);
@@ -110,7 +114,8 @@ async fn a_voter_that_is_down_is_never_chosen() {
             let here = applied.wait_for(|_| other.reader().clock() >= written.version);
             timeout(WAIT, here).await.expect("in time").expect("runs");
         }
-        let (down, up) = (others[turn % 2].node(), others[(turn + 1) % 2].node());
+        let down = others[turn % 2].node();
+        let up = others[(turn + 1) % 2].node();
         cluster.wires.cut(down, true);
         // Wait until the replies from before the node was isolated are too old to count.
         tokio::time::sleep(crate::replica::hand_over::HEARD_BEFORE).await;

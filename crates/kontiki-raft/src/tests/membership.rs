@@ -92,7 +92,8 @@ async fn a_dead_voter_is_replaced_in_one_joint_change() {
     let leader = cluster.leader().await;
     leader.write(put("before", "v", None)).await.expect("writes");
     let dead = cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
-    let (gone, gone_at) = (dead.replica(), cluster.place_of(&dead));
+    let gone = dead.replica();
+    let gone_at = cluster.place_of(&dead);
     drop(dead);
     cluster.crash(gone_at).await;
     let at = cluster.add_node(4).await;
@@ -100,7 +101,8 @@ async fn a_dead_voter_is_replaced_in_one_joint_change() {
     cluster.add_learner(new, cluster.nodes[at].id).await;
     cluster.caught_up(new).await;
     let before = cluster.write("while it joins", "w").await.version;
-    let (add, remove): (BTreeSet<_>, BTreeSet<_>) = ([new].into(), [gone].into());
+    let add: BTreeSet<_> = [new].into();
+    let remove: BTreeSet<_> = [gone].into();
     let memberships = memberships_of(&leader);
     cluster.on_leader("the change", async |leader| leader.change_voters(&add, &remove, leader.membership().seen).await).await;
     let now = cluster.leader().await.membership();
@@ -154,8 +156,10 @@ async fn a_move_whose_cancellation_is_in_flight_does_not_change_the_voters() {
 async fn a_removal_is_not_cancelled_after_the_voter_has_left() {
     let cluster = Cluster::start_patient().await;
     let leader = cluster.leader().await;
-    let (mut removing, mut cancelled) = (Descriptor::clone(&leader.descriptor()), Descriptor::clone(&leader.descriptor()));
-    (removing.epoch.conf, cancelled.epoch.conf) = (removing.epoch.conf + 1, removing.epoch.conf + 2);
+    let mut removing = Descriptor::clone(&leader.descriptor());
+    let mut cancelled = Descriptor::clone(&leader.descriptor());
+    cancelled.epoch.conf = removing.epoch.conf + 2;
+    removing.epoch.conf += 1;
     let leaving = removing.replicas.iter_mut().find(|replica| replica.id != leader.replica()).expect("a follower");
     leaving.role = Role::Leaving;
     let remove = [leaving.id].into();
@@ -169,7 +173,9 @@ async fn a_removal_is_not_cancelled_after_the_voter_has_left() {
 async fn a_move_whose_voter_change_is_in_flight_is_not_cancelled() {
     let mut cluster = Cluster::start_patient().await;
     let (leader, joining, leaving, cancelled) = begin_move(&mut cluster).await;
-    let (add, remove, seen) = ([joining].into(), [leaving].into(), leader.membership().seen);
+    let add = [joining].into();
+    let remove = [leaving].into();
+    let seen = leader.membership().seen;
     let (promoted, cancellation) =
         tokio::join!(biased; leader.change_voters(&add, &remove, seen), leader.set_descriptor(cancelled));
     promoted.expect("it was first");
@@ -269,7 +275,8 @@ async fn who_joins_begins_with_a_snapshot_also_if_another_one_leads_by_then() {
     assert_eq!(cluster.groups(at).snapshot_stats().installed, 1, "it replays nothing that is older than its descriptor");
 
     // Now the replica is a caught-up voter, so any leader may probe its log just as it probes the founding members.
-    let (add, remove) = ([replica].into(), [added_by.replica()].into());
+    let add = [replica].into();
+    let remove = [added_by.replica()].into();
     let voting =
         cluster.on_leader("the votes", async |leader| leader.change_voters(&add, &remove, leader.membership().seen).await);
     voting.await;

@@ -113,7 +113,8 @@ async fn a_follower_that_was_away_disturbs_no_resting_replica() {
     let mut cluster = Cluster::start().await;
     cluster.write("k", "v").await;
     let leader = all_rest(&cluster).await;
-    let (before, away) = (term(&leader), (cluster.place_of(&leader) + 1) % 3);
+    let before = term(&leader);
+    let away = (cluster.place_of(&leader) + 1) % 3;
     // Isolate the node twice, each time for longer than any election takes. Then restart it.
     let node = cluster.nodes[away].id;
     for writes in [true, false] {

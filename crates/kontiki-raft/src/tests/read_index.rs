@@ -34,7 +34,8 @@ async fn read_after_a_pause() -> Option<Result<Option<Bytes>, CallError>> {
         .await;
     let own = leader.node();
     let others: Vec<_> = cluster.running().filter(|group| group.replica() != leader.replica()).collect();
-    let (wires, [a, b]) = (&cluster.wires, [others[0].node(), others[1].node()]);
+    let wires = &cluster.wires;
+    let [a, b] = [others[0].node(), others[1].node()];
     // Simulate a paused leader: nothing reaches it, and of its own messages only the entry arrives.
     for other in [a, b] {
         for part in [Part::Answers, Part::Calls, Part::Streams] {

@@ -30,7 +30,8 @@ async fn an_engine_that_takes_no_writes_any_more_is_reopened() {
     leader.write(put("flushed", "1", None)).await.expect("writes");
     cluster.groups(0).flush().await.expect("flushes");
     let last = leader.write(put("in memory", "2", None)).await.expect("writes").version;
-    let (node, old) = (&cluster.nodes[0], leader.reader().clone());
+    let node = &cluster.nodes[0];
+    let old = leader.reader().clone();
     assert!(node.engine.unflushed() > 0, "there is something to lose");
 
     node.stuck.store(true, Ordering::SeqCst);

@@ -71,7 +71,8 @@ async fn a_group_grows_from_one_to_three_voters_under_writes() {
     let third = cluster.join(&leader, at).await;
     let stop = tokio_util::sync::CancellationToken::new();
     let writer = tokio::spawn({
-        let (leader, stop) = (leader.clone(), stop.clone());
+        let leader = leader.clone();
+        let stop = stop.clone();
         async move {
             let mut written = ROWS;
             while !stop.is_cancelled() {
@@ -138,8 +139,10 @@ impl Group {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_line_that_breaks_is_taken_up_where_it_broke() {
     let (cluster, replica) = lone_and_joining().await;
-    let (chunks, whole) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::new(Totals::default())));
-    let (counted, told) = (chunks.clone(), whole.clone());
+    let chunks = Arc::new(AtomicU64::new(0));
+    let whole = Arc::new(Mutex::new(Totals::default()));
+    let counted = chunks.clone();
+    let told = whole.clone();
     cluster.wires.tamper(move |message| {
         match peek(&message) {
             Up::Chunk { .. } => {
@@ -156,7 +159,8 @@ async fn a_line_that_breaks_is_taken_up_where_it_broke() {
     cluster.add_learner(replica, NodeId(2)).await;
     cluster.caught_up(replica).await;
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
-    let (total, stats) = (whole.lock().chunks, cluster.groups(1).snapshot_stats());
+    let total = whole.lock().chunks;
+    let stats = cluster.groups(1).snapshot_stats();
     assert!(total > 20, "a transfer of many chunks: {total}");
     assert_eq!(stats.received_chunks, total, "each chunk was staged once: it never began again");
     assert!(stats.failed > 2, "{stats:?}");
@@ -269,7 +273,8 @@ async fn what_is_left_of_the_disk_is_the_logs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_is_full_at_the_end_of_a_transfer_is_found_before_anything_is_replaced() {
     let (cluster, replica) = lone_and_joining().await;
-    let (engine, finished) = (cluster.nodes[1].engine.clone(), Arc::new(AtomicU64::new(0)));
+    let engine = cluster.nodes[1].engine.clone();
+    let finished = Arc::new(AtomicU64::new(0));
     let ends = finished.clone();
     cluster.wires.tamper(move |message| {
         // When the transfer first completes, the flush before the installation fails with a full disk.
@@ -288,7 +293,8 @@ async fn a_disk_that_is_full_at_the_end_of_a_transfer_is_found_before_anything_i
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_takes_longer_than_the_timeout_for_the_end_is_waited_for() {
     let (cluster, replica) = lone_and_joining().await;
-    let (troubles, finished) = (cluster.nodes[1].troubles.clone(), Arc::new(AtomicU64::new(0)));
+    let troubles = cluster.nodes[1].troubles.clone();
+    let finished = Arc::new(AtomicU64::new(0));
     let ends = finished.clone();
     cluster.wires.tamper(move |message| {
         if matches!(peek(&message), Up::Finish { .. }) {
@@ -377,8 +383,10 @@ async fn a_view_without_progress_is_let_go() {
 
 /// Runs a transfer up to its `Finish` message, which is dropped. Returns the `Offer` and `Finish` messages.
 async fn caught_transfer(cluster: &Cluster, replica: ReplicaId) -> (Envelope, Envelope) {
-    let (offered, finished) = (Arc::new(Mutex::new(None)), Arc::new(Mutex::new(None)));
-    let (offers, ends) = (offered.clone(), finished.clone());
+    let offered = Arc::new(Mutex::new(None));
+    let finished = Arc::new(Mutex::new(None));
+    let offers = offered.clone();
+    let ends = finished.clone();
     cluster.wires.tamper(move |message| match peek(&message) {
         Up::Offer { .. } => {
             offers.lock().get_or_insert_with(|| message.clone());
@@ -437,8 +445,10 @@ async fn a_snapshot_for_a_replica_that_was_moved_away_meanwhile_changes_nothing(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_receiver_that_crashes_at_any_step_is_caught_up_in_the_end() {
     let (mut cluster, replica) = lone_and_joining().await;
-    let (messages, crash_at) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let (counted, at) = (messages.clone(), crash_at.clone());
+    let messages = Arc::new(AtomicU64::new(0));
+    let crash_at = Arc::new(AtomicU64::new(0));
+    let counted = messages.clone();
+    let at = crash_at.clone();
     let finished = Arc::new(AtomicU64::new(0));
     let ends = finished.clone();
     cluster.wires.tamper(move |message| {
@@ -505,7 +515,8 @@ async fn a_removed_replica_leaves_nothing_but_its_tombstone() {
     assert!(error.to_string().contains("holds replica"), "{error}");
     let descriptor = cluster.group(1).descriptor().as_ref().clone();
     let reader = cluster.group(1).reader().clone();
-    let (keys, newest) = (vec![user(&key(0))], reader.clock());
+    let keys = vec![user(&key(0))];
+    let newest = reader.clock();
     let read = || reader.read(&Read::Get { keys: keys.clone() }, Some(newest));
     assert!(matches!(read().expect("still here").data, ReadData::Values(rows) if rows[0].is_some()));
     cluster.nodes[1].uninstallable.store(true, Ordering::SeqCst);

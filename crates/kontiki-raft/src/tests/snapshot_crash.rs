@@ -131,7 +131,9 @@ fn log_options() -> LogOptions {
 
 async fn open(cluster: &mut Cluster, at: usize, disks: Disks) -> Arc<Power> {
     cluster.nodes[at].engine = disks.engine.clone();
-    let (node, wires, disk) = (cluster.nodes[at].id, cluster.wires.clone(), Arc::new(disks.log.clone()));
+    let node = cluster.nodes[at].id;
+    let wires = cluster.wires.clone();
+    let disk = Arc::new(disks.log.clone());
     let power = Arc::new(Power { node, wires, disks, cut: Mutex::default(), survivors: Mutex::default() });
     let config = GroupsConfig {
         disk,
@@ -187,9 +189,11 @@ fn are_equal(cluster: &Cluster) -> bool {
 /// Starts three nodes and isolates the receiver until it needs a snapshot. Returns its power supply, and the first index
 /// that it lacks.
 async fn fall_behind() -> (Cluster, Arc<Power>, u64) {
-    let (mut cluster, mut powers) = (Cluster::empty(), Vec::new());
+    let mut cluster = Cluster::empty();
+    let mut powers = Vec::new();
     for id in 1..=3 {
-        let (at, node) = (cluster.nodes.len(), TestNode::new(id));
+        let at = cluster.nodes.len();
+        let node = TestNode::new(id);
         let disks = Disks { log: SimulatedDisk::new(id), engine: node.engine.clone() };
         cluster.nodes.push(node);
         cluster.groups.push(None);
@@ -248,7 +252,8 @@ fn append_uncommitted(cluster: &Cluster, survivors: &Disks, index: u64) {
 async fn cut_after(steps: u64, unsynced: Unsynced) -> Option<Left> {
     let case = format!("a power cut after {steps} steps, with unsynced writes {unsynced:?}");
     let (mut cluster, power, lacks) = fall_behind().await;
-    let (scheduled, mut cut) = (power.clone(), Some((steps, unsynced)));
+    let scheduled = power.clone();
+    let mut cut = Some((steps, unsynced));
     // Start counting disk operations when the snapshot is offered.
     cluster.wires.tamper(move |message| {
         if let Some(cut) = cut.take() {
@@ -269,7 +274,8 @@ async fn cut_after(steps: u64, unsynced: Unsynced) -> Option<Left> {
     }
     open(&mut cluster, RECEIVER, survivors).await;
     assert_eq!(cluster.group(RECEIVER).log().first_index() > lacks, left != Left::Old, "{case}");
-    let (neighbour, read) = (cluster.groups(RECEIVER).get(NEIGHBOUR).expect("open"), Read::Get { keys: neighbour_rows() });
+    let neighbour = cluster.groups(RECEIVER).get(NEIGHBOUR).expect("open");
+    let read = Read::Get { keys: neighbour_rows() };
     eventually(&case, async || neighbour.read(&ReadLevel::Linearizable, &read, WAIT).await.is_ok()).await;
     let found = neighbour.read(&ReadLevel::Linearizable, &read, WAIT).await.expect("reads");
     assert_eq!(values(found.data), only("stays"), "{case}");
@@ -287,7 +293,8 @@ async fn cut_after(steps: u64, unsynced: Unsynced) -> Option<Left> {
 }
 
 async fn cut_at_every_step(unsynced: Unsynced) {
-    let (mut steps, mut reached) = (0, BTreeSet::new());
+    let mut steps = 0;
+    let mut reached = BTreeSet::new();
     while let Some(left) = cut_after(steps, unsynced).await {
         reached.insert(left);
         steps += 1;

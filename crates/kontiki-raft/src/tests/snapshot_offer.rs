@@ -96,7 +96,8 @@ async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
     let voting = cluster
         .on_leader("the vote", async |leader| leader.change_voters(&add, &BTreeSet::new(), leader.membership().seen).await);
     voting.await;
-    let (leader, follower) = (cluster.group(0), cluster.group(1));
+    let leader = cluster.group(0);
+    let follower = cluster.group(1);
     let way = (NodeId(2), NodeId(1), Part::Answers);
     cluster.wires.hold(way, true);
     let before = follower.status().last_next;
@@ -109,7 +110,8 @@ async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
     let last = LogId { leader_id: vote.leader_id, index: follower.status().last_next - 1 };
     let mut header = Header::decode(&header).expect("readable");
     header.descriptor = Descriptor::clone(&follower.descriptor());
-    (header.applied_index, header.position) = (last.index, Some(codec::encode_log_id(&last)));
+    header.applied_index = last.index;
+    header.position = Some(codec::encode_log_id(&last));
     let asked = Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };
     let answer = answer_to(&cluster, Envelope { payload: asked.encode(), ..offer }).await;
     assert!(matches!(answer, Down::Have { .. }), "{answer:?}");

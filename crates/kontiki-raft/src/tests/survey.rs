@@ -33,7 +33,8 @@ async fn a_put_overtakes_a_range_delete_over_many_deleted_keys() {
     let leader = cluster.leader().await;
     let delete = delete_one_by_one(&leader).await;
     let (deleted, other) = tokio::join!(biased; leader.write(delete), leader.write(put("other", "v", None)));
-    let (deleted, other) = (deleted.expect("deletes"), other.expect("puts"));
+    let deleted = deleted.expect("deletes");
+    let other = other.expect("puts");
     assert!(other.version < deleted.version, "the put has waited for the range delete");
     assert_eq!(deleted.results, [OpResult::DeletedRange { count: 1, resume: None }]);
     eventually("the followers survey and apply it", async || {
@@ -75,7 +76,8 @@ async fn a_write_whose_survey_outlasts_its_caller_is_refused() {
     let cluster = Cluster::start_patient().await;
     let leader = cluster.leader().await;
     let delete = delete_one_by_one(&leader).await;
-    let (held_back, applied) = (&cluster.nodes[cluster.place_of(&leader)].held_back, leader.reader().applied_index());
+    let held_back = &cluster.nodes[cluster.place_of(&leader)].held_back;
+    let applied = leader.reader().applied_index();
     held_back.store(true, Ordering::SeqCst);
     tokio::select! {
         early = leader.write(put("other", "v", None)) => panic!("the leader does not apply, but replied {early:?}"),

@@ -39,7 +39,8 @@ impl Exec for Timed {
 
 /// Starts three voters, and writes until the window has settled. Returns the leader, and the duration of all nodes' fsyncs.
 async fn start(apply_ms: u64) -> (Cluster, Group, Arc<AtomicU64>) {
-    let (mut cluster, fsync_ms) = (Cluster::empty(), Arc::new(AtomicU64::new(FSYNC_MS)));
+    let mut cluster = Cluster::empty();
+    let fsync_ms = Arc::new(AtomicU64::new(FSYNC_MS));
     for node in (1..=3).map(TestNode::new) {
         let exec = Arc::new(Timed { fsync_ms: fsync_ms.clone(), apply_ms });
         let groups = Groups::open(GroupsConfig { exec, ..config(&node, &cluster.wires) }).await.expect("opens");

@@ -36,7 +36,9 @@ mod tests {
 
     #[test]
     fn ages_are_told_from_where_the_log_ended_then() {
-        let (mut ages, age, p) = (Ages::default(), Duration::from_secs(10), PartitionId(2));
+        let mut ages = Ages::default();
+        let age = Duration::from_secs(10);
+        let p = PartitionId(2);
         let start = Instant::now();
         let mut at = |seconds, next| ages.older_than(p, next, start + Duration::from_secs(seconds), age);
         assert_eq!(at(0, 50), 0);

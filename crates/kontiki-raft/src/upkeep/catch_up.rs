@@ -95,7 +95,8 @@ impl CatchUp {
         if needs.is_empty() || groups.log_stats().entries > limits::CATCH_UP_LOG_ENTRIES_MAX {
             return None;
         }
-        let (disk, engine) = (groups.config().disk.clone(), groups.engine().clone());
+        let disk = groups.config().disk.clone();
+        let engine = groups.engine().clone();
         self.snapshot_bytes.retain(|_, (_, at)| at.elapsed() < ESTIMATE_LASTS);
         let unknown =
             needs.iter().filter(|need| !need.is_progressing && !self.snapshot_bytes.contains_key(&need.group.partition()));
@@ -110,7 +111,8 @@ impl CatchUp {
         let (free, estimates) = measured.ok()?;
         self.snapshot_bytes.extend(estimates.into_iter().map(|(partition, bytes)| (partition, (bytes, Instant::now()))));
 
-        let (config, log) = (groups.config(), groups.log_reader());
+        let config = groups.config();
+        let log = groups.log_reader();
         let size = log.size_bytes();
         let budget = free.map_or(retention.node_bytes, |free| budget(free, size, config.snapshots.disk_reserve_bytes));
         if log.needed_bytes() > budget {
@@ -134,10 +136,13 @@ impl CatchUp {
     /// Returns the log entries needed by each snapshot transfer or replica that can catch up from the log now, but could not
     /// after `trims`.
     fn needs(&mut self, groups: &Groups, trims: &[Trim], away_max: Duration) -> Vec<Need> {
-        let (absent, now) = (groups.laggards().lock().absent.clone(), Instant::now());
-        let (before, mut needs) = (std::mem::take(&mut self.lagging), Vec::new());
+        let absent = groups.laggards().lock().absent.clone();
+        let now = Instant::now();
+        let before = std::mem::take(&mut self.lagging);
+        let mut needs = Vec::new();
         for Trim { group, upto } in trims {
-            let (members, first) = (group.membership(), group.log().first_index().max(group.acknowledged().kept_from()));
+            let members = group.membership();
+            let first = group.log().first_index().max(group.acknowledged().kept_from());
             let term = group.raft().metrics().borrow_watched().current_term;
             let mut need = |next: u64, is_progressing: bool| {
                 if (first..*upto).contains(&next) {
@@ -149,7 +154,8 @@ impl CatchUp {
             }
             for (replica, node) in members.nodes.iter().filter(|(replica, _)| **replica != group.replica()) {
                 let key = (group.partition(), *replica);
-                let (known, is_absent) = (before.get(&key).copied(), absent.contains(node));
+                let known = before.get(&key).copied();
+                let is_absent = absent.contains(node);
                 // Only a leader knows a replica's progress, and a new leader knows it only after that replica has replied.
                 let assumed = known.map(|known| known.next).filter(|_| is_absent || group.is_leader());
                 let next = group.acknowledged().next_of(*replica, term).or(assumed).or(is_absent.then_some(first));
@@ -197,7 +203,8 @@ mod tests {
         use kontiki_types::{NamespaceId, Version, key};
         const ROWS: u64 = 1000;
         let folder = tempfile::tempdir().expect("a folder");
-        let (engine, mut batch) = (RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens"), Batch::new());
+        let engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
+        let mut batch = Batch::new();
         for row in 0..ROWS {
             let record = schema::Key::Data { key: key::internal(NamespaceId::DEFAULT, &row.to_be_bytes()), version: Version(1) };
             batch.put_with(|out| record.encode_into(out), |out| kontiki_storage::mvcc::put_into(&[7; 4096], out));

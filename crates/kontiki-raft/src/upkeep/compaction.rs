@@ -71,7 +71,8 @@ struct Kept {
 
 /// Trims logs periodically until the groups shut down.
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
-    let (mut ages, mut catch_up) = (Ages::default(), CatchUp::default());
+    let mut ages = Ages::default();
+    let mut catch_up = CatchUp::default();
     loop {
         let Some(every) = groups.upgrade().map(|groups| groups.trim_interval()) else {
             return;
@@ -149,7 +150,8 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
         // now and for the second afterwards, so that no child is missed.
         due.push((group, kept, upto, least, group.progress().has_unopened_child()));
     }
-    let (unconfirmed, mut trims) = (unconfirmed_children(groups), Vec::new());
+    let unconfirmed = unconfirmed_children(groups);
+    let mut trims = Vec::new();
     for (group, kept, upto, least, has_unopened_child) in due {
         let own = &group.descriptor().range;
         let is_beside = |child: &KeyRange| child.start == own.end || child.end == own.start;

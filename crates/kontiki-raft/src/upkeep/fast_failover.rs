@@ -105,7 +105,8 @@ mod tests {
         // Failover must work even if the replicas are quiescent and notice the failure at the same time.
         eventually("all rest", async || cluster.running().all(|group| group.is_resting())).await;
         let leader = cluster.leader().await;
-        let (at, dead) = (cluster.place_of(&leader), leader.node());
+        let at = cluster.place_of(&leader);
+        let dead = leader.node();
         drop(leader);
         cluster.crash(at).await;
         cluster.groups.iter().flatten().for_each(|groups| groups.succeed(dead));
@@ -125,7 +126,9 @@ mod tests {
             let mut cluster = Cluster::start_patient().await;
             cluster.write("first", "entry").await;
             let leader = cluster.leader().await;
-            let (at, dead, term) = (cluster.place_of(&leader), leader.node(), leader.status().term);
+            let at = cluster.place_of(&leader);
+            let dead = leader.node();
+            let term = leader.status().term;
             let followers = || cluster.running().filter(|group| group.node() != dead);
             // Choose the follower with the higher replica id, because its vote ranks higher within a term.
             let refused = followers().max_by_key(|group| group.replica()).expect("two others");

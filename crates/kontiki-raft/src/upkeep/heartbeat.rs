@@ -232,7 +232,8 @@ fn give_way(group: &Group, options: &RaftOptions, is_confirmed: bool) {
         .quiescence()
         .alone_for(is_alone)
         .map(|alone| (alone + options.lease()).as_millis() / (2 * options.lease()).as_millis().max(1));
-    let (sends, switches) = (turn.is_none_or(|turn| turn % 2 == 0), group.raft().runtime_config());
+    let sends = turn.is_none_or(|turn| turn % 2 == 0);
+    let switches = group.raft().runtime_config();
     // Setting openraft's heartbeat flag wakes the Raft core even if the value is unchanged, so set it only when it differs.
     if switches.is_heartbeat_enabled() != sends {
         switches.heartbeat(sends);

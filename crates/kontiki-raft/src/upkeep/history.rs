@@ -108,7 +108,8 @@ impl Reclaimer {
 
     /// Returns a partition's next horizon (its oldest readable version), if this node leads it and the horizon should advance.
     fn due(&mut self, groups: &Groups, group: &Group) -> Option<Version> {
-        let (reader, retention_ms) = (group.reader(), groups.config().history.retention_ms);
+        let reader = group.reader();
+        let retention_ms = groups.config().history.retention_ms;
         let clock = reader.clock();
         // An etcd-compatible (pinned) namespace is compacted only at the request of its clients.
         if reader.descriptor().is_pinned() {
@@ -128,7 +129,9 @@ impl Reclaimer {
         if self.clocks.get(&group.partition()).and_then(VecDeque::front).is_some_and(|(at, _)| at.elapsed() >= retention) {
             return true;
         }
-        let (engine, descriptor, limit) = (groups.engine().clone(), group.descriptor(), retention_limit(groups));
+        let engine = groups.engine().clone();
+        let descriptor = group.descriptor();
+        let limit = retention_limit(groups);
         let found = try_blocking(groups.exec(), REMOVING, move || finds_record_upto(&*engine, &descriptor.range, limit)).await;
         found.unwrap_or_else(|fault| {
             tracing::debug!(partition = %group.partition(), %fault, "the search for an old record failed; it is tried again");
@@ -223,7 +226,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_horizon_below_that_of_another_partition_is_flushed_too() {
         let cluster = Cluster::start_with(1, crate::LogRetention::default()).await;
-        let (busy, lone) = (cluster.leader().await, lone_partition(&cluster).await);
+        let busy = cluster.leader().await;
+        let lone = lone_partition(&cluster).await;
         let newest = busy.write(put("k", "v", None)).await.expect("writes").version;
         let mut reclaimer = Reclaimer::default();
         let groups = cluster.groups(0);
@@ -242,7 +246,8 @@ mod tests {
         let cluster = Cluster::start().await;
         cluster.write("k", "v").await;
         cluster.group(0).elect().await.expect("runs");
-        let (mut leadership, here) = (cluster.group(0).leadership(), Some(cluster.nodes[0].id));
+        let mut leadership = cluster.group(0).leadership();
+        let here = Some(cluster.nodes[0].id);
         timeout(WAIT, leadership.wait_for(|leader| *leader == here)).await.expect("in time").expect("runs");
         cluster.write("k", "w").await;
         let lone = lone_partition(&cluster).await;
@@ -261,7 +266,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_horizon_leaves_zero_only_for_a_record_older_than_the_retention() {
         let cluster = Cluster::start_with(1, crate::LogRetention::default()).await;
-        let (leader, groups) = (cluster.leader().await, cluster.groups(0));
+        let leader = cluster.leader().await;
+        let groups = cluster.groups(0);
         for name in ["a", "a", "b"] {
             cluster.write(name, "v").await;
         }
@@ -269,7 +275,8 @@ mod tests {
         assert_eq!(leader.reader().horizon(), Version::ZERO);
 
         // The test's wall clock stands still, so the old record is written directly to the engine.
-        let (key, mut batch) = (key::internal(NamespaceId::DEFAULT, b"b"), kontiki_storage::engine::Batch::new());
+        let key = key::internal(NamespaceId::DEFAULT, b"b");
+        let mut batch = kontiki_storage::engine::Batch::new();
         let old = schema::Key::Data { key, version: retention_limit(groups) };
         batch.put_with(|out| old.encode_into(out), |out| kontiki_storage::mvcc::put_into(b"old", out));
         groups.engine().write(&batch).expect("writes");
@@ -279,7 +286,8 @@ mod tests {
 
     #[test]
     fn the_version_of_an_idle_partition_outlasts_the_next_write_by_the_retention() {
-        let (mut reclaimer, start) = (Reclaimer::default(), Instant::now());
+        let mut reclaimer = Reclaimer::default();
+        let start = Instant::now();
         let mut aged = |seconds, clock| {
             reclaimer.aged_clock(PartitionId(2), Version(clock), start + Duration::from_secs(seconds), Duration::from_secs(10)).0
         };

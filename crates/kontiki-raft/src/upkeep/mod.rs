@@ -36,7 +36,8 @@ impl Groups {
 
     async fn recover_and_run(config: GroupsConfig) -> Result<Arc<Self>, Fault> {
         let groups = Self::recover(config).await?;
-        let (weak, stopping) = (|| Arc::downgrade(&groups), || groups.stopping().clone());
+        let weak = || Arc::downgrade(&groups);
+        let stopping = || groups.stopping().clone();
         tokio::spawn(Self::follow_reshapes(weak(), stopping()));
         tokio::spawn(compaction::run(weak(), stopping()));
         tokio::spawn(history::run(weak(), stopping()));

@@ -66,7 +66,8 @@ async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     // still pins the old horizons, so check again afterwards.
     groups.flush().await?;
     let Some(sweep) = horizons.due_sweep() else { return Ok(()) };
-    let (engine, range) = (groups.engine().clone(), sweep.clone());
+    let engine = groups.engine().clone();
+    let range = sweep.clone();
     for part in try_blocking(groups.exec(), REMOVING, move || engine.parts(&range.from, &range.to, PART_BYTES)).await? {
         let engine = groups.engine().clone();
         let compacted = try_blocking(groups.exec(), REMOVING, move || engine.compact(&part.from, &part.to)).await;

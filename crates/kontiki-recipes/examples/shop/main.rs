@@ -92,7 +92,8 @@ impl Shop {
     /// Serves one order. If the till (the billing service) fails during the call, the queue retries the job.
     async fn serve(&self, job: Job) -> Result<WriteBatch, JobError> {
         let (order, taken_by) = serde_json::from_slice(&job.body)?;
-        let (customer, bill) = (String::from_utf8_lossy(&job.order_key).into_owned(), till::ask(self.tills.clone()).await?);
+        let customer = String::from_utf8_lossy(&job.order_key).into_owned();
+        let bill = till::ask(self.tills.clone()).await?;
         let receipt = Receipt { order, customer, taken_by, served_by: self.name.clone(), bill, failures: job.failures };
         Ok(WriteBatch::new().put_for(Duration::from_secs(60), format!("{SERVED}{order:012}"), serde_json::to_vec(&receipt)?))
     }
@@ -115,7 +116,8 @@ async fn run() -> Result<(), JobError> {
         return Err("usage: shop NAME GRPC_ADDRESS HTTP_ADDRESS STORE_ADDRESS...".into());
     };
     let client = Client::connect(store).await?;
-    let (grpc_port, http_port) = (TcpListener::bind(grpc).await?, TcpListener::bind(http).await?);
+    let grpc_port = TcpListener::bind(grpc).await?;
+    let http_port = TcpListener::bind(http).await?;
     let first = Menu { dish: "coconut soup".into(), price_cents: 450, orders_per_second: 4 };
     let registry = Registry::new(&client).ttl(TTL);
     let shop = Shop {

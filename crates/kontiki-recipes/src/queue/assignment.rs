@@ -27,7 +27,8 @@ pub(super) struct Assignment {
 
 /// Returns the state of every lane, or `None` if the worker is not registered.
 pub(super) fn assignments(keys: &Keys, id: &str, crew: &Rows) -> Option<Vec<Assignment>> {
-    let (first, own) = (keys.worker(""), keys.worker(id));
+    let first = keys.worker("");
+    let own = keys.worker(id);
     let workers: Vec<_> = crew.range(first.clone()..key::prefix_end(&first)).map(|(key, _)| key).collect();
     let rank = workers.iter().position(|key| **key == own)?;
     let assignment = |lane| {

@@ -32,7 +32,8 @@ pub(super) struct Lane {
 
 impl Lane {
     pub(super) fn new(claim: Version, prefix: Bytes) -> Self {
-        let (waiting, ready) = (BTreeMap::new(), BTreeMap::new());
+        let waiting = BTreeMap::new();
+        let ready = BTreeMap::new();
         Self { claim, unread: Some(prefix), has_more: true, waiting, ready, running: 0, jobs: 0, bytes: 0 }
     }
 

@@ -45,7 +45,8 @@ impl Run {
             },
             Err(error) => error,
         };
-        let (value, is_dead) = (self.stored.failed(&error), job.failures.saturating_add(1) >= self.attempts);
+        let value = self.stored.failed(&error);
+        let is_dead = job.failures.saturating_add(1) >= self.attempts;
         let count = if is_dead {
             WriteBatch::new().delete(key.clone()).put(self.keys.dead_letter(job.number), value)
         } else {

@@ -107,7 +107,8 @@ pub(super) fn new_value(order_key: &[u8], body: &[u8]) -> Result<Bytes, Error> {
 
 fn encode(failures: u32, order_key: &[u8], error: &str, body: &[u8]) -> Bytes {
     let cut = (0..=error.len().min(ERROR_BYTES_MAX)).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0);
-    let (error, length) = (&error.as_bytes()[..cut], |part: &[u8]| (part.len() as u16).to_be_bytes());
+    let error = &error.as_bytes()[..cut];
+    let length = |part: &[u8]| (part.len() as u16).to_be_bytes();
     [&[FORMAT][..], &failures.to_be_bytes(), &length(order_key), order_key, &length(error), error, body].concat().into()
 }
 
@@ -143,7 +144,8 @@ impl Stored {
             let length = usize::from(rest.try_get_u16().ok()?);
             (length <= rest.len()).then(|| rest.split_to(length))
         };
-        let (order_key, error) = (part()?, String::from_utf8_lossy(&part()?).into_owned());
+        let order_key = part()?;
+        let error = String::from_utf8_lossy(&part()?).into_owned();
         Some(Self { key: row.key.clone(), version: row.version, job: Job { number, order_key, body: rest, failures }, error })
     }
 

@@ -52,9 +52,12 @@ impl Worker {
         let mut pushes = self.client.watch(WatchOptions::prefix(self.keys.jobs()).keys_only().without_deletes().newest_only());
         next_update(&mut pushes).await?;
         let mut crew = Mirror::new(&self.client, WatchOptions::prefix(self.keys.crew()));
-        let (mut scheduler, mut in_doubt) = (Scheduler::new(self.keys.clone(), lease.clone()), pin!(lease.in_doubt()));
-        let (mut claims, mut reads) = (FuturesUnordered::new(), FuturesUnordered::new());
-        let (mut runs, mut pauses) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut scheduler = Scheduler::new(self.keys.clone(), lease.clone());
+        let mut in_doubt = pin!(lease.in_doubt());
+        let mut claims = FuturesUnordered::new();
+        let mut reads = FuturesUnordered::new();
+        let mut runs = FuturesUnordered::new();
+        let mut pauses = FuturesUnordered::new();
         loop {
             scheduler.take_and_leave_lanes()?;
             if claims.is_empty() {
@@ -89,7 +92,9 @@ impl Worker {
                 }
                 Some((claimed, order_key)) = pauses.next() => scheduler.change(claimed, |lane| lane.wake(&order_key)),
                 Some((kept, run)) = runs.next() => {
-                    let (kept, claimed, order_key) = (kept?, (run.lane, run.claim), run.stored.job.order_key);
+                    let kept = kept?;
+                    let claimed = (run.lane, run.claim);
+                    let order_key = run.stored.job.order_key;
                     pauses.extend(kept.as_ref().map(|kept| after(pause(kept.job.failures), (claimed, order_key.clone()))));
                     scheduler.change(claimed, |lane| lane.end_run(&order_key, kept));
                 }

@@ -54,7 +54,8 @@ impl Channel {
 
 /// Runs one connection task for each instance. If the watch ends permanently, the last known instances are kept.
 async fn follow(mut instances: Live<Vec<Instance>>, dial: Arc<dyn Dial>, pool: Pool) {
-    let (mut tasks, mut known) = (BTreeMap::new(), Ok(instances.now()));
+    let mut tasks = BTreeMap::new();
+    let mut known = Ok(instances.now());
     while let Ok(now) = known {
         let mut old = std::mem::take(&mut tasks);
         for instance in now {
@@ -80,7 +81,8 @@ impl Shared {
     }
 
     async fn call(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Body>, Status> {
-        let (mut open, deadline) = (self.open.clone(), Instant::now() + INSTANCE_TIMEOUT);
+        let mut open = self.open.clone();
+        let deadline = Instant::now() + INSTANCE_TIMEOUT;
         while Instant::now() < deadline {
             let chosen = self.choose(&open.borrow_and_update());
             match chosen {
@@ -93,7 +95,8 @@ impl Shared {
                 None => break,
             }
         }
-        let (service, waited) = (&self.service, INSTANCE_TIMEOUT.as_secs());
+        let service = &self.service;
+        let waited = INSTANCE_TIMEOUT.as_secs();
         Err(Status::unavailable(format!("no instance of `{service}` has answered for {waited} s; the call was not sent")))
     }
 }

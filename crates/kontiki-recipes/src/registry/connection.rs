@@ -115,7 +115,8 @@ async fn serve(instance: &Instance, dial: &dyn Dial, pool: &Pool) -> Result<(), 
         ended = &mut driver => return Ok(ended?),
         () = heard.notified() => {}
     }
-    let (zone, authority) = (instance.zone.clone(), instance.authority()?);
+    let zone = instance.zone.clone();
+    let authority = instance.authority()?;
     let connection = Arc::new(Connection { zone, authority, sender, calls: AtomicUsize::new(0) });
     pool.send_modify(|open| open.push(Arc::clone(&connection)));
     let _pooled = scopeguard::guard((), |()| pool.send_modify(|open| open.retain(|other| !Arc::ptr_eq(other, &connection))));

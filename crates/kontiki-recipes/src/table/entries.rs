@@ -114,7 +114,9 @@ impl RawTable {
     }
 
     pub(super) fn duplicate(&self, index: &RawIndex, key: &[u8], owner_key: &[u8]) -> Error {
-        let (row, owner, index) = (self.describe(key), self.describe(owner_key), &index.name);
+        let row = self.describe(key);
+        let owner = self.describe(owner_key);
+        let index = &index.name;
         let why = format!(
             "{row} has the same value in the unique index `{index}` as {owner}; choose another value, or change or delete \
              that row first"

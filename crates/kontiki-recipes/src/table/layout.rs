@@ -109,7 +109,9 @@ impl RawTable {
 
     /// Rejects a transaction whose namespace differs from that of the table's client.
     pub(super) fn check_namespace(&self, tx: &Transaction) -> Result<(), Error> {
-        let (name, own, other) = (&self.name, self.client.namespace_id(), tx.namespace_id());
+        let name = &self.name;
+        let own = self.client.namespace_id();
+        let other = tx.namespace_id();
         if own == other {
             return Ok(());
         }
@@ -145,7 +147,8 @@ impl RawTable {
 
     /// Like [`RawTable::entries`], but fails if an entry is too long to be stored.
     pub(super) fn storable_entries(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<BTreeSet<Bytes>, Error> {
-        let (entries, limit) = (self.entries(index, key, value)?, limits::KEY_BYTES_MAX);
+        let entries = self.entries(index, key, value)?;
+        let limit = limits::KEY_BYTES_MAX;
         let Some(size) = entries.iter().map(Bytes::len).find(|size| *size > limit) else { return Ok(entries) };
         let why =
             format!("needs a key of {size} bytes in the index `{}`, and the limit is {limit}; index a shorter value", index.name);

@@ -225,7 +225,9 @@ impl RawTable {
             self.check_namespace(tx)?;
             let Some(index) = index else { return tx.scan(span.options()).await };
             self.check_finished(&mut Source::Transaction(tx), &index).await?;
-            let (mut lookup, mut source, mut rows) = (Lookup::new(self, index, span), Source::Transaction(tx), Vec::new());
+            let mut lookup = Lookup::new(self, index, span);
+            let mut source = Source::Transaction(tx);
+            let mut rows = Vec::new();
             while let Some(row) = lookup.next(&mut source).await? {
                 rows.push(row);
             }

@@ -99,7 +99,9 @@ impl<'a> Comparison<'a> {
     }
 
     async fn of_rows(&self, mut source: Source<'_>, rows: Vec<Row>) -> Result<Vec<RawMismatch>, Error> {
-        let (mut found, mut expected, mut taken) = (Vec::new(), VecDeque::new(), VecDeque::new());
+        let mut found = Vec::new();
+        let mut expected = VecDeque::new();
+        let mut taken = VecDeque::new();
         for row in rows {
             let mismatch = |kind, entry_key| RawMismatch { kind, row_key: row.key.clone(), entry_key };
             match self.table.storable_entries(self.index, &row.key, &row.value) {
@@ -129,7 +131,8 @@ impl<'a> Comparison<'a> {
 impl RawTable {
     pub(super) fn check<'a>(&'a self, index: &'a RawIndex) -> BoxFuture<'a, Result<Vec<RawMismatch>, Error>> {
         Box::pin(async move {
-            let (mut comparison, mut found) = (Comparison::new(self, index), Vec::new());
+            let mut comparison = Comparison::new(self, index);
+            let mut found = Vec::new();
             while found.len() < MISMATCHES_MAX
                 && let Some(page) = comparison.next().await?
             {
@@ -147,7 +150,9 @@ impl RawTable {
 
     pub(super) fn rebuild<'a>(&'a self, index: &'a RawIndex) -> BoxFuture<'a, Result<u64, Error>> {
         Box::pin(async move {
-            let (mut comparison, mut corrected, mut first_error) = (Comparison::new(self, index), 0, None);
+            let mut comparison = Comparison::new(self, index);
+            let mut corrected = 0;
+            let mut first_error = None;
             while let Some(page) = comparison.next().await? {
                 for mismatches in page.chunks(REPAIRS_MAX) {
                     let repairs: Vec<_> = mismatches.iter().map(|mismatch| self.repair(index, mismatch)).collect();

@@ -101,7 +101,8 @@ impl RawTable {
         let Some(row) = tx.get(self.schema_key.clone()).await? else {
             return Ok(Admitted { schema: self.first_schema(version).await?, is_changed: true });
         };
-        let (mut schema, table) = (self.parse_schema(&row)?, &self.name);
+        let mut schema = self.parse_schema(&row)?;
+        let table = &self.name;
         if version < schema.min_version {
             let why = format!(
                 "the table `{table}` was upgraded to version {0}, so version {version} may no longer write; deploy a program \

@@ -78,18 +78,23 @@ impl RawTable {
 
 impl Upgrade<'_> {
     async fn run(mut self) -> Result<u64, Error> {
-        let (mut rewritten, mut advanced) = (0, Instant::now());
+        let mut rewritten = 0;
+        let mut advanced = Instant::now();
         loop {
             match self.attempt().await {
                 Ok(Step::Finished) => return Ok(rewritten),
                 Ok(Step::PausedWriters) => {}
                 Ok(Step::Advanced(position, rows)) => {
-                    (self.seen, self.conflicts, advanced) = (Some(position), 0, Instant::now());
+                    self.seen = Some(position);
+                    self.conflicts = 0;
+                    advanced = Instant::now();
                     self.page_keys = (self.page_keys + self.page_keys.div_ceil(4)).min(PAGE_KEYS_MAX);
                     rewritten += rows;
                 }
                 Ok(Step::Overtaken(position)) => {
-                    (self.seen, self.conflicts, advanced) = (Some(position), 0, Instant::now());
+                    self.seen = Some(position);
+                    self.conflicts = 0;
+                    advanced = Instant::now();
                     sleep(TAKE_OVER_AFTER).await;
                 }
                 // Smaller pages also single out a bad row, and commit those before it.
@@ -118,7 +123,8 @@ impl Upgrade<'_> {
     }
 
     async fn step(&self, tx: &mut Transaction) -> Result<Step, Error> {
-        let (table, position_key) = (self.table, Bytes::from(format!("{}/.upgrade", self.table.name)));
+        let table = self.table;
+        let position_key = Bytes::from(format!("{}/.upgrade", self.table.name));
         let stored = tx.batch_get(vec![table.schema_key.clone(), position_key.clone()]).await?.pop().flatten();
         let Admitted { mut schema, is_changed } = table.admit(tx, self.version).await?;
         let before = schema.clone();
@@ -161,7 +167,8 @@ impl Upgrade<'_> {
         let (start, end) = self.table.rows.range();
         let is_new = schema.min_version < self.version;
         let changed_until = if is_new { start.clone() } else { earlier.map_or(end, |earlier| earlier.changed_until) };
-        (schema.min_version, schema.version) = (self.version, self.version);
+        schema.min_version = self.version;
+        schema.version = self.version;
         for index in self.table.seal() {
             schema.indexes.entry(index.name.clone()).or_insert(Listed { unique: index.is_unique, finished: false });
         }
@@ -170,7 +177,8 @@ impl Upgrade<'_> {
 
     /// Processes the page at a position. The rows come first, and then the indexes in the order of their keys.
     async fn advance(&self, tx: &mut Transaction, schema: &mut Schema, mut position: Position) -> Result<Step, Error> {
-        let (table, paused) = (self.table, schema.contended.take());
+        let table = self.table;
+        let paused = schema.contended.take();
         let in_rows = position.next.starts_with(table.rows.as_ref());
         let left = table.seal().iter().filter(|index| position.next < index.entries.range().1);
         let index = left.min_by_key(|index| index.entries.clone());
@@ -217,7 +225,8 @@ impl Upgrade<'_> {
     }
 
     async fn rewrite(&self, tx: &mut Transaction, page: Vec<Row>, changed_until: &Bytes) -> Result<u64, Error> {
-        let (mut edits, mut rewritten) = (Vec::new(), 0);
+        let mut edits = Vec::new();
+        let mut rewritten = 0;
         let keys = page.into_iter().map(|row| row.key).collect();
         for row in tx.batch_get(keys).await?.into_iter().flatten() {
             let value = if row.key < changed_until { row.value.clone() } else { (self.change)(&row)? };
@@ -237,7 +246,8 @@ impl Upgrade<'_> {
     }
 
     async fn sweep(&self, tx: &mut Transaction, index: &RawIndex, page: Vec<Row>) -> Result<(), Error> {
-        let (table, mut suspects) = (self.table, Vec::new());
+        let table = self.table;
+        let mut suspects = Vec::new();
         let mut rows = Fetcher::new(page.into_iter().map(|entry| (table.target(&entry), entry)).collect());
         while let Some((entry, row)) = rows.next(&mut Source::Latest(&table.client)).await? {
             if !row.is_some_and(|row| table.confirms(index, &row, &entry.key)) {

@@ -323,7 +323,8 @@ impl DataDir for LocalDir {
 
     fn set_aside(&self, folder: &str, files: &[String]) -> io::Result<()> {
         // The directory itself may be a mount point, so only its entries are moved.
-        let (names, aside) = (names_in(&self.path)?, self.path.join(folder));
+        let names = names_in(&self.path)?;
+        let aside = self.path.join(folder);
         // Match the whole name, so that an operator's copy of such a folder, with another suffix, is not deleted.
         let is_former = |name: &str| {
             let parts = name.strip_prefix(FORMER_PREFIX).and_then(|rest| rest.split_once('-'));
@@ -333,7 +334,8 @@ impl DataDir for LocalDir {
             fs::remove_dir_all(self.path.join(earlier))?;
         }
         create_dir(&aside)?;
-        let (from, to) = (FileDisk::open(&self.path)?, FileDisk::open(&aside)?);
+        let from = FileDisk::open(&self.path)?;
+        let to = FileDisk::open(&aside)?;
         for name in [LOG_DIR, ENGINE_DIR].into_iter().chain(files.iter().map(String::as_str)) {
             if names.iter().any(|there| there == name) {
                 fs::rename(self.path.join(name), aside.join(name))?;

@@ -193,7 +193,8 @@ impl NodeOptions {
         self.check_partitions()?;
         self.check_admission()?;
         if !(Level::FIRST..=Level::NEWEST).contains(&self.level_max) {
-            let (first, newest) = (Level::FIRST, Level::NEWEST);
+            let first = Level::FIRST;
+            let newest = Level::NEWEST;
             return Err(config(format!("level_max is {}; this program knows the levels {first} to {newest}", self.level_max)));
         }
         self.security.check()?;
@@ -248,7 +249,8 @@ impl NodeOptions {
         if self.members.len() > NODES_MAX {
             return Err(config(format!("members lists {} nodes, the limit is {NODES_MAX}", self.members.len())));
         }
-        let (mut ids, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        let mut ids = BTreeSet::new();
+        let mut addresses = BTreeSet::new();
         for (id, address) in &self.members {
             if id.0 == 0 {
                 return Err(config(format!("members lists node 0 at {address}; node ids start at 1")));
@@ -263,7 +265,8 @@ impl NodeOptions {
         }
         if !ids.contains(&self.node_id) {
             let listed: Vec<_> = ids.iter().map(NodeId::to_string).collect();
-            let (own, listed) = (self.node_id, listed.join(", "));
+            let own = self.node_id;
+            let listed = listed.join(", ");
             return Err(config(format!("node_id is {own}, but members lists only {listed}; correct one of them")));
         }
         Ok(())
@@ -284,7 +287,8 @@ impl NodeOptions {
             return Err(config(format!("replicas is {}; give 1 to {REPLICAS_MAX}, preferably 3 or 5", self.replicas)));
         }
         if self.dead_after < DEAD_AFTER_MIN {
-            let (given, least) = (self.dead_after.as_millis(), DEAD_AFTER_MIN.as_millis());
+            let given = self.dead_after.as_millis();
+            let least = DEAD_AFTER_MIN.as_millis();
             return Err(config(format!(
                 "dead_after is {given} ms; give at least {least}: a restart must not look like a node failure"
             )));
@@ -312,7 +316,8 @@ impl NodeOptions {
             limits::check_user_key(boundary).map_err(|reject| config(format!("a boundary is not a valid key: {reject}")))?;
         }
         if let Some(pair) = self.boundaries.windows(2).find(|pair| pair[0] >= pair[1]) {
-            let (first, second) = (kontiki_types::key::display(&pair[0]), kontiki_types::key::display(&pair[1]));
+            let first = kontiki_types::key::display(&pair[0]);
+            let second = kontiki_types::key::display(&pair[1]);
             return Err(config(format!(
                 "boundaries must be in ascending order, but `{first}` comes before `{second}`; sort them, without repeats"
             )));
@@ -328,7 +333,8 @@ impl NodeOptions {
         }
         // The largest request must fit, and the semaphore counts in 32 bits.
         if !(limits::REQUEST_BYTES_MAX..=1 << 29).contains(&write_bytes_max) {
-            let (least, most) = (limits::REQUEST_BYTES_MAX, 1 << 29);
+            let least = limits::REQUEST_BYTES_MAX;
+            let most = 1 << 29;
             return Err(config(format!("admission.write_bytes_max is {write_bytes_max}; give {least} (one request) to {most}")));
         }
         Ok(())

@@ -118,7 +118,8 @@ fn check<'b>(bytes: &'b [u8], path: &Path, damaged_advice: &str) -> Result<(Leve
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else {
         return Err(damaged(path, &format!("it has only {} bytes", bytes.len()), damaged_advice));
     };
-    let (expected, found) = (u32::from_le_bytes(*sum), crc32fast::hash(body));
+    let expected = u32::from_le_bytes(*sum);
+    let found = crc32fast::hash(body);
     if expected != found {
         return Err(damaged(path, &format!("its checksum is {found:08x}, it says {expected:08x}"), damaged_advice));
     }

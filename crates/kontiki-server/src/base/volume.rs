@@ -14,7 +14,8 @@ const WARNING_BYTES_SMALL: u64 = 5120 * MIB;
 /// Lowers the sizes that a volume of `bytes` cannot afford. The log's sizes and the reserve stay if they are set. A
 /// memtable is always capped, because its flush must fit into the reserve.
 pub(crate) fn fit(options: &mut NodeOptions, explicit: Explicit, bytes: u64) {
-    let (usual, share) = (NodeOptions::default(), |parts: u64| (bytes / parts).max(MIB) / MIB * MIB);
+    let usual = NodeOptions::default();
+    let share = |parts: u64| (bytes / parts).max(MIB) / MIB * MIB;
     for (size, usual, is_explicit, parts) in [
         (&mut options.log.segment_bytes, usual.log.segment_bytes, explicit.log, 64),
         (&mut options.log_retention.bytes_per_group, usual.log_retention.bytes_per_group, explicit.log_retention, 32),

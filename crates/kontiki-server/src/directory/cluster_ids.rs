@@ -21,7 +21,8 @@ const DERIVED_VERSION: usize = 5;
 /// Derives an id from a cluster's name and founding members, so all nodes with the same options compute the same id. A new
 /// cluster replaces it with a unique id, unless one of its members runs an older program version that accepts only derived ids.
 pub fn cluster_id(name: &str, members: &[(NodeId, String)]) -> ClusterId {
-    let (mut text, mut members) = (format!("{}:{name}", name.len()), members.to_vec());
+    let mut text = format!("{}:{name}", name.len());
+    let mut members = members.to_vec();
     members.sort();
     for (id, address) in members {
         text.push_str(&format!(";{}={address}", id.0));

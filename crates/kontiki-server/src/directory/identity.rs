@@ -120,7 +120,8 @@ impl Identity {
         } else {
             cluster_id(options.new_cluster_name(), &members)
         };
-        let (node, cluster_name) = (options.node_id, options.new_cluster_name().to_owned());
+        let node = options.node_id;
+        let cluster_name = options.new_cluster_name().to_owned();
         Self { cluster, node, store, cluster_name, members, joined: false, former: None }
     }
 

@@ -257,7 +257,8 @@ impl Replayed {
 
     fn rows_of(self, keys: &KeyRange) -> Rows {
         let range = self.reader.descriptor().range.intersect(keys);
-        let (at, left) = (self.reader.clock(), (!range.is_empty()).then_some(range));
+        let at = self.reader.clock();
+        let left = (!range.is_empty()).then_some(range);
         Rows { reader: self.reader, at, left, page: VecDeque::new(), namespace: NamespaceId::DEFAULT, ends: BTreeMap::new() }
     }
 }

@@ -143,7 +143,8 @@ mod tests {
         assert!(!resumes() && folder.path().join(IDENTITY_FILE).exists() && !folder.path().join(READMITTED_FILE).exists());
         assert!(first.exists());
 
-        let (copy, archive) = (first.with_extension("keep"), first.with_extension("tar"));
+        let copy = first.with_extension("keep");
+        let archive = first.with_extension("tar");
         fs::create_dir(&copy).and_then(|()| fs::write(&archive, "")).expect("they are new");
         let second = readmit(dir.as_ref(), 4);
         assert!(resumes() && second.join("log/file").exists() && !first.exists());

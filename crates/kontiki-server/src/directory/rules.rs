@@ -16,7 +16,8 @@ pub(crate) fn open(dir: &dyn DataDir, is_new: bool, options: &NodeOptions) -> Re
     let refused = |message: String| Err(Error::new(ErrorKind::Config, message));
     if is_new {
         if has_credentials && options.join.is_empty() && options.level_max < Level::ACCESS {
-            let (given, needed) = (options.level_max, Level::ACCESS);
+            let given = options.level_max;
+            let needed = Level::ACCESS;
             return refused(format!(
                 "level_max is {given}, and a new cluster with a secret or certificates needs {needed}; raise it"
             ));

@@ -40,8 +40,11 @@ enum Job {
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
-    let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
-    let (mut ticks, mut tick_count, mut counts) = (interval(TICK_EVERY), 0, BTreeMap::new());
+    let mut running = FuturesUnordered::new();
+    let mut busy = BTreeSet::new();
+    let mut ticks = interval(TICK_EVERY);
+    let mut tick_count = 0;
+    let mut counts = BTreeMap::new();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -73,7 +76,8 @@ fn due_jobs(
     (is_new, checks_remote): (bool, bool),
     counts: &mut BTreeMap<PartitionId, usize>,
 ) -> BTreeMap<Job, Vec<LeaseRef>> {
-    let (now_ms, mut due) = (group.turn_led_time().filter(|_| group.reader().seal().is_none()), BTreeMap::<_, Vec<_>>::new());
+    let now_ms = group.turn_led_time().filter(|_| group.reader().seal().is_none());
+    let mut due = BTreeMap::<_, Vec<_>>::new();
     this.metrics().leases().stood.inc_by(group.take_time_stood().as_secs_f64());
     let expiry = group.reader().ends();
     let mut table = expiry.lock();

@@ -54,7 +54,8 @@ impl Deleter {
 /// Deletes keys attached to remote leases (leases stored in another partition), and returns the number of leases whose keys it
 /// deleted. Keys that stay locked for the whole lock timeout belong to an abandoned transaction, and are left to the next check.
 async fn delete_remote(group: &Group, step: EndStep) -> Result<u64, CallError> {
-    let (mut deleter, mut deleted) = (Deleter::default(), 0);
+    let mut deleter = Deleter::default();
+    let mut deleted = 0;
     let until = Instant::now() + Duration::from_millis(LOCK_PATIENCE_MS);
     loop {
         deleted += deleter.delete(group, &step).await?.0;
@@ -110,7 +111,8 @@ pub(super) async fn compare(this: &ThisNode, group: &Group) -> Result<(), CallEr
 /// Takes as many leases as one log entry can delete with all their keys, but at least one lease. Returns the leases, and the
 /// number of further keys that the entry has room for.
 fn fitting(table: &Table, leases: impl Iterator<Item = LeaseId>) -> (Vec<LeaseId>, usize) {
-    let (mut taken, mut room) = (Vec::new(), LEASE_KEYS_MAX);
+    let mut taken = Vec::new();
+    let mut room = LEASE_KEYS_MAX;
     for lease in leases {
         let keys = table.keys_of(lease).len().max(1);
         if keys > room && !taken.is_empty() {
@@ -158,7 +160,8 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
 /// Loads into memory the keys whose TTL expires soon.
 pub(super) async fn preload(this: &ThisNode, group: &Group) -> Result<(), CallError> {
     let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
-    let (expiry, mut from) = (group.reader().ends(), Some(Bytes::new()));
+    let expiry = group.reader().ends();
+    let mut from = Some(Bytes::new());
     expiry.lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
     sleep(APPLIED_WITHIN).await;
     while let Some(key) = from {

@@ -59,7 +59,9 @@ impl Local {
         let Self { this, origin, .. } = self;
         system_write::newest(this).await?;
         self.authorize("Access/Users", Need::Known)?;
-        let (policy, sees_all, own) = (this.access().policy(), this.may(origin, Need::Admin), this.caller_name(origin));
+        let policy = this.access().policy();
+        let sees_all = this.may(origin, Need::Admin);
+        let own = this.caller_name(origin);
         let rules = policy.rules();
         let shown = rules.users.iter().filter(|(name, _)| with_users && (sees_all || **name == own));
         Ok(Users {

@@ -26,7 +26,8 @@ impl Local {
         if !matches!((level, read), (ReadLevel::Linearizable, Read::Scan(_) | Read::Clock)) {
             return None;
         }
-        let (clock, now_ms) = (group.reader().clock(), self.this.wall_ms());
+        let clock = group.reader().clock();
+        let now_ms = self.this.wall_ms();
         let is_old = Duration::from_millis(now_ms.saturating_sub(clock.ms())) > self.this.feeds().retention / MOVES_PER_RETENTION;
         // A partition that was never written has no rows to page through.
         let is_due = is_old && clock > Version::ZERO && group.descriptor().clock == ClockKind::Hybrid;

@@ -70,7 +70,9 @@ impl Local {
         self.this.check_namespace(namespace)?;
         self.authorize("Leases/List", Need::Partition(route.partition))?;
         let group = self.newest(route, wait).await?;
-        let (local, leader, now_ms) = (self.clone(), group.reader().clone(), group.turn_led_time());
+        let local = self.clone();
+        let leader = group.reader().clone();
+        let now_ms = group.turn_led_time();
         let page = self.this.blocking(move || local.listed(&leader, namespace, listing, now_ms)).await?;
         self.of_whole(&group, route, Ok(page))
     }
@@ -110,7 +112,8 @@ impl Local {
         // An ordinary read checks permissions and quotas, and waits for a transaction that has locked the key.
         let at = self.read_now(route, &ReadLevel::Linearizable, &Read::Get { keys: vec![key.clone()] }, wait).await?.clock;
         let group = self.group(route).await?;
-        let (reader, led_ms) = (group.reader().clone(), group.turn_led_time().unwrap_or_default());
+        let reader = group.reader().clone();
+        let led_ms = group.turn_led_time().unwrap_or_default();
         self.with_successors(&group, route, self.this.read_blocking(move || reader.ttl(&key, at, led_ms)).await?)
     }
 

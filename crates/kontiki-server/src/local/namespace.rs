@@ -72,7 +72,8 @@ impl Local {
         if only.is_some() && list.namespaces.is_empty() {
             return Err(CallError::unavailable("the namespace has changed meanwhile; ask again"));
         }
-        (list.version, list.now_ms) = (policy.rules().head.version, this.wall_ms());
+        list.version = policy.rules().head.version;
+        list.now_ms = this.wall_ms();
         Ok(list)
     }
 }

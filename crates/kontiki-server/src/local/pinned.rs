@@ -55,7 +55,8 @@ impl Local {
     pub(super) async fn pinned_now(&self, route: Route, call: Call, wait: Duration) -> Result<Answer, CallError> {
         self.this.level().check(Level::PINNED)?;
         let follower_rules = self.follower_rules(route, matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)))?;
-        let ((group, namespace), is_small) = (self.pinned_group(route).await?, call.is_small());
+        let (group, namespace) = self.pinned_group(route).await?;
+        let is_small = call.is_small();
         self.this.check_namespace(namespace)?;
         let authorized_by = self.this.access().version();
         self.authorize_pinned(&group, namespace, &call)?;
@@ -105,8 +106,8 @@ impl Local {
         if grows {
             usage::check_room(&self.this, namespace).await?;
         }
-        let (bytes, compacts) =
-            (step.change.size_bytes(), matches!(step.change, Change::Compact(_) | Change::Import(Import::Finish)));
+        let bytes = step.change.size_bytes();
+        let compacts = matches!(step.change, Change::Compact(_) | Change::Import(Import::Finish));
         let only_removes = match &step.change {
             Change::Txn(txn) => !txn.ops().any(|op| matches!(op, Op::Put(_))),
             change => matches!(change, Change::Revoke(_)),
@@ -162,7 +163,8 @@ impl Local {
             Ok(Body::Status(status)) => {
                 status.is_full = self.this.tenants().full(namespace).is_some();
                 if let Some((bytes, quota)) = total::measure(&self.this, group, STATUS_RECOUNT_TIMEOUT.min(wait / 4)).await {
-                    (status.bytes, status.is_full) = (bytes, status.is_full || bytes >= quota);
+                    status.bytes = bytes;
+                    status.is_full = status.is_full || bytes >= quota;
                 }
             }
             _ => {}
@@ -176,7 +178,8 @@ impl Local {
         if self.this.is_exempt(&self.origin) {
             return Ok(());
         }
-        let (authorize, whole) = (|need: Need<'_>| self.authorize("Pinned/Call", need), || KeyRange::namespace(namespace));
+        let authorize = |need: Need<'_>| self.authorize("Pinned/Call", need);
+        let whole = || KeyRange::namespace(namespace);
         let internal = |user: &KeyRange| KeyRange::in_namespace(namespace, &user.start, &user.end);
         let read = |user: &KeyRange| {
             let read = Read::Changes(Changes { range: internal(user), after: Version::ZERO, rows_max: 1, bytes_max: 1 });
@@ -187,7 +190,8 @@ impl Local {
         };
         let of_lease = |lease: i64| {
             authorize(Need::WriteWithin(&whole()))?;
-            let (ends, lease) = (group.reader().ends(), LeaseId(lease.cast_unsigned()));
+            let ends = group.reader().ends();
+            let lease = LeaseId(lease.cast_unsigned());
             let span = {
                 let table = ends.lock();
                 let bounds = table.keys_of(lease).next().zip(table.keys_of(lease).next_back());

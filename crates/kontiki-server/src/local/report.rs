@@ -105,7 +105,8 @@ impl Local {
 
     /// Adds a report to the caller's explanation, and to the node's slow calls if `delay` reaches the slow-call threshold.
     pub(super) fn publish(&self, mut report: CallReport, delay: Duration) {
-        (report.node, report.ended_ms) = (Some(self.this.node()), self.this.wall_ms());
+        report.node = Some(self.this.node());
+        report.ended_ms = self.this.wall_ms();
         let slow_calls = self.this.slow_calls();
         if delay >= slow_calls.threshold {
             slow_calls.add(&report);
@@ -128,7 +129,8 @@ impl Local {
             Stage::Lock => stopwatch.blocker().map(|blocker| blocker.to_string()).unwrap_or_default(),
             Stage::Engine => self.engine_trouble(),
             Stage::Confirm => {
-                let (map, trips) = (self.this.map_copy().current(), self.this.round_trips().all());
+                let map = self.this.map_copy().current();
+                let trips = self.this.round_trips().all();
                 let others = map.get(partition).into_iter().flat_map(|descriptor| &descriptor.replicas);
                 let trip = |node: NodeId| match trips.get(&node) {
                     Some(us) => format!("round trip to {node} {}", Millis::from(Duration::from_micros(*us))),

@@ -31,7 +31,10 @@ impl Local {
             for report in own.iter_mut().filter(|report| report.descriptor.is_pinned()) {
                 report.finding.iter_mut().for_each(|finding| finding.span.clear());
                 if let Some(figures) = &mut report.figures {
-                    (figures.size_cut, figures.stored_cut, figures.calls_cut, figures.lease_cut) = (None, None, None, None);
+                    figures.size_cut = None;
+                    figures.stored_cut = None;
+                    figures.calls_cut = None;
+                    figures.lease_cut = None;
                     figures.hot = None;
                 }
             }
@@ -96,7 +99,8 @@ impl Local {
                 Err(CallError::unavailable(format!("{} answers at the address of {node}", self.this.node())))
             }
             ReshapeStep::Flush { bounds, seal, .. } => {
-                let (reader, mut applied) = (group.reader(), group.applied());
+                let reader = group.reader();
+                let mut applied = group.applied();
                 let is_there =
                     |_: &u64| reader.has_state() && reader.descriptor().epoch.bounds == bounds && reader.seal() == seal;
                 if applied.wait_for(is_there).await.is_err() {

@@ -73,7 +73,8 @@ impl Local {
     /// Builds the rejection of a request that was routed with a different range epoch. It contains the replica's
     /// descriptor, and those of the partitions that may have taken over its keys since.
     pub(super) fn stale(&self, group: &Group, route: Route) -> CallError {
-        let (own, map) = (group.descriptor(), self.this.map_copy().current());
+        let own = group.descriptor();
+        let map = self.this.map_copy().current();
         let is_successor = |other: &&Descriptor| other.epoch.bounds > route.epoch.bounds.max(1);
         let (before, after) = map.partitions.split_at(map.index_of(&own.range.start).unwrap_or_default());
         let near = before

@@ -94,7 +94,8 @@ impl Local {
 
     /// Checks that each partition to which the write may add data has room for it.
     async fn check_disk_space(&self, group: &Group, txn: &Txn, within: Duration) -> Result<(), CallError> {
-        let (own, map) = (group.descriptor(), self.this.map_copy().current());
+        let own = group.descriptor();
+        let map = self.this.map_copy().current();
         let room = txn.ops().filter(|op| full::added_bytes(std::slice::from_ref(*op)) > 0).try_for_each(|op| {
             let partition = if own.range.contains(op.key()) { Some(&*own) } else { map.lookup(op.key()) };
             partition.map_or(Ok(()), |partition| disk_space::check_room(&self.this, partition))

@@ -38,7 +38,8 @@ impl ClusterService {
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let (local, time) = self.caller(&request);
         let v1::TransferLeaderRequest { partition_id, to_node_id, local_only } = request.into_inner();
-        let (partition, to) = (PartitionId(partition_id), NodeId(to_node_id));
+        let partition = PartitionId(partition_id);
+        let to = NodeId(to_node_id);
         if local_only {
             use kontiki_client::Endpoint as _;
             local.transfer_leader(partition, to, time).await.map_err(failed)?;
@@ -238,7 +239,8 @@ implement!(
             let done = if inherit && replicas != 0 {
                 Err(failed(Reject::invalid("the request has both replicas and inherit; give one of them")))
             } else {
-                let (namespace, replicas) = ((!namespace.is_empty()).then_some(namespace), (!inherit).then_some(replicas));
+                let namespace = (!namespace.is_empty()).then_some(namespace);
+                let replicas = (!inherit).then_some(replicas);
                 self.ask(caller, NodeRequest::SetReplicas { namespace, replicas }, local_only).await
             };
             counted(&self.local, "Cluster/SetReplicas", done.map(|_| v1::SetReplicasResponse {}))

@@ -31,7 +31,8 @@ impl DiagnosticsService {
         call: impl FnOnce(M) -> Result<CheckCall, Reject>,
         response: impl FnOnce(CheckReply) -> Option<T>,
     ) -> Result<Response<T>, Status> {
-        let (local, time) = (self.0.called_from(origin(request.extensions())), time_for(&request));
+        let local = self.0.called_from(origin(request.extensions()));
+        let time = time_for(&request);
         let serve = async {
             let reply = local.check(call(request.into_inner())?, time).await?;
             response(reply).ok_or_else(|| CallError::from(Fault::Invariant(format!("{method} has the wrong kind of reply"))))

@@ -163,10 +163,20 @@ pub(crate) struct EtcdCaller {
 
 impl EtcdCaller {
     pub(crate) fn new(this: ThisNode, connection: Origin, port: Arc<EtcdPort>, address: Served) -> Self {
-        let (guest, certified, verified, named, lists) = Default::default();
         let origin = connection.clone();
-        let mut own =
-            Self { this, origin, connection, port, address, guest, certified, is_certified: false, verified, named, lists };
+        let mut own = Self {
+            this,
+            origin,
+            connection,
+            port,
+            address,
+            guest: Default::default(),
+            certified: Default::default(),
+            is_certified: false,
+            verified: Default::default(),
+            named: Default::default(),
+            lists: Default::default(),
+        };
         if own.port.has_own_authorities {
             own.origin = own.origin_of(access::Caller::Anonymous);
         }
@@ -228,9 +238,11 @@ impl EtcdCaller {
     }
 
     fn meter_of(&self, is_stream: bool) -> Option<Arc<dyn Meter>> {
-        let (buffers, account) = (self.this.buffers()?, self.connection.account());
+        let buffers = self.this.buffers()?;
+        let account = self.connection.account();
         let upload = Upload::new(if is_stream { &buffers.control } else { &buffers.requests }.clone(), account);
-        let (responses, lists) = (buffers.responses.clone(), self.lists.clone());
+        let responses = buffers.responses.clone();
+        let lists = self.lists.clone();
         Some(Arc::new(CallMeter { upload, is_stream, responses, account, lists, reserved: Mutex::default() }))
     }
 }
@@ -240,7 +252,8 @@ impl Caller for EtcdCaller {
         if !names_caller(&self.this, &self.origin) {
             return own.clone();
         }
-        let (version, mut named) = (self.this.access().version(), self.named.lock());
+        let version = self.this.access().version();
+        let mut named = self.named.lock();
         if let Some((_, client)) =
             named.as_ref().filter(|(at, client)| *at == version && client.namespace_id() == own.namespace_id())
         {
@@ -254,7 +267,9 @@ impl Caller for EtcdCaller {
     }
 
     fn with_token(&self, token: &str, may_be_expired: bool) -> Option<Arc<dyn Caller>> {
-        let (policy, now, mut verified) = (self.this.access().policy(), Instant::now(), self.verified.lock());
+        let policy = self.this.access().policy();
+        let now = Instant::now();
+        let mut verified = self.verified.lock();
         let rules_version = policy.rules().head.version;
         let is_current = |last: &&Verified| last.rules_version == rules_version && now < last.until;
         if let Some(last) = verified.as_ref().filter(is_current).filter(|last| is_same_secret(token, &last.token)) {
@@ -263,7 +278,8 @@ impl Caller for EtcdCaller {
         let Some(user) = self.port.tokens.user_of(policy.logins(), token, self.this.wall_ms()) else {
             return signed_for(policy.logins(), token).filter(|_| may_be_expired).map(|(user, _)| self.acting_for(user));
         };
-        let (caller, until) = (self.acting_for(user), now + self.port.tokens.trusted_for());
+        let caller = self.acting_for(user);
+        let until = now + self.port.tokens.trusted_for();
         *verified = Some(Verified { token: token.to_owned(), rules_version, until, caller: caller.clone() });
         Some(caller)
     }
@@ -275,7 +291,8 @@ impl Caller for EtcdCaller {
     }
 
     fn certified_user(&self) -> Option<Arc<dyn Caller>> {
-        let (options, leaf) = (&self.port.options, self.leaf().filter(|_| self.has_trusted_certificate())?);
+        let options = &self.port.options;
+        let leaf = self.leaf().filter(|_| self.has_trusted_certificate())?;
         let is_removed_node = self.is_node() && self.name().is_none();
         if is_removed_node || (self.port.has_own_authorities && !options.has_client_cert_auth) {
             return None;

@@ -135,7 +135,8 @@ impl Gate {
         mut origin: Origin,
         (method, need): (&'static str, Need<'static>),
     ) -> GateFuture {
-        let (this, link) = (&self.this, origin.link.as_deref());
+        let this = &self.this;
+        let link = origin.link.as_deref();
         if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access().guard.is_some()) {
             link.keyless.get_or_init(|| this.access().refusals.lock().note_keyless(&link.host, this.now_ms()));
         }

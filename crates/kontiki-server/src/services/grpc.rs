@@ -133,7 +133,8 @@ impl Services {
     /// Serves until `stopped` is cancelled, and then until the calls in flight have finished or the connections are closed.
     pub(crate) async fn serve(self, incoming: Incoming, stopped: CancellationToken) {
         let http2 = self.http2.server(CLIENT_KEEP_ALIVE).http2_only();
-        let (tasks, mut connections) = (TaskTracker::new(), incoming.into_stream().boxed());
+        let tasks = TaskTracker::new();
+        let mut connections = incoming.into_stream().boxed();
         while let Some(Some(Ok(connection))) = stopped.run_until_cancelled(connections.next()).await {
             let link = connection.link();
             tasks.spawn(serve_connection(http2.clone(), connection, link, self.gate.clone(), stopped.child_token()));
@@ -149,7 +150,8 @@ impl Services {
 async fn serve_connection(http2: Builder<TokioExecutor>, io: impl Io, link: Arc<Link>, gate: Gate, stopped: CancellationToken) {
     // The service holds one reference, and so does each call until its response begins.
     let caller = Arc::new(Origin::over(link.clone()));
-    let (holders, activity) = (Arc::downgrade(&caller), link.activity.clone());
+    let holders = Arc::downgrade(&caller);
+    let activity = link.activity.clone();
     // Neither a lone caller nor a Raft message waits for other tasks.
     let expects_more = move || holders.strong_count() > 1 && link.traffic.get().is_none();
     let service = service_fn(move |request| answer(gate.clone(), caller.clone(), request));

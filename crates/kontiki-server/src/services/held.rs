@@ -23,7 +23,8 @@ fn snapshot(level: Option<&v1::ReadLevel>) -> Option<Held> {
 }
 
 fn request(id: Option<&v1::RequestId>) -> Option<Held> {
-    let (id, session) = (id?, id?.session.as_ref()?);
+    let id = id?;
+    let session = id.session.as_ref()?;
     let session = SessionId { partition: PartitionId(session.partition_id), opened: Version(session.opened) };
     Some(Held::Request(RequestId { session, sequence: id.sequence, acknowledged_below: id.acknowledged_below }))
 }

@@ -114,8 +114,9 @@ impl KvService {
     /// forwarded call.
     fn forward(&self, space: Space, time: Duration) -> Result<(Client, ForwardPlace), Status> {
         let place = self.local.this().admission().forward_in(self.local.this().tenants(), space.id()).map_err(failed)?;
-        let (this, origin, client) =
-            (self.local.this(), self.local.origin(), self.client.in_namespace(space.id()).with_timeout(time));
+        let this = self.local.this();
+        let origin = self.local.origin();
+        let client = self.client.in_namespace(space.id()).with_timeout(time);
         Ok((if names_caller(this, origin) { client.on_behalf(this.forwarded(origin)) } else { client }, place))
     }
 
@@ -133,7 +134,8 @@ impl KvService {
 
     /// Returns the reader of the caller's multiplexed stream.
     fn calls_of(&self, body: &Undecoded) -> Calls {
-        let (this, origin) = (self.local.this(), self.local.origin());
+        let this = self.local.this();
+        let origin = self.local.origin();
         let is_node = origin.link.as_ref().is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }));
         let may_step = !this.access().is_closed() || (is_node && origin.on_behalf.is_none());
         Calls::new(body, this.buffers().map(|buffers| (buffers.requests.clone(), origin.account())), may_step)
@@ -215,7 +217,8 @@ implement!(
     #[async_trait]
     impl Pinned for KvService {
         async fn call(&self, request: Request<v1::PinnedRequest>) -> Result<Response<v1::PinnedResponse>, Status> {
-            let (service, time) = (self.caller(&request), time_for(&request));
+            let service = self.caller(&request);
+            let time = time_for(&request);
             service.answer_pinned(request.into_inner(), time).await.map(Response::new)
         }
     }
@@ -229,22 +232,26 @@ implement!(
         type StreamStream = Answers;
 
         async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             kv.answer_get(request.into_inner(), time).await.map(Response::new)
         }
 
         async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             kv.answer_batch_get(request.into_inner(), time).await.map(Response::new)
         }
 
         async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             kv.answer_put(request.into_inner(), time).await.map(Response::new)
         }
 
         async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             kv.answer_delete(request.into_inner(), time).await.map(Response::new)
         }
 
@@ -252,7 +259,8 @@ implement!(
             &self,
             request: Request<v1::DeleteRangeRequest>,
         ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             let mut request = request.into_inner();
             kv.counted("Kv/DeleteRange", async {
                 let space = kv.space(&mut request)?;
@@ -274,7 +282,8 @@ implement!(
             &self,
             request: Request<v1::DeletePrefixRequest>,
         ) -> Result<Response<v1::DeletePrefixResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             let mut request = request.into_inner();
             kv.counted("Kv/DeletePrefix", async {
                 let space = kv.space(&mut request)?;
@@ -288,7 +297,8 @@ implement!(
         }
 
         async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             let mut request = request.into_inner();
             kv.counted("Kv/Scan", async {
                 let space = kv.space(&mut request)?;
@@ -302,7 +312,8 @@ implement!(
         }
 
         async fn changes(&self, request: Request<v1::ChangesRequest>) -> Result<Response<Self::ChangesStream>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             let mut request = request.into_inner();
             kv.counted("Kv/Changes", async {
                 let space = kv.space(&mut request)?;
@@ -316,17 +327,20 @@ implement!(
         }
 
         async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             kv.answer_write(request.into_inner(), time).await.map(Response::new)
         }
 
         async fn validate(&self, request: Request<v1::ValidateRequest>) -> Result<Response<v1::ValidateResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             kv.answer_validate(request.into_inner(), time).await.map(Response::new)
         }
 
         async fn step(&self, request: Request<v1::StepRequest>) -> Result<Response<v1::StepResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             kv.answer_step(request.into_inner(), time).await.map(Response::new)
         }
 
@@ -334,7 +348,8 @@ implement!(
             &self,
             request: Request<v1::TransactionsRequest>,
         ) -> Result<Response<v1::TransactionsResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             kv.counted("Kv/Transactions", async {
                 let listed = kv.local.transactions(time).await.map_err(failed)?;
                 Ok(v1::TransactionsResponse { transactions: listed.into_iter().map(Into::into).collect() })
@@ -346,7 +361,8 @@ implement!(
             &self,
             request: Request<v1::OpenSessionRequest>,
         ) -> Result<Response<v1::OpenSessionResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             let mut request = request.into_inner();
             kv.counted("Kv/OpenSession", async {
                 let space = kv.space(&mut request)?;
@@ -365,7 +381,8 @@ implement!(
         }
 
         async fn clock(&self, request: Request<v1::ClockRequest>) -> Result<Response<v1::ClockResponse>, Status> {
-            let (kv, time) = (self.caller(&request), time_for(&request));
+            let kv = self.caller(&request);
+            let time = time_for(&request);
             kv.answer_clock(request.into_inner(), time).await.map(Response::new)
         }
 

@@ -47,7 +47,8 @@ implement!(
     #[async_trait]
     impl Leases for LeasesService {
         async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
-            let ((local, time), mut asked) = (self.caller(&request), request.into_inner());
+            let (local, time) = self.caller(&request);
+            let mut asked = request.into_inner();
             let ttls = async {
                 limits::at_most("leases of one renewal", asked.leases.len(), limits::LEASE_CALL_MAX).map_err(failed)?;
                 let space = space_of(&local, &mut asked).map_err(failed)?;
@@ -64,7 +65,8 @@ implement!(
         }
 
         async fn list(&self, request: Request<v1::ListLeasesRequest>) -> Result<Response<v1::ListLeasesResponse>, Status> {
-            let ((local, time), mut asked) = (self.caller(&request), request.into_inner());
+            let (local, time) = self.caller(&request);
+            let mut asked = request.into_inner();
             let listing = asked.which.map_or(Listing::From(LeaseId(0)), Into::into);
             let page = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
                 (Err(error), _) => Err(failed(error)),
@@ -81,7 +83,8 @@ implement!(
         }
 
         async fn ttl(&self, request: Request<v1::TtlRequest>) -> Result<Response<v1::TtlResponse>, Status> {
-            let ((local, time), mut asked) = (self.caller(&request), request.into_inner());
+            let (local, time) = self.caller(&request);
+            let mut asked = request.into_inner();
             let ttl = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
                 (Err(error), _) => Err(failed(error)),
                 (Ok(space), Some(route)) => local.key_ttl(route, space.key(&asked.key), time).await.map_err(failed),
@@ -91,8 +94,10 @@ implement!(
         }
 
         async fn lifetimes(&self, request: Request<v1::LifetimesRequest>) -> Result<Response<v1::LifetimesResponse>, Status> {
-            let ((local, time), mut asked) = (self.caller(&request), request.into_inner());
-            let (space, v1::LifetimesRequest { start, end, version, route, .. }) = (space_of(&local, &mut asked), asked);
+            let (local, time) = self.caller(&request);
+            let mut asked = request.into_inner();
+            let space = space_of(&local, &mut asked);
+            let v1::LifetimesRequest { start, end, version, route, .. } = asked;
             let page = match (space, route.map(convert::route_from)) {
                 (Err(error), _) => Err(failed(error)),
                 (Ok(space), Some(route)) => {

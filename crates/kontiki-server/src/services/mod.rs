@@ -113,7 +113,8 @@ fn forwarding(client: &Client, local: &Local) -> Client {
 
 /// Returns the node's client for an administrative call on behalf of `local`'s caller, who appears in the audit row.
 fn administering(client: &Client, local: &Local, time: Duration) -> Client {
-    let (this, client) = (local.this(), client.with_timeout(time));
+    let this = local.this();
+    let client = client.with_timeout(time);
     let is_named = names_caller(this, local.origin()) || this.level().allows(Level::ACCESS);
     if is_named { client.on_behalf(this.forwarded(local.origin())) } else { client }
 }

@@ -32,7 +32,8 @@ impl PartitioningService {
         request: Request<M>,
         work: impl AsyncFnOnce(Local, M, Duration) -> Result<T, Status>,
     ) -> Result<Response<T>, Status> {
-        let (local, time) = (self.local.called_from(origin(request.extensions())), time_for(&request));
+        let local = self.local.called_from(origin(request.extensions()));
+        let time = time_for(&request);
         counted(&self.local, method, work(local, request.into_inner(), time).await)
     }
 

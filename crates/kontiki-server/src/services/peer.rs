@@ -98,7 +98,9 @@ implement!(
         }
 
         async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
-            let (own, origin, asked) = (self.this.identity(), origin(request.extensions()), request.into_inner());
+            let own = self.this.identity();
+            let origin = origin(request.extensions());
+            let asked = request.into_inner();
             if asked.cluster_id != own.cluster.0[..] || asked.to_node_id != own.node.0 {
                 let why = format!("the ping is meant for n{} or another cluster, this is {}", asked.to_node_id, own.node);
                 return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));
@@ -112,7 +114,8 @@ implement!(
             }
             // Read the age of the access rules before their version, so that the age is also valid for that version.
             let rules_age_ms = self.this.rules_age().map(|age| age.as_millis() as u64 + 1);
-            let (rules_version, Condition { is_full, is_damaged }) = (self.this.access().version(), self.this.fitness().own());
+            let rules_version = self.this.access().version();
+            let Condition { is_full, is_damaged } = self.this.fitness().own();
             Ok(Response::new(v1::PingResponse { fsync_us, rules_age_ms, rules_version, distrust, is_full, is_damaged }))
         }
 
@@ -146,7 +149,8 @@ implement!(
         }
 
         async fn snapshot(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {
-            let (peers, link) = (self.peers.clone(), origin(request.extensions()).link);
+            let peers = self.peers.clone();
+            let link = origin(request.extensions()).link;
             let note_sender = move |message: &Envelope| {
                 if let Some(link) = &link {
                     peers.note_snapshot_from(message.from_node, &link.activity);
@@ -193,7 +197,8 @@ impl PeerService {
 /// Opens an empty replica, if the request is addressed to this cluster, node and store.
 async fn open(this: &ThisNode, wire: v1::OpenReplicaRequest) -> Result<(), TransportError> {
     let misdelivered = |why: String| Err(TransportError::refused(Refusal::Misdelivered, why));
-    let (own, to) = (this.identity(), NodeId(wire.to_node_id));
+    let own = this.identity();
+    let to = NodeId(wire.to_node_id);
     let store = store_from_wire("to_store_id", &wire.to_store_id)?;
     if wire.cluster_id != own.cluster.0[..] || to != own.node {
         return misdelivered(format!("the request is meant for {to} of another cluster, or this is {} at its address", own.node));

@@ -195,7 +195,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_answer_that_was_paused_longest_is_reset_and_the_others_arrive_whole() {
-        let (paused, mut answers) = (Arc::new(PausedStreams::new(2)), Vec::new());
+        let paused = Arc::new(PausedStreams::new(2));
+        let mut answers = Vec::new();
         for _ in 0..3 {
             answers.push(relayed(Body::new("an answer".to_owned()), paused.clone()));
             sleep(2 * PAUSED_AFTER).await;

@@ -42,7 +42,8 @@ implement!(
         }
 
         async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<Self::PartitionsStream>, Status> {
-            let (origin, this) = (origin(request.extensions()), self.local.this().clone());
+            let origin = origin(request.extensions());
+            let this = self.local.this().clone();
             let maps = self.local.called_from(origin.clone()).maps_now();
             let maps = maps.map_ok(move |map| convert::partitions_response(&this.map_for(&origin, map.into()), &this.leaders()));
             let result = Ok(Response::new(maps.map_err(|error| error::to_status(&error)).boxed()));

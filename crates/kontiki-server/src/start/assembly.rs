@@ -73,7 +73,8 @@ pub(super) async fn assemble(
     let clients = clients(&settings.env, &this, own.as_ref());
     let (node, sockets) = Assembled::new(this, clients, ports, ground, own.as_ref());
 
-    let (this, clients) = (&node.this, &node.clients);
+    let this = &node.this;
+    let clients = &node.clients;
     let loops = Loops { this, clients, settings: &settings, member: &member, links: &links };
     let started = async {
         node.run(loops.of_the_node(ended_connections, audit_rows, sockets.exposed()));
@@ -100,7 +101,8 @@ async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender
     let peers = Arc::new(Peers::new(map.clone(), env.dial.clone(), ended));
     let ground = Ground::open(settings, (identity, lineage, *had_log), level, dir.clone(), (&map, &peers), changed).await?;
     if !had_log {
-        let (store, dir) = (identity.store, dir.clone());
+        let store = identity.store;
+        let dir = dir.clone();
         // A failure is not fatal. The disk may be full now, and the next start tries again.
         if let Err(error) = env.blocking(move || incarnation::note_log(dir.as_ref(), store)).await? {
             tracing::warn!(%error, "it could not be noted that this directory has a log");
@@ -209,7 +211,8 @@ impl Assembled {
         until_it_runs.into_iter().for_each(|guard| drop(guard.disarm()));
         let (serving, http_addr) = http.unzip();
         running.tasks.extend(serving);
-        let (addr, etcd_addr) = (sockets.addr.clone(), sockets.etcd.first().map(|(_, addr)| addr.clone()));
+        let etcd_addr = sockets.etcd.first().map(|(_, addr)| addr.clone());
+        let addr = sockets.addr.clone();
         (Self { this, clients, addr, http_addr, etcd_addr, probes, ended, running: Some(running).into() }, sockets)
     }
 
@@ -222,7 +225,9 @@ impl Assembled {
 
     /// Begins to answer callers on all ports.
     fn serve(&self, settings: &Settings, links: &Links, sockets: Sockets) -> Result<(), Error> {
-        let (this, client, options) = (&self.this, &self.clients.services, &settings.options);
+        let this = &self.this;
+        let client = &self.clients.services;
+        let options = &settings.options;
         let places = sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(!sockets.etcd.is_empty()));
         #[cfg(feature = "etcd")]
         if !sockets.etcd.is_empty() {

@@ -60,7 +60,8 @@ fn urls(etcd: &EtcdOptions, mut reached: Vec<Url>) -> Vec<Url> {
 
 /// Builds the port's TLS layer, if the node has credentials. `addrs` are the addresses that a generated certificate must name.
 fn guard(env: &Env, options: &NodeOptions, this: &ThisNode, addrs: Vec<String>) -> Result<Option<Arc<dyn Guard>>, Error> {
-    let (store, protocol) = (this.identity().store, "h2,http/1.1");
+    let store = this.identity().store;
+    let protocol = "h2,http/1.1";
     let guard = match options.etcd.certificates.clone() {
         Some(own) => {
             let tls = Tls::separate(own, NodeCredentials { store, addrs, protocol, wall_ms: env.wall_ms.clone() });
@@ -148,7 +149,9 @@ pub(super) fn start(
     snapshots: Option<WriteSnapshot>,
     (listeners, places): (Listeners, u64),
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
-    let (etcd, own, listens) = (options.etcd.clone(), this.info().addr, options.etcd.listens());
+    let etcd = options.etcd.clone();
+    let own = this.info().addr;
+    let listens = options.etcd.listens();
     let bound = listens.iter().zip(&listeners);
     let reached: Vec<Url> = bound.map(|((told, served), (_, addr))| (advertised(told, addr, &own), served.scheme)).collect();
     let for_api = listens.iter().filter(|(_, served)| !served.is_monitoring_only).count();
@@ -159,15 +162,20 @@ pub(super) fn start(
         (Scheme::Http, _) | (Scheme::Unstated, None) => format!("http://{addr}"),
         (Scheme::Https, _) | (Scheme::Unstated, Some(_)) => format!("https://{addr}"),
     });
-    let (url, host) = (texts.next().unwrap_or_default(), EtcdHost(this.clone(), tuning(options, texts.collect()), snapshots));
+    let url = texts.next().unwrap_or_default();
+    let host = EtcdHost(this.clone(), tuning(options, texts.collect()), snapshots);
     warn_of_exposure(options, this);
     tracing::info!(%url, namespace = etcd.namespace, "the node answers the clients of etcd");
-    let (namespace, version, seed) = (etcd.namespace, etcd.version, env.seed.wrapping_add(this.incarnation().nonce));
+    let namespace = etcd.namespace;
+    let version = etcd.version;
+    let seed = env.seed.wrapping_add(this.incarnation().nonce);
     let settings =
         Settings { namespace, url, version, progress_every: etcd.progress_every, compact_after: etcd.compact_after, seed };
     let front = Front::new(Arc::new(host), client.clone(), settings, this.stopping().clone());
-    let (for_api, for_metrics) = (for_api as u64, (listens.len() - for_api) as u64);
-    let (reserved, mut incoming) = (places / MONITORING_SHARE * for_metrics.min(1), stream::SelectAll::new());
+    let for_metrics = (listens.len() - for_api) as u64;
+    let for_api = for_api as u64;
+    let reserved = places / MONITORING_SHARE * for_metrics.min(1);
+    let mut incoming = stream::SelectAll::new();
     for ((listener, _), (_, served)) in listeners.into_iter().zip(listens) {
         let share = if served.is_monitoring_only { reserved / for_metrics } else { (places - reserved) / for_api };
         let is_tls_only = served.scheme == Scheme::Https;
@@ -176,7 +184,8 @@ pub(super) fn start(
         this.monitor_port(connections.limit.clone());
         incoming.push(connections.into_stream().map_ok(move |connection| (connection, served)).boxed());
     }
-    let (this, own_guard) = (this.clone(), guard.filter(|_| options.etcd.certificates.is_some()));
+    let this = this.clone();
+    let own_guard = guard.filter(|_| options.etcd.certificates.is_some());
     Ok(async move {
         let mut tasks = JoinSet::new();
         tasks.spawn(front.clone().run());

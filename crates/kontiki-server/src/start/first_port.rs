@@ -71,7 +71,8 @@ impl FirstPort {
     pub(super) async fn secure(self, client: &Client, settings: &Settings, member: &Member) -> Result<(), Error> {
         if self == Self::Close {
             let what = "the store gets its first port together with a secret or certificates, so it must be closed";
-            let (given, needed) = (settings.options.level_max, Level::ACCESS);
+            let given = settings.options.level_max;
+            let needed = Level::ACCESS;
             if given < needed {
                 return Err(Error::new(ErrorKind::Config, format!("{what}, but level_max is {given}; raise it to {needed}")));
             }

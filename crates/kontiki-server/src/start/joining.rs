@@ -81,7 +81,9 @@ impl Newcomer<'_> {
             }
             None => Identity::founder(options, self.store, self.env.seed),
         };
-        let (dir, kept, was_readmitted) = (self.dir.clone(), identity.clone(), self.readmitted.is_some());
+        let dir = self.dir.clone();
+        let kept = identity.clone();
+        let was_readmitted = self.readmitted.is_some();
         let keep = move || {
             kept.keep(dir.as_ref())?;
             if was_readmitted { Readmitted::finish(dir.as_ref()) } else { Ok(()) }
@@ -91,8 +93,9 @@ impl Newcomer<'_> {
     }
 
     fn request(&self, options: &NodeOptions, listening: &str) -> Join {
-        let (addr, zone, cluster_name) =
-            (advertised(options, None, listening), options.zone.clone(), options.cluster_name.clone());
+        let addr = advertised(options, None, listening);
+        let zone = options.zone.clone();
+        let cluster_name = options.cluster_name.clone();
         Join { addr, store: self.store, zone, cluster_name, former: None, level: options.level_max }
     }
 
@@ -102,7 +105,8 @@ impl Newcomer<'_> {
         let Some(mut list) = self.list.clone().filter(|list| list.own.is_none() && self.readmitted.is_none()) else {
             return Ok(None);
         };
-        let (addrs, join) = (options.join.clone(), self.request(options, listening));
+        let addrs = options.join.clone();
+        let join = self.request(options, listening);
         let why = format!(
             "its address {} is not in members ({}), so it waits to join a cluster there; if it is meant to be a \
              founding member, correct advertise or members",
@@ -116,7 +120,8 @@ impl Newcomer<'_> {
             );
         }
         let mut requests = Requests::new(self.env, &addrs, join, Patience::UntilReadmitted);
-        let (mut probe_at, mut warn_at) = (Instant::now() + PROBE_EVERY, Instant::now() + PROBE_EVERY);
+        let mut probe_at = Instant::now() + PROBE_EVERY;
+        let mut warn_at = Instant::now() + PROBE_EVERY;
         loop {
             self.probes.note(if requests.is_held_back { requests.last.clone() } else { format!("{why}; {}", requests.last) });
             if let Some(joined) = requests.round().await? {
@@ -212,7 +217,8 @@ impl Newcomer<'_> {
     /// ids, and is joined after a short wait. Returns where to send the join request.
     async fn until_expected(&self, own: &Applicant, advertised: &str, mut found: Answer) -> Result<Vec<String>, Error> {
         let addrs = [advertised, restored::addr_of(&own.members, own.id)].map(address::canonical);
-        let (mut others, until) = (restored::others(&own.members, own.id), Instant::now() + JOIN_TIMEOUT);
+        let mut others = restored::others(&own.members, own.id);
+        let until = Instant::now() + JOIN_TIMEOUT;
         let reserved_by = Instant::now() + RESERVED_WITHIN;
         while !addrs.iter().any(|addr| found.members.contains_key(addr) || found.former.contains(addr)) {
             if Instant::now() > reserved_by && found.is_within(&own.cluster_name, &own.members) {
@@ -267,7 +273,9 @@ pub(super) async fn check_cluster(
     };
     let addrs: Vec<_> = others.map(|(_, addr)| addr).chain(&options.join).cloned().collect();
     let answers = ask_all(&env.dial, &addrs, MOMENT).await;
-    let (path, cluster, node) = (options.data_dir.display(), identity.cluster, identity.node);
+    let path = options.data_dir.display();
+    let cluster = identity.cluster;
+    let node = identity.node;
     let refusal = match decide(Holding::Unopened(&own), &answers) {
         Decision::StopAsMisdirected(Answer { addr, cluster: other, .. }) => Some(format!(
             "data directory {path} belongs to {node} of the cluster {cluster}, and {addr}, which the options name, is of the cluster \
@@ -282,7 +290,8 @@ pub(super) async fn check_cluster(
 async fn ask_patiently(env: &Env, own: &Applicant, others: &[String]) -> Vec<Answer> {
     let patient =
         &ClientOptions { connect_timeout: MEMBERS_TIMEOUT, keep_alive_timeout: MEMBERS_TIMEOUT, ..ClientOptions::default() };
-    let (mut asked, mut answers) = (FuturesUnordered::new(), Vec::new());
+    let mut asked = FuturesUnordered::new();
+    let mut answers = Vec::new();
     for addr in others {
         asked.push(async move {
             let (status, map) = belonging::ask(&remote(&env.dial, addr, None, patient).ok()?, MEMBERS_TIMEOUT).await?;
@@ -307,7 +316,9 @@ async fn ask(env: &Env, addrs: &[String], join: Join, patience: Patience, probes
             return Ok(joined);
         }
         if patience == Patience::Limited && requests.since.elapsed() > JOIN_TIMEOUT {
-            let (asked, within, last) = (addrs.join(", "), JOIN_TIMEOUT.as_secs(), requests.last);
+            let asked = addrs.join(", ");
+            let within = JOIN_TIMEOUT.as_secs();
+            let last = requests.last;
             return Err(Error::new(
                 ErrorKind::Unavailable,
                 format!(
@@ -349,7 +360,9 @@ struct Requests<'a> {
 
 impl<'a> Requests<'a> {
     fn new(env: &'a Env, addrs: &'a [String], join: Join, patience: Patience) -> Self {
-        let (since, logged, last) = (Instant::now(), BTreeMap::new(), String::new());
+        let since = Instant::now();
+        let logged = BTreeMap::new();
+        let last = String::new();
         Self { env, addrs, join, patience, since, logged, last, is_held_back: false, rounds: 0 }
     }
 
@@ -360,7 +373,8 @@ impl<'a> Requests<'a> {
     /// Sends a join request to each address in turn, until one admits this node. Returns an error only if this node is refused
     /// permanently.
     async fn round(&mut self) -> Result<Option<Joined>, Error> {
-        let (was_held_back, mut untrusted) = (std::mem::take(&mut self.is_held_back), 0);
+        let was_held_back = std::mem::take(&mut self.is_held_back);
+        let mut untrusted = 0;
         // A name's first address may lead to a node that is frozen or cut off, or to this one.
         let dial = rotated(self.env.dial.clone(), self.rounds);
         self.rounds += 1;
@@ -381,7 +395,8 @@ impl<'a> Requests<'a> {
                 }
                 Ok(None) => self.last = format!("{addr} answered without a node id"),
                 Err(CallError::Denied(denied)) if denied.reason == Denial::UntrustedNode => {
-                    (untrusted, self.last) = (untrusted + 1, denied.message);
+                    untrusted += 1;
+                    self.last = denied.message;
                     if untrusted == self.addrs.len() {
                         return Err(Error::new(ErrorKind::Config, format!("this node cannot join: {}", self.last)));
                     }

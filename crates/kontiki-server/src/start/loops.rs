@@ -70,7 +70,9 @@ impl Loops<'_> {
         exposed: Option<String>,
     ) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, links: Links { peers, changes, .. } } = *self;
-        let (env, options, dir) = (&settings.env, &settings.options, &member.dir);
+        let env = &settings.env;
+        let options = &settings.options;
+        let dir = &member.dir;
         vec![
             spawn(failure_detector::run(this.clone(), member.bare_dial.clone(), ended)),
             spawn(rules::run(this.clone(), peers.clone(), dir.clone(), exposed)),
@@ -98,7 +100,8 @@ impl Loops<'_> {
     /// Starts the loops that create and change the cluster. The options must have been checked against the stored cluster.
     pub(super) fn of_the_cluster(&self, opens_system: bool) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, links } = *self;
-        let (options, own) = (&settings.options, Arc::new(Local::new(this.clone())));
+        let options = &settings.options;
+        let own = Arc::new(Local::new(this.clone()));
         let dirs = &settings.env.data_dirs;
         let spreads_leaders = settings.more.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());
         let policy = LeaderPolicy::new(spreads_leaders, settings.more.leader_zone.clone(), dirs.measuring());

@@ -59,7 +59,8 @@ impl MemberList {
     /// provisional until [`MemberList::resolve`].
     pub(super) fn of(options: &mut NodeOptions, naming: Naming) -> Result<Option<Self>, Error> {
         let config = |message: String| Error::new(ErrorKind::Config, message);
-        let (has_id, is_plain) = (!naming.finds_itself || options.node_id != FIRST, naming.is_list_plain);
+        let has_id = !naming.finds_itself || options.node_id != FIRST;
+        let is_plain = naming.is_list_plain;
         if options.members.is_empty() || (has_id && !is_plain) {
             return options.check().map(|()| None);
         }
@@ -67,7 +68,8 @@ impl MemberList {
             return Err(config("node_id is given, but members lists only addresses; leave node_id out".to_owned()));
         }
         if !has_own_address(options) {
-            let (listen, advice) = (&options.listen, "set advertise to its address in that list");
+            let listen = &options.listen;
+            let advice = "set advertise to its address in that list";
             if is_plain {
                 return Err(config(format!(
                     "listen is {listen}, which does not tell which of the members this node is; {advice}"
@@ -147,12 +149,14 @@ impl MemberList {
     pub(super) fn apply(&self, id: Option<NodeId>, options: &mut NodeOptions) {
         options.node_id = id.unwrap_or(FIRST);
         if id.is_some() {
-            (options.members, options.join) = (self.members.clone(), Vec::new());
+            options.members = self.members.clone();
+            options.join = Vec::new();
             return;
         }
         let (own, others): (Vec<_>, Vec<_>) = self.members.iter().cloned().partition(|(id, _)| Some(*id) == self.own);
         options.advertise = options.advertise.take().or(own.into_iter().map(|(_, addr)| addr).next());
-        (options.members, options.join) = (Vec::new(), others.into_iter().map(|(_, addr)| addr).collect());
+        options.members = Vec::new();
+        options.join = others.into_iter().map(|(_, addr)| addr).collect();
     }
 
     /// Returns whether the node is member 1 of a list with ids. Because 1 is the default id, such a node behaves as if it had
@@ -184,9 +188,11 @@ impl MemberList {
     pub(super) async fn probe(&self, dial: &Arc<dyn Dial>, store: StoreId) -> Option<NodeId> {
         let mut probes = Vec::new();
         for (id, addr) in &self.members {
-            let (id, connecting) = (*id, dial.dial(addr.clone()));
+            let id = *id;
+            let connecting = dial.dial(addr.clone());
             let answer = async move {
-                let (mut connection, mut told) = (connecting.await?, StoreId::default());
+                let mut connection = connecting.await?;
+                let mut told = StoreId::default();
                 connection.shutdown().await?;
                 connection.read_exact(&mut told.0).await?;
                 Ok::<_, io::Error>((told == store).then_some(id))

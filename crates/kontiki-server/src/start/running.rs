@@ -92,20 +92,25 @@ impl Ground {
             volume::fit(&mut options, explicit, bytes);
         }
         let memtable_bytes = staggered(identity.node, options.engine.memtable_bytes);
-        let (opening, engine_options) = (dir.clone(), RocksOptions { memtable_bytes, ..options.engine.clone() });
+        let opening = dir.clone();
+        let engine_options = RocksOptions { memtable_bytes, ..options.engine.clone() };
         let engine = env.blocking(move || opening.engine(&engine_options)).await?;
         let engine = engine.map_err(|fault| in_dir(dir.as_ref(), "the storage engine cannot be opened", fault))?;
         let opening = dir.clone();
         let log = env.blocking(move || opening.log()).await?;
         let log =
             log.map_err(|error| in_dir(dir.as_ref(), "the log cannot be opened", Fault::io("opening its directory", error)))?;
-        let (of, known, opened, cluster) = (engine.clone(), map.clone(), dir.clone(), identity.cluster);
+        let of = engine.clone();
+        let known = map.clone();
+        let opened = dir.clone();
+        let cluster = identity.cluster;
         env.blocking(move || {
             known.remember(crate::directory::peers::read(opened.as_ref(), cluster));
             learn(of, &known);
         })
         .await?;
-        let (engine_holders, log_holders) = (Arc::strong_count(&engine), Arc::strong_count(&log));
+        let engine_holders = Arc::strong_count(&engine);
+        let log_holders = Arc::strong_count(&log);
         let exec = Arc::new(CountedExec::new(env.exec.clone()));
         let config = GroupsConfig {
             cluster: identity.cluster,
@@ -267,7 +272,8 @@ impl Running {
 
     /// Stops the node gracefully. Runs to completion even if the caller stops waiting.
     pub(crate) async fn stop(self) -> Result<(), JoinError> {
-        let (runtime, leaving) = (self.runtime.clone(), ending::begin());
+        let runtime = self.runtime.clone();
+        let leaving = ending::begin();
         let stopping = runtime.spawn(async move {
             let _until_it_has_ended = leaving;
             let _ = timeout(self.this.allow(HAND_OVER_TIMEOUT, 6), self.hand_over()).await;

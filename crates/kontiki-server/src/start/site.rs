@@ -68,7 +68,8 @@ impl Settings {
         let mut options = options.without_urls();
         let shares = more.memory.apply(&mut options)?;
         let list = MemberList::of(&mut options, more.naming)?;
-        let (finds_itself, is_list_plain) = (list.is_some(), list.as_ref().is_some_and(|list| list.is_plain));
+        let finds_itself = list.is_some();
+        let is_list_plain = list.as_ref().is_some_and(|list| list.is_plain);
         let check_period = checks::valid_period(more.check_period.unwrap_or_else(|| env.data_dirs.check_period()))?;
         Ok(Self { env, options, more, shares, check_period, finds_itself, is_list_plain, list, tls_only })
     }
@@ -89,7 +90,8 @@ pub(super) struct Ports {
 impl Ports {
     pub(super) async fn open(Settings { env, options, tls_only, .. }: &Settings) -> Result<Self, Error> {
         let mut sockets = Sockets::take(env, options, *tls_only).await?;
-        let (stopping, cut) = (CancellationToken::new(), CancellationToken::new());
+        let stopping = CancellationToken::new();
+        let cut = CancellationToken::new();
         let until_it_runs = [stopping.clone().drop_guard(), cut.clone().drop_guard()];
         let probes = Probes::new(&options.security);
         // Build the TLS acceptor even without an HTTP port, so that wrong credentials are detected before the directory is partly
@@ -122,8 +124,10 @@ impl Member {
     /// Locks the directory, gives a new one its identity, and counts this start. From here on, the environment in `settings`
     /// secures the connections that it dials.
     pub(super) async fn establish(settings: &mut Settings, ports: &mut Ports) -> Result<Self, Error> {
-        let (mut list, finds_itself) = (settings.list.take(), settings.finds_itself);
-        let (Settings { env, options, tls_only, .. }, Ports { sockets, probes, .. }) = (settings, ports);
+        let mut list = settings.list.take();
+        let finds_itself = settings.finds_itself;
+        let Settings { env, options, tls_only, .. } = settings;
+        let Ports { sockets, probes, .. } = ports;
         let Opened { dir, mut known, store, rules, last_members, readmitted } = open_dir(env, options, finds_itself).await?;
         if let Some(list) = &mut list {
             probes.note("it looks for its own address among the members");
@@ -137,7 +141,8 @@ impl Member {
             // During this check, requests from other nodes to this one wait.
             Some(identity) => joining::check_cluster(env, options, identity, &last_members, finds_itself).await?,
             None => {
-                let (is_unlisted, port) = (list.as_ref().is_some_and(|list| list.own.is_none()), sockets.grpc.as_mut());
+                let is_unlisted = list.as_ref().is_some_and(|list| list.own.is_none());
+                let port = sockets.grpc.as_mut();
                 let meanwhile = async move { if is_unlisted { answer_probes(port, store).await } else { turn_away(port).await } };
                 let newcomer = Newcomer { env, bare_dial: &bare_dial, dir: &dir, store, probes, list, readmitted };
                 tokio::select! {
@@ -148,7 +153,9 @@ impl Member {
         };
         let addr = advertised(options, Some(&identity), &sockets.addr);
         probes.note("it opens its data, and reads its log");
-        let (counting, seed, known) = (dir.clone(), env.seed, options.level_max);
+        let counting = dir.clone();
+        let seed = env.seed;
+        let known = options.level_max;
         let counted = env.blocking(move || {
             // Check the directory's cluster level before writing anything, so that a program version that is too old changes
             // nothing.
@@ -174,7 +181,8 @@ impl Member {
 /// store id.
 fn http_acceptor(env: &Env, options: &NodeOptions, sockets: &Sockets) -> Result<Option<Acceptor>, Error> {
     let addrs = [advertised(options, None, &sockets.addr)].into_iter().chain(options.http_listen.clone()).collect();
-    let (guard, members) = (options.security.guard(env, StoreId::default(), addrs, "http/1.1")?, options.node_addrs());
+    let guard = options.security.guard(env, StoreId::default(), addrs, "http/1.1")?;
+    let members = options.node_addrs();
     let acceptor = guard.map(|guard| Acceptor::new(guard, Box::new(move || members.clone()), env.wall_ms.clone()));
     Ok(acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.http, ..acceptor }))
 }
@@ -192,7 +200,9 @@ struct Opened {
 
 /// Opens the data directory. If the node has no configured id (`finds_itself`), the directory's node id is checked later.
 async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Result<Opened, Error> {
-    let (dirs, options, seed) = (env.data_dirs.clone(), options.clone(), env.seed);
+    let dirs = env.data_dirs.clone();
+    let options = options.clone();
+    let seed = env.seed;
     env.blocking(move || {
         let dir = dirs.open(&options.data_dir)?;
         let readmitted = Readmitted::resume(dir.as_ref())?;

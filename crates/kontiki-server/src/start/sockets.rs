@@ -53,7 +53,9 @@ impl Sockets {
 
 /// Returns the TLS acceptor for a port of a running node, if the node uses TLS.
 pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode, options: &NodeOptions) -> Option<Acceptor> {
-    let (of, clock, mut told) = (this.clone(), this.clone(), options.node_addrs());
+    let of = this.clone();
+    let clock = this.clone();
+    let mut told = options.node_addrs();
     told.push(this.info().addr);
     let members = Box::new(move || [of.map_copy().others(of.node()), told.clone()].concat());
     Some(Acceptor { access: Some(this.access().clone()), ..Acceptor::new(guard?, members, Arc::new(move || clock.wall_ms())) })

@@ -37,8 +37,10 @@ const COUNT_EVERY: Duration = Duration::from_secs(20);
 /// Runs until the node stops, or has lost its directory. `finds_itself` means that the node was given no id. If such a node turns
 /// out to need a new id, it requests a restart instead of reporting a failure.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: bool) {
-    let (mut written, mut written_at) = (this.incarnation(), Instant::now());
-    let (mut is_refused, mut is_registered) = (false, false);
+    let mut written = this.incarnation();
+    let mut written_at = Instant::now();
+    let mut is_refused = false;
+    let mut is_registered = false;
     loop {
         tokio::select! {
             biased;
@@ -59,7 +61,8 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
             let of = dir.clone();
             is_registered = matches!(this.blocking(move || incarnation::note_registered(of.as_ref())).await, Ok(Ok(())));
         }
-        let (looked_at, store) = (dir.clone(), this.identity().store);
+        let looked_at = dir.clone();
+        let store = this.identity().store;
         let look = move || match loss(looked_at.as_ref(), store, written) {
             Some(why) => Err(why),
             None => Ok(due.map(|due| incarnation::write(looked_at.as_ref(), due))),
@@ -77,7 +80,8 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
                 tracing::warn!(node = %this.node(), "the start count is reset: every later start of this directory is refused");
             }
             Ok(Ok(Some(Ok(now)))) => {
-                (written, written_at) = (now, Instant::now());
+                written = now;
+                written_at = Instant::now();
                 this.note_counted(now);
             }
             Ok(Ok(Some(Err(error)))) => tracing::debug!(%error, "the start count is not written yet"),
@@ -91,7 +95,8 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
 /// Resets a new directory that was started under a node id that the cluster has registered for another directory. This happens if
 /// no other member was reachable at startup. Returns the advice for the operator.
 async fn begin_again(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
-    let (of, node) = (this.clone(), dir.clone());
+    let of = this.clone();
+    let node = dir.clone();
     let done = this.blocking(move || of.is_new_after_all().then(|| of.identity().forget(node.as_ref()))).await.ok()??;
     match done {
         Ok(()) => Some(format!(
@@ -151,7 +156,8 @@ mod tests {
     #[test]
     fn only_a_registered_start_is_counted_on_and_an_older_copy_is_set_back_once() {
         let start = |starts, nonce| Incarnation { starts, nonce };
-        let (soon, late) = (COUNT_EVERY / 2, COUNT_EVERY);
+        let soon = COUNT_EVERY / 2;
+        let late = COUNT_EVERY;
         assert_eq!(due(start(5, 1), start(5, 1), false, soon), None);
         assert_eq!(due(start(5, 1), start(5, 1), false, late), Some(start(6, 1)));
         assert_eq!(due(start(6, 1), start(5, 1), false, late), None, "the cluster has not heard of the last one");

@@ -53,7 +53,8 @@ pub(crate) struct Access {
 impl Access {
     /// Starts with the rules from the data directory.
     pub(crate) fn new(guard: Option<Arc<dyn Guard>>, policy: Policy, rules_max_age: Option<Duration>) -> Self {
-        let (rules, tenants) = (policy.rules(), Arc::<Tenants>::default());
+        let rules = policy.rules();
+        let tenants = Arc::<Tenants>::default();
         tenants.adopt(policy.namespaces());
         Self {
             tenants,
@@ -113,7 +114,8 @@ impl Access {
     /// certificates, and the cluster keeps the quorum that it needs to register the new keys.
     pub(crate) fn is_application(&self, key: Fingerprint, leaf: &Leaf) -> bool {
         let policy = self.policy();
-        let (logins, head) = (policy.logins(), &policy.rules().head);
+        let logins = policy.logins();
+        let head = &policy.rules().head;
         let is_user = |name: &String| name != ROOT && logins.accounts.contains_key(name);
         leaf.is_node_by_host
             && logins.enabled
@@ -124,7 +126,9 @@ impl Access {
 
     /// Enforces these rules from now on, if they are newer.
     pub(crate) fn adopt(&self, policy: Policy) {
-        let (version, mode, has_logins) = (policy.rules().head.version, policy.rules().head.mode, policy.logins().enabled);
+        let version = policy.rules().head.version;
+        let mode = policy.rules().head.mode;
+        let has_logins = policy.logins().enabled;
         self.adopted.send_if_modified(|adopted| {
             if version <= *adopted {
                 return false;

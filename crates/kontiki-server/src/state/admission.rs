@@ -38,10 +38,13 @@ pub(crate) struct Admission {
 impl Admission {
     /// Creates the limits, with all slots free.
     pub(crate) fn new(options: AdmissionOptions) -> Self {
-        let (reads, scans) = (Semaphore::new(options.reads_max), Semaphore::new(options.scans_max * SMALL_PAGES));
-        let (write_bytes, forwards) = (Semaphore::new(options.write_bytes_max), Arc::new(Semaphore::new(options.forwards_max)));
+        let reads = Semaphore::new(options.reads_max);
+        let scans = Semaphore::new(options.scans_max * SMALL_PAGES);
+        let write_bytes = Semaphore::new(options.write_bytes_max);
+        let forwards = Arc::new(Semaphore::new(options.forwards_max));
         let paused_scans = PausedStreams::new(options.forwards_max);
-        let (inline_reads, inline_write_bytes) = (InlineBudget::of(options.reads_max), InlineBudget::of(options.write_bytes_max));
+        let inline_reads = InlineBudget::of(options.reads_max);
+        let inline_write_bytes = InlineBudget::of(options.write_bytes_max);
         Self { options, reads, scans, write_bytes, forwards, paused_scans, inline_reads, inline_write_bytes }
     }
 

@@ -88,7 +88,8 @@ struct State {
 impl State {
     /// Updates the totals when the size of `hold` changes to `bytes`.
     fn note(&mut self, hold: &Hold, bytes: usize) {
-        let (held, most) = (self.accounts.entry(hold.account).or_default(), hold.pool.account_bytes_max());
+        let held = self.accounts.entry(hold.account).or_default();
+        let most = hold.pool.account_bytes_max();
         let after = *held - hold.bytes + bytes;
         self.bytes = self.bytes - most.min(*held) + most.min(after);
         *held = after;
@@ -190,8 +191,10 @@ impl Hold {
             return true;
         }
         let mut state = self.pool.state.lock();
-        let (held, most) = (state.accounts.get(&self.account).copied().unwrap_or(0), self.pool.account_bytes_max());
-        let (after, of_others) = (held - self.bytes + bytes, state.bytes - held.min(most));
+        let held = state.accounts.get(&self.account).copied().unwrap_or(0);
+        let most = self.pool.account_bytes_max();
+        let after = held - self.bytes + bytes;
+        let of_others = state.bytes - held.min(most);
         let has_room = (held == self.bytes || after <= most) && of_others + after.min(most) <= self.pool.bytes_max;
         if has_room {
             state.note(self, bytes);
@@ -251,7 +254,8 @@ mod tests {
     #[tokio::test]
     async fn a_reservation_waits_until_an_overdraft_is_given_back() {
         let pool = Pool::new("bytes", 400 * KIB);
-        let (_small, mut large) = (pool.reserve(1, 100 * KIB).await, pool.reserve(2, 100 * KIB).await);
+        let _small = pool.reserve(1, 100 * KIB).await;
+        let mut large = pool.reserve(2, 100 * KIB).await;
         large.grow_to(999 * KIB);
         let mut third = Box::pin(pool.reserve(3, 100 * KIB));
         assert!((&mut third).now_or_never().is_none());

@@ -147,7 +147,8 @@ impl Feed {
     pub(crate) fn advance(&self, closed: Version, freshness: Option<(Instant, Version)>, ticks: bool) {
         let mut state = self.state.write();
         let State { progress, subscriptions, .. } = &mut *state;
-        let (before, mut woken) = (progress.closed, Vec::new());
+        let before = progress.closed;
+        let mut woken = Vec::new();
         if closed > before && !subscriptions.is_empty() {
             let hit = |key: &[u8], version| {
                 woken.extend(subscriptions.of_key(key).filter(|subscription| subscription.hit(before, version, version)).cloned())
@@ -158,7 +159,8 @@ impl Feed {
                 );
             }
         }
-        (progress.closed, progress.freshness) = (closed.max(before), freshness.or(progress.freshness));
+        progress.closed = closed.max(before);
+        progress.freshness = freshness.or(progress.freshness);
         if ticks {
             progress.ticks += 1;
             woken = subscriptions.all().cloned().collect();

@@ -212,7 +212,8 @@ impl Meter {
     }
 
     fn count<'a>(&self, price_ns: u64, keys: impl Iterator<Item = &'a [u8]>) {
-        let (before, shift) = (self.price_ns.fetch_add(price_ns, Relaxed), self.sample_shift.load(Relaxed));
+        let before = self.price_ns.fetch_add(price_ns, Relaxed);
+        let shift = self.sample_shift.load(Relaxed);
         let times = (before.wrapping_add(price_ns) >> shift).saturating_sub(before >> shift);
         if times > 0
             && let Some(sample) = Sample::of(keys)

@@ -128,7 +128,8 @@ impl Metrics {
     /// Creates and registers all metrics.
     pub(crate) fn new(tenants: Arc<Tenants>) -> Self {
         let mut registry = Registry::with_prefix(PREFIX);
-        let (operations, grpc) = (Family::default(), Family::default());
+        let operations = Family::default();
+        let grpc = Family::default();
         // The buckets span 50 µs (a local read) to 26 s (a call that reaches its deadline).
         let durations =
             Family::new_with_constructor((|| Histogram::new(exponential_buckets(0.000_05, 2.0, 20))) as fn() -> Histogram);
@@ -136,14 +137,17 @@ impl Metrics {
         let help = "Time from a request's admission to its answer";
         registry.register_with_unit("operation_duration", help, Unit::Seconds, Family::clone(&durations));
         registry.register("grpc_requests", "gRPC calls answered, by status code", Family::clone(&grpc));
-        let (follower_reads, follower_redirects) = (Counter::default(), Counter::default());
+        let follower_reads = Counter::default();
+        let follower_redirects = Counter::default();
         registry.register("follower_reads", "Linearizable reads served by followers", Counter::clone(&follower_reads));
         let help = "Linearizable reads that followers left to the leader";
         registry.register("follower_read_redirects", help, Counter::clone(&follower_redirects));
         let append_messages = Counter::default();
         let help = "Messages received from leaders, each with the appends of one or more partitions";
         registry.register("raft_append_messages", help, Counter::clone(&append_messages));
-        let (node, partition, raft) = (NodeGauges::default(), PartitionGauges::default(), RaftMetrics::default());
+        let node = NodeGauges::default();
+        let partition = PartitionGauges::default();
+        let raft = RaftMetrics::default();
         node.register(&mut registry);
         partition.register(&mut registry);
         raft.register(&mut registry);
@@ -153,7 +157,8 @@ impl Metrics {
         txn.register(&mut registry);
         let partitions = PartitionMetrics::default();
         partitions.register(&mut registry);
-        let (watch, leases) = (WatchMetrics::default(), LeaseMetrics::default());
+        let watch = WatchMetrics::default();
+        let leases = LeaseMetrics::default();
         watch.register(&mut registry);
         leases.register(&mut registry);
         let backups = BackupMetrics::default();

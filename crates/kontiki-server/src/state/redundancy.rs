@@ -42,7 +42,8 @@ impl Observed<'_> {
             let own = self.leaders.get(&descriptor.id);
             let is_available = |node: NodeId| if node == self.node { own.is_some() } else { self.reachable.contains(&node) };
             let voters = || descriptor.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node);
-            let (all, available) = (voters().count(), voters().filter(|node| is_available(*node)).count());
+            let all = voters().count();
+            let available = voters().filter(|node| is_available(*node)).count();
             let has_leader = match own {
                 Some(leader) if voters().any(|node| node == self.node) => leader.is_some_and(is_available),
                 _ => available * 2 > all,
@@ -92,7 +93,8 @@ mod tests {
         let map = PartitionMap::new(vec![descriptor], nodes.map(|id| NodeInfo { id, ..NodeInfo::default() }).to_vec());
         let lacking = |cluster, own| {
             let replication = &Replication::new(cluster, [(NamespaceId(2), own)].into());
-            let (reachable, leaders) = (nodes.into(), [(PartitionId(2), Some(nodes[0]))].into());
+            let reachable = nodes.into();
+            let leaders = [(PartitionId(2), Some(nodes[0]))].into();
             Observed { node: nodes[0], map: &map, replication, reachable, leaders }.redundancy().under_replicated
         };
         assert_eq!([lacking(3, 5), lacking(5, 3)], [1, 0]);

@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn many_hosts_fill_neither_memory_nor_the_log() {
-        let (mut log, denied) = (RefusalLog::default(), Denial::Unauthenticated.because("no key"));
+        let mut log = RefusalLog::default();
+        let denied = Denial::Unauthenticated.because("no key");
         let _open = log.note_keyless("stays", 0);
         let mut lines = 0;
         for at in 0..3000 {

@@ -31,8 +31,13 @@ pub(crate) struct Reshaping {
 
 impl Default for Reshaping {
     fn default() -> Self {
-        let (one_at_a_time, pinning, received_settings, wanted) = Default::default();
-        Self { asked: Arc::new(Semaphore::new(ASKED_MAX)), one_at_a_time, pinning, received_settings, wanted }
+        Self {
+            asked: Arc::new(Semaphore::new(ASKED_MAX)),
+            one_at_a_time: Default::default(),
+            pinning: Default::default(),
+            received_settings: Default::default(),
+            wanted: Default::default(),
+        }
     }
 }
 

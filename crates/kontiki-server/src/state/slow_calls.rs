@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_slow_calls_leaves_one_line_a_second_and_the_latest_reports() {
-        let (mut state, start) = (State::default(), Instant::now());
+        let mut state = State::default();
+        let start = Instant::now();
         let times = (0..2500).map(Duration::from_millis);
         let lines: Vec<_> = times.filter_map(|time| state.add(CallReport::new("write", time), start + time)).collect();
         assert_eq!(lines, [0, 999, 999]);

@@ -49,7 +49,8 @@ impl Held {
     pub(crate) fn read(system: &MachineReader) -> Result<Self, Fault> {
         let map = Arc::new(system::read_map(system)?);
         let partitioning = Arc::new(Partitioning::read(system)?);
-        let (reasons, merges_unknown) = (Arc::new(read_reasons(system)?), read_merges_unknown(system)?);
+        let reasons = Arc::new(read_reasons(system)?);
+        let merges_unknown = read_merges_unknown(system)?;
         let replicas = cluster_record(system).map_or(0, |record| record.replicas);
         let replication = Arc::new(Replication::new(odd(replicas as usize) as u32, read_namespace_replicas(system)?));
         let readmitted = Arc::new(read_readmitted(system)?);

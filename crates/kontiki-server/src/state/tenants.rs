@@ -216,7 +216,9 @@ impl Tenants {
         for (id, tenant) in &mut self.state.lock().all {
             let Usage { reads, writes, load_us, .. } = std::mem::take(&mut tenant.asking);
             let asked = &mut tenant.asked;
-            (asked.reads, asked.writes, asked.load_us) = (per_second(reads), per_second(writes), per_second(load_us));
+            asked.reads = per_second(reads);
+            asked.writes = per_second(writes);
+            asked.load_us = per_second(load_us);
             tenant.counts.led_bytes = led.get(id).map_or(0, |usage| usage.bytes);
         }
     }
@@ -280,7 +282,8 @@ impl Tenant {
             Kind::Write => (&mut self.writes, &mut self.asking.writes, WRITE_UNIT_BYTES, "writes"),
             Kind::Read | Kind::Scan => (&mut self.reads, &mut self.asking.reads, READ_UNIT_BYTES, "reads"),
         };
-        let (units, limit) = (demand.bytes.div_ceil(unit_bytes).max(1), rate.quota());
+        let units = demand.bytes.div_ceil(unit_bytes).max(1);
+        let limit = rate.quota();
         *asking += units;
         if let Err(wait) = rate.take(units, now) {
             let debt_s = rate.debt_s();
@@ -337,13 +340,15 @@ impl Ticket<'_> {
 
     /// Records the size of a result, and its number of rows if it is a page.
     pub(crate) fn returned(&mut self, bytes: usize, rows: Option<usize>) {
-        (self.demand.bytes, self.demand.price_ns) = (bytes as u64, rows.map_or(self.demand.price_ns, price::scan_ns));
+        self.demand.bytes = bytes as u64;
+        self.demand.price_ns = rows.map_or(self.demand.price_ns, price::scan_ns);
     }
 }
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        let (now, Demand { kind, price_ns, bytes, .. }) = (Instant::now(), self.demand);
+        let now = Instant::now();
+        let Demand { kind, price_ns, bytes, .. } = self.demand;
         let State { all, shares } = &mut *self.tenants.state.lock();
         shares.leave(self.id, kind, self.charge, now - self.began, now);
         let Some(tenant) = all.get_mut(&self.id) else { return };

@@ -340,7 +340,9 @@ impl ThisNode {
     /// member with another data directory. This directory has then cast no votes and acknowledged nothing, and can be given a
     /// different node id. Blocking.
     pub(crate) fn is_new_after_all(&self) -> bool {
-        let (identity, map, serving) = (self.identity(), self.map_copy().current(), self.inner.serving.load());
+        let identity = self.identity();
+        let map = self.map_copy().current();
+        let serving = self.inner.serving.load();
         let (Some(known), Some(serving)) = (map.node(identity.node), serving.as_ref()) else { return false };
         let holds_nothing = Machine::list(serving.engine.as_ref()).is_ok_and(|held| held.is_empty());
         let held_nothing = holds_nothing && matches!(serving.groups.was_removed(PartitionId::SYSTEM), Ok(false));
@@ -379,7 +381,8 @@ impl ThisNode {
         if let Some((_, held)) = self.inner.held.lock().as_ref().filter(|(version, _)| *version == at) {
             return Ok(held.clone());
         }
-        let (reader, access) = (system.reader().clone(), self.access().clone());
+        let reader = system.reader().clone();
+        let access = self.access().clone();
         // The result may include concurrent writes, in which case the next call reads again.
         let read = move || {
             let held = Held::read(&reader)?;

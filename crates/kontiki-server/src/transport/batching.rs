@@ -108,7 +108,9 @@ impl Socket {
         }
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
         self.buffer.clear();
-        (self.sent, self.is_unflushed, self.is_collecting) = (0, false, was_collecting);
+        self.sent = 0;
+        self.is_unflushed = false;
+        self.is_collecting = was_collecting;
         Poll::Ready(Ok(()))
     }
 

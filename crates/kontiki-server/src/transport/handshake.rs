@@ -171,7 +171,8 @@ impl Dial for Secured {
                     let ended = async move {
                         ending.run_until_cancelled(upgraded.cancelled()).await;
                     };
-                    let (link, io) = (Link::new(&addr, Proof::PLAIN), dial.dial(addr).await?);
+                    let link = Link::new(&addr, Proof::PLAIN);
+                    let io = dial.dial(addr).await?;
                     Ok(Box::new(Connection::new(io, link, ended, None)) as Box<dyn Io>)
                 }
                 (Err(error), _) => Err(error),

@@ -131,7 +131,8 @@ impl Port {
     /// Accepts a connection, and returns the future that performs its TLS handshake.
     async fn next_guarded(&mut self, acceptor: Arc<Acceptor>) -> impl Future<Output = Option<Connection>> + use<> {
         let (accepted, place) = self.accept().await;
-        let (cut, slot) = (self.cut.child_token(), Arc::new(OnceLock::new()));
+        let cut = self.cut.child_token();
+        let slot = Arc::new(OnceLock::new());
         self.newcomers.push_back(Newcomer { since: Instant::now(), cut: cut.clone(), link: Arc::downgrade(&slot) });
         if self.newcomers.len() > NEWCOMERS_MAX {
             self.newcomers.pop_front().map(Newcomer::evict);

@@ -109,7 +109,8 @@ impl Peer for Slow {
 async fn heartbeats_do_not_wait_behind_entries_that_a_follower_does_not_read() {
     const LARGE: usize = 1024 * 1024;
     const WINDOW: usize = Http2::NODE.connection_window_bytes as usize / LARGE;
-    let (to, cut) = (NodeId(2), CancellationToken::new());
+    let to = NodeId(2);
+    let cut = CancellationToken::new();
     let listener = Env::production().listen.listen("127.0.0.1:0".to_owned()).await.expect("a port");
     let addr = listener.local_addr().expect("it has one");
     let serving = tonic::transport::Server::builder()
@@ -124,7 +125,8 @@ async fn heartbeats_do_not_wait_behind_entries_that_a_follower_does_not_read() {
     let large = Envelope { attachments: vec![Bytes::from(vec![7; LARGE])], ..envelope() };
     let mut groups = Vec::new();
     for _ in 0..2 * Http2::NODE.connection_window_bytes / Http2::NODE.stream_window_bytes {
-        let (large, sent) = (large.clone(), sent.clone());
+        let large = large.clone();
+        let sent = sent.clone();
         let entries = futures::stream::repeat_with(move || {
             sent.fetch_add(1, Ordering::Relaxed);
             large.clone()

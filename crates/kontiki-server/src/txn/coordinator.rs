@@ -334,7 +334,8 @@ impl Coordinator {
                 Some((map.index_of(&self.anchor)?, self.txn.cut(map)?, leases))
             })
             .await?;
-        let (part, own_leases) = (parts.remove(&home).unwrap_or_default(), leases.remove(&home).unwrap_or_default());
+        let part = parts.remove(&home).unwrap_or_default();
+        let own_leases = leases.remove(&home).unwrap_or_default();
         let unexpected = self.unexpected(parts.keys().map(|at| &map.partitions[*at]));
         // The partition that stores a lease takes part even if it has none of the written keys. The caller's read token does not
         // include that partition.
@@ -344,7 +345,9 @@ impl Coordinator {
         limits::at_most("partitions of one transaction", parts.len() + 1, limits::TXN_PARTITIONS_MAX)?;
         let others: Vec<_> = parts.keys().map(|at| map.partitions[*at].range.clone()).collect();
         let prepare = |(at, part): (usize, Part)| {
-            let (txn, anchor, leases) = (self.id, self.anchor.clone(), leases.remove(&at).unwrap_or_default());
+            let txn = self.id;
+            let anchor = self.anchor.clone();
+            let leases = leases.remove(&at).unwrap_or_default();
             let step = if is_page {
                 TxnStep::PreparePage { txn, anchor, part }
             } else if checks_leases {
@@ -366,7 +369,9 @@ impl Coordinator {
         if !is_incomplete {
             self.phase.send_replace(Phase::Deciding);
             vote.version = vote.version.max(self.txn.after);
-            let (txn, anchor, acknowledged_below) = (self.id, self.anchor.clone(), self.request.acknowledged_below);
+            let txn = self.id;
+            let anchor = self.anchor.clone();
+            let acknowledged_below = self.request.acknowledged_below;
             let commit = Commit { txn, acknowledged_below, anchor, part, others: others.clone(), vote };
             let commit = if is_page { TxnStep::CommitPage(commit) } else { commit_step(commit, own_leases, refusals) };
             match steps.decide(map.partitions[home].route(), &commit).await {

@@ -68,7 +68,8 @@ struct Dispatcher {
 
 impl Dispatcher {
     async fn run(mut self) {
-        let (mut applied, mut ticks) = (self.group.applied(), interval_at(Instant::now() + TICK, TICK));
+        let mut applied = self.group.applied();
+        let mut ticks = interval_at(Instant::now() + TICK, TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         applied.mark_changed();
         self.move_clock();
@@ -102,7 +103,8 @@ impl Dispatcher {
         let closed = reader.closed();
         let are_gone = |sample: &Sample| reader.locks().iter().all(|(_, held)| held.vote.version > sample.clock);
         if let Some(sample) = self.sample.as_mut().filter(|sample| sample.has_locks && are_gone(sample)) {
-            (sample.clock, sample.has_locks) = (reader.clock(), false);
+            sample.clock = reader.clock();
+            sample.has_locks = false;
         }
         // Check this last, so that everything read above belongs to this range epoch.
         if reader.serving_bounds() != Some(self.feed.bounds) {
@@ -133,7 +135,9 @@ impl Dispatcher {
     /// Makes the leader of an idle partition issue a new version. Otherwise resume tokens would stay at the last write, and
     /// a merge could move the retention horizon above them.
     fn move_clock(&mut self) {
-        let (clock, descriptor, now) = (self.feed.reader.clock(), self.group.descriptor(), Instant::now());
+        let clock = self.feed.reader.clock();
+        let descriptor = self.group.descriptor();
+        let now = Instant::now();
         let every = self.this.feeds().retention / MOVES_PER_RETENTION;
         let is_due = match self.moved {
             None => Duration::from_millis(self.this.wall_ms().saturating_sub(clock.ms())) >= every,
@@ -148,7 +152,8 @@ impl Dispatcher {
             && let Ok(client) = self.this.client(TICK)
         {
             // Ignore a failure, because the write is repeated the next time that the clock is due to advance.
-            let (client, nothing) = (client.in_namespace(namespace), WriteBatch::moving_clock_at(start));
+            let client = client.in_namespace(namespace);
+            let nothing = WriteBatch::moving_clock_at(start);
             tokio::spawn(async move { client.write(nothing).await.is_ok() });
         }
     }
@@ -164,7 +169,8 @@ impl Dispatcher {
 /// Ends the watches and frees the event buffer, even if the dispatcher is dropped with its runtime.
 impl Drop for Dispatcher {
     fn drop(&mut self) {
-        let (partition, mut all) = (self.group.partition(), self.this.feeds().all.lock());
+        let partition = self.group.partition();
+        let mut all = self.this.feeds().all.lock();
         self.feed.end(CallError::unavailable(format!("the replica of {partition} on {} has stopped", self.this.node())));
         if all.get(&partition).is_none_or(|feed| Arc::ptr_eq(feed, &self.feed)) {
             all.remove(&partition);

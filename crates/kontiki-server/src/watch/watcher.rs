@@ -99,7 +99,8 @@ impl Watcher {
         loop {
             let woken = subscription.wake.notified();
             let (progress, hits) = self.feed.progress_of(&subscription);
-            let (upto, before) = (progress.closed.min(subscription.until), self.at.as_even());
+            let upto = progress.closed.min(subscription.until);
+            let before = self.at.as_even();
             if let Some(at) = before {
                 self.at = Frontier::even(hits.quiet_upto(at).min(upto).max(at));
             }
@@ -180,7 +181,8 @@ impl Watcher {
         }
 
         let backlog = self.backlog.clone();
-        let (this, reader) = (self.this.clone(), self.feed.reader.clone());
+        let this = self.this.clone();
+        let reader = self.feed.reader.clone();
         let reading = self.this.feeds().runtime.spawn(async move {
             let _permit = this.feeds().pages.acquire().await;
             this.metrics().watch().pages.inc();

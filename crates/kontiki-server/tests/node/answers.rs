@@ -72,7 +72,8 @@ async fn every_answer_fits_a_client_that_was_told_nothing_of_sizes() {
         }
         let most = (BATCH_GET_BYTES_MAX / (key_bytes + value_bytes)).min(BATCH_GET_KEYS_MAX);
         for partitions in 1..=2 {
-            let (mut fits, mut beyond) = (1, most + 1);
+            let mut fits = 1;
+            let mut beyond = most + 1;
             while beyond - fits > 1 {
                 let count = fits.midpoint(beyond);
                 let asked = (0..count).map(|at| keys[at % partitions].clone()).collect();

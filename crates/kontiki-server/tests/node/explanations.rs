@@ -38,7 +38,8 @@ async fn a_forwarded_write_returns_the_report_of_the_leader_also_with_an_error()
     let absent = v1::Condition { key: "key".into(), test: Some(v1::condition::Test::Absent(true)) };
     let op = v1::Op { op: Some(v1::op::Op::Put(v1::PutOp { key: "key".into(), ..Default::default() })) };
     let put_if_absent = v1::WriteRequest { conditions: vec![absent], ops: vec![op], ..Default::default() };
-    let (mut forwarded_puts, mut forwarded_errors) = (0, 0);
+    let mut forwarded_puts = 0;
+    let mut forwarded_errors = 0;
     for node in &nodes {
         let mut kv = KvClient::new(channel(node.addr()).await);
         let unasked = kv.put(put.clone()).await.expect("written");

@@ -30,7 +30,8 @@ fn served(node: &Node) -> u64 {
 /// Repeats a write and a read on each node in rotation, until followers on two nodes have served the read. A follower may
 /// redirect a read on a busy machine, and leadership may move.
 async fn until_followers_serve(what: &str, nodes: &[Node], mut write_and_read: impl AsyncFnMut(&Node, String)) {
-    let (before, mut number) = (nodes.iter().map(served).collect::<Vec<_>>(), 0);
+    let before = nodes.iter().map(served).collect::<Vec<_>>();
+    let mut number = 0;
     eventually(what, async || {
         for node in nodes {
             number += 1;
@@ -84,7 +85,8 @@ async fn a_follower_serves_a_routed_read_only_if_the_caller_allows_it() {
     let remote = |node: &Node| Remote::new(node.addr(), Arc::new(TcpDial), &ClientOptions::default()).expect("an address");
     let remotes: Vec<_> = nodes.iter().map(remote).collect();
     eventually("all three serve the read, and two redirect it", async || {
-        let (mut served, mut redirected) = (0, 0);
+        let mut served = 0;
+        let mut redirected = 0;
         for remote in &remotes {
             let allowing = remote.as_follower().expect("supported");
             served += usize::from(allowing.read(route, ReadLevel::Linearizable, get(), PATIENCE).await.is_ok());

@@ -15,7 +15,8 @@ fn builder(root: &Path, listen: &str, members: &[String]) -> NodeBuilder {
 
 /// Forwards each connection that arrives at the address `from` to the address `to`.
 async fn forward(from: &str, to: &str) {
-    let (listener, to) = (TcpListener::bind(from).await.expect("a free port"), to.to_owned());
+    let listener = TcpListener::bind(from).await.expect("a free port");
+    let to = to.to_owned();
     tokio::spawn(async move {
         while let Ok((mut near, _)) = listener.accept().await {
             if let Ok(mut far) = TcpStream::connect(to.as_str()).await {
@@ -27,8 +28,11 @@ async fn forward(from: &str, to: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_recognizes_a_listed_address_that_leads_to_it_even_if_only_later() {
-    let (root, addrs) = (tempfile::tempdir().expect("a folder"), free_addrs(3));
-    let (listen, listed, http) = (&addrs[0], &addrs[1], &addrs[2]);
+    let root = tempfile::tempdir().expect("a folder");
+    let addrs = free_addrs(3);
+    let listen = &addrs[0];
+    let listed = &addrs[1];
+    let http = &addrs[2];
     let builder = builder(root.path(), listen, std::slice::from_ref(listed)).http(http);
     let starting = tokio::spawn(builder.clone().start());
     eventually("it says that it is not listed", async || {
@@ -48,7 +52,8 @@ async fn a_node_recognizes_a_listed_address_that_leads_to_it_even_if_only_later(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_with_a_longer_plain_list_join_the_cluster_instead_of_creating_one() {
-    let (root, mut addrs) = (tempfile::tempdir().expect("a folder"), free_addrs(3));
+    let root = tempfile::tempdir().expect("a folder");
+    let mut addrs = free_addrs(3);
     // The member with the lowest address becomes the first voter, which must be present for a cluster to be created.
     addrs.sort();
     let first = builder(root.path(), &addrs[0], &addrs[..1]).start().await.expect("it starts");
@@ -72,7 +77,8 @@ async fn nodes_with_a_longer_plain_list_join_the_cluster_instead_of_creating_one
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_an_id_is_member_1_although_it_cannot_reach_its_listed_address() {
-    let (root, addrs) = (tempfile::tempdir().expect("a folder"), free_addrs(2));
+    let root = tempfile::tempdir().expect("a folder");
+    let addrs = free_addrs(2);
     let builder = Node::builder(root.path()).listen(&addrs[0]).members([(NodeId(1), addrs[1].clone())]);
     for _ in ["new", "restarted"] {
         let node = timeout(2 * PATIENCE, builder.clone().start()).await.expect("in time").expect("it starts");
@@ -84,12 +90,14 @@ async fn a_node_without_an_id_is_member_1_although_it_cannot_reach_its_listed_ad
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sole_voter_of_a_list_with_ids_creates_the_cluster_with_a_majority() {
-    let (root, addrs) = (tempfile::tempdir().expect("a folder"), free_addrs(3));
+    let root = tempfile::tempdir().expect("a folder");
+    let addrs = free_addrs(3);
     let start = |at: usize| {
         let members = (1..).map(NodeId).zip(addrs.clone());
         Node::builder(root.path().join(at.to_string())).listen(&addrs[at]).members(members).replicas(1).start()
     };
-    let (node, second) = (start(0).await.expect("it starts"), start(1).await.expect("it starts"));
+    let node = start(0).await.expect("it starts");
+    let second = start(1).await.expect("it starts");
     node.client().with_timeout(PATIENCE).put("k", "v").await.expect("put");
     second.stop().await;
     node.stop().await;

@@ -62,7 +62,8 @@ impl http_body::Body for Stalled {
 /// Starts a put on its own connection that announces a length of `bytes` and then stalls. The task returns the status with which
 /// the node ends the call.
 async fn stalled_put(node: &Node, bytes: u32) -> JoinHandle<Status> {
-    let (mut channel, mut prefix) = (channel(node.addr()).await, vec![0]);
+    let mut channel = channel(node.addr()).await;
+    let mut prefix = vec![0];
     prefix.put_u32(bytes);
     let request = http::Request::post("/kontiki.v1.Kv/Put").header("content-type", "application/grpc");
     let request = request.body(Body::new(Stalled(Some(prefix.into())))).expect("a request");
@@ -166,7 +167,8 @@ async fn paused_scans_keep_their_room_only_until_another_caller_needs_it() {
     for at in 0..ROWS {
         node.client().put(format!("row/{at}"), vec![7; 900 << 10]).await.expect("written");
     }
-    let (kv, get) = (KvClient::new(channel(node.addr()).await), v1::GetRequest { key: "row/0".into(), ..Default::default() });
+    let kv = KvClient::new(channel(node.addr()).await);
+    let get = v1::GetRequest { key: "row/0".into(), ..Default::default() };
     let mut paused = Vec::new();
     eventually("the paused scans leave no room", async || {
         let narrow =
@@ -198,7 +200,8 @@ async fn huge_lists_are_rejected_before_they_are_decoded_even_without_a_budget()
     let root = tempfile::tempdir().expect("a folder");
     let node = Node::builder(root.path().join("node")).start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
-    let (channel, items) = (channel(node.addr()).await, REQUEST_ITEMS_MAX + 1);
+    let channel = channel(node.addr()).await;
+    let items = REQUEST_ITEMS_MAX + 1;
     let expected = format!("list items of one request is {items}, the limit is {REQUEST_ITEMS_MAX}; split it or make it smaller");
     let mut kv = KvClient::new(channel.clone());
     let else_branch = Some(v1::ElseBranch { ops: vec![v1::Op::default(); items] });
@@ -213,7 +216,8 @@ async fn huge_lists_are_rejected_before_they_are_decoded_even_without_a_budget()
     let calls = (1..).zip(questions).map(|(id, request)| v1::StreamCall { id, request: Some(request), ..Default::default() });
     let requests = stream::iter([v1::StreamRequest { calls: calls.collect() }]);
     let mut messages = kv.stream(requests).await.expect("a stream").into_inner();
-    let (mut served, mut failed) = (0, Vec::new());
+    let mut served = 0;
+    let mut failed = Vec::new();
     while let Some(message) = messages.message().await.expect("taken") {
         for answer in message.answers {
             match answer.response {

@@ -40,7 +40,8 @@ struct Metric {
 
 /// Reads Prometheus text, and fails on what Prometheus would refuse.
 fn parse(text: &str) -> BTreeMap<String, Metric> {
-    let (mut metrics, mut current) = (BTreeMap::<String, Metric>::new(), String::new());
+    let mut metrics = BTreeMap::<String, Metric>::new();
+    let mut current = String::new();
     for line in text.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {
             let (name, help) = described.split_once(' ').expect("a name and its help");
@@ -66,7 +67,8 @@ fn parse(text: &str) -> BTreeMap<String, Metric> {
 /// Splits a sample into its name and its labels, and fails on labels that Prometheus would refuse.
 fn labels_of(row: &str) -> (&str, BTreeMap<&str, &str>) {
     let Some((name, rest)) = row.split_once('{') else { return (row, BTreeMap::new()) };
-    let (mut labels, rest) = (BTreeMap::new(), rest.strip_suffix('}').expect("a closing brace"));
+    let mut labels = BTreeMap::new();
+    let rest = rest.strip_suffix('}').expect("a closing brace");
     for pair in rest.split_terminator("\",") {
         let (label, value) = pair.trim_end_matches('"').split_once('=').expect("a label and its value");
         let value = value.trim_start_matches('"');

@@ -79,7 +79,8 @@ async fn the_rules_and_the_dashboard_use_only_metrics_that_nodes_export() {
     assert!(missing.len() > 20, "only {missing:?} were found");
 
     // Some metrics have samples only on a node with peers, with a certificate, or with a leader.
-    let (root, secret) = (tempfile::tempdir().expect("a folder"), Secret::generate().expect("a secret"));
+    let root = tempfile::tempdir().expect("a folder");
+    let secret = Secret::generate().expect("a secret");
     let mut options = three_options(root.path());
     options.iter_mut().for_each(|options| options.security.secret = Some(secret.clone()));
     let nodes = start(&options).await;
@@ -99,7 +100,9 @@ async fn the_rules_and_the_dashboard_use_only_metrics_that_nodes_export() {
 
 #[test]
 fn each_alert_has_a_test_and_a_section_in_the_manual() {
-    let (rules, tests, manual) = (read(RULES), read("deploy/prometheus/alerts.test.yml"), read("docs/operate/monitoring.md"));
+    let rules = read(RULES);
+    let tests = read("deploy/prometheus/alerts.test.yml");
+    let manual = read("docs/operate/monitoring.md");
     let alerts: BTreeSet<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alerts.len() >= 10, "only {alerts:?} were found");
     assert_eq!(words(&tests, "Kontiki"), alerts, "the alerts that are tested");

@@ -25,10 +25,12 @@ async fn first_members_find_it_after_a_restart_and_let_no_empty_disk_begin_from_
         balance: false,
         ..NodeOptions::default()
     };
-    let (nodes, holder) = (join_all(first.iter().map(start_when_free)).await, start_when_free(&later).await);
+    let nodes = join_all(first.iter().map(start_when_free)).await;
+    let holder = start_when_free(&later).await;
     let client = nodes[0].client();
     eventually("the move begins", async || {
-        let (add, remove) = (vec![NodeId(4)], (1..=3).map(ReplicaId).collect());
+        let add = vec![NodeId(4)];
+        let remove = (1..=3).map(ReplicaId).collect();
         holds_map(&holder) || client.change_replicas(PartitionId::SYSTEM, 0, add, remove).await.is_ok()
     })
     .await;

@@ -125,9 +125,11 @@ async fn embedded_calls_that_are_polled_once_leave_room_for_others() {
     let admission = AdmissionOptions { reads_max: 8, write_bytes_max: 16 << 20, ..AdmissionOptions::default() };
     let node = start(root.path(), Env::production(), admission).await;
     let client = node.client().with_timeout(PATIENCE);
-    let (mut gets, mut puts) = (Vec::new(), Vec::new());
+    let mut gets = Vec::new();
+    let mut puts = Vec::new();
     for at in 0..CALLS {
-        let (mut get, mut put) = (client.get("row/00").boxed(), client.put(format!("new/{at}"), vec![7; 512 * 1024]).boxed());
+        let mut get = client.get("row/00").boxed();
+        let mut put = client.put(format!("new/{at}"), vec![7; 512 * 1024]).boxed();
         if (&mut get).now_or_never().is_none() {
             gets.push(get);
         }

@@ -62,7 +62,8 @@ async fn two_that_are_given_up_at_once_do_not_take_the_majority_together() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_has_stopped_on_a_node_that_answers_is_no_part_of_a_majority() {
     let root = tempfile::tempdir().expect("a folder");
-    let (options, disks) = (still_options(root.path()), Simulated::new());
+    let options = still_options(root.path());
+    let disks = Simulated::new();
     let mut nodes = start(&options, &disks).await;
     let broken = PartitionId(3);
     nodes.pop().expect("node 3").stop().await;

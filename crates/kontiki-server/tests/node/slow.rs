@@ -26,9 +26,11 @@ struct SlowDial(Arc<AtomicBool>);
 
 impl Dial for SlowDial {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        let (slow, dialling) = (self.0.clone(), TcpDial.dial(addr));
+        let slow = self.0.clone();
+        let dialling = TcpDial.dial(addr);
         Box::pin(async move {
-            let (near, far) = (dialling.await?, tokio::io::duplex(1 << 20));
+            let near = dialling.await?;
+            let far = tokio::io::duplex(1 << 20);
             let (from_far, to_far) = tokio::io::split(far.0);
             let (from_near, to_near) = tokio::io::split(near);
             tokio::spawn(carry(from_far, to_near, slow.clone()));

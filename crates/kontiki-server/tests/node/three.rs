@@ -179,7 +179,8 @@ async fn nobody_waits_until_a_dead_leader_is_missed() {
     let mut nodes = start(&options).await;
     let led = leader(&nodes[0], PartitionId(3)).expect("ready");
     let at = nodes.iter().position(|node| node.id() == led).expect("one of them");
-    let (dies, died) = (nodes.remove(at), Instant::now());
+    let dies = nodes.remove(at);
+    let died = Instant::now();
     drop(dies);
     nodes[0].client().put(vec![0x50], "after").await.expect("somebody leads");
     assert!(died.elapsed() < Duration::from_millis(patient.election_max_ms), "it was missed after {:?}", died.elapsed());
@@ -320,7 +321,8 @@ async fn a_member_that_answers_behind_another_name_stays_where_it_is() {
     let mut options = three_options(root.path());
     options.truncate(2);
     options.iter_mut().for_each(|options| options.members.clear());
-    let (behind, before) = (options[0].listen.clone(), free_addrs(1).remove(0));
+    let behind = options[0].listen.clone();
+    let before = free_addrs(1).remove(0);
     let balancer = TcpListener::bind(&before).await.expect("it is free");
     let (ended, mut looks) = mpsc::unbounded_channel();
     let carrying = tokio::spawn(async move {

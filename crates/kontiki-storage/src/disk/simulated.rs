@@ -302,7 +302,9 @@ impl State {
     }
 
     fn forget_failures(&mut self) {
-        (self.sync_failures, self.write_failures, self.read_failures) = (0, 0, 0);
+        self.sync_failures = 0;
+        self.write_failures = 0;
+        self.read_failures = 0;
     }
 
     /// Counts a mutating call. Fails if the power is off.

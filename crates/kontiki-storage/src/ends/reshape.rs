@@ -54,7 +54,8 @@ impl Ends {
             }
         };
         weighted.sort_unstable();
-        let (all, mut left) = (weighted.iter().map(|(_, weight)| weight).sum::<usize>(), 0);
+        let all = weighted.iter().map(|(_, weight)| weight).sum::<usize>();
+        let mut left = 0;
         let sides = weighted.chunk_by(|a, b| a.0 == b.0).map(|same| {
             let smaller = left.min(all - left);
             left += same.iter().map(|(_, weight)| weight).sum::<usize>();
@@ -74,14 +75,19 @@ impl Table {
     /// Moves the leases and keys that belong to the child of a split out of this table, and returns the child's table.
     pub(crate) fn split(&mut self, parent: &Descriptor, child: &Descriptor, batch: &mut Batch) -> Ends {
         let ends = Ends::new(child);
-        (self.range, self.soon) = (parent.range.clone(), None);
+        self.range = parent.range.clone();
+        self.soon = None;
         let Some(state) = self.lease_clock else { return ends };
         let mut child_table = ends.lock();
-        (child_table.tracks_grants, child_table.may_have_older_keys) = (self.tracks_grants, true);
+        child_table.tracks_grants = self.tracks_grants;
+        child_table.may_have_older_keys = true;
         child_table.update_lease_clock(batch, |own| *own = state);
         child_table.shifts.clone_from(&self.shifts);
-        let (leases, leased) = (std::mem::take(&mut self.leases), std::mem::take(&mut self.leased));
-        (self.by_deadline, self.remote_leases, self.bytes) = Default::default();
+        let leases = std::mem::take(&mut self.leases);
+        let leased = std::mem::take(&mut self.leased);
+        self.by_deadline = Default::default();
+        self.remote_leases = Default::default();
+        self.bytes = Default::default();
         for half in [&mut *self, &mut *child_table] {
             let range = half.range.clone();
             half.shifts.retain(|shift| shift.range.overlaps(&range));
@@ -102,7 +108,8 @@ impl Table {
     /// Merges in the table of an absorbed partition whose version clock was at `clock`. The leader must have recorded this
     /// partition's lease clock timestamp after the absorbed partition's. Otherwise the shifted deadlines would be too early.
     pub(crate) fn merge(&mut self, other: Self, clock: Version, batch: &mut Batch) {
-        (self.soon, self.may_have_older_keys) = (None, true);
+        self.soon = None;
+        self.may_have_older_keys = true;
         let Some(theirs) = other.lease_clock else { return };
         let by_ms = (i128::from(self.led_ms()) - i128::from(theirs.ms)).clamp(i64::MIN.into(), i64::MAX.into()) as i64;
         // A past deadline must not become 0, which would mean that there has never been a key with a TTL.

@@ -76,16 +76,19 @@ impl Table {
     /// are part of the replicated format, because all replicas must reject the same writes.
     pub(crate) fn check(&self, deeds: &Deeds) -> Result<(), Reject> {
         let granted = deeds.grants.iter().map(|(id, (at, _))| (*id, at));
-        let (mut places, mut bytes) = (BTreeMap::new(), 0);
+        let mut places = BTreeMap::new();
+        let mut bytes = 0;
         for (id, at) in granted.chain(deeds.leased().map(|(_, id, at)| (id, at))) {
             let known = self.place_of(id).unwrap_or_else(|| *places.entry(id).or_insert(at));
             if known != at {
                 return Err(Reject::invalid(format!("lease {id} lies at another key; name that one, or draw a new number")));
             }
         }
-        let (mut added, mut keys) = (0, BTreeMap::new());
+        let mut added = 0;
+        let mut keys = BTreeMap::new();
         for (key, id, _) in deeds.leased().filter(|(key, id, _)| self.lease_of(key).is_none_or(|(own, _)| own != *id)) {
-            (added, bytes) = (added + 1, bytes + key.len());
+            added += 1;
+            bytes += key.len();
             *keys.entry(id).or_insert(self.keys_of(id).len()) += 1;
         }
         bytes += places.values().map(|at| at.len()).sum::<usize>();

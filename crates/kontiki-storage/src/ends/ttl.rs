@@ -98,7 +98,8 @@ impl Table {
     }
 
     pub(super) fn drop_old_shifts(&mut self, batch: &mut Batch) {
-        let (before, now) = (self.shifts.len(), self.led_ms());
+        let before = self.shifts.len();
+        let now = self.led_ms();
         self.shifts.retain(|shift| now <= shift.latest.saturating_add(SHIFT_KEPT_MS));
         if self.shifts.len() < before {
             self.store_shifts(batch);
@@ -120,7 +121,8 @@ impl Ends {
 
     /// Returns the first keys of a range that have a deadline record, as many as fit in one log entry.
     pub(crate) fn timed_keys(engine: &dyn Engine, range: &KeyRange) -> Result<Vec<Bytes>, Fault> {
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         walk(engine, schema::timed(range), |key, _, _| {
             if let Key::Timed { key } = key {
                 bytes += key.len();

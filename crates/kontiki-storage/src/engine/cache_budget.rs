@@ -58,7 +58,8 @@ impl std::fmt::Debug for CacheBudget {
 impl CacheBudget {
     /// A budget of `bytes_max`.
     pub fn new(bytes_max: usize) -> Self {
-        let (taken, now) = (AtomicUsize::new(0), AtomicU64::new(0));
+        let taken = AtomicUsize::new(0);
+        let now = AtomicU64::new(0);
         Self {
             bytes_max: bytes_max.into(),
             taken,

@@ -65,7 +65,8 @@ impl DeleteSample {
             return;
         }
         let sampled = (hash, schema::data_prefix_of(key));
-        let (bytes, mut keys) = (size_of_key(&sampled), self.0.lock());
+        let bytes = size_of_key(&sampled);
+        let mut keys = self.0.lock();
         // A key of a pinned (etcd-compatible) namespace can be large enough to displace all other keys from the sample.
         if bytes <= SAMPLE_BYTES_MAX / 8 && keys.versions.insert(sampled, version).is_none() {
             keys.bytes += bytes;
@@ -127,7 +128,8 @@ pub(super) fn probe(
     let tombstones = before.tombstones + after.tombstones;
     let is_many = tombstones >= SWEEP_TOMBSTONES_MIN;
     if is_many {
-        let (first, last) = (before.end.as_deref().unwrap_or(part), after.end.as_deref().unwrap_or(part));
+        let first = before.end.as_deref().unwrap_or(part);
+        let last = after.end.as_deref().unwrap_or(part);
         ranges.report(first, &schema::past(last), horizon, tombstones);
     }
     Ok((is_many, SEEKS_BYTES + before.read_bytes + after.read_bytes))
@@ -135,7 +137,9 @@ pub(super) fn probe(
 
 /// Moves the cursor with `step`, key by key, for as long as tombstones are dense.
 fn follow(cursor: &mut dyn Cursor, horizon: Version, step: fn(&mut dyn Cursor) -> Result<(), Fault>) -> Result<Run, Fault> {
-    let (mut run, mut credit, mut part) = (Run::default(), CREDIT_AT_START, Vec::new());
+    let mut run = Run::default();
+    let mut credit = CREDIT_AT_START;
+    let mut part = Vec::new();
     while credit > 0
         && let Some((next, _)) = schema::split_data(cursor.key())
     {
@@ -169,11 +173,13 @@ mod tests {
 
     #[test]
     fn a_full_sample_stays_bounded_and_keeps_old_and_new_deletes_alike() {
-        let (sample, deletes) = (DeleteSample::default(), 200_000);
+        let sample = DeleteSample::default();
+        let deletes = 200_000;
         for number in 1..=deletes {
             sample.deleted(&key::internal(NamespaceId::DEFAULT, format!("{number:0600}").as_bytes()), Version(number));
         }
-        let (older, all) = (sample.due(|_| Version(deletes / 2)), sample.due(|_| Version::MAX));
+        let older = sample.due(|_| Version(deletes / 2));
+        let all = sample.due(|_| Version::MAX);
         let bytes: usize = all.iter().map(|(sampled, _)| size_of_key(sampled)).sum();
         assert!((SAMPLE_BYTES_MAX - 1000..=SAMPLE_BYTES_MAX).contains(&bytes), "{bytes}");
         assert!((40..=60).contains(&(100 * older.len() / all.len())), "{} of {}", older.len(), all.len());

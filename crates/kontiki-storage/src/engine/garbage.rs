@@ -195,7 +195,8 @@ mod tests {
     #[test]
     fn a_sample_of_large_values_takes_few_of_them() {
         use crate::engine::{Batch, MemoryEngine};
-        let (engine, mut batch) = (MemoryEngine::new(), Batch::new());
+        let engine = MemoryEngine::new();
+        let mut batch = Batch::new();
         (0..=u8::MAX).for_each(|number| batch.put(&[b'k', number], &[0; 32 * 1024]));
         engine.write(&batch).expect("writes");
         assert_eq!(engine.sample(b"k", b"l", 512).expect("reads").read_bytes, RECORDS_MIN as u64 * (2 + 32 * 1024));

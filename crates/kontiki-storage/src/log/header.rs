@@ -145,7 +145,8 @@ impl Header {
         };
         let count = cursor.u64()?;
         let (store, rest) = cursor.0.split_first_chunk()?;
-        (header.store, cursor.0) = (StoreId(*store), rest);
+        header.store = StoreId(*store);
+        cursor.0 = rest;
         for _ in 0..count {
             header.groups.push(take_group(&mut cursor)?);
         }

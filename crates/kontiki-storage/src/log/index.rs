@@ -153,7 +153,8 @@ impl GroupIndex {
     }
 
     fn apply(&mut self, view: View<'_>, location: Location) -> Result<(), String> {
-        let (base, purged) = (self.base(), self.hard.bounds.purged);
+        let base = self.base();
+        let purged = self.hard.bounds.purged;
         self.hard.bounds.step(view)?;
         match view {
             View::Entry { .. } => {
@@ -169,7 +170,8 @@ impl GroupIndex {
             View::Truncate { .. } | View::Purge { .. } | View::Forget { .. } => {}
         }
         // Drop the locations that are now out of bounds: first those after the end, then those before the start.
-        let (first, next) = (self.hard.bounds.first, self.next());
+        let first = self.hard.bounds.first;
+        let next = self.next();
         let keep = usize::try_from(next.saturating_sub(base)).unwrap_or(usize::MAX).min(self.entries.len());
         let behind: u64 = self.entries.drain(keep..).map(|location| u64::from(location.length)).sum();
         let dead = usize::try_from(first.saturating_sub(base)).unwrap_or(usize::MAX).min(self.entries.len());

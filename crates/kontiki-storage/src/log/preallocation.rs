@@ -230,7 +230,8 @@ impl Preallocation {
     /// Fails if finishing the spare file would leave less than one segment's worth of free disk space. `made` bytes of the file
     /// exist already.
     fn check_room(&self, size: u64, made: u64) -> io::Result<()> {
-        let (free, wanted) = (self.disk.free_bytes()?, size.saturating_mul(2).saturating_sub(made));
+        let free = self.disk.free_bytes()?;
+        let wanted = size.saturating_mul(2).saturating_sub(made);
         if let Some(free) = free.filter(|free| *free < wanted) {
             let why = format!("{free} bytes are free, and {wanted} should be, so that the log has room; free some disk space");
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));

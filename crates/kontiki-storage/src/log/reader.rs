@@ -93,7 +93,8 @@ impl LogReader {
             if bytes > bytes_max && !runs.is_empty() {
                 break;
             }
-            let (start, end) = (u64::from(offset), u64::from(offset) + u64::from(length) + ENTRY_HEADER_BYTES as u64);
+            let start = u64::from(offset);
+            let end = u64::from(offset) + u64::from(length) + ENTRY_HEADER_BYTES as u64;
             match runs.last_mut() {
                 Some(run) if run.takes(segment, start, end) => {
                     run.end = end;

@@ -260,7 +260,9 @@ fn decode_one<'a>(cursor: &mut Cursor<'a>) -> Option<View<'a>> {
     let group = PartitionId(cursor.u64()?);
     Some(match kind {
         ENTRY => {
-            let (index, length, _crc) = (cursor.u64()?, cursor.u32()?, cursor.u32()?);
+            let index = cursor.u64()?;
+            let length = cursor.u32()?;
+            let _crc = cursor.u32()?;
             cursor.bytes(usize::try_from(length).ok()?)?;
             View::Entry { group, index, length }
         }
@@ -277,7 +279,8 @@ fn decode_one<'a>(cursor: &mut Cursor<'a>) -> Option<View<'a>> {
 pub(crate) fn entry_payload(bytes: &Bytes, group: PartitionId, index: u64) -> Option<Bytes> {
     let mut cursor = Cursor(bytes);
     let right = cursor.u8()? == ENTRY && cursor.u64()? == group.0 && cursor.u64()? == index;
-    let (length, crc) = (usize::try_from(cursor.u32()?).ok()?, cursor.u32()?);
+    let length = usize::try_from(cursor.u32()?).ok()?;
+    let crc = cursor.u32()?;
     let payload = cursor.bytes(length)?;
     let sum = entry_crc(bytes.get(..ENTRY_CRC_AT)?, payload, &[]);
     (right && sum == crc).then(|| bytes.slice(ENTRY_HEADER_BYTES..ENTRY_HEADER_BYTES + length))

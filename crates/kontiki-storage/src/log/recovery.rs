@@ -106,7 +106,8 @@ pub(crate) fn has_segments(disk: &dyn Disk) -> Result<bool, Fault> {
 /// that something else uses it too.
 fn list(disk: &dyn Disk) -> Result<(BTreeSet<u64>, Vec<u64>), Fault> {
     let names = disk.list().map_err(|error| Fault::io(format!("listing the raft log's directory {}", disk.place("")), error))?;
-    let (mut ids, mut spares) = (BTreeSet::new(), Vec::new());
+    let mut ids = BTreeSet::new();
+    let mut spares = Vec::new();
     for name in names {
         match FileKind::parse(&name) {
             Some(FileKind::Segment(id)) => {
@@ -173,10 +174,12 @@ fn check_store(chain: &[Link], store: StoreId) -> Result<(), Fault> {
 /// Creates the first segment of a new log.
 fn fresh(store: StoreId, spares: Preallocation) -> Result<Found, Fault> {
     let draft = spares.take(0)?;
-    let (size, groups) = (draft.size, Vec::new());
+    let size = draft.size;
+    let groups = Vec::new();
     let header = Header { id: 1, size, oldest: 1, previous: 0, previous_end: 0, first_sequence: 1, store, groups }.encode();
     draft.write(0, &header)?;
-    let (tail, filled) = (header.len() as u64, draft.filled);
+    let tail = header.len() as u64;
+    let filled = draft.filled;
     let active = Arc::new(spares.publish(draft, 1)?);
     let segments = BTreeMap::from([(1, Arc::clone(&active))]);
     Ok(Found { index: Index::default(), segments, active, tail, filled, next_sequence: 1, spares, torn: None })
@@ -199,7 +202,8 @@ pub(super) fn frame_at<'w>(window: &'w mut Window<'_>, offset: u64, end: u64) ->
             end.saturating_sub(offset)
         )));
     }
-    let (id, length) = (window.segment().id, usize::try_from(header.length).unwrap_or(usize::MAX));
+    let id = window.segment().id;
+    let length = usize::try_from(header.length).unwrap_or(usize::MAX);
     let body = window.get(offset + FRAME_HEADER_BYTES as u64, length)?;
     let sum = header.sum(id, body);
     if body.len() < length || sum != header.crc {
@@ -257,7 +261,8 @@ impl Replay {
     fn check_header(&self, link: &Link) -> Result<(), Fault> {
         let place = || format!("{} at byte 56", link.segment.place);
         if link.header.first_sequence != self.sequence {
-            let (stored, found) = (link.header.first_sequence, self.sequence);
+            let stored = link.header.first_sequence;
+            let found = self.sequence;
             let detail =
                 format!("it says that its first frame is {stored}, but the segments before it end with frame {}", found - 1);
             return Err(Fault::corrupt(place(), format!("{detail}; {ADVICE}")));
@@ -301,7 +306,8 @@ impl Replay {
     fn newest(&mut self, link: &Link, new_id: u64) -> Result<(), Fault> {
         let segment = &link.segment;
         let mut window = Window::new(segment);
-        let (mut offset, mut synced) = (link.first_frame(), 0);
+        let mut offset = link.first_frame();
+        let mut synced = 0;
         let why = loop {
             match frame_at(&mut window, offset, segment.size)? {
                 FrameAt::Good(header, body) if header.sequence == self.sequence && header.synced >= synced => {
@@ -333,7 +339,8 @@ impl Replay {
         while let Some((at, found)) = candidate(window, offset, self.sequence + 1..self.sequence.saturating_add(size))? {
             let good = matches!(frame_at(window, at, size)?, FrameAt::Good(..));
             if good && found.synced >= self.sequence {
-                let (frame, later) = (self.sequence, found.sequence);
+                let frame = self.sequence;
+                let later = found.sequence;
                 let detail = format!(
                     "frame {frame} is bad ({why}), but frame {later} at byte {at} is good and was written after frame {frame} was \
                      durable: this is damage, not an interrupted write; {ADVICE}"
@@ -397,7 +404,8 @@ fn move_newest(old: &Segment, end: u64, header: Header, spares: &Preallocation) 
     let mut out = Header { size: draft.size, ..header }.encode();
     let mut window = Window::new(old);
     let mut frame = FrameBuffer::default();
-    let (mut offset, mut written) = (out.len() as u64, 0);
+    let mut offset = out.len() as u64;
+    let mut written = 0;
     while offset < end {
         let FrameAt::Good(found, body) = frame_at(&mut window, offset, end)? else {
             spares.discard(&draft);

@@ -61,7 +61,8 @@ fn sweep(machine: &mut Machine) -> bool {
 /// Raises the GC horizon to the clock. Then searches for ranges with many tombstones and compacts them, until none is left.
 /// Returns the number of compactions.
 fn probe_and_sweep(machine: &mut Machine) -> usize {
-    let (engine, mut sweeps) = (machine.engine.clone(), usize::from(sweep(machine)));
+    let engine = machine.engine.clone();
+    let mut sweeps = usize::from(sweep(machine));
     while engine.horizons().is_probe_due() {
         engine.horizons().probe(&*engine).expect("probes");
         sweeps += usize::from(sweep(machine));
@@ -87,7 +88,8 @@ fn pinned_block(block: pinned::Block) -> Command<Bytes> {
 }
 
 fn pinned_put(number: u64) -> pinned::Op {
-    let (value, lease) = (Some("v".into()), Some(pinned::NO_LEASE));
+    let value = Some("v".into());
+    let lease = Some(pinned::NO_LEASE);
     pinned::Op::Put(pinned::Put { key: name(number), value, lease, with_previous: false })
 }
 
@@ -183,7 +185,8 @@ fn scattered_deletes_and_keys_that_were_put_again_cause_no_sweep() {
 #[test]
 fn single_deletes_of_a_pinned_namespace_are_swept_after_a_compaction() {
     let (_folder, engine) = rocks();
-    let (mut machine, keys) = (pinned_machine(engine), 3000);
+    let mut machine = pinned_machine(engine);
+    let keys = 3000;
     pinned_fill(&mut machine, keys);
     apply(&mut machine, &(0..keys).map(|number| pinned_txn(vec![pinned_delete(number, number + 1)])).collect::<Vec<_>>());
     assert_eq!(probe_and_sweep(&mut machine), 0, "only a compaction moves its horizon");
@@ -222,10 +225,12 @@ fn a_pinned_range_delete_is_skipped_and_swept_after_a_compaction() {
 fn apply_bounded(machine: &mut Machine, commands: &[Command<Bytes>], keys_max: usize) -> (Vec<Reply>, u64) {
     let encoded: Vec<_> = commands.iter().map(encoding::encode).collect();
     let entry = |(index, command)| Entry { index, position: b"p", membership: None, command: Some(command) };
-    let (next, mut most) = (machine.applied_index() + 1, 0);
+    let next = machine.applied_index() + 1;
+    let mut most = 0;
     loop {
         let entries = (next..).zip(encoded.iter().map(Vec::as_slice)).map(entry).collect();
-        let (mut work, mut result) = ([(&mut *machine, entries)], None);
+        let mut work = [(&mut *machine, entries)];
+        let mut result = None;
         most = most.max(steps(|| result = Machine::apply_bounded(&mut work, keys_max).remove(0)));
         if let Some(result) = result {
             return (result.expect("applies").expect("is written").replies, most);
@@ -276,10 +281,12 @@ fn no_step_of_a_pinned_apply_passes_many_tombstones() {
 #[test]
 fn a_pinned_transaction_pays_little_for_ranges_that_it_does_not_read() {
     let (_folder, engine) = rocks();
-    let (mut machine, keys) = (pinned_machine(engine), 3 * KEYS);
+    let mut machine = pinned_machine(engine);
+    let keys = 3 * KEYS;
     pinned_fill(&mut machine, keys);
     let exist = |to, relation| pinned::Compare { range: pinned_range(0, to).range, relation, target: pinned::Target::Version(0) };
-    let (put, list) = (vec![pinned_put(0)], vec![pinned::Op::Range(pinned_range(0, keys))]);
+    let put = vec![pinned_put(0)];
+    let list = vec![pinned::Op::Range(pinned_range(0, keys))];
     for block in [
         pinned::Block { compares: vec![exist(1, pinned::Relation::Greater)], success: put.clone(), failure: list },
         pinned::Block { compares: vec![exist(keys, pinned::Relation::Equal)], success: vec![], failure: put },
@@ -312,7 +319,8 @@ fn compare_replicas(
     make: impl Fn(Arc<MemoryEngine>) -> Machine,
     mut command: impl FnMut(Version) -> Command<Bytes>,
 ) {
-    let (mut skipping, mut plain) = (make(MemoryEngine::new()), make(MemoryEngine::new()));
+    let mut skipping = make(MemoryEngine::new());
+    let mut plain = make(MemoryEngine::new());
     for round in 0..rounds {
         let commands: Vec<_> = (0..=round % 3).map(|_| command(plain.reader().clock())).collect();
         for (at, reply) in apply_bounded(&mut skipping, &commands, 1 + round * 37 % 3000).0.into_iter().enumerate() {
@@ -343,7 +351,9 @@ fn compare_replicas_at_scale(rounds: usize, scale: u64) {
         rounds,
         |engine| machine(&engine),
         |clock| {
-            let (from, length, since) = (roll(200 * scale), roll(120 * scale), Version(clock.0.saturating_sub(roll(6))));
+            let from = roll(200 * scale);
+            let length = roll(120 * scale);
+            let since = Version(clock.0.saturating_sub(roll(6)));
             match roll(40) {
                 0 => Command::AdvanceHorizon { to: Version(clock.0.saturating_sub(8)) },
                 1..=3 => write(vec![], (from..from + length).map(|number| put(name(number), "v")).collect()),
@@ -366,7 +376,8 @@ fn gaps_change_no_reply_of_a_pinned_namespace() {
         600,
         |engine| pinned_machine(engine),
         |clock| {
-            let (from, length) = (roll(200), roll(100) + 1);
+            let from = roll(200);
+            let length = roll(100) + 1;
             let revision = (crate::pinned::revision_of(clock) - roll(6).cast_signed()).max(0);
             pinned_txn(match roll(10) {
                 0 => (from..from + length).map(pinned_put).collect(),
@@ -383,9 +394,11 @@ fn gaps_change_no_reply_of_a_pinned_namespace() {
 #[test]
 fn only_an_apply_that_misses_the_cache_prefetches() {
     let (_folder, engine) = rocks();
-    let (mut machine, calls) = (machine(&engine), Arc::new(AtomicUsize::new(0)));
+    let mut machine = machine(&engine);
+    let calls = Arc::new(AtomicUsize::new(0));
     let numbers = || (0..KEYS).step_by(250);
-    let (counted, probed) = (calls.clone(), engine.clone());
+    let counted = calls.clone();
+    let probed = engine.clone();
     machine.set_prefetcher(Arc::new(move |prefetch: &Arc<Prefetch>| {
         counted.fetch_add(1, Ordering::Relaxed);
         let is_cached = |number| {
@@ -412,7 +425,9 @@ fn only_an_apply_that_misses_the_cache_prefetches() {
 #[test]
 fn a_list_in_pages_and_a_poll_count_their_range_once_while_it_changes() {
     let (_folder, engine) = rocks();
-    let (mut machine, keys, mut roll) = (pinned_machine(engine), 2000, dice(3));
+    let mut machine = pinned_machine(engine);
+    let keys = 2000;
+    let mut roll = dice(3);
     pinned_fill(&mut machine, keys);
     let first =
         |from: &Bytes, limit| pinned::Range { range: KeyRange::new(from.clone(), "l"), limit, ..pinned::Range::default() };

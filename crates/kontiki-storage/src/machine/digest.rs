@@ -42,7 +42,8 @@ impl Export {
         bytes_max: usize,
         mut progress: impl FnMut(u64),
     ) -> Result<Digest, Fault> {
-        let (mut checksum, mut digest) = (crc32fast::Hasher::new(), Digest::default());
+        let mut checksum = crc32fast::Hasher::new();
+        let mut digest = Digest::default();
         if from.is_empty() {
             let header = self.header();
             checksum.update(&encoding::encode(&(&header.descriptor, header.clock, header.horizon)));
@@ -55,7 +56,8 @@ impl Export {
             digest.bytes += (key.len() + record.len()) as u64;
             progress(digest.bytes);
         })?;
-        (digest.to, digest.checksum) = (to, checksum.finalize());
+        digest.to = to;
+        digest.checksum = checksum.finalize();
         Ok(digest)
     }
 
@@ -97,7 +99,8 @@ impl Export {
     fn walk(&self, from: &[u8], to: &[u8], bytes_max: usize, mut visit: impl FnMut(&[u8], &[u8])) -> Result<Bytes, Fault> {
         let mut read_bytes = 0;
         for (start, end) in ranges(self.header()) {
-            let (start, end) = (from.max(&start), if to.is_empty() { &end } else { to.min(&end) });
+            let start = from.max(&start);
+            let end = if to.is_empty() { &end } else { to.min(&end) };
             if start >= end {
                 continue;
             }
@@ -106,7 +109,8 @@ impl Export {
             // The prefix of the last key for which a version at or below the horizon has been seen.
             let mut settled = self.settled_before(start)?;
             while cursor.valid() {
-                let (key, record) = (cursor.key(), cursor.value());
+                let key = cursor.key();
+                let record = cursor.value();
                 let old = schema::split_data(key).filter(|(_, version)| *version <= self.header().horizon);
                 let is_obsolete = old.is_some_and(|(prefix, _)| prefix == settled);
                 if read_bytes >= bytes_max.max(1) {
@@ -153,7 +157,8 @@ pub fn share_before(engine: &dyn Engine, descriptor: &Descriptor, position: &[u8
     if position <= from.as_slice() || from >= to {
         return Ok(0);
     }
-    let (before, all) = (engine.stored_bytes(&from, position.min(&to))?, engine.stored_bytes(&from, &to)?);
+    let before = engine.stored_bytes(&from, position.min(&to))?;
+    let all = engine.stored_bytes(&from, &to)?;
     let share = u128::from(before.min(all)) * u128::from(DATA_PPM) / u128::from(all.max(1));
     Ok(u32::try_from(share).unwrap_or(DATA_PPM))
 }

@@ -35,7 +35,8 @@ impl EventBuffer {
 
     /// Adds the rows of a batch. They share one allocation.
     pub(super) fn follow(&mut self, batch: &Batch, closed: Version) {
-        let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut ends = Vec::new();
         let records = || batch.changes().filter_map(data_of).filter(|(_, version, ..)| *version > self.since);
         bytes.reserve_exact(records().map(|(part, .., record)| part.len() + record.len()).sum());
         for (part, version, on_disk, record) in records() {

@@ -66,7 +66,8 @@ impl ApplyContext<'_, '_> {
     /// Drops leases and deadline records. The leader has already deleted their keys. If a lease still has keys in this partition,
     /// it is kept without a deadline, like a lease whose home key is in another partition.
     fn purge(&mut self, range: &KeyRange, leases: &[LeaseId], keys: &[Bytes]) -> StepReply {
-        let (range, mut table) = (range.intersect(&self.state.descriptor.range), self.state.ends.lock());
+        let range = range.intersect(&self.state.descriptor.range);
+        let mut table = self.state.ends.lock();
         let mut dropped = (0, 0);
         for lease in leases {
             if table.place_of(*lease).is_some_and(|at| range.contains(at)) {

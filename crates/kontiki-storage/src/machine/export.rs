@@ -92,7 +92,8 @@ impl Export {
         let mut bytes = Vec::new();
         let mut count = 0;
         while cursor.valid() {
-            let (key, value) = (cursor.key(), cursor.value());
+            let key = cursor.key();
+            let value = cursor.value();
             if count > 0 && bytes.len() + ROW_HEADER_BYTES + key.len() + value.len() > bytes_max {
                 break;
             }
@@ -113,13 +114,15 @@ impl Export {
 impl Rows {
     /// Validates received bytes. If they are malformed, the fault says how.
     pub fn new(bytes: Bytes) -> Result<Self, Fault> {
-        let (mut rest, mut count) = (&bytes[..], 0);
+        let mut rest = &bytes[..];
+        let mut count = 0;
         while !rest.is_empty() {
             let at = bytes.len() - rest.len();
             let (_, after) = split(rest).ok_or_else(|| {
                 Fault::corrupt(format!("row {count} of a chunk, at byte {at} of {}", bytes.len()), "it is truncated")
             })?;
-            (rest, count) = (after, count + 1);
+            rest = after;
+            count += 1;
         }
         Ok(Self { bytes, count })
     }

@@ -125,7 +125,8 @@ impl Load {
         self.key.extend(namespace.0.to_be_bytes());
         self.key.extend_from_slice(user);
         if self.room.0 == 0 || self.room.1 == 0 {
-            (self.version, self.room) = (self.version.next(ClockKind::Hybrid, 0), (VERSION_ROWS_MAX, VERSION_BYTES_MAX));
+            self.version = self.version.next(ClockKind::Hybrid, 0);
+            self.room = (VERSION_ROWS_MAX, VERSION_BYTES_MAX);
         }
         self.room = (self.room.0 - 1, self.room.1.saturating_sub(user.len() + value.len()));
         let staged = self.stage(namespace, value, ttl_ms);
@@ -153,7 +154,8 @@ impl Load {
 
     /// Stages the records of the row whose key and version are `self.key` and `self.version`.
     fn stage(&mut self, namespace: NamespaceId, value: &[u8], ttl_ms: Option<u64>) -> Result<(), Fault> {
-        let (key, version) = (&self.key[..], self.version);
+        let key = &self.key[..];
+        let version = self.version;
         let flags = ttl_ms.map_or(Flags::None, |ttl_ms| Flags::Ends(Lifetime::Timed { ttl_ms }));
         let on_disk = Key::Data { key, version };
         self.buffer.clear();

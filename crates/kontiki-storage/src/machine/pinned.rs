@@ -41,7 +41,8 @@ impl ApplyContext<'_, '_> {
         if self.state.pinned.is_none() {
             return Err(Reject::invalid(format!("{} holds no pinned namespace", self.state.descriptor.id)).into());
         }
-        let (before, fingerprint) = (self.revision(), fingerprint(change));
+        let before = self.revision();
+        let fingerprint = fingerprint(change);
         if let Some(request) = request {
             match self.state.sessions.admit(request, fingerprint) {
                 Admission::Known(Outcome::Pinned(first)) => return self.repeat(request, change, first),
@@ -182,7 +183,8 @@ impl ApplyContext<'_, '_> {
         if revision > self.revision() {
             return Err(Refusal::FutureRevision);
         }
-        (self.state.horizon, self.changed.horizon) = (version_of(revision), true);
+        self.state.horizon = version_of(revision);
+        self.changed.horizon = true;
         Ok(())
     }
 
@@ -241,7 +243,8 @@ impl ApplyContext<'_, '_> {
 
     /// Writes the record of a key-value pair, and updates the key's lease.
     fn write_pair(&mut self, pair: &Pair) {
-        let (key, version) = (key::internal(self.namespace(), &pair.key), version_of(pair.modified));
+        let key = key::internal(self.namespace(), &pair.key);
+        let version = version_of(pair.modified);
         let before = self.batch.size_bytes();
         self.batch.put_with(|out| Key::Data { key: &key, version }.encode_into(out), |out| record::pair_into(pair, out));
         self.changed.pinned.written_bytes += self.batch.size_bytes() - before;
@@ -249,7 +252,8 @@ impl ApplyContext<'_, '_> {
             self.engine.horizons().deletes().deleted(&key, version);
         }
         if self.state.has_ends {
-            let (mut table, at) = (self.state.ends.lock(), &self.state.descriptor.range.start);
+            let mut table = self.state.ends.lock();
+            let at = &self.state.descriptor.range.start;
             table.detach(&key, &mut self.batch);
             if pair.lease != NO_LEASE {
                 table.attach(&key, version, (LeaseId(pair.lease.cast_unsigned()), at), &mut self.batch);

@@ -171,7 +171,8 @@ impl ApplyContext<'_, '_> {
         if own.contains(&key) && key <= slot {
             return Ok(());
         }
-        let (prefix, bound) = (key::display_user(append_prefix(slot)), key::display_user(&own.start));
+        let prefix = key::display_user(append_prefix(slot));
+        let bound = key::display_user(&own.start);
         Err(Reject::invalid(format!(
             "a partition begins at `{bound}`, behind the key that an append to `{prefix}` would make; merge there, or take another prefix"
         )))

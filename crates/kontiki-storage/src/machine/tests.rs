@@ -346,7 +346,8 @@ pub(super) fn beside_apply(
     look: impl Fn(usize, &dyn Fn() -> bool) -> u64 + Sync,
 ) -> u64 {
     let ended = std::sync::atomic::AtomicBool::new(false);
-    let (ended, look) = (&ended, &look);
+    let ended = &ended;
+    let look = &look;
     std::thread::scope(|scope| {
         let start = |reader| scope.spawn(move || look(reader, &|| !ended.load(Ordering::Acquire)));
         let readers: Vec<_> = (0..readers).map(start).collect();
@@ -366,7 +367,8 @@ fn readers_beside_apply_see_whole_writes() {
     let commands = (0..20_000).map(|_| write(vec![], vec![put("a", "x"), put("b", "x")]));
     let changes = beside_apply(&mut machine, commands, 1, |_, goes_on| {
         let keys = vec![user("a"), user("b")];
-        let (mut last, mut changes) = (Version::ZERO, 0);
+        let mut last = Version::ZERO;
+        let mut changes = 0;
         while goes_on() {
             let ReadData::Values(values) = reader.read(&Read::Get { keys: keys.clone() }, None).expect("reads").data else {
                 panic!("values")

@@ -27,7 +27,8 @@ pub(crate) fn changes_with(
     asked: &Changes,
     at: Version,
 ) -> Result<(Vec<Change>, Option<Bytes>), Fault> {
-    let (mut changes, mut bytes) = (Vec::new(), 0);
+    let mut changes = Vec::new();
+    let mut bytes = 0;
     if asked.range.is_empty() || asked.after >= at {
         return Ok((changes, None));
     }

@@ -102,7 +102,8 @@ impl<'a> Forward<'a> {
         self.part.clear();
         self.part.extend_from_slice(part);
         let mut steps = 0;
-        let (mut found, mut tombstone) = (false, None);
+        let mut found = false;
+        let mut tombstone = None;
         while let Some(version) = version_here(&*self.cursor, &self.part)? {
             if version > self.at {
                 self.newer = (self.newer.0 + 1, version);

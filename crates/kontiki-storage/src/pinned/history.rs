@@ -99,7 +99,8 @@ impl Fill {
 /// keys.
 fn first_change(pairs: Pairs<'_>, range: &KeyRange, from: Revision, upto: Revision) -> Result<Revision, Fault> {
     let (start, end) = schema::data(&KeyRange::in_namespace(pairs.namespace, &range.start, &range.end));
-    let (mut cursor, mut first) = (pairs.engine.cursor(&start, &end)?, upto + 1);
+    let mut cursor = pairs.engine.cursor(&start, &end)?;
+    let mut first = upto + 1;
     cursor.seek(&start)?;
     for _ in 0..usize::try_from(upto - from).unwrap_or(0).min(SCAN_KEYS_LOOKED_AT_MAX) {
         if !cursor.valid() {
@@ -126,13 +127,15 @@ pub(crate) fn read_history(
     asked: &History,
     compacted: Revision,
 ) -> Result<Result<Page, Refusal>, Fault> {
-    let (from, mut fill) = (asked.from.max(FIRST_REVISION + 1), Fill::default());
+    let from = asked.from.max(FIRST_REVISION + 1);
+    let mut fill = Fill::default();
     let may_skip = from > compacted && !asked.range.is_empty() && asked.upto - from >= PAGE_REVISIONS_MAX as Revision;
     let from = if may_skip { first_change(pairs, &asked.range, from, asked.upto)? } else { from };
     if from > asked.upto {
         return Ok(Ok((Vec::new(), asked.upto.max(asked.from - 1))));
     }
-    let (first, mut reached) = (key_of(partition, from, 0).encode(), from - 1);
+    let first = key_of(partition, from, 0).encode();
+    let mut reached = from - 1;
     let mut cursor = pairs.engine.cursor(&first, &key_of(partition, asked.upto + 1, 0).encode())?;
     cursor.seek(&first)?;
     while cursor.valid() {
@@ -145,7 +148,8 @@ pub(crate) fn read_history(
             break;
         }
         let keys: Stored<&[u8]> = encoding::decode(cursor.value()).map_err(|error| corrupt(error.to_string()))?;
-        (reached, fill.looked_at) = (revision, fill.looked_at + keys.len());
+        reached = revision;
+        fill.looked_at += keys.len();
         for (key, is_deleted) in keys.into_iter().filter(|(key, _)| asked.range.contains(key)) {
             let key = Bytes::copy_from_slice(key);
             let pair = if is_deleted { Some(Pair::deleted(key, revision)) } else { pairs.get(&key, revision)? };
@@ -203,7 +207,8 @@ impl Recent {
     /// memory.
     pub(crate) fn growth(&self, range: &KeyRange, after: Revision, upto: Revision) -> Option<i64> {
         let oldest = number(self.revisions.front()?);
-        let (from, to) = (usize::try_from(after + 1 - oldest).ok()?, usize::try_from(upto + 1 - oldest).ok()?);
+        let from = usize::try_from(after + 1 - oldest).ok()?;
+        let to = usize::try_from(upto + 1 - oldest).ok()?;
         let revisions = (from <= to && to <= self.revisions.len()).then(|| self.revisions.range(from..to))?;
         let inside = revisions.flat_map(|events| events.iter()).filter(|event| range.contains(&event.pair.key));
         Some(inside.map(|event| i64::from(!event.pair.is_deleted()) - i64::from(event.previous.is_some())).sum())
@@ -212,13 +217,15 @@ impl Recent {
     /// Returns one page, if its first revision is in memory.
     pub(crate) fn page(&self, asked: &History) -> Option<Page> {
         let skipped = usize::try_from(asked.from.checked_sub(number(self.revisions.front()?))?).ok()?;
-        let (mut fill, mut reached) = (Fill::default(), None);
+        let mut fill = Fill::default();
+        let mut reached = None;
         for events in self.revisions.range(skipped.min(self.revisions.len())..) {
             if fill.is_full() || number(events) > asked.upto {
                 break;
             }
             events.iter().filter(|event| asked.range.contains(&event.pair.key)).for_each(|event| fill.add(event.clone()));
-            (reached, fill.looked_at) = (Some(number(events)), fill.looked_at + events.len());
+            reached = Some(number(events));
+            fill.looked_at += events.len();
         }
         Some((fill.events, reached?))
     }

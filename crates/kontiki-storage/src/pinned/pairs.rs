@@ -102,15 +102,18 @@ impl Pairs<'_> {
         } else if goes_on {
             let internal = KeyRange::in_namespace(self.namespace, &range.start, &range.end);
             let mut walk = Forward::skipping(self.engine, Some(self.hints), &internal, version_of(at), Version::MAX)?;
-            let (mut key, mut has_more) = (Vec::new(), true);
+            let mut key = Vec::new();
+            let mut has_more = true;
             while goes_on && has_more {
                 has_more = walk.pass(|cursor, part, version| {
                     key.clear();
                     schema::put_data_key(&mut key, part)
                         .ok_or_else(|| Fault::corrupt(schema::place(part), "it does not parse"))?;
-                    let (user, mut is_replaced) = (&key[NAMESPACE_PREFIX_BYTES..], false);
+                    let user = &key[NAMESPACE_PREFIX_BYTES..];
+                    let mut is_replaced = false;
                     while let Some(pair) = newer.next_if(|pair| goes_on && pair.key[..] <= *user) {
-                        (is_replaced, goes_on) = (pair.key == user, show(pair.borrowed()));
+                        is_replaced = pair.key == user;
+                        goes_on = show(pair.borrowed());
                     }
                     if goes_on && !is_replaced {
                         goes_on = stored(user, version, cursor.key(), cursor.value())?.is_none_or(&mut show);

@@ -96,7 +96,9 @@ impl Recount {
     /// Counts the next records, bypassing the block cache. Returns whether the count is finished.
     pub(crate) fn step(&mut self, engine: &dyn Engine) -> Result<bool, Fault> {
         let view = engine.view();
-        let (mut cursor, mut effort, mut key) = (view.cursor(&self.next, &self.to)?, 0, Vec::new());
+        let mut cursor = view.cursor(&self.next, &self.to)?;
+        let mut effort = 0;
+        let mut key = Vec::new();
         cursor.seek(&self.next)?;
         while cursor.valid() {
             if effort >= STEP_BYTES {

@@ -155,7 +155,8 @@ impl Run<'_> {
         let is_in_key_order = field == Field::Key && order != Order::Descending;
         let needs_all = !is_in_key_order && (is_filtered || order != Order::Unstated);
         let is_inside = |found, (least, most)| (least == 0 || found >= least) && (most == 0 || found <= most);
-        let (mut page, mut bytes) = (Page::default(), self.bytes);
+        let mut page = Page::default();
+        let mut bytes = self.bytes;
         self.each(&asked.range, asked.revision, |mut pair| {
             page.count += 1;
             let has_room = needs_all || page.pairs.len() <= limit;
@@ -194,7 +195,8 @@ impl Run<'_> {
     /// Runs a put. No earlier operation can have changed the key, because `Txn::check` rejects that.
     fn put(&mut self, put: &Put) -> Result<OpReply, Stop> {
         put.lease.filter(|lease| *lease != NO_LEASE).map_or(Ok(()), self.stage.check_lease)?;
-        let (previous, modified) = (self.stage.pairs.get(&put.key, self.stage.revision)?, self.stage.revision + 1);
+        let previous = self.stage.pairs.get(&put.key, self.stage.revision)?;
+        let modified = self.stage.revision + 1;
         let before = previous.as_ref();
         let pair = Pair {
             key: put.key.clone(),
@@ -221,7 +223,9 @@ impl Run<'_> {
     }
 
     fn delete(&mut self, delete: &Delete) -> Result<OpReply, Stop> {
-        let (mut found, mut bytes, modified) = (Vec::new(), 0, self.stage.revision + 1);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        let modified = self.stage.revision + 1;
         let buffer_left = RECENT_BYTES_MAX.saturating_sub(self.deleted_bytes);
         self.each(&delete.range, 0, |pair| {
             bytes += pair.size_bytes();
@@ -233,7 +237,8 @@ impl Run<'_> {
         })?;
         self.deleted_bytes += bytes;
         self.keep(if delete.with_previous { bytes } else { 0 })?;
-        let (count, returned) = (found.len() as u64, if delete.with_previous { found.clone() } else { Vec::new() });
+        let count = found.len() as u64;
+        let returned = if delete.with_previous { found.clone() } else { Vec::new() };
         self.events.extend(
             found.into_iter().map(|pair| Event { pair: Pair::deleted(pair.key.clone(), modified), previous: Some(pair) }),
         );

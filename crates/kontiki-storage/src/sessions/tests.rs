@@ -75,7 +75,8 @@ fn a_record_that_does_not_parse_is_a_fault_that_names_it() {
 
 #[test]
 fn too_many_sessions_push_out_the_least_recently_used() {
-    let (engine, mut table) = (MemoryEngine::new(), table());
+    let engine = MemoryEngine::new();
+    let mut table = table();
     let sessions: Vec<_> = (1..=SESSIONS_MAX as u64).map(|version| table.open(Version(version), ClockKind::Hybrid)).collect();
     assert_eq!(table.len(), SESSIONS_MAX);
     remember(&mut table, sessions[0], 1, done(5000), 5000);
@@ -89,7 +90,8 @@ fn too_many_sessions_push_out_the_least_recently_used() {
 
 #[test]
 fn too_many_replies_push_out_the_lowest_and_all_below_them() {
-    let (engine, mut table) = (MemoryEngine::new(), table());
+    let engine = MemoryEngine::new();
+    let mut table = table();
     let session = table.open(Version(1), ClockKind::Hybrid);
     let last = 2 * SESSION_REPLIES_MAX as u64;
     for sequence in (2..=last).step_by(2).chain([last + 2]) {
@@ -103,7 +105,8 @@ fn too_many_replies_push_out_the_lowest_and_all_below_them() {
 
 #[test]
 fn one_session_cannot_fill_the_table() {
-    let (engine, mut table) = (MemoryEngine::new(), table());
+    let engine = MemoryEngine::new();
+    let mut table = table();
     let session = table.open(Version(1), ClockKind::Hybrid);
     for sequence in 1..=40 {
         remember(&mut table, session, sequence, failed(16 * 1024), sequence);
@@ -116,7 +119,8 @@ fn one_session_cannot_fill_the_table() {
 
 #[test]
 fn a_full_table_pushes_out_the_least_recently_used() {
-    let (engine, mut table) = (MemoryEngine::new(), table());
+    let engine = MemoryEngine::new();
+    let mut table = table();
     let mut sessions = Vec::new();
     for at in 1..=70 {
         let session = table.open(Version(100 * at), ClockKind::Hybrid);
@@ -172,7 +176,8 @@ fn a_fingerprint_tells_requests_apart_and_never_changes() {
 
 #[test]
 fn golden_records_of_watermarks_and_an_adopted_session() {
-    let (engine, mut table) = (MemoryEngine::new(), table());
+    let engine = MemoryEngine::new();
+    let mut table = table();
     table.track_evictions(Version(3), Version(5));
     let mut batch = Batch::new();
     table.clone().write_changes(&mut batch);
@@ -191,7 +196,8 @@ fn golden_records_of_watermarks_and_an_adopted_session() {
 
 #[test]
 fn too_many_openers_share_a_watermark_that_covers_all_their_evicted_sessions() {
-    let (engine, mut table) = (MemoryEngine::new(), table());
+    let engine = MemoryEngine::new();
+    let mut table = table();
     table.track_evictions(Version::ZERO, Version::ZERO);
     let of = |opener: u64, opened| SessionId { partition: PartitionId(opener), opened: Version(opened) };
     let last = 10 + 2 * kontiki_types::limits::SESSION_WATERMARKS_MAX as u64;

@@ -49,7 +49,8 @@ fn value(seed: u64, noisy: usize) -> Vec<u8> {
 impl Data {
     fn write(&mut self, key: Bytes, value: Option<&[u8]>) {
         self.version += 1;
-        let (on_disk, mut record) = (schema::Key::Data { key: &key, version: Version(self.version) }.encode(), Vec::new());
+        let on_disk = schema::Key::Data { key: &key, version: Version(self.version) }.encode();
+        let mut record = Vec::new();
         match value {
             Some(value) => mvcc::put_into(value, &mut record),
             None => mvcc::delete_into(&mut record),
@@ -79,7 +80,8 @@ impl Data {
     /// Asserts that the size is within 10% of the truth, and that 42% to 58% of the bytes precede the middle key.
     #[track_caller]
     fn check(&self, range: &KeyRange) -> Size {
-        let (size, truth) = (self.size(range), self.truth(range));
+        let size = self.size(range);
+        let truth = self.truth(range);
         assert!(size.live_bytes.abs_diff(truth) <= truth / 10, "{}: {size:?}, in truth {truth}", self.name);
         let left = self.truth(&KeyRange::new(range.start.clone(), size.middle.clone().expect("a middle")));
         assert!((42..=58).contains(&(left * 100 / truth)), "{}: {left} of {truth} lie before the middle of {size:?}", self.name);

@@ -55,7 +55,8 @@ pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>,
 
 /// Returns the operations that turn the stored accounts and roles from `before` into `after`.
 pub fn change_logins(before: &Logins, after: &Logins) -> Vec<Op<Bytes>> {
-    let (mut stale, mut ops) = (before.records(), Vec::new());
+    let mut stale = before.records();
+    let mut ops = Vec::new();
     let key_of = |suffix: &[u8]| system_key(&[LOGINS, suffix].concat());
     for (suffix, value) in after.records() {
         if stale.remove(&suffix).as_ref() != Some(&value) {
@@ -76,7 +77,8 @@ fn namespace(row: &Row) -> Result<Namespace, Fault> {
         Ok((namespace, named_at)) => (namespace, named_at, Quotas::UNLIMITED),
         Err(_) => decode(row)?,
     };
-    (namespace.named_at, namespace.quotas.total_bytes) = (named_at, total_bytes);
+    namespace.named_at = named_at;
+    namespace.quotas.total_bytes = total_bytes;
     Ok(namespace)
 }
 
@@ -195,7 +197,8 @@ mod tests {
 
     #[test]
     fn only_the_changed_records_of_logins_are_written() {
-        let (mut before, mut after) = (Logins::default(), Logins::default());
+        let mut before = Logins::default();
+        let mut after = Logins::default();
         before.roles.extend([("kept".to_owned(), Vec::new()), ("old".to_owned(), Vec::new())]);
         after.roles.insert("kept".to_owned(), Vec::new());
         assert_eq!(change_logins(&before, &after), [Op::Delete { key: Bytes::from_static(b"\0\0\0\0logins/role/old") }]);

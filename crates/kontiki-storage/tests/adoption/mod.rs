@@ -91,7 +91,8 @@ impl Cluster {
         if self.is_upgraded {
             self.adopt(key, request.session);
         }
-        let (epoch, put) = (self.node.holder(&key_of(key)).descriptor().epoch, Op::Put { key: key_of(key), value: Bytes::new() });
+        let epoch = self.node.holder(&key_of(key)).descriptor().epoch;
+        let put = Op::Put { key: key_of(key), value: Bytes::new() };
         let writes = vec![Write { epoch, request: Some(request), conditions: vec![], ops: vec![put] }];
         let Reply::Writes(mut replies) = self.node.apply(self.home(key), Command::Writes { stamp_ms: 0, writes }) else {
             panic!("a write is answered as one")

@@ -264,7 +264,8 @@ impl Runner for EngineRunner {
                 self.fixture.engine().compact(&from, &to).map(|()| String::new()).map_err(Into::into)
             }
             "crash" => {
-                (self.stage, self.views) = (None, BTreeMap::new());
+                self.stage = None;
+                self.views = BTreeMap::new();
                 self.fixture.crash();
                 Ok(String::new())
             }

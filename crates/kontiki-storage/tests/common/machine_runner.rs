@@ -166,7 +166,8 @@ impl MachineRunner {
         for argument in args {
             let Argument::KeyValue(name, value) = argument else { return Err(format!("what is {argument}?").into()) };
             let (first, second) = value.split_once('/').unwrap_or((value, ""));
-            let (key, rest) = (internal(first), Bytes::from(bytes(second)));
+            let key = internal(first);
+            let rest = Bytes::from(bytes(second));
             match name.as_str() {
                 "by" => {
                     let unknown = SessionId { partition: self.partition, opened: Version(9) };
@@ -184,7 +185,8 @@ impl MachineRunner {
                 "add" => {
                     let numbers = second.split('/').map(str::parse).collect::<Result<Vec<i64>, _>>()?;
                     let mut increment = Box::new(Increment::by(numbers[0]));
-                    (increment.min, increment.max) = (numbers.get(1).copied(), numbers.get(2).copied());
+                    increment.min = numbers.get(1).copied();
+                    increment.max = numbers.get(2).copied();
                     write.ops.push(Op::Add { key, increment });
                 }
                 "range" => {
@@ -255,8 +257,10 @@ impl MachineRunner {
     fn scan(&self, line: &Line) -> Output {
         let mut args = line.consume_args();
         let at = args.take_key("at").map(parse);
-        let (rows_max, bytes_max) = (args.take_key("rows"), args.take_key("bytes"));
-        let (reverse, keys_only) = (args.take_key("reverse").is_some(), args.take_key("keys_only").is_some());
+        let rows_max = args.take_key("rows");
+        let bytes_max = args.take_key("bytes");
+        let reverse = args.take_key("reverse").is_some();
+        let keys_only = args.take_key("keys_only").is_some();
         let own = self.machine()?.descriptor().range.clone();
         let start = args.next_pos().map_or(own.start, internal);
         let end = args.next_pos().map_or(own.end, internal);
@@ -279,9 +283,11 @@ impl MachineRunner {
 
     fn changes(&self, line: &Line) -> Output {
         let mut args = line.consume_args();
-        let (at, after) = (args.take_key("at").map(parse), parse(args.take_key("after").ok_or("changes after=VERSION")?));
+        let at = args.take_key("at").map(parse);
+        let after = parse(args.take_key("after").ok_or("changes after=VERSION")?);
         let mut number = |key: &str, or: u32| args.take_key(key).map_or(or, |text| text.parse().expect("a number"));
-        let (rows_max, bytes_max) = (number("rows", 100), number("bytes", 10_000));
+        let rows_max = number("rows", 100);
+        let bytes_max = number("bytes", 10_000);
         let own = self.machine()?.descriptor().range.clone();
         let start = args.next_pos().map_or(own.start, internal);
         let end = args.next_pos().map_or(own.end, internal);
@@ -304,8 +310,10 @@ impl MachineRunner {
     fn status(&self) -> Output {
         let machine = self.machine()?;
         let show_bytes = |bytes: Option<&[u8]>| bytes.map_or("none".to_owned(), text);
-        let (position, membership) = (show_bytes(machine.position()), show_bytes(machine.membership()));
-        let (index, clock) = (machine.applied_index(), show(machine.reader().clock()));
+        let position = show_bytes(machine.position());
+        let membership = show_bytes(machine.membership());
+        let index = machine.applied_index();
+        let clock = show(machine.reader().clock());
         let descriptor = show_descriptor(&machine.descriptor());
         Ok(format!("{descriptor}: applied {index} at {position}, membership {membership}, clock {clock}"))
     }

@@ -119,7 +119,8 @@ impl Node {
                 machine.install(import).expect("installs");
             }
         }
-        (self.engine, self.machines) = (new.engine, new.machines);
+        self.engine = new.engine;
+        self.machines = new.machines;
     }
 
     /// One record of the engine.
@@ -138,7 +139,8 @@ impl Node {
     /// Checks a follower that applies each log as late as possible, and so in the largest batches. The follower must return the
     /// same replies, create the same children and end in the same state.
     pub(crate) fn check_follower(&self) {
-        let (mut follower, mut waiting) = (Self::new(&self.first), BTreeMap::<_, Vec<_>>::new());
+        let mut follower = Self::new(&self.first);
+        let mut waiting = BTreeMap::<_, Vec<_>>::new();
         for (partition, logged) in &self.log {
             if let (Command::Reshape(reshape), Reply::Descriptor(_)) = logged
                 && let Reshape::Absorb { right, .. } = **reshape

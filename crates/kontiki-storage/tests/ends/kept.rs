@@ -95,7 +95,8 @@ fn a_transaction_does_not_keep_an_overdue_counter_alive() {
 #[test]
 fn only_the_expiry_of_the_row_before_is_kept() {
     let put = || Op::Put { key: internal("w"), value: "1".into() };
-    let (delete, end) = (|| Op::Delete { key: internal("w") }, || Op::End { lease: LEASE, at: internal("x") });
+    let delete = || Op::Delete { key: internal("w") };
+    let end = || Op::End { lease: LEASE, at: internal("x") };
     let cases = [
         (vec![keep("w"), add("w", 700)], Some(Ttl::Unlimited)),
         (vec![add("w", 500), put(), add("w", 700)], Some(Ttl::Unlimited)),
@@ -123,7 +124,8 @@ fn adds_do_not_keep_the_key_of_an_expired_remote_lease_alive() {
     let mut node = with_a_lease();
     apply(&mut node, 0, write(vec![leased("c")]));
     node.split(internal("m"), false);
-    let (left, asked_at) = (node.holder(&internal("c")).descriptor(), node.holder(&internal("c")).reader().clock());
+    let left = node.holder(&internal("c")).descriptor();
+    let asked_at = node.holder(&internal("c")).reader().clock();
     let gone = ends(EndStep::Gone { leases: vec![LEASE], asked_at })(left.epoch);
     for (step, expected) in [(write(vec![add("c", 500)])(left.epoch), Some(Ttl::Leased(LEASE))), (gone, None)] {
         node.apply(left.id, Command::Led { led_ms: 0, stamp_ms: 0, after: Version::ZERO, steps: vec![step] });

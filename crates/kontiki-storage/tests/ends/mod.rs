@@ -73,7 +73,9 @@ impl Walk {
         let Some(number) = here.get(self.below(here.len().max(1))).copied() else {
             return Op::Put { key: own.start.clone(), value: Bytes::new() };
         };
-        let (key, lease, any) = (key_at(number), LeaseId(number as u64), self.below(KEYS.len()));
+        let key = key_at(number);
+        let lease = LeaseId(number as u64);
+        let any = self.below(KEYS.len());
         let bytes = if self.seed.is_multiple_of(16) && self.chance(3) { LARGE_BYTES } else { self.below(12) };
         let value = Bytes::from(vec![self.drawn as u8; bytes]);
         let life = Box::new(if self.chance(2) {
@@ -96,15 +98,17 @@ impl Walk {
 
     /// Creates a random watcher that starts at each partition's closed version, at or below which no new row can appear.
     fn watcher(&mut self) -> Watcher {
-        let (one, other, bits) = (self.below(KEYS.len()), self.below(KEYS.len()), self.below(64));
+        let one = self.below(KEYS.len());
+        let other = self.below(KEYS.len());
+        let bits = self.below(64);
         let range = if self.chance(2) {
             descriptor().range
         } else {
             KeyRange::new(key_at(one.min(other)), key::successor(&key_at(one.max(other))))
         };
         let filters = Filters {
-            keys_only: bits % 8 == 0,
-            with_previous: bits % 3 == 0,
+            keys_only: bits.is_multiple_of(8),
+            with_previous: bits.is_multiple_of(3),
             without_puts: bits % 16 == 1,
             without_deletes: bits % 16 == 2,
             newest_only: bits % 16 == 3,
@@ -137,7 +141,9 @@ impl Walk {
     /// Applies a step, with a lease clock timestamp if it needs one, as a leader does. Some timestamps are stale, like
     /// those of a deposed leader.
     fn apply(&mut self, home: &Descriptor, step: Step<Bytes>) -> StepReply {
-        let (stamp_ms, after, now) = (self.below(40) as u64, Version::ZERO, self.reader(home).ends().lock().led_ms());
+        let stamp_ms = self.below(40) as u64;
+        let after = Version::ZERO;
+        let now = self.reader(home).ends().lock().led_ms();
         let command = if step.needs_time() {
             let led_ms = [now.saturating_sub(700), now, now + 1, now + 499, now + 500, now + 1000][self.below(6)];
             self.model.pass(&home.range, led_ms.saturating_sub(now));
@@ -158,7 +164,8 @@ impl Walk {
     fn write(&mut self, home: &Descriptor) {
         let ops: Vec<_> = (0..=self.below(4)).map(|_| self.op(&home.range)).collect();
         let part = Part { conditions: vec![], ops: [(0..).zip(ops.clone()).collect(), vec![]], has_else: false };
-        let (txn, anchor) = (self.txn(self.drawn), home.range.start.clone());
+        let txn = self.txn(self.drawn);
+        let anchor = home.range.start.clone();
         let step = match self.below(6) {
             0 => Step::Txn(home.epoch, Box::new(TxnStep::Prepare { txn, anchor, part })),
             1 => {
@@ -210,7 +217,8 @@ impl Walk {
     /// Applies an expiry step with random leases and keys, including those of other partitions, so that the state machine must
     /// check each one itself.
     fn end_step(&mut self, home: &Descriptor) {
-        let (own, clock) = (&home.range, self.reader(home).clock());
+        let own = &home.range;
+        let clock = self.reader(home).clock();
         let leases: Vec<_> = all_leases().filter(|_| self.chance(2)).collect();
         let step = match self.below(6) {
             0 => EndStep::Time,
@@ -219,7 +227,8 @@ impl Walk {
             _ => EndStep::Expire { leases, keys: self.model.rows.keys().cloned().collect() },
         };
         let reply = self.apply(home, Step::Ends(home.epoch, Box::new(step.clone())));
-        let (model, version) = (&mut self.model, self.node.machines[&home.id].reader().clock());
+        let model = &mut self.model;
+        let version = self.node.machines[&home.id].reader().clock();
         let expected = match &step {
             EndStep::Time => StepReply::Done,
             EndStep::Purge { .. } | EndStep::TrackGrants | EndStep::Superseded { .. } => {
@@ -255,7 +264,8 @@ impl Walk {
     /// Advances the GC horizon. The horizon must not pass the version from which a fully caught-up watcher continues.
     fn advance_horizon(&mut self, home: &Descriptor) {
         let reader = self.reader(home);
-        let (before, to) = (reader.horizon(), Version(reader.clock().0.saturating_sub(self.below(8) as u64)));
+        let before = reader.horizon();
+        let to = Version(reader.clock().0.saturating_sub(self.below(8) as u64));
         self.node.apply(home.id, Command::AdvanceHorizon { to });
         assert!(reader.horizon() <= reader.closed().max(before), "the horizon has passed the closed version");
     }
@@ -301,10 +311,13 @@ impl Walk {
 
     /// Checks that a replica agrees with the model in everything that a leader and a client can see.
     fn compare(&self, home: &Descriptor) {
-        let (reader, own, model) = (self.reader(home), &home.range, &self.model);
+        let reader = self.reader(home);
+        let own = &home.range;
+        let model = &self.model;
         let ending = model.live(own).filter_map(|(key, _, row)| Some((key.slice(key::NAMESPACE_PREFIX_BYTES..), row.lifetime?)));
         assert_eq!(reader.lifetimes(own, reader.clock()).expect("reads"), (ending.collect(), None));
-        let (ends, now) = (reader.ends(), reader.ends().lock().led_ms());
+        let ends = reader.ends();
+        let now = reader.ends().lock().led_ms();
         if ends.lock().needs_walk(now) {
             ends.lock().keep_soon(now + 1000);
             assert_eq!(reader.walk_timed(&own.start).expect("reads"), None);
@@ -319,7 +332,8 @@ impl Walk {
         );
         assert!(table.has_deadlines() || timed().all(|(_, (_, left_ms))| *left_ms == 0), "the led time would stand still");
         for id in all_leases() {
-            let (lease, keys) = (model.lease_in(id, own), model.keys_of(id, own));
+            let lease = model.lease_in(id, own);
+            let keys = model.keys_of(id, own);
             assert!(table.keys_of(id).eq(keys.iter().map(|(key, _)| key)), "the keys of {id}");
             let times = lease.map(|it| (it.ttl_ms, it.left_ms)).or((!keys.is_empty()).then_some((0, 0)));
             assert_eq!(table.statuses(id, now).next().filter(|it| it.id == id).map(|it| (it.ttl_ms, it.left_ms)), times, "{id}");

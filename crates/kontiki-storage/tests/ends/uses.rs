@@ -83,11 +83,13 @@ fn a_purge_drops_only_what_lies_in_its_range() {
     let mut node = with_a_lease();
     let timed = |user| Op::PutFor { key: internal(user), value: Bytes::new(), life: Box::new(Life::Ms(5000)) };
     apply(&mut node, 0, write(vec![timed("b"), timed("w"), Op::Grant { lease: LeaseId(8), at: internal("b"), ttl_ms: 1000 }]));
-    let (range, keys) = (KeyRange::new(internal("m"), internal("z")), vec![internal("b"), internal("w")]);
+    let range = KeyRange::new(internal("m"), internal("z"));
+    let keys = vec![internal("b"), internal("w")];
     let purge = ends(EndStep::Purge { range, leases: vec![LEASE, LeaseId(8)], keys });
     assert_eq!(apply(&mut node, 0, purge), StepReply::Ended { leases: 1, keys: 1 });
     node.reopen(descriptor().id);
-    let (reader, all) = (node.holder(&internal("x")).reader(), descriptor().range);
+    let reader = node.holder(&internal("x")).reader();
+    let all = descriptor().range;
     assert_eq!(reader.timed_keys(&all).expect("reads"), [internal("b")]);
     assert_eq!(reader.ends().lock().leases_in(&all).collect::<Vec<_>>(), [LeaseId(8)]);
     node.check_follower();
@@ -95,7 +97,8 @@ fn a_purge_drops_only_what_lies_in_its_range() {
 
 #[test]
 fn the_steps_of_level_10_keep_their_bytes() {
-    let (anchor, leases) = (Bytes::from("a"), [[(LEASE, Bytes::from("h"))].into(), [].into()]);
+    let anchor = Bytes::from("a");
+    let leases = [[(LEASE, Bytes::from("h"))].into(), [].into()];
     let prepare = TxnStep::PrepareBranches { txn: txn(1), anchor: anchor.clone(), part: Part::default(), leases };
     let commit =
         Commit { txn: txn(1), acknowledged_below: 0, anchor, part: Part::default(), others: vec![], vote: Vote::default() };
@@ -123,7 +126,8 @@ fn written_at(reply: StepReply) -> Version {
 #[test]
 fn a_lease_knows_the_keys_of_its_predecessor_after_a_merge_a_restart_and_a_snapshot() {
     let mut node = with_a_lease();
-    let (lease, grant) = (LeaseRef { id: LEASE, at: internal("x") }, Op::Grant { lease: LEASE, at: internal("x"), ttl_ms: 1000 });
+    let lease = LeaseRef { id: LEASE, at: internal("x") };
+    let grant = Op::Grant { lease: LEASE, at: internal("x"), ttl_ms: 1000 };
     let life = Box::new(Life::Lease { lease: LEASE, at: internal("x") });
     let put = |user| Op::PutFor { key: internal(user), value: Bytes::new(), life: life.clone() };
     let table = |node: &Node| node.holder(&internal("x")).reader().ends();
@@ -157,7 +161,8 @@ fn a_lease_knows_the_keys_of_its_predecessor_after_a_merge_a_restart_and_a_snaps
 
 #[test]
 fn the_steps_and_records_of_level_11_keep_their_bytes() {
-    let (mut node, partition) = (Node::new(&[descriptor()]), descriptor().id);
+    let mut node = Node::new(&[descriptor()]);
+    let partition = descriptor().id;
     let grant = |lease| write(vec![Op::Grant { lease, at: internal("x"), ttl_ms: 200 }]);
     let record = |node: &Node, key: Key<&[u8]>| node.record(&key.encode()).expect("is stored").to_vec();
     apply(&mut node, 5, grant(LEASE));
@@ -169,7 +174,8 @@ fn the_steps_and_records_of_level_11_keep_their_bytes() {
     let prepare = TxnStep::PreparePage { txn: txn(1), anchor: anchor.clone(), part: Part::default() };
     let commit =
         Commit { txn: txn(1), acknowledged_below: 0, anchor, part: Part::default(), others: vec![], vote: Vote::default() };
-    let (commit, superseded) = (TxnStep::CommitPage(commit), EndStep::Superseded { leases: vec![(LEASE, Version(4))] });
+    let commit = TxnStep::CommitPage(commit);
+    let superseded = EndStep::Superseded { leases: vec![(LEASE, Version(4))] };
     let golden = [
         (untracked, "01 05 00"),
         (record(&node, Key::Led { partition }), "01 05 00 01"),

@@ -39,7 +39,8 @@ impl Watcher {
 
     /// Requests a page from one replica, for the first sub-range in which the watcher is behind.
     pub(super) fn page(&mut self, reader: &MachineReader) -> Page {
-        let (own, upto) = (self.range.intersect(&reader.descriptor().range), reader.closed());
+        let own = self.range.intersect(&reader.descriptor().range);
+        let upto = reader.closed();
         let behind = self.reached.pieces(&own).find(|(_, after)| *after < upto && !own.is_empty());
         let Some((range, after)) = behind else { return Page::None };
         let asked = Between { range, after, upto, filters: self.filters };
@@ -61,7 +62,8 @@ impl Watcher {
     pub(super) fn check(&self, model: &Model) {
         assert!(self.told.keys().all(|key| self.range.contains(key) && model.rows.contains_key(key)), "a foreign key was told");
         for key in model.rows.keys().filter(|key| self.range.contains(key)) {
-            let (due, told) = (self.due(model, key), self.told.get(key).map_or(&[][..], Vec::as_slice));
+            let due = self.due(model, key);
+            let told = self.told.get(key).map_or(&[][..], Vec::as_slice);
             let is_right = if self.filters.newest_only {
                 let mut rest = due.iter();
                 told.last() == due.last() && told.iter().all(|event| rest.any(|due| due == event))
@@ -75,7 +77,8 @@ impl Watcher {
     }
 
     fn due(&self, model: &Model, key: &Bytes) -> Vec<Event> {
-        let (user, versions) = (key.slice(key::NAMESPACE_PREFIX_BYTES..), &model.rows[key]);
+        let user = key.slice(key::NAMESPACE_PREFIX_BYTES..);
+        let versions = &model.rows[key];
         let shown = |value: &Bytes| if self.filters.keys_only { Bytes::new() } else { value.clone() };
         let previous = |version: Version| {
             let (version, row) = versions.range(..version).next_back()?;
@@ -86,7 +89,8 @@ impl Watcher {
             .filter(|(_, row)| if row.value.is_some() { !self.filters.without_puts } else { !self.filters.without_deletes });
         let events = wanted.map(|(version, row)| {
             let mut event = Event::new(user.clone(), row.value.as_ref().map(shown), *version);
-            (event.expired, event.previous) = (row.expired, previous(*version).filter(|_| self.filters.with_previous));
+            event.expired = row.expired;
+            event.previous = previous(*version).filter(|_| self.filters.with_previous);
             event
         });
         events.collect()

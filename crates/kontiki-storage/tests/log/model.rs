@@ -123,7 +123,8 @@ impl Random {
     fn some_of_one_group(&mut self, model: &Model) -> Vec<Record> {
         let group = PartitionId(1 + self.below(3));
         let known = model.groups.get(&group).cloned().unwrap_or_default();
-        let (first, next) = (known.first(), known.next.unwrap_or_else(|| self.below(3)));
+        let first = known.first();
+        let next = known.next.unwrap_or_else(|| self.below(3));
         let near = |at: u64, random: &mut Self| (at + random.below(4)).saturating_sub(1);
         match self.below(100) {
             0..60 => {

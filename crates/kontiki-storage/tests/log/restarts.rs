@@ -127,7 +127,8 @@ fn no_record_comes_back_in_many_lives() {
             let [synced, unsynced, starts] = [3, 6, 4].map(|most| lives.run.random.below(most));
             lives.live(synced, unsynced, &context);
             for _ in 0..starts {
-                let (at, torn) = (lives.run.random.below(CALLS), lives.run.random.below(2) == 0);
+                let at = lives.run.random.below(CALLS);
+                let torn = lives.run.random.below(2) == 0;
                 lives.start_cut(at, if torn { Cut::Torn } else { Cut::Clean }, &context);
             }
             lives.go_on(&context);
@@ -176,7 +177,8 @@ fn lay_behind(disk: &SimulatedDisk, other: &SimulatedDisk, name: &str) {
         file.read_at(0, &mut bytes).expect("reads");
         (file, bytes)
     };
-    let ((file, bytes), (_, behind)) = (read(disk), read(other));
+    let (file, bytes) = read(disk);
+    let (_, behind) = read(other);
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(8));
     assert!(behind[end..].iter().any(|byte| *byte != 0), "there is something behind the end");
     file.write_at(end as u64, &behind[end..]).and_then(|()| file.sync_data()).expect("writes");

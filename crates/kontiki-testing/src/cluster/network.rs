@@ -164,7 +164,8 @@ impl Cluster {
 
     /// Returns the machines as a bit set, and as text for the event log.
     fn set<A: Into<Machine>>(&self, machines: impl IntoIterator<Item = A>) -> Result<(Set, String), Error> {
-        let (mut set, mut words) = (0, Vec::new());
+        let mut set = 0;
+        let mut words = Vec::new();
         for machine in machines {
             let (index, word) = match machine.into() {
                 Machine::Node(node) => (self.index(node)?, node.to_string()),

@@ -66,12 +66,14 @@ fn tls_1_2_is_spoken_only_where_it_is_allowed_and_proves_the_same_names() {
     let with_key = |algorithm| Draft { key: Key::of_openssl(algorithm), ..Draft::leaf("ann") };
     let others = ["RSA", "ED25519", "EC -pkeyopt ec_paramgen_curve:P-384"].map(with_key);
     for leaf in others.into_iter().chain([Draft::version_1("ann")]) {
-        let (old, server) = (client(company.holder(&[&leaf])).only_tls12(), company.node(0));
+        let old = client(company.holder(&[&leaf])).only_tls12();
+        let server = company.node(0);
         assert_says(&meet(&old, &server).unwrap_err(), "does not speak TLS 1.2");
         server.allow_tls12();
         assert_eq!(meet(&old, &server).unwrap().caller, Caller::Certified(vec!["ann".into()]));
     }
-    let (caller, old) = (client(company.holder(&[&Draft::leaf("ann")])), company.node(0).only_tls12());
+    let caller = client(company.holder(&[&Draft::leaf("ann")]));
+    let old = company.node(0).only_tls12();
     assert_says(&meet(&caller, &old).unwrap_err(), "does not speak TLS 1.3");
     caller.allow_tls12();
     assert_eq!(meet(&caller, &old).unwrap().caller, Caller::Certified(vec!["ann".into()]));
@@ -82,8 +84,8 @@ fn tls_1_2_refuses_a_certificate_whose_key_the_caller_lacks() {
     let company = Company::new(&[]);
     let [ann, bob] = ["ann", "bob"].map(|name| identity(&issued(&[&Draft::leaf(name), &company.root])).unwrap());
     let mismatched = CertifiedKey::new(ann.cert.clone(), bob.key.clone());
-    let (old, server) =
-        (client(company.holder(&[&Draft::leaf("bob")])).only_tls12_showing(Some(mismatched.into())), company.node(0));
+    let old = client(company.holder(&[&Draft::leaf("bob")])).only_tls12_showing(Some(mismatched.into()));
+    let server = company.node(0);
     server.allow_tls12();
     assert!(meet(&old, &server).is_err());
 }
@@ -127,7 +129,8 @@ fn an_authority_that_is_constrained_to_the_cluster_makes_nodes_and_root() {
 
 #[test]
 fn the_limits_of_an_authority_hold_whether_or_not_it_is_listed() {
-    let (sub, root) = (|| Draft::authority("Sub"), Draft::leaf("root").purposes(&[CLIENT_AUTH]));
+    let sub = || Draft::authority("Sub");
+    let root = Draft::leaf("root").purposes(&[CLIENT_AUTH]);
     for (limited, why) in [
         (sub().valid(-100, -3), "`Sub`, which expired 3 days ago"),
         (sub().valid(3, 100), "`Sub`, which becomes valid in 3 days"),
@@ -138,7 +141,8 @@ fn the_limits_of_an_authority_hold_whether_or_not_it_is_listed() {
         (sub().with("1.2.3.4", true, der(0x05, b"")), "`Sub`, which has the critical extension 1.2.3.4"),
         (sub().constraints(&[], &["dirName:Example"]), "is excluded by the name constraints of the authority `Sub`"),
     ] {
-        let (mut company, lower) = (Company::new(&["*.kv.example"]), Draft::authority("Lower"));
+        let mut company = Company::new(&["*.kv.example"]);
+        let lower = Draft::authority("Lower");
         for also_listed in [None, Some(limited.signed_by(&company.root)), Some(lower.signed_by(&limited))] {
             company.listed.extend(also_listed);
             assert_says(&company.flaw(&[&root, &lower, &limited]), why);
@@ -148,7 +152,8 @@ fn the_limits_of_an_authority_hold_whether_or_not_it_is_listed() {
 
 #[test]
 fn an_intermediate_authority_may_be_listed_alone_and_a_root_beside_its_expired_certificate() {
-    let (mut company, issuing) = (Company::new(&["*.kv.example"]), Draft::authority("Issuing"));
+    let mut company = Company::new(&["*.kv.example"]);
+    let issuing = Draft::authority("Issuing");
     company.listed.insert(0, signed(&[&company.root.clone().valid(-100, -50)]).remove(0));
     assert!(company.proof(&[&Draft::leaf("ann")]).until_ms > Some(day(99)));
     company.listed = vec![Draft { digest: "sha1", ..issuing.clone() }.signed_by(&company.root)];
@@ -162,7 +167,8 @@ fn an_intermediate_authority_may_be_listed_alone_and_a_root_beside_its_expired_c
 #[test]
 fn a_root_without_basic_constraints_signs_no_leaf_but_may_be_listed_above_an_authority() {
     let mut company = Company::new(&["*.kv.example"]);
-    let (old, issuing) = (Draft::version_1("Old").key_usage(0x04), Draft::authority("Issuing"));
+    let old = Draft::version_1("Old").key_usage(0x04);
+    let issuing = Draft::authority("Issuing");
     company.listed.extend(signed(&[&issuing, &old]));
     let caller = |issuer: &Draft| {
         let holder = company.credentials(issued(&[&Draft::leaf("ann"), issuer]));
@@ -202,7 +208,8 @@ fn the_connection_of_a_user_ends_when_its_authority_expires() {
 
 #[test]
 fn a_refusal_names_its_cause_at_the_start_of_a_node_and_to_a_caller() {
-    let (company, issuing) = (Company::new(&["*.kv.example"]), Draft::authority("Issuing"));
+    let company = Company::new(&["*.kv.example"]);
+    let issuing = Draft::authority("Issuing");
     let below = |leaf: &Draft, issuer: &Draft| issued(&[leaf, issuer, &company.root]);
     let weak = Draft { key: Key::of_openssl("RSA -pkeyopt rsa_keygen_bits:1024"), ..issuing.clone() };
     let sha1 = |draft: &Draft| Draft { digest: "sha1", ..draft.clone() };

@@ -14,8 +14,9 @@ use crate::https::client_config;
 
 #[tokio::test]
 async fn a_server_is_trusted_for_its_own_name_key_and_dates_only() {
-    let own = || company("store", &["store.test"], true, None);
-    let (own, twin, named) = (own(), own(), company("store.test", &[], true, None));
+    let own = company("store", &["store.test"], true, None);
+    let twin = company("store", &["store.test"], true, None);
+    let named = company("store.test", &[], true, None);
     let issued = company("leaf", &["leaf.test"], false, Some(("store", &own)));
     let expired = secret(1).issue_node("old", &["store.test".to_owned()], day(-9), day(-1)).unwrap();
     for (listed, shown, signer, host, expected) in [

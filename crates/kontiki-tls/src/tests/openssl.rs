@@ -173,7 +173,8 @@ fn drafts(rng: &mut SmallRng, keys: &[Arc<Key>]) -> Vec<Draft> {
     }
     let is_constrained = rng.random_ratio(2, 5);
     if is_constrained {
-        let (at, permitted) = (rng.random_range(top.min(1)..=top), some(rng, &BASES, 0..=4));
+        let at = rng.random_range(top.min(1)..=top);
+        let permitted = some(rng, &BASES, 0..=4);
         let excluded = some(rng, &BASES, usize::from(permitted.is_empty())..=1);
         all[at] = all[at].clone().constraints(&permitted, &excluded);
     }
@@ -196,7 +197,8 @@ fn drafts(rng: &mut SmallRng, keys: &[Arc<Key>]) -> Vec<Draft> {
 fn generate(seed: u64, keys: &[Arc<Key>]) -> Case {
     let rng = &mut SmallRng::seed_from_u64(seed);
     let drafts = drafts(rng, keys);
-    let (mut all, top) = (signed(&drafts.iter().collect::<Vec<_>>()), drafts.len() - 1);
+    let mut all = signed(&drafts.iter().collect::<Vec<_>>());
+    let top = drafts.len() - 1;
     let first_listed = if rng.random() { top } else { rng.random_range(top.min(1)..=top) };
     if first_listed > 0 && rng.random_ratio(1, 20) {
         let at = rng.random_range(0..first_listed);
@@ -248,7 +250,8 @@ impl Case {
     /// X.509 version 1 certificate.
     fn is_accepted_by_releases(&self, usage: Usage, now_ms: u64) -> bool {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let (algorithms, sent) = (provider.signature_verification_algorithms.all, as_der(&self.sent));
+        let algorithms = provider.signature_verification_algorithms.all;
+        let sent = as_der(&self.sent);
         let Ok(leaf) = Parsed::from_der(&sent[0]) else { return false };
         let may_sign = |one: &Parsed| {
             let body = &one.certificate.tbs_certificate;
@@ -268,7 +271,8 @@ impl Case {
                 leaf.is_issued_by(one) && one.name_constraints().is_none() && is_signed_by(&leaf, one, algorithms) == Ok(true)
             });
         }
-        let (mut roots, now) = (RootCertStore::empty(), UnixTime::since_unix_epoch(Duration::from_millis(now_ms)));
+        let mut roots = RootCertStore::empty();
+        let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
         roots.add_parsable_certificates(authorities.into_iter().map(|(_, der)| der));
         match usage {
             Usage::Client => WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
@@ -283,13 +287,19 @@ impl Case {
 #[test]
 fn generated_chains_are_judged_as_openssl_judges_them() {
     let number = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
-    let (first, count) = (number("KONTIKI_CHAINS_FROM", 0), number("KONTIKI_CHAINS", CHAINS));
-    let (folder, keys) = (tempfile::tempdir().unwrap(), KEYS.map(Key::of_openssl));
-    let (mut wrong, mut accepted, mut refused, mut newly_refused) = (Vec::new(), 0, 0, 0);
+    let first = number("KONTIKI_CHAINS_FROM", 0);
+    let count = number("KONTIKI_CHAINS", CHAINS);
+    let folder = tempfile::tempdir().unwrap();
+    let keys = KEYS.map(Key::of_openssl);
+    let mut wrong = Vec::new();
+    let mut accepted = 0;
+    let mut refused = 0;
+    let mut newly_refused = 0;
     for seed in first..first + count {
         let case = generate(seed, &keys);
         for usage in [Usage::Server, Usage::Client] {
-            let (ours, theirs) = (case.by_kontiki(usage, day(0)), case.by_openssl(folder.path(), usage, case.is_partial));
+            let ours = case.by_kontiki(usage, day(0));
+            let theirs = case.by_openssl(folder.path(), usage, case.is_partial);
             // No Kontiki release can complete a handshake with a key that rustls cannot use.
             let is_key_unusable =
                 ours.as_ref().is_err_and(|why| why.starts_with("has a key") || why.starts_with("has an RSA key"));
@@ -316,8 +326,8 @@ fn generated_chains_are_judged_as_openssl_judges_them() {
     }
     println!("{count} chains, twice: {accepted} accepted, {refused} refused by openssl, {newly_refused} of them not by webpki");
     if let Some((seed, _)) = wrong.first() {
-        let (Case { sent, listed, .. }, all) =
-            (generate(*seed, &keys), wrong.iter().map(|(_, text)| text.trim()).collect::<Vec<_>>());
+        let Case { sent, listed, .. } = generate(*seed, &keys);
+        let all = wrong.iter().map(|(_, text)| text.trim()).collect::<Vec<_>>();
         panic!("{}\nseed {seed} sends\n{}and lists\n{}", all.join("\n"), pem(&sent), pem(&listed));
     }
     if count >= CHAINS {

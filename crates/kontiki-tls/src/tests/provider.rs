@@ -62,7 +62,8 @@ fn talk(client: CryptoProvider, server: CryptoProvider, suite: SupportedCipherSu
     let sent: Vec<u8> = (0..10_000_u32).flat_map(u32::to_le_bytes).collect();
     client.writer().write_all(&sent).unwrap();
     server.writer().write_all(&sent).unwrap();
-    let (mut at_client, mut at_server) = (Vec::new(), Vec::new());
+    let mut at_client = Vec::new();
+    let mut at_server = Vec::new();
     while client.wants_write() || server.wants_write() {
         deliver(&mut client, &mut server, &mut at_server);
         deliver(&mut server, &mut client, &mut at_client);
@@ -89,7 +90,8 @@ fn every_suite_and_group_works_as_client_and_as_server() {
 #[test]
 fn records_equal_those_of_rustls_and_open_only_unchanged_and_in_order() {
     let ends = |suite: SupportedCipherSuite| {
-        let (key, iv) = (|| [7; 32].into(), *b"twelve bytes");
+        let key = || [7; 32].into();
+        let iv = *b"twelve bytes";
         match suite {
             SupportedCipherSuite::Tls13(it) => (it.aead_alg.encrypter(key(), iv.into()), it.aead_alg.decrypter(key(), iv.into())),
             SupportedCipherSuite::Tls12(it) => {
@@ -98,11 +100,13 @@ fn records_equal_those_of_rustls_and_open_only_unchanged_and_in_order() {
             }
         }
     };
-    let (typ, version) = (ContentType::ApplicationData, ProtocolVersion::TLSv1_2);
+    let typ = ContentType::ApplicationData;
+    let version = ProtocolVersion::TLSv1_2;
     // Only rustls itself can make the shorter keys of AES-128.
     let suites = provider().cipher_suites.clone().into_iter().zip(reference().cipher_suites);
     for (ours, theirs) in suites.filter(|(suite, _)| !format!("{suite:?}").contains("AES_128")) {
-        let ((mut encrypter, mut decrypter), (mut expected, _)) = (ends(ours), ends(theirs));
+        let (mut encrypter, mut decrypter) = ends(ours);
+        let (mut expected, _) = ends(theirs);
         let mut open = |mut record: Vec<u8>, sequence| {
             decrypter.decrypt(InboundOpaqueMessage::new(typ, version, &mut record), sequence).ok().map(|it| it.payload.to_vec())
         };
@@ -155,7 +159,8 @@ fn every_type_of_key_signs_with_the_schemes_that_rustls_gives_it() {
     for der in classic.into_iter().chain(lattice).chain(older_formats) {
         let load =
             |with: &CryptoProvider| with.key_provider.load_private_key(PrivateKeyDer::try_from(der.clone()).unwrap()).unwrap();
-        let (ours, theirs) = (load(&provider()), load(&reference()));
+        let ours = load(&provider());
+        let theirs = load(&reference());
         assert_eq!((ours.public_key(), ours.algorithm()), (theirs.public_key(), theirs.algorithm()));
         let public = ours.public_key().unwrap();
         let public = SubjectPublicKeyInfoRef::from_der(&public).unwrap().subject_public_key;

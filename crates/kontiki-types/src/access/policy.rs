@@ -90,7 +90,8 @@ impl Policy {
         let users = names.iter().map(|name| Rights::of(name, rules.users.get(*name), &logins)).collect();
         let numbered = names.iter().enumerate().filter_map(|(at, name)| Some((at, rules.users.get(*name)?)));
         let keys = numbered.flat_map(|(at, user)| user.keys.iter().map(move |key| (key.fingerprint, (at, key.expires_ms))));
-        let (keys, protected) = (keys.collect(), Protected::of(&logins, &namespaces));
+        let keys = keys.collect();
+        let protected = Protected::of(&logins, &namespaces);
         let mut namings: Vec<_> =
             namespaces.all().map(|one| (one.named_at, one.id)).filter(|(at, _)| *at > Version::ZERO).collect();
         namings.sort_unstable();
@@ -376,7 +377,8 @@ fn on_range(granted: &Ranges, right: Right, range: &KeyRange) -> Result<(), Stri
     if granted.has_all(range) {
         return Ok(());
     }
-    let (start, end) = (shown(&range.start, "the first key"), shown(&range.end, "the last key"));
+    let start = shown(&range.start, "the first key");
+    let end = shown(&range.end, "the last key");
     Err(format!("{right} from {start} to {end}: it lacks {right} on keys of that range"))
 }
 

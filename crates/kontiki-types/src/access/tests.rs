@@ -59,10 +59,15 @@ fn write_of(conditions: Vec<Condition<Bytes>>, ops: Vec<Op<Bytes>>) -> Write<Byt
 proptest! {
     #[test]
     fn one_foreign_key_anywhere_refuses_the_call(grants in grants(), parts in vec((0..6, short(1..4)), 1..5)) {
-        let (mut write, mut keys, mut may_write, mut may_get) = (write_of(vec![], vec![]), vec![], true, true);
+        let mut write = write_of(vec![], vec![]);
+        let mut keys = vec![];
+        let mut may_write = true;
+        let mut may_get = true;
         for (kind, user) in parts {
-            let (reads, writes) = (has(&grants, Right::Read, &user), has(&grants, Right::Write, &user));
-            let (key, value) = (key::internal(NamespaceId::DEFAULT, &user), Bytes::new());
+            let reads = has(&grants, Right::Read, &user);
+            let writes = has(&grants, Right::Write, &user);
+            let key = key::internal(NamespaceId::DEFAULT, &user);
+            let value = Bytes::new();
             keys.push(key.clone());
             may_get &= reads;
             may_write &= match kind { 0 | 1 => writes, 2 => reads, _ => reads || writes };
@@ -126,7 +131,8 @@ fn the_admin_of_a_prefix_grants_read_and_write_inside_it() {
 
 #[test]
 fn a_node_speaks_only_for_itself_and_not_after_its_removal() {
-    let (mut rules, key) = (rules_of(vec![]), |byte| Fingerprint([byte; 32]));
+    let mut rules = rules_of(vec![]);
+    let key = |byte| Fingerprint([byte; 32]);
     for (node, byte) in [(1, 1), (2, 2), (3, 3), (3, 2), (3, 9), (8, 3)] {
         rules.head.bind(NodeId(node), key(byte));
     }

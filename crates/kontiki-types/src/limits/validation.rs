@@ -30,7 +30,8 @@ pub fn check_user_key(user: &[u8]) -> Result<(), Reject> {
 /// Checks an internal key at which a partition is to be split.
 pub fn check_split_key(internal: &[u8]) -> Result<(), Reject> {
     check_key(internal)?;
-    let (actual, limit) = (internal.len() - key::NAMESPACE_PREFIX_BYTES, SPLIT_KEY_BYTES_MAX);
+    let actual = internal.len() - key::NAMESPACE_PREFIX_BYTES;
+    let limit = SPLIT_KEY_BYTES_MAX;
     if actual > limit {
         return Err(Reject::invalid(format!(
             "the key to split at has {actual} bytes, the limit is {limit}; split at a prefix of it"

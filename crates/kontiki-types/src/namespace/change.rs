@@ -130,7 +130,8 @@ impl NamespaceChange {
             Self::Create { name, .. } | Self::Pin { name } | Self::PinOnce { name } => created(table, name)?,
             _ => self.find(table)?.clone(),
         };
-        let (id, name) = (record.id, self.name());
+        let id = record.id;
+        let name = self.name();
         match self {
             Self::Create { quotas, .. } | Self::SetQuotas { quotas, .. } => record.quotas = quotas.applied_to(record.quotas)?,
             Self::Rename { to, keep, .. } => rename(table, &mut record, to, *keep)?,

@@ -85,7 +85,8 @@ proptest! {
     fn ids_and_names_have_one_owner_and_only_the_keys_of_removed_records_are_gone(
         changes in prop::collection::vec(a_change(), 0..40),
     ) {
-        let (mut table, mut given) = (Namespaces::default(), vec![NamespaceId::DEFAULT]);
+        let mut table = Namespaces::default();
+        let mut given = vec![NamespaceId::DEFAULT];
         for change in changes {
             let before = table.clone();
             match change.apply(&mut table, 0) {

@@ -28,7 +28,8 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
-        let (mut list, mut items) = (Vec::with_capacity(elements.size_hint().unwrap_or(0).min(RESERVED_MAX)), 0);
+        let mut list = Vec::with_capacity(elements.size_hint().unwrap_or(0).min(RESERVED_MAX));
+        let mut items = 0;
         while let Some(element) = elements.next_element()? {
             items += (self.items_of)(&element);
             if items > self.items_max {

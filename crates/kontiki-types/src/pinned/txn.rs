@@ -154,8 +154,8 @@ impl Range {
 
     /// Returns the request for the next page, sized according to the pairs in `found`. Returns `None` after the last page.
     pub fn next_page(&self, found: &Page) -> Option<Self> {
-        let (last, bytes) =
-            (found.pairs.last().filter(|_| found.has_more)?, found.pairs.iter().map(Pair::size_bytes).sum::<usize>());
+        let last = found.pairs.last().filter(|_| found.has_more)?;
+        let bytes = found.pairs.iter().map(Pair::size_bytes).sum::<usize>();
         let limit = (u64::from(SCAN_PAGE_BYTES_MAX) * self.limit / bytes as u64).clamp(PAGE_PAIRS_MIN, PAGE_PAIRS_MAX);
         Some(Self { range: KeyRange::new(key::successor(&last.key), Bytes::new()), limit, ..self.clone() })
     }
@@ -329,7 +329,9 @@ impl Txn {
     }
 
     fn chosen_in(&self, block: usize, reply: &TxnReply) -> Vec<&Op> {
-        let (block, mut nested, mut chosen) = (&self.blocks[block], reply.replies.iter(), Vec::new());
+        let block = &self.blocks[block];
+        let mut nested = reply.replies.iter();
+        let mut chosen = Vec::new();
         for op in if reply.succeeded { &block.success } else { &block.failure } {
             if let Op::Block(inner) = op
                 && let Some(OpReply::Block(reply)) = nested.next()

@@ -103,7 +103,9 @@ impl Txn {
 /// leases that are granted in `ops`. As in a write to a single partition, a put that a later operation overwrites or deletes
 /// needs no lease.
 fn leases_needed(ops: &[Op<Bytes>]) -> BTreeSet<(LeaseId, Bytes)> {
-    let (mut needed, mut later_keys, mut later_ranges) = (BTreeSet::new(), BTreeSet::new(), Vec::<KeyRange>::new());
+    let mut needed = BTreeSet::new();
+    let mut later_keys = BTreeSet::new();
+    let mut later_ranges = Vec::<KeyRange>::new();
     if ops.iter().all(|op| op.life().is_none()) {
         return needed;
     }
@@ -134,7 +136,8 @@ impl PartitionMap {
     /// Divides a range at partition boundaries into one or more pieces, each with its partition's index. Returns `None` if
     /// the map has a gap in the range.
     pub fn cut(&self, range: &KeyRange) -> Option<Vec<(usize, KeyRange)>> {
-        let (mut left, mut pieces) = (range.clone(), Vec::new());
+        let mut left = range.clone();
+        let mut pieces = Vec::new();
         loop {
             let at = self.index_of(&left.start)?;
             let own = &self.partitions[at].range;

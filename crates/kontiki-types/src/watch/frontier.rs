@@ -97,10 +97,11 @@ impl Frontier {
 
     /// Returns the frontier within `range` after the subrange `part` has advanced to `reached`.
     pub fn with(&self, range: &KeyRange, part: &KeyRange, reached: &Self) -> Self {
-        let (before, after) =
-            (KeyRange::new(range.start.clone(), part.start.clone()), KeyRange::new(part.end.clone(), range.end.clone()));
+        let before = KeyRange::new(range.start.clone(), part.start.clone());
+        let after = KeyRange::new(part.end.clone(), range.end.clone());
         // An empty end means no upper bound, so `is_empty` cannot tell whether `before` and `after` are empty.
-        let (has_before, has_after) = (part.start != range.start, part.end != range.end);
+        let has_before = part.start != range.start;
+        let has_after = part.end != range.end;
         let before = self.pieces(&before).filter(|_| has_before);
         Self::of(before.chain(reached.pieces(part)).chain(self.pieces(&after).filter(|_| has_after)))
     }
@@ -132,7 +133,8 @@ mod tests {
     proptest! {
         #[test]
         fn it_is_a_table_of_versions_by_key(changes in prop::collection::vec((0..KEYS, 0..KEYS, 0..4_u64), 0..12), most in 0..4_u64) {
-            let (whole, mut table) = (range(0, KEYS), [Version::ZERO; KEYS as usize]);
+            let whole = range(0, KEYS);
+            let mut table = [Version::ZERO; KEYS as usize];
             let mut frontier = Frontier::default();
             for (one, other, version) in changes {
                 let (from, to) = (one.min(other), one.max(other) + 1);

@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn a_mark_names_its_namespace_and_one_of_an_older_program_passes_in_any() {
-        let (own, other) = (NamespaceId(2), NamespaceId(3));
+        let own = NamespaceId(2);
+        let other = NamespaceId(3);
         let older: Mark = "0107070707070707070707070707070707050000".parse().expect("a mark");
         assert_eq!([own, other].map(|id| older.check_namespace(id)), [Ok(()), Ok(())]);
         let named = older.clone().of_namespace(own);

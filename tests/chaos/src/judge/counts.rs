@@ -78,7 +78,8 @@ impl Counts {
         let mut by_start: Vec<&&Operation> =
             calls.iter().filter(|call| call.is_ok() && call.call == Call::Get && !call.stale).collect();
         by_start.sort_by_key(|call| call.start_us);
-        let (mut next, mut newest) = (0, 0);
+        let mut next = 0;
+        let mut newest = 0;
         for read in by_start {
             while let Some((_, version)) = ended.get(next).filter(|(end, _)| *end < read.start_us) {
                 newest = newest.max(*version);

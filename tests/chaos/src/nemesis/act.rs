@@ -73,13 +73,20 @@ pub async fn begin(operator: &Operator, planned: &Planned) -> Result<Going, Stri
         Fault::DiskFull(_) => fill(operator, victims).await?,
         Fault::DiskSlow(_, ms) => {
             going.detail = format!("{}: {ms} ms", going.detail);
-            suffer(operator, victims, |told| (told.sync_delay_ms, told.write_delay_ms) = (ms, ms / 20)).await?;
+            suffer(operator, victims, |told| {
+                told.sync_delay_ms = ms;
+                told.write_delay_ms = ms / 20;
+            })
+            .await?;
         }
         Fault::DiskHang(_, calls) => suffer(operator, victims, |told| *hang_of(told, calls) = true).await?,
         Fault::DiskError(_, writes) => {
             let error = i64::from(libc::EIO);
-            suffer(operator, victims, |told| (told.sync_errno, told.write_errno) = (error, if writes { error } else { 0 }))
-                .await?;
+            suffer(operator, victims, |told| {
+                told.sync_errno = error;
+                told.write_errno = if writes { error } else { 0 };
+            })
+            .await?;
         }
         Fault::DiskGone(_) => operator.each(victims, |node| node.disk.cut_power()).await?,
         Fault::PowerCut(_) => going.detail = cut_power(operator, victims, &mut dice).await?,
@@ -121,10 +128,20 @@ pub async fn end(operator: &Operator, going: &Going) -> Result<Option<String>, S
             operator.each(victims, |node| node.disk.empty()).await?;
             again = mend(operator, victims).await?;
         }
-        Fault::DiskSlow(..) => suffer(operator, victims, |told| (told.sync_delay_ms, told.write_delay_ms) = (0, 0)).await?,
+        Fault::DiskSlow(..) => {
+            suffer(operator, victims, |told| {
+                told.sync_delay_ms = 0;
+                told.write_delay_ms = 0;
+            })
+            .await?
+        }
         Fault::DiskHang(_, calls) => suffer(operator, victims, |told| *hang_of(told, calls) = false).await?,
         Fault::DiskError(..) => {
-            suffer(operator, victims, |told| (told.sync_errno, told.write_errno) = (0, 0)).await?;
+            suffer(operator, victims, |told| {
+                told.sync_errno = 0;
+                told.write_errno = 0;
+            })
+            .await?;
             again = mend(operator, victims).await?;
         }
         Fault::DiskGone(_) => {
@@ -133,7 +150,11 @@ pub async fn end(operator: &Operator, going: &Going) -> Result<Option<String>, S
         }
         Fault::PowerCut(_) => power_on(operator, victims).await?,
         Fault::ClockJump(..) | Fault::ClockDrift(..) => {
-            suffer(operator, victims, |told| (told.clock_offset_ms, told.clock_drift_ppm) = (0, 0)).await?;
+            suffer(operator, victims, |told| {
+                told.clock_offset_ms = 0;
+                told.clock_drift_ppm = 0;
+            })
+            .await?;
         }
         Fault::Wipe | Fault::RollingRestart | Fault::Churn | Fault::TransferStorm => {}
     }
@@ -238,7 +259,8 @@ async fn cut(operator: &Operator, shape: Shape, dice: &mut Dice) -> Result<Strin
         cut_one_way(one, other);
         cut_one_way(other, one);
     };
-    let (leader, others): (_, Vec<Ipv4Addr>) = (address(first), rest.iter().map(address).collect());
+    let leader = address(first);
+    let others: Vec<Ipv4Addr> = rest.iter().map(address).collect();
     let clients = cluster.client_addresses();
     Ok(match shape {
         Shape::Halves { .. } => {
@@ -310,7 +332,8 @@ async fn restart_each(operator: &Operator, numbers: &[u64]) -> Result<(), String
 
 /// Waits until the partition map satisfies `holds`.
 async fn until(operator: &Operator, what: &str, holds: impl Fn(&kontiki_types::PartitionMap) -> bool) -> Result<(), String> {
-    let (began, mut partitions) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut partitions = 0;
     loop {
         let map = operator.client().refresh_map().await;
         if map.as_ref().is_ok_and(|map| holds(map)) {
@@ -382,7 +405,8 @@ async fn churn(operator: &Operator, dice: &mut Dice) -> Result<String, String> {
 async fn storm(operator: &Operator, lasts_ms: u64, dice: &mut Dice) -> String {
     let until = Instant::now() + Duration::from_millis(lasts_ms);
     let client = operator.client().with_timeout(Duration::from_secs(1));
-    let (mut asked, mut moved) = (0, 0);
+    let mut asked = 0;
+    let mut moved = 0;
     while Instant::now() < until {
         let map = client.map();
         let moves = map.partitions.iter().filter_map(|partition| {

@@ -75,7 +75,8 @@ impl Iterator for Plan {
             self.dice.shuffle(&mut self.deck);
         }
         let fault = self.deck.pop()?;
-        let (rests_ms, lasts_ms) = (self.dice.between(RESTS_MS.0, RESTS_MS.1), self.dice.between(LASTS_MS.0, LASTS_MS.1));
+        let rests_ms = self.dice.between(RESTS_MS.0, RESTS_MS.1);
+        let lasts_ms = self.dice.between(LASTS_MS.0, LASTS_MS.1);
         let lasts_ms = lasts_ms + if matches!(fault, Fault::DiskHang(..)) { HANGS_LONGER_MS } else { 0 };
         Some(Planned { rests_ms, fault, lasts_ms, salt: self.dice.below(u64::MAX) })
     }
@@ -89,7 +90,8 @@ fn offered(kind: Kind, dice: &mut Dice) -> Vec<Fault> {
         Kind::Kill => [Leader, One, Minority, Majority, All].map(Fault::Kill).to_vec(),
         Kind::Pause => [Leader, One, Minority, Majority, All].map(Fault::Pause).to_vec(),
         Kind::Partition => {
-            let (deaf, mute) = (Shape::OneWay { hears: false }, Shape::OneWay { hears: true });
+            let deaf = Shape::OneWay { hears: false };
+            let mute = Shape::OneWay { hears: true };
             let halves = [false, true].map(|leader_in_minority| Shape::Halves { leader_in_minority });
             let others = [deaf, mute, Shape::Bridge, Shape::LeaderAlone, Shape::ClientsFromLeader];
             halves.into_iter().chain(others).map(Fault::Partition).collect()

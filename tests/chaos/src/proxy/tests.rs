@@ -30,7 +30,8 @@ impl Scene {
         let address = |last| Ipv4Addr::new(127, 78, test, last);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let port = listener.local_addr().expect("it has one").port();
-        let (links, node) = (Links::new(1), address(1));
+        let links = Links::new(1);
+        let node = address(1);
         let proxy = Proxy::open(&links, node, port).expect("it listens");
         let echo = tokio::spawn(async move {
             let mut all = JoinSet::new();

@@ -239,8 +239,15 @@ fn command(outcome: &Outcome) -> String {
     let names = |names: Vec<String>| if names.is_empty() { "none".to_owned() } else { names.join(",") };
     let nemeses = names(order.nemeses.iter().map(|kind| kind.name()).collect());
     let workloads = names(load.kinds.iter().map(|kind| kind.name()).collect());
-    let (seed, time, nodes, machines, disk) = (order.seed, order.time_s, order.nodes, order.client_machines, order.disk_mib);
-    let (partitions, callers, rate, keys) = (load.partitions, load.callers, load.rate, load.keys);
+    let seed = order.seed;
+    let time = order.time_s;
+    let nodes = order.nodes;
+    let machines = order.client_machines;
+    let disk = order.disk_mib;
+    let partitions = load.partitions;
+    let callers = load.callers;
+    let rate = load.rate;
+    let keys = load.keys;
     let no_room = if outcome.means.wire { "" } else { " --no-room" };
     let what = order.measure.map_or(format!("run --time {time}s --nemesis {nemeses}"), |times| format!("gaps --times {times}"));
     let program = order.program.display();

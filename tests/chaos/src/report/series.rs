@@ -82,7 +82,8 @@ mod tests {
     #[test]
     fn calls_lie_where_they_end() {
         let mut history = timeline::parse("p1 [put x 1] [get x 1] [put x 2 ?").expect("lanes");
-        (history[1].start_us, history[1].end_us) = (90_000, Some(250_000));
+        history[1].start_us = 90_000;
+        history[1].end_us = Some(250_000);
         let series = Series::of(&history, 300_000);
         assert_eq!((series.length_us, series.buckets.len()), (100_000, 4));
         assert_eq!(series.buckets[2].reads_us, [160_000]);

@@ -85,7 +85,8 @@ pub(super) async fn make(case: Arc<Case>, client: Client, operator: Operator, di
 
 impl Job {
     async fn run(&mut self) -> Result<(), String> {
-        let (mut number, mut has_compared_increment) = (0, false);
+        let mut number = 0;
+        let mut has_compared_increment = false;
         while !(has_compared_increment && self.case.stops()) {
             if number == 0 {
                 remove(&self.folder)?;
@@ -224,7 +225,8 @@ impl Job {
             };
             let found = read.await.map_err(|error| format!("the restored namespace {name} cannot be read: {error}"))?;
             if let Some(key) = difference(held, &found) {
-                let (held, found) = (held.get(key), found.get(key));
+                let held = held.get(key);
+                let found = found.get(key);
                 return Err(format!("{key:?} of {name} (value, has a TTL) was {held:?}, and is restored as {found:?}"));
             }
             self.case.count(ROWS, held.len());

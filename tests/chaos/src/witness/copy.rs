@@ -37,7 +37,8 @@ impl Mirror {
         if restarts {
             *self = Self::new(self.in_order, self.with_previous);
         }
-        let (mut wrongs, before) = (Vec::new(), self.mark.take().filter(|_| self.base.is_some()));
+        let mut wrongs = Vec::new();
+        let before = self.mark.take().filter(|_| self.base.is_some());
         if let Some(before) = before.as_ref().filter(|before| mark.version() < before.version()) {
             wrongs.push(format!("the mark goes back from {} to {}", before.version(), mark.version()));
         }
@@ -62,7 +63,8 @@ impl Mirror {
         if let Some((last, _)) = last.filter(|(last, _)| **last >= event.version) {
             return Some(format!("comes after its version {last}: a repeat"));
         }
-        let (reached, previous) = (before?.version_of(&event.key), event.previous.as_ref().map(|row| (row.version, &row.value)));
+        let reached = before?.version_of(&event.key);
+        let previous = event.previous.as_ref().map(|row| (row.version, &row.value));
         if event.version <= reached {
             return Some(format!("comes after the mark {reached}"));
         }
@@ -79,8 +81,8 @@ impl Mirror {
         let scanned: BTreeMap<_, _> = scanned.iter().map(|row| (&row.key, (row.version, &row.value))).collect();
         let differs = |key: &Bytes| {
             let newest = self.rows.get(key).and_then(|versions| versions.range(..=at).next_back());
-            let (copied, scanned) =
-                (newest.and_then(|(version, value)| Some((*version, value.as_ref()?))), scanned.get(key).copied());
+            let copied = newest.and_then(|(version, value)| Some((*version, value.as_ref()?)));
+            let scanned = scanned.get(key).copied();
             let says =
                 || format!("`{}` is {} in the copy, and {} in a scan at {at}", key::display(key), shown(copied), shown(scanned));
             (copied != scanned).then(says)

@@ -31,7 +31,8 @@ pub(super) async fn hold(case: Arc<Case>, client: Client, number: u64, mut dice:
         }
         let keys = ["own", "other", "timed"].map(|name| format!("{}w/{number}-{turn}-{name}", dice.pick(&case.letters)));
         let ttl = Duration::from_millis(dice.between(TTL_MS.0, TTL_MS.1));
-        let (lease, sent) = (client.new_lease(keys[0].clone(), ttl), Instant::now());
+        let lease = client.new_lease(keys[0].clone(), ttl);
+        let sent = Instant::now();
         let leased = WriteBatch::new().put_with(&lease, keys[0].clone(), "x").put_with(&lease, keys[1].clone(), "x");
         if client.write(leased.put_for(ttl, keys[2].clone(), "x")).await.is_err() {
             sleep(AFTER_ERROR).await;
@@ -53,7 +54,8 @@ struct Turn<'a> {
 impl Turn<'_> {
     async fn see_out(&self, keys: [String; 3], lease: Lease, kept_for: Duration) {
         let Self { case, client, sent, ttl } = *self;
-        let (mut left, mut lease) = (keys.into_iter().zip([true, true, false]).collect::<Vec<_>>(), Some(lease));
+        let mut left = keys.into_iter().zip([true, true, false]).collect::<Vec<_>>();
+        let mut lease = Some(lease);
         while !left.is_empty() {
             lease.take_if(|_| sent.elapsed() >= kept_for || case.stops());
             sleep(LOOK_EVERY).await;
@@ -63,8 +65,8 @@ impl Turn<'_> {
                     continue;
                 };
                 // The 1% margin allows for clock drift.
-                let (is_young, is_held) =
-                    (sent.elapsed() < ttl - ttl / 100, lease.as_ref().is_some_and(|it| is_leased && !it.is_in_doubt()));
+                let is_young = sent.elapsed() < ttl - ttl / 100;
+                let is_held = lease.as_ref().is_some_and(|it| is_leased && !it.is_in_doubt());
                 case.count(READS, usize::from(is_young || is_held));
                 case.count(RENEWED, usize::from(!is_young && is_held));
                 match row {

@@ -116,7 +116,8 @@ impl Caller {
     /// Keeps incrementing the counter until a compare-and-swap succeeds after the faults are healed.
     async fn count(&mut self, mut grpc: Grpc<Channel>) -> Option<()> {
         while !self.dice.chance(1, 50) {
-            let (is_last, least) = (self.case.stops(), self.newest());
+            let is_last = self.case.stops();
+            let least = self.newest();
             let range = pb::RangeRequest { key: KEY, ..Default::default() };
             let read: pb::RangeResponse = self.unary(&mut grpc, "/etcdserverpb.KV/Range", range).await?;
             let (value, modified) = read.kvs.first().map_or((0, 0), |pair| (self.value_of(pair), pair.mod_revision));
@@ -145,7 +146,8 @@ impl Caller {
         let create = pb::WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
         let opened = async {
             grpc.ready().await.ok()?;
-            let (requests, path) = (stream::iter([create]).chain(stream::pending()), "/etcdserverpb.Watch/Watch".parse().ok()?);
+            let requests = stream::iter([create]).chain(stream::pending());
+            let path = "/etcdserverpb.Watch/Watch".parse().ok()?;
             Some(grpc.streaming(Request::new(requests), path, ProstCodec::<_, pb::WatchResponse>::default()).await)
         };
         let mut responses =

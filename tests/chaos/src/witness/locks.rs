@@ -36,8 +36,10 @@ pub(super) async fn contend(
     number: u64,
     dice: Dice,
 ) -> Result<impl Future<Output = ()>, String> {
-    let ((connected, has_connected), (mut ended, has_ended)) = (oneshot::channel(), oneshot::channel());
-    let (runtime, own) = (tokio::runtime::Builder::new_current_thread().enable_all().build(), Arc::clone(&case));
+    let (connected, has_connected) = oneshot::channel();
+    let (mut ended, has_ended) = oneshot::channel();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let own = Arc::clone(&case);
     let runtime = runtime.map_err(|error| format!("no runtime for a candidate: {error}"))?;
     std::thread::spawn(move || {
         runtime.block_on(async {
@@ -56,7 +58,9 @@ pub(super) async fn contend(
 }
 
 async fn take_turns(case: &Case, client: &Client, number: u64, mut dice: Dice) {
-    let (lock, mut has_written, mut pauses) = (Lock::new(client, NAME).ttl(TTL), false, number == 0);
+    let lock = Lock::new(client, NAME).ttl(TTL);
+    let mut has_written = false;
+    let mut pauses = number == 0;
     while !(has_written && case.stops()) {
         let Ok(held) = lock.acquire().await else {
             sleep(AFTER_ERROR).await;

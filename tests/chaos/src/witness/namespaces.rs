@@ -48,7 +48,8 @@ struct Writes {
 
 pub(super) async fn rent(case: Arc<Case>, root: Client, number: u64, dice: Dice) {
     let mut tenant = Tenant { case, root, dice, home: String::new(), newest: NamespaceId::DEFAULT };
-    let (mut abandoned, mut has_finished_one) = (0, false);
+    let mut abandoned = 0;
+    let mut has_finished_one = false;
     while !(has_finished_one && tenant.case.stops()) {
         tenant.home = format!("tenant-{number}-{abandoned}");
         let Err(error) = tenant.live().await else {
@@ -68,7 +69,8 @@ pub(super) async fn rent(case: Arc<Case>, root: Client, number: u64, dice: Dice)
 impl Tenant {
     /// Runs the life cycle of one namespace, from creation to deletion. Returns the error of the first change that fails.
     async fn live(&mut self) -> Result<(), Error> {
-        let (mut name, mut writes) = (self.home.clone(), Writes::default());
+        let mut name = self.home.clone();
+        let mut writes = Writes::default();
         self.change(NamespaceChange::Create { name: name.clone(), quotas: QuotaChange::default() }).await?;
         let own = loop {
             match self.root.namespace(&name).await {
@@ -131,7 +133,8 @@ fn keys(number: u64) -> [Bytes; 2] {
 }
 
 async fn write(own: &Client, writes: &mut Writes) {
-    let ([first, second], value) = (keys(writes.sent), own.namespace_id().to_string());
+    let [first, second] = keys(writes.sent);
+    let value = own.namespace_id().to_string();
     if own.write(WriteBatch::new().put(first, value.clone()).put(second, value)).await.is_ok() {
         writes.acknowledged.insert(writes.sent);
     }

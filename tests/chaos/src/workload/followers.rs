@@ -129,7 +129,8 @@ fn written_last(caller: &Caller) -> Option<String> {
 }
 
 async fn get(channel: Channel, key: String) -> Result<Option<Row>, String> {
-    let (mut grpc, method) = (Grpc::new(channel), PathAndQuery::from_static("/kontiki.v1.Kv/Get"));
+    let mut grpc = Grpc::new(channel);
+    let method = PathAndQuery::from_static("/kontiki.v1.Kv/Get");
     grpc.ready().await.map_err(|error| error.to_string())?;
     let answer = grpc.unary(Request::new(GetRequest { key }), method, ProstCodec::default()).await;
     answer.map(|answer: Response<GetResponse>| answer.into_inner().row).map_err(|status| status.to_string())

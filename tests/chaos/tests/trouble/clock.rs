@@ -31,11 +31,13 @@ async fn servers_see_a_clock_that_jumps_and_one_that_drifts() {
     assert!(after - before >= HOUR_MS, "an hour ahead, and stamps went on by {} ms", after - before);
 
     suffer(&mut cluster, Suffering { clock_offset_ms: HOUR_MS as i64, clock_drift_ppm: DRIFT_PPM, ..Suffering::default() });
-    let (from, since) = (write().await, Instant::now());
+    let from = write().await;
+    let since = Instant::now();
     let mut now = from;
     while since.elapsed() < WATCHED {
         now = write().await;
     }
-    let (stamped, real) = (now - from, since.elapsed().as_millis() as u64);
+    let stamped = now - from;
+    let real = since.elapsed().as_millis() as u64;
     assert!(stamped > real * 3 / 2, "twice as fast, and stamps went on by {stamped} ms in {real} ms");
 }

@@ -18,7 +18,8 @@ async fn a_fault_ends_also_if_one_of_its_nodes_has_left() {
     let leaves = cluster.add().expect("one more");
     let operator = Operator::new(Arc::new(Mutex::new(cluster)), client);
     let mut going = Vec::new();
-    let (jump, drift) = (Fault::ClockJump(Whom::All, 60_000), Fault::ClockDrift(Whom::All, 10_000));
+    let jump = Fault::ClockJump(Whom::All, 60_000);
+    let drift = Fault::ClockDrift(Whom::All, 10_000);
     for fault in [jump, drift, Fault::DiskSlow(Whom::All, 20), Fault::Pause(Whom::All)] {
         let begun = act::begin(&operator, &Planned { rests_ms: 0, fault, lasts_ms: 0, salt: 1 }).await.expect("begins");
         assert!(begun.detail.contains(&format!("node {leaves}")), "{}", begun.detail);

@@ -20,7 +20,8 @@ use kontiki_launcher::{DEADLINE as WITHIN, eventually};
 /// Returns the configuration for three nodes with three user partitions.
 fn shape(folder: &Path) -> Shape {
     let cuts = ["b", "c"].map(str::to_owned).to_vec();
-    let (disk_mib, args) = (None, Vec::new());
+    let disk_mib = None;
+    let args = Vec::new();
     Shape {
         nodes: 3,
         client_machines: 1,

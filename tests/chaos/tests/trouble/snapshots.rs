@@ -156,13 +156,15 @@ async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() 
     let (operator, client) = cluster(Shape { args, ..shape(folder.path()) }).await;
     let bulk = Bulk::put(&client, 8).await;
     let load = Load::of(client.clone(), operator.client().clone()).await;
-    let (begun, from_us) = (Instant::now(), load.history().now_us());
+    let begun = Instant::now();
+    let from_us = load.history().now_us();
     let receiver = wipe(&operator, bulk).await;
     receiver.reaches(Moment::Received(bulk.bytes() / 2)).await;
     let sender = sender(&operator, bulk).await;
     let sends = {
         let mut cluster = operator.cluster().await;
-        let (from, to) = (cluster.address_of(sender), cluster.address_of(WIPED));
+        let from = cluster.address_of(sender);
+        let to = cluster.address_of(WIPED);
         let cut = Rule { cut: true, ..Rule::default() };
         cluster.links.set(from, to, cut);
         cluster.links.set(to, from, cut);
@@ -173,7 +175,8 @@ async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() 
     eventually("the transfer is given up", failed).await;
     operator.cluster().await.links.mend();
     until("three replicas again", &client, is_redundant).await;
-    let (took, received) = (begun.elapsed(), receiver.figure("kontiki_snapshots_received_bytes").await);
+    let took = begun.elapsed();
+    let received = receiver.figure("kontiki_snapshots_received_bytes").await;
     println!("{} MiB came as {received} bytes in {took:?}, with a broken line in the middle", bulk.bytes() / MIB);
     assert!(received < bulk.bytes() * 5 / 4, "it began again: {received} bytes were received");
     assert!(took.as_secs() >= bulk.bytes() / (2 * MIB) - 1, "faster than 2 MiB per second");

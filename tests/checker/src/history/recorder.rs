@@ -43,7 +43,8 @@ impl Recorder {
     pub fn end(&mut self, ticket: Ticket, outcome: Outcome, now_us: u64) {
         let end_us = self.moment(now_us);
         if let Some(operation) = self.operations.get_mut(ticket.0) {
-            (operation.outcome, operation.end_us) = (outcome, Some(end_us));
+            operation.outcome = outcome;
+            operation.end_us = Some(end_us);
         }
     }
 

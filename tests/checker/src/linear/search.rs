@@ -299,7 +299,8 @@ impl<M: Model> Search<'_, M> {
                 return;
             }
             let Some(state) = model.step(&configuration.state, call) else { return };
-            let (placed, used) = (configuration.placed.clone(), configuration.used.clone());
+            let placed = configuration.placed.clone();
+            let used = configuration.used.clone();
             let mut new = Configuration { state, placed, used };
             if open {
                 new.use_one(class)

@@ -40,7 +40,8 @@ fn lane(line: &str, operations: &mut Vec<Operation>) -> Result<(), String> {
                 let end = at + length.ok_or("a call has no end: `]`, `)` or `?`")?;
                 let text: String = chars[at + 1..end].iter().collect();
                 let parsed = operation(&text, chars[end]).map_err(|why| format!("`{}`: {why}", text.trim()))?;
-                let (start_us, end_us) = (at as u64 * COLUMN_US, Some(end as u64 * COLUMN_US));
+                let start_us = at as u64 * COLUMN_US;
+                let end_us = Some(end as u64 * COLUMN_US);
                 operations.push(Operation { process, start_us, end_us, ..parsed });
                 at = end + 1;
             }

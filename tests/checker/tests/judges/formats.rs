@@ -10,7 +10,8 @@ fn one_of_each() -> Vec<Operation> {
     let mut start_us = 0;
     let mut make = |process: u64, key: &str, call: Call, outcome: Outcome| {
         start_us += 100;
-        let (key, end_us) = (key.to_owned(), Some(start_us + 50));
+        let key = key.to_owned();
+        let end_us = Some(start_us + 50);
         Operation { process, key, call, outcome, start_us, end_us, group: None, session: None, stale: false, age_us: None }
     };
     let ok = |reply, version| Outcome::Ok { reply, version };

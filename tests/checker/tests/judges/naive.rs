@@ -26,7 +26,8 @@ impl State {
     fn bind(&mut self, version: u64) -> bool {
         let fits = if self.exact { self.version == version } else { version > self.version };
         if fits {
-            (self.version, self.exact) = (version, true);
+            self.version = version;
+            self.exact = true;
         }
         fits
     }

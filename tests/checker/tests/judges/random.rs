@@ -30,13 +30,15 @@ fn late(number: u64, like: &Operation) -> Operation {
         _ => Call::Put { value: element },
     };
     let outcome = Outcome::Unknown { error: String::new() };
-    let (process, start_us) = (5000 + number, 1_000_000);
+    let process = 5000 + number;
+    let start_us = 1_000_000;
     Operation { process, call, outcome, start_us, end_us: None, ..like.clone() }
 }
 
 #[test]
 fn the_checker_agrees_with_trying_every_order() {
-    let (mut accepted, mut rejected) = ([0_u32; 4], [0_u32; 4]);
+    let mut accepted = [0_u32; 4];
+    let mut rejected = [0_u32; 4];
     for seed in 0..40_000 {
         let mut dice = Dice::new(seed);
         let mut history = execution(short(seed, &mut dice), &mut dice);

@@ -33,7 +33,8 @@ fn what_may_be_dropped_does_not_make_a_good_history_bad() {
 
 #[test]
 fn explanations_are_bad_by_themselves_and_small() {
-    let (mut explained, mut calls) = (0, 0);
+    let mut explained = 0;
+    let mut calls = 0;
     for seed in 0..400 {
         let mut dice = Dice::new(seed);
         let kind = KINDS[(seed % 4) as usize];

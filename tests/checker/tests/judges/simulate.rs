@@ -80,7 +80,8 @@ pub(crate) fn execution(plan: Plan, dice: &mut Dice) -> Vec<Operation> {
         };
         let key = format!("k{}", dice.below(plan.keys));
         let call = call(plan.kind, number, dice);
-        let (group, session) = (None, None);
+        let group = None;
+        let session = None;
         let end_us = Some(end);
         let operation =
             Operation { process, key, call, outcome, start_us: start, end_us, group, session, stale: false, age_us: None };

@@ -26,13 +26,16 @@ fn million(calls: u64, keys: u64, versions: bool) -> Vec<Operation> {
                 _ => (Call::Cas { expected: value.clone(), value: wanted.clone() }, true),
             };
             if changes {
-                (*value, *version) = (Some(wanted), number + 1);
+                *value = Some(wanted);
+                *version = number + 1;
             }
             let reply = if changes { Reply::Done } else { Reply::Value(value.clone()) };
             let version = (versions && *version > 0).then_some(*version);
             let outcome = if lost { Outcome::Unknown { error: "lost".into() } } else { Outcome::Ok { reply, version } };
-            let (start_us, end_us) = (step + dice.below(10), Some(step + 90 + dice.below(10)));
-            let (process, key) = (number % 10, format!("key-{slot:04}"));
+            let start_us = step + dice.below(10);
+            let end_us = Some(step + 90 + dice.below(10));
+            let process = number % 10;
+            let key = format!("key-{slot:04}");
             Operation { process, key, call, outcome, start_us, end_us, group: None, session: None, stale: false, age_us: None }
         })
         .collect()
@@ -46,7 +49,8 @@ fn cpu() -> Duration {
 
 fn judge(name: &str, calls: u64, keys: u64, versions: bool) {
     let history = million(calls, keys, versions);
-    let (began, cpu_before) = (Instant::now(), cpu());
+    let began = Instant::now();
+    let cpu_before = cpu();
     let report = check(&history, Budget::default());
     println!("{name}: {report}, {:?}, on the CPU {:?}", began.elapsed(), cpu().saturating_sub(cpu_before));
     assert_eq!(report.verdict(), Verdict::Linearizable, "{report}");

@@ -91,7 +91,8 @@ pub(super) fn dead(from: &str, text: &str, link: &str) -> Option<String> {
 
 #[test]
 fn links_lead_somewhere() {
-    let (mut looked_at, mut found) = (0, Vec::new());
+    let mut looked_at = 0;
+    let mut found = Vec::new();
     for (path, text) in documents() {
         let links = links(&text);
         looked_at += links.len();
@@ -103,7 +104,8 @@ fn links_lead_somewhere() {
 
 #[test]
 fn the_common_tasks_are_two_links_from_the_readme() {
-    let (readme, index) = (read("README.md"), read("docs/README.md"));
+    let readme = read("README.md");
+    let index = read("docs/README.md");
     assert!(links(&readme).contains(&"docs/README.md"));
     for task in [
         "develop/embedding.md#start-one-node-or-three",

@@ -27,7 +27,8 @@ fn places(text: &str) -> Vec<String> {
 fn the_places_that_this_version_and_the_releases_name_exist() {
     let is_shipped = |path: &str| SHIPPED.iter().any(|&folder| path.starts_with(folder)) && !path.contains("/.");
     let files = texts().into_iter().filter(|(path, _)| is_shipped(path)).chain([(RELEASED.to_owned(), read(RELEASED))]);
-    let (mut looked_at, mut found) = (0, Vec::new());
+    let mut looked_at = 0;
+    let mut found = Vec::new();
     for (path, text) in files {
         for place in places(&text) {
             looked_at += 1;

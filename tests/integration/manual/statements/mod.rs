@@ -38,7 +38,8 @@ fn read(path: &str) -> String {
 
 /// All text files of the workspace, by their paths from the root, sorted.
 fn texts() -> Vec<(String, String)> {
-    let (mut folders, mut found) = (vec![root()], Vec::new());
+    let mut folders = vec![root()];
+    let mut found = Vec::new();
     while let Some(folder) = folders.pop() {
         let entries = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("listing {}: {error}", folder.display()));
         for entry in entries {

@@ -143,7 +143,8 @@ impl Waiting {
     fn find_on(&mut self, cluster: &Cluster, leader: usize) -> Option<Found> {
         let groups = cluster.hosts()[leader].running()?.groups()?;
         for group in groups.all().into_iter().filter(Group::is_leader) {
-            let (partition, log) = (group.partition(), groups.log_reader());
+            let partition = group.partition();
+            let log = groups.log_reader();
             let end = log.last_index(partition).map_or(0, |last| last + 1);
             let from = self.next.insert((leader, partition), end).unwrap_or(end);
             // Raft uses a membership as soon as its entry is appended.

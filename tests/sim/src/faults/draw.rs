@@ -62,7 +62,8 @@ fn leader_kills(plan: &Plan, dice: &mut Dice) -> Vec<Fault> {
 fn standstills(plan: &Plan, dice: &mut Dice) -> Vec<Fault> {
     let mut faults = Vec::new();
     for _ in 0..dice.between(1, 2) {
-        let (at_ms, for_ms) = (dice.below(plan.safety_ms), plan.ttl_ms + dice.between(100, 1_500));
+        let at_ms = dice.below(plan.safety_ms);
+        let for_ms = plan.ttl_ms + dice.between(100, 1_500);
         let nodes = if dice.chance(1, 2) { Set::MAX } else { dice.some_of(plan.machines()) };
         let leaps = dice.chance(1, 2);
         let what = |node| if leaps { What::Pause { node } } else { What::Freeze { node } };

@@ -77,13 +77,15 @@ impl Operator {
 
     fn mend(&mut self, cluster: &mut Cluster, node: usize, why: &str, readmits: bool) {
         let host = cluster.hosts()[node].clone();
-        let (id, name) = (host.who().node, host.name.as_str());
+        let id = host.who().node;
+        let name = host.name.as_str();
         let may_not_go_on = why.contains("empty directory") || why.contains("with an empty one");
         let is_damaged = self.damaged[node] && why.contains("bring the node back under a new id");
         if may_not_go_on && !cluster.lost.may_go(id) {
             cluster.violated(format!("{name} is told to begin from scratch, for no reason: {why}"));
         }
-        let (addr, has_returned) = (format!("{name}:{PORT}"), why.contains("was readmitted"));
+        let addr = format!("{name}:{PORT}");
+        let has_returned = why.contains("was readmitted");
         if has_returned {
             let is_new = self.returned[node].insert(id);
             simulation::probe("readmission", is_new);

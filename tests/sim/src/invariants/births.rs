@@ -34,7 +34,9 @@ impl Invariant for Births {
                 for child in heirs.filter(|heir| shapes.iter().all(|shape| shape.descriptor.id != heir.id)) {
                     let was_removed = || !matches!(Machine::tombstone(node.engine.as_ref(), child.id), Ok(None));
                     if log.last_index(child.id).is_some() && !was_removed() {
-                        let (node, child, parent) = (node.node, child.id, parent.id);
+                        let node = node.node;
+                        let child = child.id;
+                        let parent = parent.id;
                         return Err(format!("{node} has entries of {child}, and runs {parent} without having borne it"));
                     }
                 }

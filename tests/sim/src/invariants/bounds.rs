@@ -32,8 +32,10 @@ impl Invariant for Bounds {
     fn check(&mut self, seen: &Seen) -> Result<(), String> {
         let now = clock::now_us();
         for (node, group) in seen.replicas().filter(|(_, group)| group.fault.is_none()) {
-            let (purged, snapshot, applied, committed) =
-                (group.purged_next, group.snapshot_next, group.applied_next, group.committed_next);
+            let purged = group.purged_next;
+            let snapshot = group.snapshot_next;
+            let applied = group.applied_next;
+            let committed = group.committed_next;
             let history = self.applied.entry((node.node, node.start, group.partition, group.replica)).or_default();
             if history.back().is_none_or(|(_, last)| *last != applied) {
                 history.push_back((now, applied));

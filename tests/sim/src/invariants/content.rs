@@ -34,7 +34,8 @@ impl Invariant for SameContent {
             // A replica that has applied nothing was created from whichever partition descriptor its node knew, so it may differ
             // from the other replicas.
             let Some(export) = export.filter(|export| export.header().position.is_some()) else { continue };
-            let (index, hash) = (export.header().applied_index, export.content_hash().map_err(|fault| fault.to_string())?);
+            let index = export.header().applied_index;
+            let hash = export.content_hash().map_err(|fault| fault.to_string())?;
             self.compare(partition, index, hash, node.node)?;
         }
         Ok(())

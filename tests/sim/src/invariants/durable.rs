@@ -101,7 +101,8 @@ impl Invariant for Durable {
                 let was_there = held.contains(voter) || seen.lost.may_have_held(**voter, *partition, *index);
                 now.contains(voter) || (seen.lost.has(**voter) && was_there)
             };
-            let (holders, voters) = (voters.iter().filter(holds).count(), voters.len());
+            let holders = voters.iter().filter(holds).count();
+            let voters = voters.len();
             if holders * 2 <= voters {
                 return Err(format!(
                     "{on} has applied entry {index} of {partition}, which is durable on {holders} of its {voters} voters"
@@ -141,7 +142,8 @@ impl Durable {
         }
         let (voters, from) = self.voters.entry(partition).or_insert_with(|| (group.voters.clone(), 0));
         if *voters != group.voters {
-            (*voters, *from) = (group.voters.clone(), group.last_next.saturating_sub(1));
+            *voters = group.voters.clone();
+            *from = group.last_next.saturating_sub(1);
             self.applied.remove(&partition);
         }
         // Skip joint consensus: it has two sets of voters, and the replica's status does not say which voter belongs to which. A
@@ -162,7 +164,8 @@ impl Durable {
         }
         let Some(&(_, mark)) = entries::read(log, partition, index, index + 1).first() else { return };
         if self.applied.get(&partition).is_none_or(|known| (known.index, known.mark) != (index, mark)) {
-            let (voters, conf) = (group.voters.clone(), own.map_or(0, |descriptor| descriptor.epoch.conf));
+            let voters = group.voters.clone();
+            let conf = own.map_or(0, |descriptor| descriptor.epoch.conf);
             self.applied.insert(partition, Applied { index, mark, voters, conf, on: node.node, held: BTreeSet::new() });
         }
     }

@@ -42,8 +42,10 @@ impl Flapping {
         if !has_changed || !self.map.tiles() {
             return Ok(());
         }
-        let (now, mut before) = (clock::now_us(), std::mem::take(&mut self.since_us));
-        let (is_first, counts) = (before.is_empty(), self.counts());
+        let now = clock::now_us();
+        let mut before = std::mem::take(&mut self.since_us);
+        let is_first = before.is_empty();
+        let counts = self.counts();
         for bound in self.map.partitions.iter().map(|descriptor| &descriptor.range.start) {
             let since = before.remove(bound);
             if since.is_none() && !is_first {

@@ -42,7 +42,8 @@ impl Invariant for Identities {
         for (node, group) in seen.replicas() {
             let known = *self.replicas.entry((group.partition, group.replica)).or_insert(node.node);
             if known != node.node {
-                let (partition, replica) = (group.partition, group.replica);
+                let partition = group.partition;
+                let replica = group.replica;
                 return Err(format!("{replica} of {partition} was on {known} and is on {}", node.node));
             }
         }

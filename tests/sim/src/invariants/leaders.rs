@@ -28,7 +28,9 @@ impl Invariant for OneLeader {
     fn check(&mut self, seen: &Seen) -> Result<(), String> {
         for (node, group) in seen.replicas().filter(|(_, group)| group.leads) {
             let this = (node.node, node.start);
-            let (partition, term, replica) = (group.partition, group.term, group.replica);
+            let partition = group.partition;
+            let term = group.term;
+            let replica = group.replica;
             let known = *self.led.entry((partition, term, replica)).or_insert(this);
             if known != this {
                 return Err(format!(

@@ -34,7 +34,8 @@ impl Invariant for Leaving {
     }
 
     fn check(&mut self, seen: &Seen) -> Result<(), String> {
-        let (now, before) = (clock::now_us(), std::mem::take(&mut self.following));
+        let now = clock::now_us();
+        let before = std::mem::take(&mut self.following);
         let bounds = |node: NodeId, partition: PartitionId| {
             let (_, shapes) = seen.shapes().find(|(of, _)| of.node == node && of.log.is_some())?;
             let shape = shapes.iter().find(|shape| shape.descriptor.id == partition && shape.applied.is_some())?;

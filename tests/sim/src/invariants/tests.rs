@@ -47,7 +47,8 @@ fn node(number: u64, entries: &[Entry]) -> NodeSeen {
 
 fn node_with<'a>(number: u64, entries: impl ExactSizeIterator<Item = (u64, &'a [u8])>) -> NodeSeen {
     let next = entries.len() as u64;
-    let (disk, store) = (SimulatedDisk::new(number), StoreId([7; 16]));
+    let disk = SimulatedDisk::new(number);
+    let store = StoreId([7; 16]);
     let options = LogOptions { segment_bytes: 64 * 1024, ..LogOptions::default() };
     let (mut log, _) = Log::open(Arc::new(disk.clone()), store, options.clone()).expect("a new log");
     let records = entries.zip(0..).map(|((term, body), index)| {
@@ -121,8 +122,12 @@ fn a_leader_that_died_leads_again_under_its_old_id() {
 
 #[test]
 fn a_log_lets_go_of_what_was_not_applied() {
-    let bounds =
-        |purged, snapshot| changed(|node| (node.groups[0].purged_next, node.groups[0].snapshot_next) = (purged, snapshot));
+    let bounds = |purged, snapshot| {
+        changed(|node| {
+            node.groups[0].purged_next = purged;
+            node.groups[0].snapshot_next = snapshot;
+        })
+    };
     Bounds::default().check(&bounds(1, 2)).expect("in order");
     finds(Bounds::default(), [bounds(3, 0)], "purged before 3");
     finds(Bounds::default(), [bounds(2, 1)], "purged before 2, snapshot before 1");
@@ -137,7 +142,10 @@ fn a_replica_goes_back() {
         finds(Progress::default(), [changed(|_| ()), changed(|node| back(&mut node.groups[0]))], "p2 of n1");
     }
     // After a restart, a replica may have to reapply entries that were not flushed.
-    let restarted = changed(|node| (node.start, node.groups[0].applied_next) = (2, 0));
+    let restarted = changed(|node| {
+        node.start = 2;
+        node.groups[0].applied_next = 0;
+    });
     let mut progress = Progress::default();
     progress.check(&changed(|_| ())).and_then(|()| progress.check(&restarted)).expect("a new life");
 }
@@ -165,7 +173,10 @@ fn two_replicas_have_applied_different_entries() {
 #[test]
 fn what_was_committed_before_the_members_changed_counts_by_the_members_of_then() {
     let alone = |voters: &[NodeId], applied| {
-        changed(|node| (node.groups[0].voters, node.groups[0].applied_next) = (voters.to_vec(), applied))
+        changed(|node| {
+            node.groups[0].voters = voters.to_vec();
+            node.groups[0].applied_next = applied;
+        })
     };
     let three = [NodeId(1), NodeId(2), NodeId(3)];
     let mut durable = Durable::default();
@@ -183,7 +194,8 @@ fn after_a_move_between_two_checks_the_new_voters_must_hold_the_entry() {
         let mut nodes = [node(1, &[]), node(2, &entries), node(4, on_new_voter)];
         nodes.iter_mut().for_each(|node| node.groups.clear());
         let mut moved = partition(2, "", "", 1);
-        (moved.replicas[0].node, moved.epoch.conf) = (NodeId(4), 3);
+        moved.replicas[0].node = NodeId(4);
+        moved.epoch.conf = 3;
         nodes[0].map = Some(PartitionMap::new(vec![moved], vec![]));
         durable.check(&seen(nodes))
     };
@@ -228,7 +240,9 @@ fn holding(number: u64, replicas: &[(Descriptor, u64)]) -> NodeSeen {
 
 #[test]
 fn two_partitions_hold_one_key() {
-    let (whole, left, right) = (partition(2, "", "", 1), partition(2, "", "m", 2), partition(3, "m", "", 2));
+    let whole = partition(2, "", "", 1);
+    let left = partition(2, "", "m", 2);
+    let right = partition(3, "m", "", 2);
     let behind = seen([holding(1, &[(whole.clone(), 1)]), holding(2, &[(left, 2), (right.clone(), 1)])]);
     Ranges::default().check(&behind).expect("n1 has not applied the split yet");
     finds(Ranges::default(), [seen([holding(1, &[(whole, 2)]), holding(2, &[(right, 1)])])], "on n1 overlaps p3");
@@ -239,7 +253,9 @@ fn a_voter_is_missing_from_the_descriptor() {
     let leader = |last_next| {
         let mut node = holding(1, &[(partition(2, "", "", 1), 2)]);
         let group = &mut node.groups[0];
-        (group.leads, group.last_next, group.voters) = (true, last_next, vec![NodeId(1), NodeId(2), NodeId(4)]);
+        group.leads = true;
+        group.last_next = last_next;
+        group.voters = vec![NodeId(1), NodeId(2), NodeId(4)];
         seen([node])
     };
     Voters.check(&leader(4)).expect("the entry that is not applied yet may be the descriptor");
@@ -248,7 +264,9 @@ fn a_voter_is_missing_from_the_descriptor() {
 
 #[test]
 fn a_child_is_empty_on_all_nodes() {
-    let (whole, left, right) = (partition(2, "", "", 1), partition(2, "", "m", 2), partition(3, "m", "", 2));
+    let whole = partition(2, "", "", 1);
+    let left = partition(2, "", "m", 2);
+    let right = partition(3, "m", "", 2);
     let jumped = || holding(1, &[(left.clone(), 5), (right.clone(), 0)]);
     Ranges::default().check(&seen([jumped(), holding(2, &[(whole, 1)])])).expect("n2 will bear it");
     finds(Ranges::default(), [seen([jumped()])], "no node holds the data of p3");
@@ -257,7 +275,8 @@ fn a_child_is_empty_on_all_nodes() {
 #[test]
 fn a_map_has_a_hole_or_goes_back() {
     let knows = |partitions: &[Descriptor]| changed(|node| node.map = Some(PartitionMap::new(partitions.to_vec(), vec![])));
-    let (whole, halves) = ([partition(2, "", "", 1)], [partition(2, "", "m", 2), partition(3, "m", "", 2)]);
+    let whole = [partition(2, "", "", 1)];
+    let halves = [partition(2, "", "m", 2), partition(3, "m", "", 2)];
     let mut tiles = Tiles::default();
     tiles.check(&knows(&whole)).and_then(|()| tiles.check(&knows(&halves))).expect("a split");
     finds(tiles, [knows(&whole)], "a bounds number falls");
@@ -268,7 +287,8 @@ fn a_map_has_a_hole_or_goes_back() {
 fn a_bound_goes_right_after_it_came() {
     let halves = vec![partition(2, "", "m", 2), partition(3, "m", "", 2)];
     let history = |asked: &[Bytes]| {
-        let (mut flapping, asked) = (Flapping::default(), Asked { merges: asked.iter().cloned().collect(), ..Asked::default() });
+        let mut flapping = Flapping::default();
+        let asked = Asked { merges: asked.iter().cloned().collect(), ..Asked::default() };
         for partitions in [vec![partition(2, "", "", 1)], halves.clone(), vec![partition(2, "", "", 3)]] {
             flapping.check(partitions.iter(), &asked, 1000)?;
         }
@@ -299,7 +319,8 @@ fn deletes(command: &Command<&[u8]>) -> bool {
 #[test]
 fn a_finding_of_a_replica_check_is_a_false_alarm() {
     let with = |state: &CheckState| {
-        let (node, mut batch) = (node(1, &[]), Batch::new());
+        let node = node(1, &[]);
+        let mut batch = Batch::new();
         batch.put(&schema::Key::<&[u8]>::Check { partition: PARTITION }.encode(), &encoding::encode(state));
         node.engine.write(&batch).expect("written");
         Seen::of(look::Seen { nodes: vec![node] }, Lost::default())
@@ -309,9 +330,12 @@ fn a_finding_of_a_replica_check_is_a_false_alarm() {
     let mut invariant = NoFinding::default();
     let mut begun = CheckState::default();
     begun.begun = 3;
-    let (mut partly, mut complete) = (begun.clone(), begun.clone());
-    (partly.started_ms, partly.next) = (7, "k".into());
-    (complete.started_ms, complete.completed_ms) = (7, 7);
+    let mut partly = begun.clone();
+    let mut complete = begun.clone();
+    partly.started_ms = 7;
+    partly.next = "k".into();
+    complete.started_ms = 7;
+    complete.completed_ms = 7;
     for (state, counts) in [(&begun, (0, 0)), (&partly, (1, 0)), (&complete, (2, 1)), (&complete, (2, 1))] {
         assert_eq!(invariant.check(&with(state)), Ok(()));
         assert_eq!((count("replica-check-span"), count("replica-check-round")), counts, "{state:?}");

@@ -26,7 +26,8 @@ impl Goal {
         let nodes: Vec<_> = machines.hosts().iter().filter_map(|host| Some(host.running()?.status())).collect();
         let zones: BTreeMap<_, _> = nodes.iter().map(|status| (status.node.id, &status.node.zone)).collect();
         let led: BTreeMap<_, _> = nodes.iter().flat_map(led_by).map(|descriptor| (descriptor.id, descriptor)).collect();
-        let (mut short, mut crowded) = (0, 0);
+        let mut short = 0;
+        let mut crowded = 0;
         for descriptor in led.values() {
             let voters = descriptor.replicas.iter().filter(|replica| replica.votes());
             let used: Vec<_> = voters.filter_map(|replica| zones.get(&replica.node)).collect();

@@ -123,7 +123,8 @@ async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)
     if answering(&root.map(), guest, prefix, dice).await.is_empty() && is_calm && shared.plan.budgets.is_none() {
         shared.violated(format!("no node lets the guest read {prefix} after the grant"));
     }
-    let (before, revoke) = (root.map(), AccessChange::Revoke { user: "guest".into(), grants });
+    let before = root.map();
+    let revoke = AccessChange::Revoke { user: "guest".into(), grants };
     let mut exempt = Vec::new();
     if is_calm {
         let secret = shared.credentials.as_ref().map(|all| all.secret.clone());
@@ -163,8 +164,8 @@ async fn answering(map: &PartitionMap, nodes: &[(String, Remote)], user_key: &st
         }
         let relayed = dice.pick(nodes).1.toward(member.id);
         for way in [direct as &dyn Endpoint, direct].into_iter().chain(relayed.as_deref()) {
-            let (route, level) =
-                (Route { partition: home.id, epoch: home.epoch }, ReadLevel::BoundedStale { age_ms_max: 3_600_000 });
+            let route = Route { partition: home.id, epoch: home.epoch };
+            let level = ReadLevel::BoundedStale { age_ms_max: 3_600_000 };
             let answer = way.read(route, level, Read::Get { keys: vec![key.clone()] }, ANSWER_WITHIN);
             calls.push(async { answer.await.ok().map(|_| member.id) });
         }

@@ -56,7 +56,8 @@ pub(super) async fn run(mut caller: Caller) {
 }
 
 async fn choose_version(caller: &Caller) -> Result<Point, Error> {
-    let (client, mut asked_us) = (&caller.client, None);
+    let client = &caller.client;
+    let mut asked_us = None;
     if client.map().level >= Level::ACCESS {
         let before_us = clock::now_us();
         let now = Version::from_ms(client.users().await?.now_ms);
@@ -78,7 +79,8 @@ fn may_be_collected(caller: &Caller, point: Point) -> bool {
 
 /// Adds a backup at the version of `point` to the chain, and compares the resulting rows with a scan.
 async fn back_up(caller: &mut Caller, chain: &mut Chain, point: Point) -> Result<(), Error> {
-    let (mut from, at) = (Bytes::new(), point.version);
+    let mut from = Bytes::new();
+    let at = point.version;
     while let Err(error) = copy(caller, chain, &mut from, at).await {
         if !is_transient(&error) || !caller.turn().await {
             return Err(error);
@@ -91,7 +93,8 @@ async fn back_up(caller: &mut Caller, chain: &mut Chain, point: Point) -> Result
     };
     let held: BTreeMap<Bytes, Row> = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
     if let Some(key) = held.keys().chain(chain.rows.keys()).find(|key| held.get(*key) != chain.rows.get(*key)) {
-        let (copied, held) = (chain.rows.get(key), held.get(key));
+        let copied = chain.rows.get(key);
+        let held = held.get(key);
         caller.violated(format!("backups: the one of {at} after {base:?} has {copied:?}, and a scan at that version {held:?}"));
         *chain = Chain::default();
     }

@@ -43,7 +43,8 @@ pub(super) fn prefixes(shared: &Shared) -> Vec<String> {
 /// Reads a prefix repeatedly until the clients have stopped and every expiring key in it is gone.
 pub(super) async fn witness(shared: Arc<Shared>, client: Client, prefix: String) {
     shared.phase(Phase::Working).await;
-    let (_busy, client) = (Busy::new(&shared), client.with_timeout(LOOK_WITHIN));
+    let _busy = Busy::new(&shared);
+    let client = client.with_timeout(LOOK_WITHIN);
     loop {
         let began_us = clock::now_us();
         let rows = client.scan(ScanOptions::prefix(prefix.clone())).map_ok(|row| (text(&row.key), row.value == FREED));
@@ -63,7 +64,8 @@ pub(super) async fn witness(shared: Arc<Shared>, client: Client, prefix: String)
 pub(super) async fn run(mut caller: Caller) {
     while caller.turn().await {
         let ttl_ms = *caller.dice.pick(&[limits::TTL_MS_MIN, caller.shared.plan.ttl_ms, caller.shared.plan.ttl_ms]);
-        let (kind, at) = (caller.dice.below(4), new_key(&mut caller));
+        let kind = caller.dice.below(4);
+        let at = new_key(&mut caller);
         let guests = if kind == 0 { 0 } else { caller.dice.below(3) };
         let keys: Vec<_> = [at.clone()].into_iter().chain((0..guests).map(|_| new_key(&mut caller))).collect();
         let life = Life {
@@ -135,7 +137,10 @@ impl Holder<'_> {
         if !renews(&call.await?) {
             return Err(Error::new(ErrorKind::LeaseEnded, "the store has said so"));
         }
-        self.note(|life, now_us| (life.promised_us, life.touched_us) = (sent_us, now_us));
+        self.note(|life, now_us| {
+            life.promised_us = sent_us;
+            life.touched_us = now_us;
+        });
         Ok(())
     }
 
@@ -154,7 +159,9 @@ impl Holder<'_> {
     }
 
     async fn timed(&mut self) -> Result<(), Error> {
-        let (client, ttl, key) = (self.caller.client.clone(), self.ttl(), self.keys[0].clone());
+        let client = self.caller.client.clone();
+        let ttl = self.ttl();
+        let key = self.keys[0].clone();
         let put = |key: String| client.write(WriteBatch::new().put_for(ttl, key, "timed"));
         self.touch(put(key.clone()), |_| true).await?;
         self.note_written(&self.keys);
@@ -166,14 +173,18 @@ impl Holder<'_> {
             self.number =
                 enter(&self.caller.shared, Life { at: key.clone(), ttl_us: self.ttl_ms * 1000, keys, ..Life::default() });
             self.touch(put(key.clone()), |_| true).await?;
-            self.note_key(&key, |mortal, now_us| (mortal.written_us, mortal.seen_us) = (Some(now_us), now_us..u64::MAX));
+            self.note_key(&key, |mortal, now_us| {
+                mortal.written_us = Some(now_us);
+                mortal.seen_us = now_us..u64::MAX;
+            });
         }
         self.may_free().await
     }
 
     /// Creates a lease and all its keys in one write. The client does not renew the lease.
     async fn grant(&mut self) -> Result<[LeaseRef; 1], Error> {
-        let (client, at) = (self.caller.client.clone(), self.keys[0].clone());
+        let client = self.caller.client.clone();
+        let at = self.keys[0].clone();
         let lease = client.new_lease(at.clone(), self.ttl());
         let name = [LeaseRef { id: lease.id(), at: key::internal(client.namespace_id(), at.as_bytes()) }];
         let batch = self.keys.iter().fold(WriteBatch::new(), |batch, key| batch.put_with(&lease, key.clone(), "leased"));
@@ -184,7 +195,8 @@ impl Holder<'_> {
     }
 
     async fn past_expiry(&mut self) -> Result<(), Error> {
-        let (client, name) = (self.caller.client.clone(), self.grant().await?);
+        let client = self.caller.client.clone();
+        let name = self.grant().await?;
         let user = self.caller.dice.pick(&self.keys).clone();
         let life = Box::new(lease::Life::Lease { lease: name[0].id, at: name[0].at.clone() });
         let put = Op::PutFor { key: key::internal(client.namespace_id(), user.as_bytes()), value: "leased".into(), life };
@@ -216,7 +228,8 @@ impl Holder<'_> {
     }
 
     async fn by_hand(&mut self) -> Result<(), Error> {
-        let (client, name) = (self.caller.client.clone(), self.grant().await?);
+        let client = self.caller.client.clone();
+        let name = self.grant().await?;
         self.may_free().await?;
         while self.caller.chance(2, 3) && self.linger().await {
             self.touch(client.renew_leases(&name, false), |ttls| ttls != &[0]).await?;

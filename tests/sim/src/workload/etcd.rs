@@ -50,7 +50,8 @@ fn connect(caller: &mut Caller) -> Grpc<Channel> {
         caller.shared.credentials.as_ref().map(|all| Credentials { token: Some(all.worker.clone()), ..Default::default() });
     let guard = worker.map(|worker| SimulatedDial.guard(worker).expect("invariant: the token is valid"));
     Grpc::new(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(move |_| {
-        let (addr, guard) = (addr.clone(), guard.clone());
+        let addr = addr.clone();
+        let guard = guard.clone();
         async move {
             let io = SimulatedDial.dial(addr.clone()).await?;
             Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))
@@ -122,7 +123,8 @@ impl Etcd {
 
     /// Puts up to three keys in descending order, to check that events follow the order of the operations.
     async fn put(&mut self, lease: i64) -> Option<()> {
-        let (first, count) = (self.caller.below(KEYS - 2), self.caller.dice.between(1, 3));
+        let first = self.caller.below(KEYS - 2);
+        let count = self.caller.dice.between(1, 3);
         let pairs: Vec<_> = (first..first + count).rev().map(|key| (digit(key), Bytes::from(self.caller.value()))).collect();
         let put = |(key, value)| pb::RequestOp {
             request: Some(Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })),
@@ -153,7 +155,8 @@ impl Etcd {
     }
 
     async fn read(&mut self) -> Option<()> {
-        let (serializable, newest) = (self.caller.chance(1, 3), self.caller.shared.ledger().etcd.newest());
+        let serializable = self.caller.chance(1, 3);
+        let newest = self.caller.shared.ledger().etcd.newest();
         let all = pb::RangeRequest { key: digit(0), range_end: digit(KEYS), serializable, ..Default::default() };
         let pb::RangeResponse { header, kvs, .. } = self.call("KV/Range", all).await?;
         if !serializable && revision(header) < newest {
@@ -175,7 +178,8 @@ impl Etcd {
     async fn watch(&mut self) -> Option<()> {
         let (requests, sent) = mpsc::unbounded();
         let ask = |request| requests.unbounded_send(pb::WatchRequest { request_union: Some(request) }).ok();
-        let (known, mut places) = (self.caller.shared.ledger().etcd.known(), Vec::new());
+        let known = self.caller.shared.ledger().etcd.known();
+        let mut places = Vec::new();
         for number in 0..self.caller.dice.between(1, 4) {
             let (key, range_end) = if number == 0 { (digit(0), digit(KEYS)) } else { self.range() };
             let other = [0, known + 5, known - self.caller.below(60).cast_signed()];
@@ -204,7 +208,8 @@ impl Etcd {
             Some(self.grpc.streaming(tonic::Request::new(sent), path, ProstCodec::<_, pb::WatchResponse>::default()).await)
         };
         let opened = timeout(CALL_TIMEOUT, opened).await.ok()??;
-        let (mut responses, mut quiet) = (opened.inspect_err(|status| self.failed("a watch", status)).ok()?.into_inner(), 0);
+        let mut responses = opened.inspect_err(|status| self.failed("a watch", status)).ok()?.into_inner();
+        let mut quiet = 0;
         for _ in 0..self.caller.dice.between(5, 200) {
             let Ok(response) = timeout(QUIET, responses.message()).await else {
                 quiet += 1;

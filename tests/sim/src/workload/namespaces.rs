@@ -95,7 +95,8 @@ impl Team {
 
     /// Does what `restore --into --replace` does: fills a temporary namespace, and replaces the old one with it.
     async fn replace(&mut self, old: &Client) -> Option<Client> {
-        let (name, with) = (self.name.clone(), format!("draft-{}", self.caller.value()));
+        let name = self.name.clone();
+        let with = format!("draft-{}", self.caller.value());
         let draft = self.create(with.clone()).await?;
         self.write(&draft).await;
         let is_confirmed = self.change(NamespaceChange::Replace { name: name.clone(), with }).await?;
@@ -186,7 +187,8 @@ impl Team {
     }
 
     async fn write(&mut self, own: &Client) {
-        let (keys, value) = ([self.caller.key('r'), self.caller.key('r')], self.caller.value());
+        let keys = [self.caller.key('r'), self.caller.key('r')];
+        let value = self.caller.value();
         let written = own.write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.put(key.clone(), value.clone()))).await;
         for key in keys {
             let values = self.keys.entry(key).or_default();
@@ -218,7 +220,8 @@ impl Team {
             self.keys.get(key).is_some_and(may_hold)
         };
         if let Some(key) = found.keys().chain(self.keys.keys()).find(|key| !fits(key)) {
-            let (found, may) = (found.get(key), self.keys.get(key));
+            let found = found.get(key);
+            let may = self.keys.get(key);
             self.caller.violated(format!("namespaces: {key} of {} is {found:?} in {what}, and may be {may:?}", self.name));
         }
     }

@@ -46,7 +46,8 @@ fn note_error(caller: &Caller, error: &Error) {
 
 /// Acquires and releases the lock repeatedly.
 pub(super) async fn contend(mut caller: Caller) {
-    let (shared, lock) = (caller.shared.clone(), Lock::new(&caller.client, LOCK).ttl(ttl(&caller.shared)));
+    let shared = caller.shared.clone();
+    let lock = Lock::new(&caller.client, LOCK).ttl(ttl(&caller.shared));
     while caller.turn().await {
         let held = match lock.acquire().await {
             Ok(held) => held,
@@ -105,10 +106,12 @@ async fn hold(caller: &mut Caller, held: &Held) {
 
 /// Pushes jobs, and works on the queue until the clients have stopped and no job is left.
 pub(super) async fn queue(mut caller: Caller) {
-    let (shared, client) = (caller.shared.clone(), caller.client.clone());
+    let shared = caller.shared.clone();
+    let client = caller.client.clone();
     let push = async {
         while caller.turn().await {
-            let (order_key, body) = (caller.dice.below(ORDER_KEYS).to_string(), [caller.dice.below(20) as u8]);
+            let order_key = caller.dice.below(ORDER_KEYS).to_string();
+            let body = [caller.dice.below(20) as u8];
             match Queue::new(&client, QUEUE).push(order_key, body).await {
                 Ok(job) => shared.ledger().turns.pushed.extend([job]),
                 Err(error) => note_error(&caller, &error),

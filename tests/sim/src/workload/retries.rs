@@ -31,7 +31,8 @@ struct Sent {
 
 /// Writes and retries until the clients stop.
 pub(super) async fn run(mut caller: Caller) {
-    let (mut sent, mut current) = (Vec::<Sent>::new(), None::<(SessionId, u64)>);
+    let mut sent = Vec::<Sent>::new();
+    let mut current = None::<(SessionId, u64)>;
     // Evict sessions only in runs whose clocks jump, because only there do the other workloads tolerate expired sessions.
     let mut may_evict = caller.shared.plan.kinds.contains(&Kind::ClockJump);
     while caller.turn().await {
@@ -57,7 +58,8 @@ pub(super) async fn run(mut caller: Caller) {
 
 /// Returns a new key that sorts between those of the other workloads, outside every range that another caller scans.
 fn new_key(caller: &mut Caller) -> String {
-    let (letter, kind) = (caller.letter(), *caller.dice.pick(&['m', 'z']));
+    let letter = caller.letter();
+    let kind = *caller.dice.pick(&['m', 'z']);
     format!("{letter}/{kind}/{}", caller.value())
 }
 

@@ -37,14 +37,17 @@ pub(super) async fn run(mut caller: Caller) {
 /// Runs the life cycle of one namespace. Returns `None`, abandoning the namespace, if a fault prevented its setup or
 /// deletion.
 async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
-    let (outer, mut name) = (Arc::clone(&caller.shared), format!("tenant-{}", caller.value()));
+    let outer = Arc::clone(&caller.shared);
+    let mut name = format!("tenant-{}", caller.value());
     let id = root.create_namespace(&name, QuotaChange::default()).await.ok()?.namespace_id();
     let own = caller.client.in_namespace(id);
     let lease = own.new_lease("a/long", LONG_TTL);
     own.write(WriteBatch::new().put_with(&lease, "z/leased", "").put_for(LONG_TTL, "z/timed", "")).await.ok()?;
     let cut = *caller.dice.pick(&["a/t/1", "a/t/1", "a/q/.queue/jobs/32/", "b"]);
-    let (first_ms, second_ms) = (caller.dice.between(0, 3000), caller.dice.between(1000, 6000));
-    let (new_name, stops_first) = (format!("tenant-{}", caller.value()), caller.chance(1, 2));
+    let first_ms = caller.dice.between(0, 3000);
+    let second_ms = caller.dice.between(1000, 6000);
+    let new_name = format!("tenant-{}", caller.value());
+    let stops_first = caller.chance(1, 2);
 
     let inner = Shared::new(&Plan { is_closed: false, ..outer.plan.clone() }, Arc::clone(&outer.story));
     inner.processes.store(outer.next_process() << 16, Ordering::Relaxed);
@@ -93,7 +96,8 @@ async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
 }
 
 fn workloads(inner: &Arc<Shared>, client: &Client) -> Vec<LocalBoxFuture<'static, ()>> {
-    let (caller, mut all) = (|| Caller::new(inner, client.clone()), Vec::new());
+    let caller = || Caller::new(inner, client.clone());
+    let mut all = Vec::new();
     if inner.plan.extras.contains(&Extra::Ends) {
         let witness = |prefix| ends::witness(Arc::clone(inner), client.clone(), prefix).boxed_local();
         all.extend(ends::prefixes(inner).into_iter().map(witness));

@@ -121,7 +121,8 @@ impl Watcher {
     }
 
     fn draw(&mut self) -> WatcherState {
-        let (letter, dice) = (self.caller.letter(), &mut self.caller.dice);
+        let letter = self.caller.letter();
+        let dice = &mut self.caller.dice;
         let (start, end) = match dice.below(6) {
             0 => (String::new(), String::new()),
             1 => (format!("{letter}/w/1"), format!("{letter}/w/1\0")),
@@ -129,8 +130,11 @@ impl Watcher {
             3 => (format!("{letter}/"), format!("{letter}0")),
             _ => (format!("{letter}/r/"), format!("{}/x", char::from(letter as u8 + 1))),
         };
-        let (order, rows_first, with_previous) = (dice.below(4), dice.chance(2, 3), dice.chance(1, 4));
-        let (in_order, newest_only) = (order == 0, order == 1);
+        let order = dice.below(4);
+        let rows_first = dice.chance(2, 3);
+        let with_previous = dice.chance(1, 4);
+        let in_order = order == 0;
+        let newest_only = order == 1;
         WatcherState {
             start,
             end,
@@ -188,7 +192,8 @@ impl Watcher {
     async fn watch(&mut self, state: &mut WatcherState) -> Result<bool, Error> {
         let shared = Arc::clone(&self.caller.shared);
         let mut watch = self.caller.client.watch(state.options());
-        let (name, number) = (self.name(state), shared.ledger().watches.len());
+        let name = self.name(state);
+        let number = shared.ledger().watches.len();
         shared.ledger().watches.push(state.record(name.clone()));
         let mut compared_us = clock::now_us();
         let until_us = compared_us + *self.caller.dice.pick(&[500_000, 3_000_000, 10_000_000]);
@@ -239,7 +244,9 @@ impl WatcherState {
 
     fn record(&self, name: String) -> Watched {
         let Self { in_order, newest_only, with_previous, .. } = *self;
-        let (start, end, after) = (self.start.clone(), self.end.clone(), self.mark.as_ref().map(|mark| self.judged(mark)));
+        let start = self.start.clone();
+        let end = self.end.clone();
+        let after = self.mark.as_ref().map(|mark| self.judged(mark));
         Watched { name, start, end, called_us: clock::now_us(), after, in_order, newest_only, with_previous, updates: Vec::new() }
     }
 
@@ -269,7 +276,8 @@ impl WatcherState {
             events.push((change, event.previous.as_ref().map(|row| row.version.0)));
         }
         self.mark = Some(update.mark.clone());
-        let (mark, age_us) = (self.judged(&update.mark), update.age.map(us));
+        let mark = self.judged(&update.mark);
+        let age_us = update.age.map(us);
         judged::Update { at_us: clock::now_us(), events, mark, age_us, restarts: update.restarts }
     }
 
@@ -280,7 +288,9 @@ impl WatcherState {
             let Ok(rows) = scan.map_ok(|row| (row.key, (row.value, row.version))).try_collect::<Copy>().await else { continue };
             let copied = self.copy.range(start..).map(|(key, _)| key).take_while(|key| end.is_empty() || **key < end);
             if let Some(key) = copied.chain(rows.keys()).find(|key| rows.get(*key) != self.copy.get(*key)) {
-                let (copy, row, key) = (self.copy.get(key), rows.get(key), key::display(key));
+                let copy = self.copy.get(key);
+                let row = rows.get(key);
+                let key = key::display(key);
                 return shared
                     .violated(format!("watchers: {name}: at {version} its copy of {key} is {copy:?}, a scan shows {row:?}"));
             }

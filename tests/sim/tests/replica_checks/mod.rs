@@ -36,7 +36,8 @@ fn steady() -> Builder {
 fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found) {
     let period = if found == Found::InBackground { Duration::from_secs(2) } else { Duration::MAX };
     run(builder.machines(move |host| host.set_check_period(period)), move |scene| async move {
-        let (leader, before) = (scene.until_balanced().await?, scene.descriptor().await?);
+        let leader = scene.until_balanced().await?;
+        let before = scene.descriptor().await?;
         let mut replicas = before.replicas.clone();
         replicas.sort_by_key(|replica| replica.node != leader);
         let wrong: Vec<_> = positions.iter().map(|at| replicas[*at]).collect();
@@ -55,7 +56,8 @@ fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found
             }
             assert!(!finding.detail.contains("key/"), "the detail contains a key: {finding:?}");
             for replica in &before.replicas {
-                let (saved, is_wrong) = (scene.saved(replica.node)?, wrong.contains(replica));
+                let saved = scene.saved(replica.node)?;
+                let is_wrong = wrong.contains(replica);
                 assert!(saved.contains(KEY), "{} has saved {saved:?}", replica.node);
                 assert_eq!((saved.contains(WRONG), saved.contains(RIGHT)), (is_wrong, !is_wrong), "{}: {saved}", replica.node);
             }
@@ -69,7 +71,8 @@ fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found
 fn expect_span_around_the_key(finding: &Finding) {
     let (from, to) = finding.span.split_once(" to ").expect("a span has two ends");
     let key_in = |end: &str| end.find("key/").map(|at| end[at..at + KEY.len()].to_owned());
-    let (from, to) = (key_in(from).expect("it starts at a key"), key_in(to).expect("it ends at a key"));
+    let from = key_in(from).expect("it starts at a key");
+    let to = key_in(to).expect("it ends at a key");
     assert!(from.as_str() <= KEY && KEY < to.as_str(), "{finding:?}");
 }
 
@@ -180,7 +183,8 @@ fn a_stopped_replica_serves_no_read_and_its_repair_survives_crashes() {
 #[test]
 fn without_a_majority_nothing_changes_and_the_finding_lasts_until_the_data_is_equal() {
     run(Cluster::builder(), |scene| async move {
-        let (before, values) = (scene.descriptor().await?, [(N1, RIGHT), (N2, WRONG), (N3, "third")]);
+        let before = scene.descriptor().await?;
+        let values = [(N1, RIGHT), (N2, WRONG), (N3, "third")];
         values.iter().try_for_each(|(node, value)| scene.set_value(*node, KEY, value))?;
         let finding = scene.first_finding().await?.ok_or("no finding")?;
         assert_eq!((finding.detail.as_str(), &finding.replaced[..]), ("the replicas on n1, n2, n3 differ", &[][..]));
@@ -231,7 +235,8 @@ fn a_check_continues_across_a_split_and_skips_no_key() {
 
 /// Expects that a check fails with an error that names the third node, and that it continues once that node is repaired.
 async fn waits_for_the_third_node(scene: &Scene, repair: impl Future<Output = Result<(), kontiki_client::Error>>) -> Outcome {
-    let (before, mut check) = (scene.descriptor().await?, scene.client.check_partition(PARTITION).await?);
+    let before = scene.descriptor().await?;
+    let mut check = scene.client.check_partition(PARTITION).await?;
     let error = check.next().await.expect_err("a replica does not answer");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("the replica of p2 on n3 cannot be compared"), "{error}");

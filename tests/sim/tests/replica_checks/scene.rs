@@ -65,7 +65,9 @@ impl Scene {
 
     /// Durably changes the newest record of a key in one node's engine.
     pub(super) fn set_value(&self, node: NodeId, user: &str, value: &str) -> Outcome {
-        let (engine, mut batch, mut record) = (self.cluster.host(node)?.engine(), Batch::new(), Vec::new());
+        let engine = self.cluster.host(node)?.engine();
+        let mut batch = Batch::new();
+        let mut record = Vec::new();
         let newest = engine.newest(&Key::Data { key: internal(user), version: Version::MAX }.encode())?;
         mvcc::put_into(value.as_bytes(), &mut record);
         batch.put(&newest.ok_or("the node does not hold the key")?.0, &record);
@@ -75,7 +77,8 @@ impl Scene {
 
     /// Durably adds an old version of [`KEY`], with a record that does not parse, to one node's engine.
     pub(super) fn add_malformed_record(&self, node: NodeId) -> Outcome {
-        let (engine, mut batch) = (self.cluster.host(node)?.engine(), Batch::new());
+        let engine = self.cluster.host(node)?.engine();
+        let mut batch = Batch::new();
         batch.put(&Key::Data { key: internal(KEY), version: Version::ZERO }.encode(), &[u8::MAX]);
         Ok(engine.write(&batch).and_then(|()| engine.flush())?)
     }
@@ -83,7 +86,8 @@ impl Scene {
     /// Reads [`KEY`] from one node's replica, at the weakest read level. Returns `None` if the replica refuses.
     pub(super) async fn read_on(&self, node: NodeId) -> Outcome<Option<String>> {
         let route = self.descriptor_on(node).ok_or("the node has no replica")?.route();
-        let (level, read) = (ReadLevel::AtLeast(Token::default()), Read::Get { keys: vec![internal(KEY)] });
+        let level = ReadLevel::AtLeast(Token::default());
+        let read = Read::Get { keys: vec![internal(KEY)] };
         let reply = self.cluster.on(node, move |node| node.endpoint().read(route, level, read, Duration::from_secs(1))).await?;
         let Ok(reply) = reply else { return Ok(None) };
         let ReadData::Values(rows) = reply.data else { return Err("a get returns values".into()) };

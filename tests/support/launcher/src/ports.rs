@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn a_reserved_block_is_given_to_nobody_else() {
-        let ((_held, one), (_, other)) = (reserve().unwrap(), reserve().unwrap());
+        let (_held, one) = reserve().unwrap();
+        let (_, other) = reserve().unwrap();
         assert!(one.end <= other.start || other.end <= one.start, "{one:?} overlaps {other:?}");
     }
 }

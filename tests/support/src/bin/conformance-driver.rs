@@ -91,7 +91,8 @@ struct Driver {
 
 impl Driver {
     async fn run(&mut self, command: Command) -> Result<Value, Failure> {
-        let (client, ms) = (self.client.clone().ok_or("no client"), Duration::from_millis);
+        let client = self.client.clone().ok_or("no client");
+        let ms = Duration::from_millis;
         match command {
             Command::Connect { proxies, timeout_ms, tls, hosts } => {
                 self.client = Some(connect(Proxied { proxies, hosts }, ms(timeout_ms), tls).await?)
@@ -161,7 +162,8 @@ async fn connect(dial: Proxied, timeout: Duration, tls: Option<Tls>) -> Result<C
 async fn transfer(client: &Client, source: &str, target: &str, amount: i64) -> Result<bool, Failure> {
     let balance = |row: Option<Row>| row.map_or(Ok(0), |row| text(&row.value).parse::<i64>());
     let moved = client.transact_with(async |tx| -> Result<bool, Failure> {
-        let (from, to) = (balance(tx.get(source.to_owned()).await?)?, balance(tx.get(target.to_owned()).await?)?);
+        let from = balance(tx.get(source.to_owned()).await?)?;
+        let to = balance(tx.get(target.to_owned()).await?)?;
         if from >= amount {
             tx.put(source.to_owned(), (from - amount).to_string());
             tx.put(target.to_owned(), (to + amount).to_string());
@@ -177,7 +179,8 @@ fn text(bytes: &[u8]) -> String {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Failure> {
-    let (mut driver, mut lines) = (Driver::default(), BufReader::new(stdin()).lines());
+    let mut driver = Driver::default();
+    let mut lines = BufReader::new(stdin()).lines();
     while let Some(line) = lines.next_line().await? {
         let answer = match driver.run(serde_json::from_str(&line)?).await {
             Ok(value) => json!({ "ok": value }),

@@ -305,7 +305,8 @@ async fn kill_a_leader(
 async fn prove(client: &Client, catalogue: &Catalogue, history: &[Operation], claims: &mut Claims) -> Result<(), Failed> {
     title("Nothing acknowledged is lost");
     let all = rows(client, ScanOptions::all()).await?;
-    let (mut notes, mut documents) = (Finals::new(), 0);
+    let mut notes = Finals::new();
+    let mut documents = 0;
     for row in &all {
         let name = text(&row.key);
         if catalogue.get(&name).is_some_and(|document| document.as_bytes() == row.value.as_ref()) {

@@ -220,7 +220,8 @@ pub fn counts(operations: &[Operation], rows: &Rows, at: u64) -> Vec<String> {
     for (key, of_key) in by_key(operations).into_iter().filter(|(key, _)| is_counter(key)) {
         let is_in = |operation: &&Operation| operation.version().is_some_and(|version| version <= at);
         let made: Vec<&str> = of_key.iter().copied().filter(is_in).filter_map(written).collect();
-        let (least, most) = (made.len(), of_key.iter().filter(|operation| operation.may_have_applied()).count());
+        let least = made.len();
+        let most = of_key.iter().filter(|operation| operation.may_have_applied()).count();
         if BTreeSet::from_iter(made).len() < least {
             violations.push(format!("{key}: two acknowledged increments made the same number: updates are lost"));
         }

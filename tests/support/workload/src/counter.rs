@@ -34,12 +34,14 @@ pub async fn run(mut caller: impl Caller) {
 /// Increments a counter that no other caller writes, up to `most` times. Ends early when the outcome of a write is unknown,
 /// because the caller then no longer knows the counter's value.
 pub async fn increment_alone(caller: &mut impl Caller, key: &str, most: u64) {
-    let (mut number, mut version) = (0, Version::ZERO);
+    let mut number = 0;
+    let mut version = Version::ZERO;
     while number < most && caller.turn().await {
         let ticket = caller.invoke(key, Call::Increment, |_| {});
         match caller.client().write(set(key, number + 1, version)).await {
             Ok(reply) => {
-                (number, version) = (number + 1, reply.version);
+                number += 1;
+                version = reply.version;
                 caller.end(ticket, Outcome::Ok { reply: Reply::Number(number), version: Some(version.0) });
             }
             Err(error) if error.kind() == ErrorKind::ConditionFailed => {

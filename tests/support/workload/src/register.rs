@@ -57,7 +57,10 @@ pub async fn run_reader(mut caller: impl Caller) {
 pub async fn get(caller: &impl Caller, key: &str, level: ReadLevel, session: Option<u64>) -> Result<Option<Row>, Error> {
     let stale = level != ReadLevel::Linearizable;
     let bound_ms = if let ReadLevel::BoundedStale { age_ms_max } = level { Some(age_ms_max) } else { None };
-    let ticket = caller.invoke(key, Call::Get, |operation| (operation.stale, operation.session) = (stale, session));
+    let ticket = caller.invoke(key, Call::Get, |operation| {
+        operation.stale = stale;
+        operation.session = session;
+    });
     let seen = caller.client().get_with(key.to_owned(), level).await;
     if let (Some(bound_ms), Ok(seen)) = (bound_ms, &seen) {
         if seen.age_ms > bound_ms {
@@ -107,7 +110,8 @@ pub async fn put_if_version(caller: &impl Caller, key: &str, expected: Version, 
 }
 
 async fn compare_version(caller: &mut impl Caller, key: &str, row: Option<&Row>) -> bool {
-    let (value, expected) = (caller.value(), row.map_or(Version::ZERO, |row| row.version));
+    let value = caller.value();
+    let expected = row.map_or(Version::ZERO, |row| row.version);
     put_if_version(caller, key, expected, value).await.err().is_none_or(|error| error.kind() == ErrorKind::ConditionFailed)
 }
 

@@ -148,8 +148,10 @@ fn check_sum(caller: &impl Caller, how: &str, rows: &[Row]) {
 }
 
 async fn audit(caller: &mut impl Caller) -> Result<(), Error> {
-    let (way, caller) = (caller.below(3), &*caller);
-    let (client, mut rows) = (caller.client(), Vec::new());
+    let way = caller.below(3);
+    let caller = &*caller;
+    let client = caller.client();
+    let mut rows = Vec::new();
     if way == 0 {
         rows.extend(client.batch_get(accounts(caller), ReadLevel::Linearizable).await?.into_iter().flatten());
         check_sum(caller, "a batch get", &rows);

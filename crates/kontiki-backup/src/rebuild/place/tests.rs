@@ -66,7 +66,8 @@ fn other_files_beside_an_interrupted_rebuild_are_refused_by_name() {
 #[test]
 fn a_source_inside_the_target_is_refused_even_through_a_link() {
     let folder = folder_with(&["target/restoring/sources/1/"]);
-    let (target, link) = (folder.path().join("target"), folder.path().join("link"));
+    let target = folder.path().join("target");
+    let link = folder.path().join("link");
     std::os::unix::fs::symlink(target.join("restoring/sources/1"), &link).expect("linked");
     let failure = TargetDir::claim(&target, std::slice::from_ref(&link)).expect_err("it would remove the source");
     assert!(failure.message().contains("it holds the source"), "{failure}");

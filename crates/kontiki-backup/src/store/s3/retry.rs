@@ -101,7 +101,8 @@ impl Retrying {
 
 /// Returns the root cause of an error, and whether the endpoint may be right.
 fn cause_of(error: &HttpError) -> (String, bool) {
-    let (mut cause, mut is_plausible): (&(dyn Error + 'static), bool) = (error, true);
+    let mut cause: &(dyn Error + 'static) = error;
+    let mut is_plausible: bool = true;
     while let Some(source) = cause.source() {
         let text = source.to_string();
         is_plausible &= !WRONG_ENDPOINT.iter().any(|words| text.contains(words));
@@ -113,7 +114,9 @@ fn cause_of(error: &HttpError) -> (String, bool) {
 #[async_trait]
 impl HttpService for Retrying {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (since, mut failures, mut has_warned) = (Instant::now(), 0, false);
+        let since = Instant::now();
+        let mut failures = 0;
+        let mut has_warned = false;
         loop {
             // An attempt that began during the outage may hang until after its end, so its start decides whether it is the last.
             let elapsed = since.elapsed();

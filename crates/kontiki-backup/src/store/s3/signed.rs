@@ -33,7 +33,8 @@ impl fmt::Debug for Signed {
 impl Signed {
     /// Adds `Content-MD5`, and signs the request again, so that the signature covers that header.
     async fn add_checksum(&self, request: &mut HttpRequest) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let (body, mut sum) = (HttpResponseBody::new(request.body().clone()).bytes().await?, Md5::new());
+        let body = HttpResponseBody::new(request.body().clone()).bytes().await?;
+        let mut sum = Md5::new();
         for piece in body.chunks(HASHED_AT_ONCE) {
             sum.update(piece);
             tokio::task::yield_now().await;

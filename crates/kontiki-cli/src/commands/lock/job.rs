@@ -40,7 +40,8 @@ impl Job {
     /// directly and by forwarding.
     pub fn start(words: &[OsString], number: u64) -> Result<Self, Failure> {
         let exits = unix::signal(SignalKind::child()).map_err(|error| Failure::file("listening for signals", &error))?;
-        let (adopts_orphans, has_group) = (processes::adopt_orphans(), std::fs::File::open("/dev/tty").is_err());
+        let adopts_orphans = processes::adopt_orphans();
+        let has_group = std::fs::File::open("/dev/tty").is_err();
         let command =
             Child::spawn(words, (NUMBER, number.to_string()), &SigSet::empty(), has_group).map_err(|error| Failure {
                 exit: if error.kind() == io::ErrorKind::NotFound { Exit::NoCommand } else { Exit::CannotRun },

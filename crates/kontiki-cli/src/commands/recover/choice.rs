@@ -157,7 +157,8 @@ pub fn to_replay(held: &[Held]) -> impl Iterator<Item = &Held> {
 /// partition resumed work after it had been frozen (sealed) for the merge.
 pub fn is_given_up(held: &[Held], node: NodeId, right: PartitionId, seal: Seal) -> bool {
     let Some(sealed) = held.iter().find(|held| held.name() == (node, right) && held.seal == Some(seal)) else { return true };
-    let (before, keys) = (sealed.now.epoch.bounds, &sealed.now.range);
+    let before = sealed.now.epoch.bounds;
+    let keys = &sealed.now.range;
     let joint = before.max(seal.into.epoch.bounds) + 1;
     held.iter().any(|other| {
         let is_unsealed = other.now.id == right && other.seal != Some(seal) && other.applied_index >= Some(seal.index);

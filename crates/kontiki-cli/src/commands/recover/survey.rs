@@ -230,8 +230,10 @@ impl Survey {
 }
 
 fn note(held: &mut Held, replayed: &Replayed) {
-    (held.now, held.applied_index) = (replayed.descriptor(), replayed.applied_index());
-    (held.seal, held.clock) = (replayed.seal(), replayed.clock());
+    held.now = replayed.descriptor();
+    held.applied_index = replayed.applied_index();
+    held.seal = replayed.seal();
+    held.clock = replayed.clock();
 }
 
 fn of_node(error: Error, node: NodeId) -> Failure {
@@ -258,7 +260,9 @@ fn open(
             say(&format!("kontiki: {lost}; the new cluster is named `{}` unless you give --cluster-name", identity.cluster_name));
         }
         if let Some(first) = survivors.values().next().filter(|first| first.identity().cluster != identity.cluster) {
-            let (dir, own, other) = (path.display(), identity.cluster, first.identity().cluster);
+            let dir = path.display();
+            let own = identity.cluster;
+            let other = first.identity().cluster;
             return Err(Failure::bad_file(format!(
                 "{dir} belongs to the cluster {own}, the directories before it to {other}; give the directories of one cluster"
             )));

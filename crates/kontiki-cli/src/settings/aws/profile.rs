@@ -24,7 +24,8 @@ impl Profile {
     /// Reads the selected profile from the config file, and then from the credentials file, which takes precedence.
     pub(super) fn read(variable: Variables<'_>) -> Result<Self, Failure> {
         let named = ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"].into_iter().find_map(|by| Some((by, variable(by)?)));
-        let (mut profile, mut texts) = (Self::default(), Vec::new());
+        let mut profile = Self::default();
+        let mut texts = Vec::new();
         for (setting, default) in [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")] {
             let given = variable(setting).map(PathBuf::from);
             let Some(path) = given.clone().or_else(|| Some(Path::new(&variable("HOME")?).join(".aws").join(default))) else {
@@ -56,19 +57,23 @@ impl Profile {
 
 /// Returns the settings in the sections `[KIND NAME]` of an INI file. A section `[NAME]` is a profile.
 fn section(text: &str, kind: &str, name: &str) -> Section {
-    let (mut found, mut is_inside, mut block) = (Section::new(), false, None::<(String, usize)>);
+    let mut found = Section::new();
+    let mut is_inside = false;
+    let mut block = None::<(String, usize)>;
     for whole in text.lines() {
-        let (line, indent) = (whole.trim(), whole.len() - whole.trim_start().len());
+        let line = whole.trim();
+        let indent = whole.len() - whole.trim_start().len();
         if line.starts_with(['#', ';']) {
             continue;
         }
         if let Some((title, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             let has_kind =
                 title.trim().split_once(char::is_whitespace).is_some_and(|(of, rest)| of == kind && bare(rest) == name);
-            (is_inside, block) = (has_kind || (kind == "profile" && title.trim() == name), None);
+            is_inside = has_kind || (kind == "profile" && title.trim() == name);
+            block = None;
         } else if let Some((setting, value)) = line.split_once(['=', ':']).filter(|_| is_inside) {
-            let (setting, value) =
-                (setting.trim().to_lowercase(), bare(value.split_once(" #").map_or(value, |(value, _)| value)));
+            let setting = setting.trim().to_lowercase();
+            let value = bare(value.split_once(" #").map_or(value, |(value, _)| value));
             block = block.filter(|(_, outer)| indent > *outer);
             if value.is_empty() {
                 // A setting without a value begins a block of indented settings for one service.

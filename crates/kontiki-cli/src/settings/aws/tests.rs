@@ -26,8 +26,10 @@ fn credentials_come_from_variables_or_a_file_and_are_never_repeated() {
     std::fs::create_dir(home.path().join(".aws")).expect("made");
     let file = "[prod]\naws_access_key_id = hidden\naws_secret_access_key = hidden\n";
     std::fs::write(home.path().join(".aws/credentials"), file).expect("written");
-    let (home, url) = (("HOME", home.path().to_str().expect("UTF-8")), "s3://bucket/a");
-    let (id, secret) = (("AWS_ACCESS_KEY_ID", "hidden"), ("AWS_SECRET_ACCESS_KEY", "hidden"));
+    let home = ("HOME", home.path().to_str().expect("UTF-8"));
+    let url = "s3://bucket/a";
+    let id = ("AWS_ACCESS_KEY_ID", "hidden");
+    let secret = ("AWS_SECRET_ACCESS_KEY", "hidden");
     for variables in [vec![id, secret], vec![id, secret, ("HOME", "/dev/null")], vec![home, ("AWS_PROFILE", "prod")]] {
         assert_eq!(with(url, &variables).expect("it has credentials").to_string(), url);
     }

@@ -68,7 +68,8 @@ impl Client {
 
     /// Lists all leases whose home key the caller may read, ordered by id.
     pub async fn leases(&self) -> Result<Vec<LeaseStatus>, Error> {
-        let (mut all, mut from) = (Vec::new(), Some(0));
+        let mut all = Vec::new();
+        let mut from = Some(0);
         while let Some(first) = from {
             let page = self.list_leases(Listing::From(LeaseId(first))).await?;
             from = page.last().and_then(|last| last.id.0.checked_add(1));
@@ -124,7 +125,9 @@ impl Client {
         end: impl Into<Bytes>,
         version: Version,
     ) -> Result<Vec<(Bytes, Lifetime)>, Error> {
-        let (mut all, end, mut from) = (Vec::new(), end.into(), Some(start.into()));
+        let mut all = Vec::new();
+        let end = end.into();
+        let mut from = Some(start.into());
         while let Some(start) = from {
             let (page, resume) = self.lifetimes_page(&start, &end, version).await?;
             all.extend(page);
@@ -141,7 +144,8 @@ impl Client {
         end: &[u8],
         version: Version,
     ) -> Result<kontiki_types::lease::Lifetimes, Error> {
-        let (router, range) = (self.router(), KeyRange::in_namespace(self.namespace, start, end));
+        let router = self.router();
+        let range = KeyRange::in_namespace(self.namespace, start, end);
         limits::check_range(&range)?;
         if router.map.view().map.level < Level::LEASES {
             self.refresh_map().await?;

@@ -104,7 +104,8 @@ impl Renewer {
     /// Renews leases as they become due, and returns when none is left. The requests go `through` another client, if one is given.
     async fn run(self, through: Option<Client>) {
         let through = through.as_ref();
-        let (mut calls, mut earliest) = (FuturesUnordered::new(), Instant::now());
+        let mut calls = FuturesUnordered::new();
+        let mut earliest = Instant::now();
         loop {
             let next = {
                 let mut schedule = self.0.schedule.lock();
@@ -149,7 +150,8 @@ impl Renewer {
     }
 
     async fn renew(&self, leases: Vec<Arc<LeaseInner>>, through: Option<&Client>) {
-        let (client, names) = (leases[0].client.clone(), leases.iter().map(|lease| lease.name.clone()).collect::<Vec<_>>());
+        let client = leases[0].client.clone();
+        let names = leases.iter().map(|lease| lease.name.clone()).collect::<Vec<_>>();
         let shortest = leases.iter().map(|lease| lease.ttl).min().unwrap_or_default();
         // Weak references ensure that a lease dropped during the request is not renewed again.
         let leases: Vec<_> = leases.into_iter().map(|lease| Arc::downgrade(&lease)).collect();

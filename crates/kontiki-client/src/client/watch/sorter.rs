@@ -56,7 +56,8 @@ impl Sorter {
         if self.take_above(until).is_empty() {
             return false;
         }
-        (self.until, self.pending_complete_at) = (until, None);
+        self.until = until;
+        self.pending_complete_at = None;
         true
     }
 
@@ -118,7 +119,8 @@ mod tests {
 
     #[test]
     fn an_update_has_whole_versions_and_its_age_waits_for_what_is_held() {
-        let (mut sorter, now) = (Sorter::new(Version(1)), Instant::now());
+        let mut sorter = Sorter::new(Version(1));
+        let now = Instant::now();
         let large = UPDATE_BYTES_MAX;
         sorter.hold(vec![event(1, 9, 1), event(1, 5, large), event(2, 5, large), event(2, 7, 1)]);
         assert_eq!((versions(&sorter.release(Version(8), Some(now))), sorter.released), (vec![5, 5], Version(5)));

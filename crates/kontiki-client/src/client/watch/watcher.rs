@@ -86,7 +86,10 @@ pub(super) struct Watcher {
 impl Watcher {
     pub(super) fn new(client: Client, options: WatchOptions) -> Self {
         let range = KeyRange::in_namespace(client.namespace, &options.start, &options.end);
-        let (cluster, phase, pieces, streams) = (ClusterId([0; 16]), Phase::Begin, Vec::new(), FuturesUnordered::new());
+        let cluster = ClusterId([0; 16]);
+        let phase = Phase::Begin;
+        let pieces = Vec::new();
+        let streams = FuturesUnordered::new();
         Self {
             client,
             options,
@@ -265,7 +268,8 @@ impl Watcher {
             self.client.observe(partition, last.version);
         }
         let piece = &mut self.pieces[at];
-        (piece.reached, piece.complete_at) = (reached, piece.complete_at.max(complete_at));
+        piece.reached = reached;
+        piece.complete_at = piece.complete_at.max(complete_at);
         let events = Arc::unwrap_or_clone(events);
         let Some(sorter) = &mut self.sorter else {
             self.follow(at, partition_stream);
@@ -354,7 +358,8 @@ impl Watcher {
 
     /// Divides the range along the partition boundaries, and opens a stream for each piece.
     fn open_streams(&mut self) {
-        let (frontier, complete_at) = (self.frontier(), complete_at(&self.pieces));
+        let frontier = self.frontier();
+        let complete_at = complete_at(&self.pieces);
         let ranges = self.client.map().cut(&self.range).unwrap_or_else(|| vec![(0, self.range.clone())]);
         self.pieces =
             ranges.into_iter().map(|(_, range)| Piece { reached: frontier.within(&range), range, complete_at }).collect();

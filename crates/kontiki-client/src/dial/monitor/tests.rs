@@ -26,8 +26,10 @@ async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
 /// Returns a client and a server that have sent their first frames. Like a kernel's socket buffers, the link's buffers can hold a
 /// whole upload.
 async fn connected(upward_bytes_per_second: u32, downward_bytes_per_second: u32) -> (Monitored, Monitored) {
-    let ((near, up), (down, far)) = (duplex(1 << 22), duplex(1 << 22));
-    let ((from_client, to_client), (from_server, to_server)) = (split(up), split(down));
+    let (near, up) = duplex(1 << 22);
+    let (down, far) = duplex(1 << 22);
+    let (from_client, to_client) = split(up);
+    let (from_server, to_server) = split(down);
     tokio::spawn(carry(from_client, to_server, upward_bytes_per_second));
     tokio::spawn(carry(from_server, to_client, downward_bytes_per_second));
     let end = |new: fn(Box<dyn Io>, Arc<Activity>, KeepAlive) -> Monitored, io: DuplexStream, keep_alive| {
@@ -35,7 +37,8 @@ async fn connected(upward_bytes_per_second: u32, downward_bytes_per_second: u32)
         activity.enable_reports();
         new(Box::new(io), activity, keep_alive)
     };
-    let (mut client, mut server) = (end(Monitored::client, near, CLIENT), end(Monitored::server, far, SERVER));
+    let mut client = end(Monitored::client, near, CLIENT);
+    let mut server = end(Monitored::server, far, SERVER);
     client.write_all(&[PREFACE.to_vec(), frame(0x4, 0)].concat()).await.expect("written");
     server.write_all(&frame(0x4, 0)).await.expect("written");
     (client, server)

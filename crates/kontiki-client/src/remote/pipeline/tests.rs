@@ -27,7 +27,8 @@ fn call_stream() -> (Arc<CallStream>, Outgoing) {
 
 /// Creates a call with a deadline of one second.
 fn call(call_stream: &Arc<CallStream>, name: u64, bytes: usize) -> BoxFuture<'static, Submitted> {
-    let (call_stream, since) = (call_stream.clone(), Instant::now());
+    let call_stream = call_stream.clone();
+    let since = Instant::now();
     async move {
         call_stream
             .submit(question(name), CallContext::default(), bytes, since, (Duration::MAX, since + Duration::from_secs(1)))
@@ -117,7 +118,9 @@ async fn calls_that_never_end_do_not_hold_up_the_others_for_long() {
 #[tokio::test(start_paused = true)]
 async fn a_call_given_up_before_it_left_is_forgotten() {
     let (call_stream, mut outgoing) = call_stream();
-    let (first, second, third) = (ask(&call_stream, 1, BYTES), ask(&call_stream, 2, BYTES), ask(&call_stream, 3, BYTES));
+    let first = ask(&call_stream, 1, BYTES);
+    let second = ask(&call_stream, 2, BYTES);
+    let third = ask(&call_stream, 3, BYTES);
     drop(second);
     assert_eq!(sent(&mut outgoing), Some(vec![1, 3]));
     drop(first);

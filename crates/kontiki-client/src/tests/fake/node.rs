@@ -18,7 +18,8 @@ impl Node {
         &self,
         work: impl FnOnce(NodeId, &mut State) -> Result<T, CallError> + Send + 'static,
     ) -> Answer<T> {
-        let (id, cluster) = (self.id, self.cluster.clone());
+        let id = self.id;
+        let cluster = self.cluster.clone();
         Box::pin(async move {
             tokio::time::sleep(Duration::from_millis(1)).await;
             let mut state = cluster.state();
@@ -31,7 +32,9 @@ impl Node {
 
 impl Endpoint for Node {
     fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
-        let (id, cluster, upload) = (self.id, self.cluster.clone(), self.cluster.state().upload);
+        let id = self.id;
+        let cluster = self.cluster.clone();
+        let upload = self.cluster.state().upload;
         Box::pin(async move {
             tokio::time::sleep(Duration::from_millis(1) + upload).await;
             let fault = {
@@ -93,7 +96,8 @@ impl Endpoint for Node {
     }
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, _: Duration) -> Answer<ReadReply> {
-        let (is_follower, latency) = (self.is_follower, self.cluster.state().read_latencies.get(&self.id).copied());
+        let is_follower = self.is_follower;
+        let latency = self.cluster.state().read_latencies.get(&self.id).copied();
         let answer = self.answer(move |node, state| {
             let asked = Asked::Read { node, partition: route.partition, level: level.clone() };
             state.asked.push(asked);

@@ -28,8 +28,9 @@ impl World {
     /// Returns an empty, idle cluster whose nodes have four cores and a large disk.
     fn adaptive(nodes: u64, cuts: &[u8]) -> Self {
         let mut world = Self::new(nodes, cuts, even(0), even(0));
-        (world.view.map.level, world.view.settings.split_size, world.view.settings.merge) =
-            (Level::FEW_PARTITIONS, SplitLimit::Auto, true);
+        world.view.map.level = Level::FEW_PARTITIONS;
+        world.view.settings.split_size = SplitLimit::Auto;
+        world.view.settings.merge = true;
         (1..=nodes).for_each(|node| world.equip(node, 4, (1000, 900)));
         world
     }
@@ -37,7 +38,8 @@ impl World {
     fn equip(&mut self, node: u64, cores: u32, (disk_gib, free_gib): (u64, u64)) {
         let mut capacity = Capacity::default();
         capacity.millicores = Some(cores * 1000);
-        (capacity.disk_bytes, capacity.disk_free_bytes) = (Some(disk_gib * GIB), Some(free_gib * GIB));
+        capacity.disk_bytes = Some(disk_gib * GIB);
+        capacity.disk_free_bytes = Some(free_gib * GIB);
         self.classifier.note_capacity(NodeId(node), capacity);
     }
 
@@ -110,7 +112,8 @@ fn the_ceiling_counts_old_versions_and_follows_the_smallest_disk() {
     let partitions = |live_gib, old_gib, disk_gib| {
         let mut world = World::adaptive(3, &[]);
         world.equip(2, 4, (disk_gib, disk_gib));
-        (world.sizes, world.history) = (even(live_gib * GIB), even(old_gib * GIB));
+        world.sizes = even(live_gib * GIB);
+        world.history = even(old_gib * GIB);
         let count = world.partitions();
         assert_eq!(world.reasons, vec![BoundaryReason::Size; count - 1]);
         count
@@ -124,7 +127,8 @@ fn the_ceiling_counts_old_versions_and_follows_the_smallest_disk() {
 fn explicit_limits_and_lower_levels_keep_their_meaning() {
     let partitions = |change: fn(&mut World)| {
         let mut world = World::adaptive(3, &[]);
-        (world.sizes, world.history) = (even(4 * GIB), even(4 * GIB));
+        world.sizes = even(4 * GIB);
+        world.history = even(4 * GIB);
         change(&mut world);
         world.partitions()
     };
@@ -152,7 +156,8 @@ fn a_busy_apply_is_split_also_on_one_host_if_a_core_is_idle() {
     let reasons = |cores, apply_us| {
         let mut world = World::adaptive(3, &[]).on_one_host();
         (1..=3).for_each(|node| world.equip(node, cores, (1000, 900)));
-        (world.loads, world.applies) = (even(CORE_US / 2), even(apply_us));
+        world.loads = even(CORE_US / 2);
+        world.applies = even(apply_us);
         world.partitions();
         world.reasons
     };
@@ -172,9 +177,12 @@ fn leases_split_a_partition_above_half_of_their_limit_and_merge_below_a_quarter(
 #[test]
 fn many_partitions_merge_down_under_load_except_at_a_requested_key() {
     let mut world = World::adaptive(3, &many_cuts());
-    (world.sizes, world.loads, world.view.settings.merge) = (even(6 * GIB), even(CORE_US), false);
+    world.sizes = even(6 * GIB);
+    world.loads = even(CORE_US);
+    world.view.settings.merge = false;
     assert_eq!(world.partitions(), 32);
-    (world.view.settings.merge, world.view.cuts) = (true, [key_of(60)].into());
+    world.view.settings.merge = true;
+    world.view.cuts = [key_of(60)].into();
     assert_eq!(world.partitions(), 2);
     assert_eq!(world.view.map.partitions[1].range.start, key_of(60));
 }
@@ -186,7 +194,10 @@ fn the_result_of_a_merge_need_not_be_observed_again_and_one_pair_is_merged_at_a_
     // From now on, no leader reports a peak load, as is the case after a merge or a leader transfer.
     while let Some(step) = {
         let mut figures = world.all_figures();
-        figures.values_mut().for_each(|figures| (figures.peak_calls_us, figures.peak_apply_us) = (None, None));
+        figures.values_mut().for_each(|figures| {
+            figures.peak_calls_us = None;
+            figures.peak_apply_us = None;
+        });
         world.plan(&figures, 1)
     } {
         carry_out(&mut world.view, &step).expect("it can be done");
@@ -207,7 +218,8 @@ fn the_system_partition_keeps_its_leader_while_merges_are_due() {
         let figures = world.all_figures();
         world.plan(&figures, 1);
         let mut system = world.view.map.partitions[0].clone();
-        (system.id, system.range) = (PartitionId::SYSTEM, KeyRange::new(Bytes::new(), system.range.start.clone()));
+        system.id = PartitionId::SYSTEM;
+        system.range = KeyRange::new(Bytes::new(), system.range.start.clone());
         world.view.map.partitions.insert(0, system);
         world.view.leaders = world.view.map.partitions.iter().map(|descriptor| (descriptor.id, NodeId(2))).collect();
         let Some(Step::TransferLeader { partition, .. }) = world.plan(&figures, 0) else { panic!("one node leads all") };
@@ -229,7 +241,8 @@ fn a_split_for_size_divides_the_stored_bytes() {
 #[test]
 fn old_versions_move_no_replica() {
     let mut world = World::adaptive(5, &[40, 80, 120, 160]);
-    (world.sizes, world.view.settings.merge) = (even(5 * GIB), false);
+    world.sizes = even(5 * GIB);
+    world.view.settings.merge = false;
     assert_eq!(world.partitions(), 5);
     world.history[0] = 5 * GIB / 2;
     assert_eq!(world.plan(&world.all_figures(), LOOKS), None);
@@ -240,7 +253,10 @@ fn log_entries_cause_no_split() {
     let mut world = World::adaptive(3, &[]);
     world.loads = even(4 * CORE_US);
     let mut figures = world.all_figures();
-    figures.values_mut().for_each(|figures| (figures.calls_us, figures.left_calls_us) = (CORE_US, CORE_US / 2));
+    figures.values_mut().for_each(|figures| {
+        figures.calls_us = CORE_US;
+        figures.left_calls_us = CORE_US / 2;
+    });
     assert_eq!(world.plan(&figures, LOOKS), None);
 }
 
@@ -299,8 +315,10 @@ proptest! {
         let is_within_limits = |(bytes, leases, has_cut): (Option<u64>, u64, bool)| (bytes <= Some(16 * GIB) || !has_cut) && leases <= 50;
         prop_assert!(figures.values().map(|one| (one.stored_bytes, one.lease_percent, one.stored_cut.is_some())).all(is_within_limits));
         for (figures, percent) in figures.values_mut().zip(percents.iter().cycle()) {
-            (figures.calls_us, figures.apply_us) = (figures.calls_us * percent / 100, figures.apply_us * percent / 100);
-            (figures.peak_calls_us, figures.peak_apply_us) = (Some(figures.calls_us), Some(figures.apply_us));
+            figures.calls_us = figures.calls_us * percent / 100;
+            figures.apply_us = figures.apply_us * percent / 100;
+            figures.peak_calls_us = Some(figures.calls_us);
+            figures.peak_apply_us = Some(figures.apply_us);
             figures.left_calls_us = figures.left_calls_us * percent / 100;
         }
         prop_assert_eq!(world.plan(&figures, LOOKS), None);

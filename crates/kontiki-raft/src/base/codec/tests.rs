@@ -71,7 +71,8 @@ fn messages_round_trip() {
         members: std::sync::Arc::new(crate::testing::Acquaintance::default()),
         level: kontiki_types::ClusterLevel::new(kontiki_types::Level::NEWEST, kontiki_types::Level::NEWEST),
     };
-    let (partition, replica) = (kontiki_types::PartitionId(2), kontiki_types::ReplicaId(3));
+    let partition = kontiki_types::PartitionId(2);
+    let replica = kontiki_types::ReplicaId(3);
     let from = crate::base::identity::ReplicaIdentity { identity, partition, replica };
     let to = (kontiki_types::NodeId(4), kontiki_types::ReplicaId(5));
     let mut message = from.envelope(to.0, to.1, kind::APPEND, payload, attachments);

@@ -139,7 +139,8 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let mut state = self.0.lock();
         state.has_receiver = false;
-        let (_messages, sending) = (std::mem::take(&mut state.messages), std::mem::take(&mut state.sending));
+        let _messages = std::mem::take(&mut state.messages);
+        let sending = std::mem::take(&mut state.sending);
         drop(state);
         sending.into_iter().for_each(Waker::wake);
     }

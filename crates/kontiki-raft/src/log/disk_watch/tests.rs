@@ -36,7 +36,8 @@ fn first_hang(watch: &Arc<DiskWatch>, log_reads: &CallAges, mut between: impl Fn
 
 #[tokio::test]
 async fn a_flush_hangs_only_while_it_makes_no_progress_and_sooner_if_batches_wait() {
-    let (watch, no_reads) = (DiskWatch::new(Arc::new(NoProbes)), CallAges::default());
+    let watch = DiskWatch::new(Arc::new(NoProbes));
+    let no_reads = CallAges::default();
     assert_eq!(first_hang(&watch, &no_reads, |check| watch.note_flush(Some((check / 50).into()))), None);
     let (after, said) = first_hang(&watch, &no_reads, |_| watch.note_flush(Some(100))).expect("it hangs");
     assert!(after == HELD_BACK_MAX && said.contains("a flush"), "{after:?}: {said}");
@@ -91,16 +92,20 @@ impl DiskFile for Gated<Arc<dyn DiskFile>> {
 
 #[tokio::test]
 async fn one_read_of_the_log_that_does_not_return_is_a_hang() {
-    let (gate, group) = (Gate::default(), PartitionId(2));
+    let gate = Gate::default();
+    let group = PartitionId(2);
     let disk = Arc::new(Gated(SimulatedDisk::new(1), gate.clone()));
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let (mut log, _) = Log::open(disk, StoreId::default(), options).expect("opens");
     log.write(&[Record::Entry { group, index: 1, head: Bytes::new(), body: "entry".into() }]).expect("written");
     log.sync().expect("synced");
 
-    let ((begun, has_begun), (release, released)) = (oneshot::channel(), mpsc::channel());
+    let (begun, has_begun) = oneshot::channel();
+    let (release, released) = mpsc::channel();
     *gate.lock() = Some((begun, released));
-    let (watch, reader, hanging) = (DiskWatch::new(Arc::new(NoProbes)), log.reader(), log.reader());
+    let watch = DiskWatch::new(Arc::new(NoProbes));
+    let reader = log.reader();
+    let hanging = log.reader();
     let reading = tokio::spawn(Threads.blocking(Box::new(move || drop(hanging.read(group, 1..2, 0)))));
     has_begun.await.expect("the read begins");
     let (after, said) = first_hang(&watch, reader.disk_reads(), |_| {}).expect("it hangs");

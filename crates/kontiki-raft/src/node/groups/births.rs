@@ -59,7 +59,8 @@ pub(super) struct Births {
 impl Births {
     pub(super) fn new() -> Self {
         let (reshaped_sender, reshaped_receiver) = mpsc::unbounded_channel();
-        let (reshaped_receiver, votes) = (Mutex::new(Some(reshaped_receiver)), Semaphore::new(VOTES_WAITING_MAX));
+        let reshaped_receiver = Mutex::new(Some(reshaped_receiver));
+        let votes = Semaphore::new(VOTES_WAITING_MAX);
         Self {
             reshaped_sender,
             reshaped_receiver,

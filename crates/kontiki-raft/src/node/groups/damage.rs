@@ -59,14 +59,17 @@ impl Groups {
         let removed: Vec<(PartitionId, ReplicaId)> = groups.iter().map(|group| (group.partition(), group.replica())).collect();
         self.engine_tracks_damage.fetch_or(self.engine().damage().is_some(), Relaxed);
         self.end(groups).await?;
-        let (engine, changing, replicas) = (self.engine().clone(), self.replicas.clone().lock_owned().await, removed.clone());
+        let engine = self.engine().clone();
+        let changing = self.replicas.clone().lock_owned().await;
+        let replicas = removed.clone();
         let reset = move || {
             let _changing = changing;
             Machine::destroy_all(engine.as_ref(), &replicas, &damage)
         };
         try_blocking(self.exec(), "replacing the damaged engine", reset).await?;
         self.open.write().clear();
-        (*self.damage.lock(), *self.closed.lock()) = (None, None);
+        *self.damage.lock() = None;
+        *self.closed.lock() = None;
         tracing::warn!("the damaged data files are deleted, and this node accepts replicas again");
         for (partition, _) in removed {
             self.forget(partition).await?;

@@ -103,7 +103,8 @@ impl Groups {
         self.flush.flush().await?;
         let mut open = Vec::new();
         for group in self.all().into_iter().filter(|group| self.may_reopen(group)) {
-            let (partition, fault) = (group.partition(), group.fault().unwrap_or_default());
+            let partition = group.partition();
+            let fault = group.fault().unwrap_or_default();
             match self.open_again(partition).await {
                 Ok(Some(group)) => {
                     tracing::warn!(%partition, fault, "a replica that a disk fault had stopped is open again");

@@ -54,7 +54,8 @@ impl Groups {
             return Err(damage);
         }
         self.forget_predecessor(partition, replica).await?;
-        let (engine, changing) = (self.engine().clone(), self.replicas.clone().lock_owned().await);
+        let engine = self.engine().clone();
+        let changing = self.replicas.clone().lock_owned().await;
         let made = try_blocking(self.exec(), "creating a replica", move || {
             let _changing = changing;
             let machine = match Machine::open(engine.clone(), partition)? {
@@ -117,7 +118,8 @@ impl Groups {
         if !with_data && self.open_machine(partition).await?.is_some() {
             return Ok(());
         }
-        let (engine, open) = (self.engine().clone(), self.get(partition));
+        let engine = self.engine().clone();
+        let open = self.get(partition);
         let reader = open.as_ref().map(|group| group.reader().clone());
         if let Some(group) = &open {
             self.same_replica(group.replica(), replica, partition)?;
@@ -173,7 +175,8 @@ impl Groups {
     pub(super) async fn start(&self, machine: Machine) -> Result<Group, Fault> {
         let partition = machine.partition();
         let found = self.recovered.lock().get(&partition).cloned();
-        let (queue, reader) = (self.queue.clone(), self.reader.clone());
+        let queue = self.queue.clone();
+        let reader = self.reader.clone();
         let log = match found {
             // Opening reads the last entry from disk, so it may block.
             Some(found) => {
@@ -196,7 +199,8 @@ impl Groups {
 
     async fn start_on(&self, machine: Machine, log: GroupLog) -> Result<Group, Fault> {
         let reader = machine.reader();
-        let (partition, replica) = (machine.partition(), machine.replica());
+        let partition = machine.partition();
+        let replica = machine.replica();
         check_log_reaches(&machine, &log)?;
         let applied_state = state_machine::applied_state(&machine)?;
         if applied_state.0 == Some(birth_position()) {
@@ -240,7 +244,8 @@ impl Groups {
         let acknowledged = factory.acknowledged();
         let raft = Raft::new(replica.0, self.raft_config.clone(), factory, log.clone(), state_machine).await;
         let raft = raft.map_err(|fatal| Fault::Invariant(format!("{partition} cannot start: {fatal}")))?;
-        let (wall_ms, quiescence) = (self.config.wall_ms.clone(), Quiescence::new(raft.clone(), &self.config.options));
+        let wall_ms = self.config.wall_ms.clone();
+        let quiescence = Quiescence::new(raft.clone(), &self.config.options);
         let group = Group::start(group::Parts {
             node: self.config.node,
             partition,
@@ -298,7 +303,8 @@ impl Groups {
 /// data.
 fn check_log_reaches(machine: &Machine, log: &GroupLog) -> Result<(), Fault> {
     let applied = machine.position().map(|_| machine.applied_index());
-    let (first, last) = (log.first_index(), log.last_index());
+    let first = log.first_index();
+    let last = log.last_index();
     let show = |index: Option<u64>| index.map_or_else(|| "nothing".to_owned(), |index| format!("entry {index}"));
     let advice = "put them back, or replace this node by a new one (the other replicas have the data)";
     let detail = if applied > last && machine.floor() != applied {

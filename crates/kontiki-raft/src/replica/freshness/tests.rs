@@ -52,7 +52,8 @@ impl Leader {
 impl Transport for Leader {
     fn call(&self, _: NodeId, question: Envelope, _: Duration) -> BoxFuture<'static, Result<Envelope, TransportError>> {
         self.asked.fetch_add(1, Ordering::SeqCst);
-        let (known, let_go) = (self.known, self.let_go.clone());
+        let known = self.known;
+        let let_go = self.let_go.clone();
         Box::pin(async move {
             let_go.acquire().await.expect("open").forget();
             Ok(Envelope {
@@ -100,7 +101,8 @@ async fn age_counts_from_what_a_majority_confirmed_once_that_is_applied() {
     let (applied, watched) = watch::channel(9);
     let confirmed = Duration::from_secs(1);
     let leader = Leader::new(Some(ProbeReply { next: 10, confirmed_us: 1_000_000 }), 2);
-    let (follower, begun) = (leader.follower(watched), Instant::now());
+    let follower = leader.follower(watched);
+    let begun = Instant::now();
     follower.renew(LEADER, Duration::from_millis(20)).await;
     assert_eq!((leader.asked(), follower.age()), (1, None), "known, but not applied");
     applied.send_replace(10);

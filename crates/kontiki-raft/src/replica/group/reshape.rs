@@ -33,7 +33,8 @@ impl Group {
 
     async fn propose_split(&self, mut split: Split, command: fn(Split, Bytes, Bytes) -> Reshape) -> Result<Reply, CallError> {
         self.shared().leads().await?;
-        let (parent, now) = (self.descriptor(), self.membership());
+        let parent = self.descriptor();
+        let now = self.membership();
         split.halves(&parent)?;
         // A follower that has not replied yet is assumed to be at index 0. If this partition was itself split off milliseconds
         // ago, such a follower lacks almost nothing.

@@ -45,7 +45,9 @@ async fn writes_whose_caller_has_gone_are_not_proposed() {
 
 #[tokio::test]
 async fn a_sweep_refuses_only_impatient_writes_and_keeps_the_order() {
-    let (load, (sender, queue), start) = (Arc::<Load>::default(), mpsc::channel(16), Instant::now());
+    let load = Arc::<Load>::default();
+    let (sender, queue) = mpsc::channel(16);
+    let start = Instant::now();
     let mut waiting = Waiting { queue, load: load.clone(), held: VecDeque::new() };
     let mut replies = Vec::new();
     for (key, patience_s) in [("a", None), ("b", Some(1)), ("c", Some(3))] {

@@ -54,7 +54,8 @@ impl FollowerRounds {
 }
 
 async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<(NodeId, Read)>) {
-    let (mut reads, mut late) = (Vec::new(), Box::pin(sleep(SLOW_ROUND_AFTER)));
+    let mut reads = Vec::new();
+    let mut late = Box::pin(sleep(SLOW_ROUND_AFTER));
     while queue.recv_many(&mut reads, limits::READS_QUEUED_MAX).await > 0 {
         let mut by_leader = BTreeMap::<_, Vec<_>>::new();
         reads.drain(..).for_each(|(leader, read)| by_leader.entry(leader).or_default().push(read));

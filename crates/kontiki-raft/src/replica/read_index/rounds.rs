@@ -42,7 +42,8 @@ pub(crate) struct Rounds {
 impl Rounds {
     pub(crate) fn start(identity: Identity, transport: Arc<dyn Transport>) -> Self {
         let (as_leader, queue) = mpsc::channel(limits::READS_QUEUED_MAX);
-        let (level, peers) = (identity.level.clone(), Arc::new(Peers { identity, transport }));
+        let level = identity.level.clone();
+        let peers = Arc::new(Peers { identity, transport });
         tokio::spawn(run(peers.clone(), queue));
         Self { as_leader, as_follower: FollowerRounds::start(peers, level), run_elsewhere: Arc::default() }
     }
@@ -58,7 +59,9 @@ impl Rounds {
 }
 
 async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<Read>) {
-    let (mut reads, mut quickest, mut late) = (Vec::new(), None, Box::pin(sleep(SLOW_ROUND_AFTER)));
+    let mut reads = Vec::new();
+    let mut quickest = None;
+    let mut late = Box::pin(sleep(SLOW_ROUND_AFTER));
     for number in 0u64.. {
         if queue.recv_many(&mut reads, limits::READS_QUEUED_MAX).await == 0 {
             return;
@@ -104,7 +107,9 @@ struct Round {
 
 impl Round {
     fn begin(peers: Arc<Peers>, reads: &mut Vec<Read>) -> Self {
-        let (since, mut checks, mut unasked) = (Instant::now(), Vec::new(), BTreeMap::<_, Question>::new());
+        let since = Instant::now();
+        let mut checks = Vec::new();
+        let mut unasked = BTreeMap::<_, Question>::new();
         reads.sort_by_key(|(index, _)| index.partition);
         let mut reads = reads.drain(..).peekable();
         while let Some((index, first)) = reads.next() {

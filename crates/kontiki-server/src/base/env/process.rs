@@ -20,7 +20,8 @@ pub(crate) struct Process {
 impl Process {
     /// Returns `None` on a system without `/proc`.
     pub(crate) fn now() -> Option<Self> {
-        let (status, stat) = (fs::read_to_string("/proc/self/status").ok()?, fs::read_to_string("/proc/self/stat").ok()?);
+        let status = fs::read_to_string("/proc/self/status").ok()?;
+        let stat = fs::read_to_string("/proc/self/stat").ok()?;
         let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?;
         // The user time and the system time are the 12th and the 13th field after the program's name, which may contain spaces.
         let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);

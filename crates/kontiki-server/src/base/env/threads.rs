@@ -62,11 +62,17 @@ impl Threads {
                 return Err(Error::new(ErrorKind::Config, message));
             }
         };
-        let (users, ended, host_gone) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
-        let (first, (built, handle)) = (users.token(), oneshot::channel());
+        let users = TaskTracker::new();
+        let ended = CancellationToken::new();
+        let host_gone = CancellationToken::new();
+        let first = users.token();
+        let (built, handle) = oneshot::channel();
         users.close();
         let owner = {
-            let (users, ended, host_gone, logs) = (users.clone(), ended.clone(), host_gone.clone(), Dispatch::default());
+            let users = users.clone();
+            let ended = ended.clone();
+            let host_gone = host_gone.clone();
+            let logs = Dispatch::default();
             move || {
                 let _ended = ended.drop_guard();
                 match build(count, logs) {

@@ -44,7 +44,8 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Access/Change", Need::Change(change))?;
-    let (table, hash) = (policy.namespaces(), hash_of(change));
+    let table = policy.namespaces();
+    let hash = hash_of(change);
     if let Some(version) = made(&policy.rules().head, hash, after)? {
         return Ok(version);
     }
@@ -103,8 +104,9 @@ async fn change_namespace_if(
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Namespaces/Change", Need::Admin)?;
+    let mut table = policy.namespaces().clone();
     // The tag in the hashed value keeps its encoding distinct from that of an `AccessChange`.
-    let (mut table, hash) = (policy.namespaces().clone(), hash_of(&("namespace", change)));
+    let hash = hash_of(&("namespace", change));
     if let Some(version) = made(&policy.rules().head, hash, after)? {
         return Ok(version);
     }
@@ -126,7 +128,8 @@ async fn change_namespace_if(
     let replaced = policy.namespaces().named(change.name()).filter(|_| is_replacement).map(|old| old.id);
     let factors = this.held(&system).await?.replication;
     ops.extend(replication::follow(&factors, id, table.get(id).is_none(), replaced));
-    let (rules, mut logins) = (policy.rules().clone(), policy.logins().clone());
+    let rules = policy.rules().clone();
+    let mut logins = policy.logins().clone();
     if logins.is_used() {
         note_pinned(&mut logins, &table, None);
     }

@@ -75,7 +75,8 @@ async fn follow(this: &ThisNode) {
 /// Fetches the rules from the other members when this node is behind. An unresponsive member delays nothing, because the request
 /// to it runs concurrently with later fetches.
 async fn fetch(this: &ThisNode, peers: &Peers) {
-    let (mut asked, mut answers) = (Vec::new(), FuturesUnordered::new());
+    let mut asked = Vec::new();
+    let mut answers = FuturesUnordered::new();
     let mut reasons = std::pin::pin!(futures::stream::repeat(()).then(|()| async {
         sleep(FETCH_PAUSE).await;
         this.access().behind.notified().await;
@@ -109,10 +110,12 @@ async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
 }
 
 async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
-    let (access, mut has_failed) = (this.access(), false);
+    let access = this.access();
+    let mut has_failed = false;
     let mut adopted = access.adopted.subscribe();
     while adopted.wait_for(|version| *version > *access.kept.borrow()).await.is_ok() && !this.is_lost() {
-        let (policy, dir) = (Arc::clone(&access.policy()), dir.clone());
+        let policy = Arc::clone(&access.policy());
+        let dir = dir.clone();
         let version = policy.rules().head.version;
         let Ok(kept) = this.blocking(move || directory::rules::keep(dir.as_ref(), &policy)).await else { return };
         match &kept {
@@ -130,9 +133,11 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
 }
 
 async fn log_mode(this: &ThisNode, exposed: Option<String>) {
-    let (mut adopted, mut logged) = (this.access().adopted.subscribe(), None);
+    let mut adopted = this.access().adopted.subscribe();
+    let mut logged = None;
     loop {
-        let (is_closed, is_protected) = (this.access().is_closed(), this.access().is_protected());
+        let is_closed = this.access().is_closed();
+        let is_protected = this.access().is_protected();
         let remedy = if this.access().guard.is_some() { "" } else { "give all nodes a secret or certificates, then " };
         match &exposed {
             _ if logged == Some((is_closed, is_protected)) => {}

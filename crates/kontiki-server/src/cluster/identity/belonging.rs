@@ -147,7 +147,8 @@ fn as_applicant<'a>(own: &Applicant, others: &'a [Answer]) -> Decision<'a> {
     }
     let is_willing = |peer: &&Answer| peer.stage < begun && addr_of(peer.id).as_ref() == Some(&peer.addr);
     let willing: Vec<_> = peers.into_iter().filter(is_willing).collect();
-    let (members, voters) = (willing.len() + 1, willing.iter().filter(|peer| own.voters.contains(&peer.id)).count() + 1);
+    let members = willing.len() + 1;
+    let voters = willing.iter().filter(|peer| own.voters.contains(&peer.id)).count() + 1;
     let has_voters = voters == own.voters.len() || (own.is_late && voters * 2 > own.voters.len());
     // The number of replicas may have been raised, so the voters of a new cluster can be a minority of an existing one.
     let needed = if own.is_list_plain || own.has_seen_cluster { own.members.len() } else { own.members.len() / 2 + 1 };

@@ -72,7 +72,8 @@ pub(crate) async fn is_to_begin(
     let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, &report_sender)).collect();
     let first_voter = voters.iter().min().copied();
     let mut founding = Founding { this, dir, first_voter, answers: Vec::new(), peers: BTreeMap::new(), keeps_derived_id: false };
-    let (mut map, until) = (this.map_copy().subscribe(), Instant::now() + SILENT_FOR);
+    let mut map = this.map_copy().subscribe();
+    let until = Instant::now() + SILENT_FOR;
     let found = loop {
         if !map.borrow_and_update().partitions.is_empty() {
             return None;
@@ -135,7 +136,8 @@ struct Founding<'a> {
 
 impl Founding<'_> {
     async fn hear(&mut self, (asked, answer, status, map): MemberReport) {
-        let (this, stage) = (self.this, answer.stage);
+        let this = self.this;
+        let stage = answer.stage;
         self.answers.retain(|earlier| earlier.addr != answer.addr);
         self.answers.push(answer);
         if !may_be_same(status.cluster, this.identity().cluster) {
@@ -180,7 +182,8 @@ impl Founding<'_> {
     async fn adopt(&self, cluster: ClusterId) {
         let identity = Identity { cluster, ..self.this.identity().clone() };
         loop {
-            let (dir, kept) = (self.dir.clone(), identity.clone());
+            let dir = self.dir.clone();
+            let kept = identity.clone();
             let why = match self.this.blocking(move || kept.keep(dir.as_ref())).await {
                 Ok(Ok(())) => break,
                 Ok(Err(error)) => error.to_string(),

@@ -90,7 +90,8 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
         _ => return Ok(()),
     };
     // Check for another restored node again, because nodes that start at the same moment cannot see each other until they serve.
-    let (cluster, cluster_name) = (this.identity().cluster, this.identity().cluster_name.clone());
+    let cluster = this.identity().cluster;
+    let cluster_name = this.identity().cluster_name.clone();
     let mut answers = ask_all(this.dial(), &others(members, own), REQUEST_TIMEOUT).await;
     answers.retain(|other| other.cluster != cluster && other.stage == Stage::HasMap);
     let if_empty = Applicant { id: own, cluster, cluster_name, members: members.to_vec(), ..Applicant::default() };

@@ -48,7 +48,8 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
 }
 
 async fn look(this: &ThisNode, configured: &[String]) {
-    let (map, pinged) = (this.map_copy().current(), this.round_trips().answered());
+    let map = this.map_copy().current();
+    let pinged = this.round_trips().answered();
     let members = || map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
     let proven: Vec<_> = members().filter(|node| pinged.get(&node.id) == Some(&true)).map(|node| node.addr.clone()).collect();
     let doubtful: BTreeSet<_> =
@@ -112,7 +113,9 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
         return this
             .note_start_again(format!("{why}; a write may have arrived as it stopped, so start this node again, and choose"));
     }
-    let (node, store, members) = (this.node(), this.identity().store, vec![rival.addr.clone()]);
+    let node = this.node();
+    let store = this.identity().store;
+    let members = vec![rival.addr.clone()];
     let next = Readmitted { node, store, cluster: rival.cluster, cluster_name: rival.cluster_name.clone(), members };
     match this.blocking(move || next.keep(dir.as_ref())).await.map_err(Into::into).flatten() {
         Ok(()) => this.note_start_again(format!(

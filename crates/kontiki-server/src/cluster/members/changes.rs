@@ -49,7 +49,8 @@ async fn map(this: &ThisNode, system: &Group) -> Result<PartitionMap, CallError>
 async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Result<Joined, CallError> {
     let identity = this.identity();
     if join.cluster_name != identity.cluster_name {
-        let (asked, own) = (&join.cluster_name, &identity.cluster_name);
+        let asked = &join.cluster_name;
+        let own = &identity.cluster_name;
         return Err(Reject::invalid(format!("this is cluster `{own}`, not `{asked}`; correct the name or the address")).into());
     }
     let known = map(this, system).await?;
@@ -219,9 +220,11 @@ async fn change_replicas(
     add: &[NodeId],
     remove: &[ReplicaId],
 ) -> Result<(), CallError> {
-    let (descriptor, known) = (group.descriptor(), this.map_copy().current());
+    let descriptor = group.descriptor();
+    let known = this.map_copy().current();
     if conf != 0 && descriptor.epoch.conf != conf {
-        let (partition, now) = (descriptor.id, descriptor.epoch.conf);
+        let partition = descriptor.id;
+        let now = descriptor.epoch.conf;
         return Err(Reject::invalid(format!(
             "the replicas of {partition} have changed since: conf is {now}, not {conf}; look again"
         ))

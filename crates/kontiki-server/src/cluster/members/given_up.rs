@@ -35,7 +35,8 @@ pub(crate) fn explain(this: &ThisNode, view: &View, refusal: &Refusal) -> String
     };
     let sole = |one: &Descriptor| if let [sole] = one.replicas[..] { Some(sole.node) } else { None };
     let Some(holder) = view.map.get(*partition).and_then(sole) else { return refusal.to_string() };
-    let (policy, held) = (this.access().policy(), || view.map.partitions.iter().filter(|one| sole(one) == Some(holder)));
+    let policy = this.access().policy();
+    let held = || view.map.partitions.iter().filter(|one| sole(one) == Some(holder));
     let lost = held().flat_map(|one| policy.namespaces().within(&one.range)).map(|one| (one.id, one.name.as_str()));
     let lost: std::collections::BTreeMap<_, _> = lost.collect();
     // Neither these nor the range of future namespaces can be deleted.

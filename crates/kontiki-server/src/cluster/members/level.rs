@@ -64,7 +64,8 @@ async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level)
         // The directory may have been reset, and must not get its old identity file back.
         return true;
     }
-    let (node, known) = (this.node(), this.level().known());
+    let node = this.node();
+    let known = this.level().known();
     if level > known {
         this.note_excluded(format!(
             "the cluster is at level {level}, and this program ({}) knows only {known}: {node} no longer takes part; start a newer version, with the same data \
@@ -139,7 +140,8 @@ async fn raise(system: &Group, map: &PartitionMap, level: Level) -> Result<(), C
 /// Returns the highest cluster level that every member supports, and a description of the member that prevents a higher one. The
 /// level stays unchanged if a member does not respond, or if the responding node is not the one that the map lists.
 fn known_to_all(map: &PartitionMap, answers: &[&NodeStatus]) -> (Level, Option<String>) {
-    let (mut lowest, mut held_by) = (Level::NEWEST, None);
+    let mut lowest = Level::NEWEST;
+    let mut held_by = None;
     for member in map.nodes.iter().filter(|info| info.state.is_member()) {
         let is_it = |status: &&&NodeStatus| {
             let now = &status.node;
@@ -155,7 +157,8 @@ fn known_to_all(map: &PartitionMap, answers: &[&NodeStatus]) -> (Level, Option<S
             None => (map.level, format!("{} does not answer; start it, or remove it", member.id)),
         };
         if knows < lowest {
-            (lowest, held_by) = (knows, Some(why));
+            lowest = knows;
+            held_by = Some(why);
         }
     }
     (lowest.max(map.level), held_by)
@@ -170,7 +173,8 @@ mod tests {
     use super::*;
 
     fn node(id: u8) -> NodeInfo {
-        let (store, incarnation) = (Some(StoreId([id; 16])), Incarnation { starts: 5, nonce: 1 });
+        let store = Some(StoreId([id; 16]));
+        let incarnation = Incarnation { starts: 5, nonce: 1 };
         NodeInfo { id: NodeId(id.into()), store, incarnation, ..NodeInfo::default() }
     }
 
@@ -201,7 +205,8 @@ mod tests {
         let newest = Level::NEWEST.0;
         let mut map = PartitionMap::new(vec![], vec![node(1), node(2), node(3)]);
         let ask = |map: &PartitionMap, third: Option<NodeStatus>| {
-            let (one, two) = (knows(node(1), newest), knows(node(2), newest + 1));
+            let one = knows(node(1), newest);
+            let two = knows(node(2), newest + 1);
             let answers: Vec<_> = [&one, &two].into_iter().chain(&third).collect();
             known_to_all(map, &answers)
         };

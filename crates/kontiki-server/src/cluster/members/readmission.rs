@@ -72,7 +72,8 @@ fn to_readmit<'a>(map: &'a PartitionMap, addr: &str) -> Result<Option<&'a NodeIn
             key::display(addr.as_bytes())
         )));
     };
-    let (id, addr) = (node.id, &node.addr);
+    let id = node.id;
+    let addr = &node.addr;
     let has_returned = || map.nodes.iter().any(|other| !other.state.is_member() && address::same(&other.addr, addr));
     match node.state {
         NodeState::Lost | NodeState::Gone => Ok(Some(node)),
@@ -138,7 +139,10 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
 }
 
 async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Result<(), String> {
-    let (map, node, identity, addr) = (this.map_copy().current(), this.node(), this.identity(), this.info().addr);
+    let map = this.map_copy().current();
+    let node = this.node();
+    let identity = this.identity();
+    let addr = this.info().addr;
     let is_former = map.node(node).is_some_and(|own| !own.state.is_member());
     // A Kontiki version that does not support the cluster's level could not join.
     if !is_former || !(Level::MEMBERSHIP..=this.level().known()).contains(&map.level) {
@@ -148,8 +152,11 @@ async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Result<(), String> {
     if !is_readmitted.map_err(|error| error.to_string())? || this.is_lost() {
         return Ok(());
     }
-    let (store, cluster_name, members) = (identity.store, identity.cluster_name.clone(), this.map_copy().others(node));
-    let (readmitted, dir) = (Readmitted { node, store, cluster: identity.cluster, cluster_name, members }, dir.clone());
+    let store = identity.store;
+    let cluster_name = identity.cluster_name.clone();
+    let members = this.map_copy().others(node);
+    let readmitted = Readmitted { node, store, cluster: identity.cluster, cluster_name, members };
+    let dir = dir.clone();
     match this.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
         Ok(()) => this.note_start_again(format!(
             "{node} was readmitted: start this node again, and it sets its data aside and joins as a new one"

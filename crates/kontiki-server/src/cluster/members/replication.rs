@@ -170,7 +170,8 @@ mod tests {
 
     #[test]
     fn a_factor_is_refused_if_its_partitions_exceed_the_limit() {
-        let (plain, own) = (factors(3, &[]), factors(3, &[(2, 5)]));
+        let plain = factors(3, &[]);
+        let own = factors(3, &[(2, 5)]);
         assert_eq!(check_room(&map(PARTITIONS_MAX - 2, 1), &plain, &own), Ok(()));
         let full = map(PARTITIONS_MAX - 1, 1);
         let refused = check_room(&full, &plain, &own).expect_err("one too many").to_string();
@@ -189,7 +190,8 @@ mod tests {
 
     #[test]
     fn a_factor_follows_its_namespace() {
-        let (factors, [old, new, plain]) = (factors(3, &[(2, 5), (3, 1)]), [2, 3, 4].map(NamespaceId));
+        let factors = factors(3, &[(2, 5), (3, 1)]);
+        let [old, new, plain] = [2, 3, 4].map(NamespaceId);
         assert_eq!(follow(&factors, old, false, None), None);
         assert_eq!(follow(&factors, plain, true, None), None, "nothing is written below cluster level 15");
         assert_eq!(follow(&factors, old, true, None), Some(set_namespace_replicas(old, None)));

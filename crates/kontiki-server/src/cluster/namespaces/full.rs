@@ -34,7 +34,8 @@ const JOBS: &[u8] = b"/.queue/jobs/";
 
 /// Returns whether a namespace that has reached its byte quota accepts a write.
 pub(crate) async fn accepts(this: &ThisNode, txn: &Txn, within: Duration) -> Result<bool, CallError> {
-    let (then, otherwise) = (&txn.write.ops[..], txn.otherwise.as_deref().unwrap_or_default());
+    let then = &txn.write.ops[..];
+    let otherwise = txn.otherwise.as_deref().unwrap_or_default();
     if added_bytes(then) + added_bytes(otherwise) == 0 {
         return Ok(true);
     }
@@ -85,7 +86,8 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
     }
     // A job that pushes further jobs does not drain its queue, and could grow the namespace without bound.
     let pushes_jobs = ops.iter().any(|op| matches!(op, Op::Append { slot, .. } if contains(slot, JOBS)));
-    let (mut counted, mut freed) = (BTreeSet::new(), 0);
+    let mut counted = BTreeSet::new();
+    let mut freed = 0;
     let mut is_enough_with = |row: Row| {
         let allowance = if contains(&row.key, JOBS) && !pushes_jobs { FULL_JOB_GROWTH_BYTES_MAX } else { 0 };
         if counted.insert(Bytes::copy_from_slice(&row.key)) {
@@ -146,7 +148,8 @@ async fn makes_room_pinned(group: &Group, txn: &pinned::Txn, within: Duration) -
         Ok::<_, CallError>(if let Ok(Body::Txn(reply)) = answer.body { Some(reply) } else { None })
     };
     let Some(branches) = read(txn.only_compares()).await? else { return Ok(false) };
-    let (mut added, mut replaced) = (0, Vec::new());
+    let mut added = 0;
+    let mut replaced = Vec::new();
     for op in txn.chosen_ops(&branches) {
         match op {
             pinned::Op::Put(pinned::Put { key, value: Some(value), .. }) => {
@@ -160,7 +163,8 @@ async fn makes_room_pinned(group: &Group, txn: &pinned::Txn, within: Duration) -
     if added == 0 {
         return Ok(true);
     }
-    let (mut counted, mut freed) = (BTreeSet::new(), 0);
+    let mut counted = BTreeSet::new();
+    let mut freed = 0;
     for range in replaced {
         let mut next = Some(pinned::Range { range: range.clone(), ..pinned::Range::first_page(0) });
         while let Some(asked) = next {

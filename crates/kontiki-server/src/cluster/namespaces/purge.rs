@@ -28,7 +28,8 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
     let mut seen = BTreeMap::new();
     loop {
         sleep(tick * ROUND_TICKS).await;
-        let (before, all): (_, Vec<_>) = (std::mem::take(&mut seen), this.access().policy().namespaces().gone().collect());
+        let before = std::mem::take(&mut seen);
+        let all: Vec<_> = this.access().policy().namespaces().gone().collect();
         for group in this.replicas().into_iter().filter(Group::is_leader) {
             let own = group.descriptor();
             let gone: Vec<_> = all.iter().map(|keys| keys.intersect(&own.range)).filter(|keys| !keys.is_empty()).collect();
@@ -75,12 +76,15 @@ async fn delete(this: &ThisNode, group: &Group, mut left: KeyRange) -> Result<()
 async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -> Result<(), CallError> {
     let mut unread = range.clone();
     while group.reader().has_ends() {
-        let (reader, all, rest) = (group.reader().clone(), range.clone(), unread.clone());
+        let reader = group.reader().clone();
+        let all = range.clone();
+        let rest = unread.clone();
         let look = move || {
             let leases: Vec<_> = reader.ends().lock().leases_in(&all).take(LEASE_CALL_MAX).collect();
             reader.timed_keys(&rest).map(|keys| (leases, keys))
         };
-        let (epoch, own) = (group.descriptor().epoch, group.descriptor().range.clone());
+        let epoch = group.descriptor().epoch;
+        let own = group.descriptor().range.clone();
         let (leases, keys) = this.blocking(look).await??;
         if leases.is_empty() && keys.is_empty() {
             break;
@@ -101,7 +105,8 @@ async fn empty(group: &Group) -> Result<(), CallError> {
     let change = async |change| group.change_pinned(PinnedStep { request: None, change }).await;
     change(Change::Import(Import::Finish)).await?;
     // One delete of all keys might not fit in memory.
-    let (mut next, mut revision) = (Some(pinned::Range { keys_only: true, ..pinned::Range::first_page(0) }), 0);
+    let mut next = Some(pinned::Range { keys_only: true, ..pinned::Range::first_page(0) });
+    let mut revision = 0;
     while let Some(asked) = next {
         next = page_after(group, &asked).await?;
         let range = KeyRange::new(asked.range.start, next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default());

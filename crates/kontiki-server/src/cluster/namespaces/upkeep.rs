@@ -80,7 +80,8 @@ async fn cut(
     periods: Periods,
     busy_since: &mut BTreeMap<NamespaceId, Instant>,
 ) -> Result<(), CallError> {
-    let (usages, now) = (usage::total(this).await, Instant::now());
+    let usages = usage::total(this).await;
+    let now = Instant::now();
     let busy = usages.iter().filter(|(_, usage)| is_busy(usage));
     *busy_since = busy.map(|(id, _)| (*id, busy_since.get(id).copied().unwrap_or(now))).collect();
     let stays_busy = |id| busy_since.get(&id).is_some_and(|since| now - *since >= periods.window);

@@ -36,7 +36,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// Probes a node whenever `ended` reports that a connection to it has closed. Runs until this node stops.
 pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver<NodeId>) {
     let look = |node| {
-        let (dial, addr) = (dial.clone(), this.map_copy().addr(node));
+        let dial = dial.clone();
+        let addr = this.map_copy().addr(node);
         let within = this.allow(REFUSED_TIMEOUT, 2);
         async move {
             let has_died = match addr {
@@ -47,7 +48,8 @@ pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver
         }
     };
     // The nodes being probed, and for each whether another of its connections has closed meanwhile.
-    let (mut looked_at, mut looks) = (BTreeMap::new(), FuturesUnordered::new());
+    let mut looked_at = BTreeMap::new();
+    let mut looks = FuturesUnordered::new();
     loop {
         tokio::select! {
             Some(node) = ended.recv() => match looked_at.entry(node) {

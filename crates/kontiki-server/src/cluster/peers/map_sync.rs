@@ -179,7 +179,8 @@ fn in_turn(mut addrs: Vec<String>, turn: usize) -> Vec<String> {
 /// Merges another member's map, unless it has registered a process that runs on an older copy of its directory. Only a majority
 /// that was reverted together does that. Its map would make this node follow it, and drop the writes that it lacks.
 pub(crate) async fn hear_unless_forked(this: &ThisNode, told: &PartitionMap) -> bool {
-    let (copy, mut asked) = (this.map_copy(), Vec::new());
+    let copy = this.map_copy();
+    let mut asked = Vec::new();
     for node in told.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node()) {
         let known = copy.member(node.id).unwrap_or_default().incarnation;
         if known.starts > 0 && known.nonce != node.incarnation.nonce {
@@ -275,7 +276,8 @@ mod tests {
         let cuts = (b'a'..b'l').map(|byte| vec![byte; 1000]);
         let node = Node::builder(folder.path().join("node")).boundaries(cuts).start().await.expect("starts");
         node.ready(Duration::from_secs(30)).await.expect("ready");
-        let (since, dial): (_, Arc<dyn Dial>) = (Instant::now(), Arc::new(SlowAnswers));
+        let since = Instant::now();
+        let dial: Arc<dyn Dial> = Arc::new(SlowAnswers);
         let map = map_at(node.addr(), &dial, node.status().cluster).await.expect("it arrives");
         assert!(map.partitions.len() > 11 && since.elapsed() > REQUEST_TIMEOUT);
         node.stop().await;
@@ -288,7 +290,8 @@ mod tests {
             NodeOptions { data_dir: folder.path().join("other"), listen: "127.0.0.1:0".to_owned(), ..NodeOptions::default() };
         let other = Node::start(options).await.expect("starts");
         other.ready(Duration::from_secs(30)).await.expect("ready");
-        let (addr, dial): (_, Arc<dyn Dial>) = (other.addr(), Arc::new(TcpDial));
+        let addr = other.addr();
+        let dial: Arc<dyn Dial> = Arc::new(TcpDial);
         let theirs = other.status().cluster;
         let map = map_at(addr, &dial, theirs).await.expect("a member tells");
         assert!(!map.partitions.is_empty());

@@ -142,8 +142,11 @@ pub(crate) async fn run(
                 driver.this.note_view(None);
                 driver.this.leader_placement().policy.lock().clone_from(&policy);
                 driver.lull = None;
-                (driver.classifier, driver.last_copy) = Default::default();
-                (driver.heard, driver.nodes, driver.wanted) = (BTreeMap::new(), None, Vec::new());
+                driver.classifier = Default::default();
+                driver.last_copy = Default::default();
+                driver.heard = BTreeMap::new();
+                driver.nodes = None;
+                driver.wanted = Vec::new();
                 POLL_SOON
             }
         };
@@ -153,12 +156,15 @@ pub(crate) async fn run(
 impl Driver {
     /// Runs one round. Returns the pause before the next round.
     async fn look(&mut self, system: &Group, moves: bool) -> Duration {
-        let (nodes_before, wanted_before) = (self.nodes.take(), std::mem::take(&mut self.wanted));
+        let nodes_before = self.nodes.take();
+        let wanted_before = std::mem::take(&mut self.wanted);
         if self.this.map_copy().current().partitions.is_empty() {
             return POLL_SOON;
         }
         let Ok(poller) = self.this.poller(CALL_TIMEOUT) else { return POLL_EVERY };
-        let (heard, fitness, dead_after) = (&self.heard, self.this.fitness(), self.dead_after);
+        let heard = &self.heard;
+        let fitness = self.this.fitness();
+        let dead_after = self.dead_after;
         let is_dead = |node| node != self.this.node() && heard.get(&node).is_some_and(|at| at.elapsed() > dead_after);
         let timeout = |node| if is_dead(node) && fitness.of_peer(node).is_none() { DEAD_TIMEOUT } else { CALL_TIMEOUT };
         let Ok(statuses) = poller.status_within(timeout).await else { return POLL_EVERY };
@@ -368,7 +374,8 @@ impl Driver {
 
     /// Executes a step. If it is a merge that fails, returns the boundary, and whether the merge was refused.
     async fn carry_out(&self, system: &Group, view: &View, step: Step) -> Option<(Bytes, bool)> {
-        let (map, mut failed_merge) = (&view.map, None);
+        let map = &view.map;
+        let mut failed_merge = None;
         let planned = |Route { partition, epoch }| {
             let known = map.get(partition).filter(|known| known.epoch == epoch);
             known.ok_or_else(|| CallError::unavailable(format!("the map has {partition} at an epoch other than {epoch}")))

@@ -45,7 +45,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_wait_doubles_until_the_pair_is_given_up() {
-        let (mut failed, at) = (FailedMerges::default(), Bytes::from("m"));
+        let mut failed = FailedMerges::default();
+        let at = Bytes::from("m");
         for seconds in [4, 8, 16, 32, 64, 128, 256, 512, 600, 600] {
             failed.note(at.clone(), false);
             advance(Duration::from_secs(seconds - 1)).await;

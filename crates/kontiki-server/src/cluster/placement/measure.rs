@@ -41,7 +41,8 @@ const OLD_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, dirs: Arc<dyn DataDirs>) {
-    let (periods, millicores) = (dirs.measuring(), dirs.millicores());
+    let periods = dirs.measuring();
+    let millicores = dirs.millicores();
     this.meters().capacity.lock().millicores = millicores;
     // Run the loops concurrently, so that a slow disk does not delay the load measurements.
     tokio::select! {
@@ -104,20 +105,28 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
 
 impl Load {
     fn new(group: &Group, bounds: u64, periods: Periods) -> Self {
-        let (meter, applied_index) = (Arc::new(Meter::new(bounds)), group.reader().applied_index());
-        let ([gauge, calls, apply], settings) = ([periods; 3].map(Gauge::new), PartitionSettings::default());
+        let meter = Arc::new(Meter::new(bounds));
+        let applied_index = group.reader().applied_index();
+        let [gauge, calls, apply] = [periods; 3].map(Gauge::new);
+        let settings = PartitionSettings::default();
         Self { meter, gauge, calls, apply, settings, ticked: Instant::now(), price_ns: 0, apply_ns: 0, writes: 0, applied_index }
     }
 
     fn tick(mut self, this: &ThisNode, group: &Group) -> Self {
-        let (ticked, price_ns, applied_index) = (Instant::now(), self.meter.price_ns(), group.reader().applied_index());
-        let (elapsed, requests_ns, apply_ns) =
-            (ticked - self.ticked, price_ns.wrapping_sub(self.price_ns), self.meter.apply_ns());
-        let (told, millicores) = (this.partition_settings(), this.meters().capacity.lock().millicores);
+        let ticked = Instant::now();
+        let price_ns = self.meter.price_ns();
+        let applied_index = group.reader().applied_index();
+        let elapsed = ticked - self.ticked;
+        let requests_ns = price_ns.wrapping_sub(self.price_ns);
+        let apply_ns = self.meter.apply_ns();
+        let told = this.partition_settings();
+        let millicores = this.meters().capacity.lock().millicores;
         self.apply.tick(elapsed, apply_ns.wrapping_sub(self.apply_ns), Vec::new(), &told);
         let loads = (self.calls.load_us().unwrap_or(0), self.apply.load_us().unwrap_or(0));
         let adaptive = adaptive_settings(told, this.level().now(), millicores, loads);
-        let (samples, calls_overlap, writes) = (self.meter.take_samples(), self.meter.take_overlap(), self.meter.writes());
+        let samples = self.meter.take_samples();
+        let calls_overlap = self.meter.take_overlap();
+        let writes = self.meter.writes();
         // A split does not speed up sequential calls, such as those of a single caller, so their samples are not used to choose a
         // split key.
         let of_calls = if adaptive.is_some() && calls_overlap { samples.clone() } else { Vec::new() };
@@ -134,14 +143,21 @@ impl Load {
         let size = self.meter.size.lock().clone()?;
         let mut figures = Figures::default();
         figures.load_us = self.gauge.load_us()?;
-        (figures.peak_load_us, figures.hot) = (self.gauge.peak_load_us(), self.gauge.hot(&self.settings));
-        (figures.size_bytes, figures.size_cut, figures.writes_at_end) = (size.bytes, size.cut, size.writes_at_end);
-        (figures.apply_us, figures.peak_apply_us) = (self.apply.load_us()?, self.apply.peak_load_us());
-        (figures.calls_us, figures.peak_calls_us) = (self.calls.load_us()?, self.calls.peak_load_us());
+        figures.peak_load_us = self.gauge.peak_load_us();
+        figures.hot = self.gauge.hot(&self.settings);
+        figures.size_bytes = size.bytes;
+        figures.size_cut = size.cut;
+        figures.writes_at_end = size.writes_at_end;
+        figures.apply_us = self.apply.load_us()?;
+        figures.peak_apply_us = self.apply.peak_load_us();
+        figures.calls_us = self.calls.load_us()?;
+        figures.peak_calls_us = self.calls.peak_load_us();
         if let Some(Hot::Cut { at, left_load_us }) = self.calls.hot(&self.settings) {
-            (figures.calls_cut, figures.left_calls_us) = (Some(at), left_load_us);
+            figures.calls_cut = Some(at);
+            figures.left_calls_us = left_load_us;
         }
-        (figures.stored_bytes, figures.stored_cut) = (Some(size.stored_bytes), size.stored_cut);
+        figures.stored_bytes = Some(size.stored_bytes);
+        figures.stored_cut = size.stored_cut;
         figures.lease_cut = size.lease_cut;
         figures.lease_percent = lease_percent(group);
         Some(figures)
@@ -182,12 +198,14 @@ impl Estimate {
 }
 
 async fn follow_sizes(this: &ThisNode, periods: Periods) {
-    let (mut estimates, mut debt_bytes) = (BTreeMap::<PartitionId, Estimate>::new(), 0_u64);
+    let mut estimates = BTreeMap::<PartitionId, Estimate>::new();
+    let mut debt_bytes = 0_u64;
     loop {
         // Run more often than the load loop, so that a new meter has a size by its first tick.
         sleep(periods.tick / 2).await;
         debt_bytes = debt_bytes.saturating_sub(EFFORT_BYTES_PER_TICK / 2);
-        let (meters, limit_bytes) = (this.meters().all(), least_split_bytes(&this.partition_settings()));
+        let meters = this.meters().all();
+        let limit_bytes = least_split_bytes(&this.partition_settings());
         estimates.retain(|partition, last| meters.get(partition).is_some_and(|meter| Arc::ptr_eq(meter, &last.meter)));
         let mut due = Vec::new();
         for (partition, meter) in meters.iter() {
@@ -251,7 +269,9 @@ async fn estimate(
     precision: Precision,
     last: Option<&Estimate>,
 ) -> Result<Option<Estimate>, Fault> {
-    let (descriptor, clock, written_bytes) = (group.descriptor(), group.reader().clock(), meter.written_bytes());
+    let descriptor = group.descriptor();
+    let clock = group.reader().clock();
+    let written_bytes = meter.written_bytes();
     if descriptor.epoch.bounds != meter.bounds {
         return Ok(None);
     }

@@ -48,7 +48,8 @@ struct Readiness {
 
 /// Runs until the node is ready for the first time, or stops.
 pub(crate) async fn run(this: ThisNode, moves: bool) {
-    let (started, stopping) = (Instant::now(), this.stopping().clone());
+    let started = Instant::now();
+    let stopping = this.stopping().clone();
     let is_new = this.identity().joined && this.replicas().is_empty();
     let mut readiness = Readiness { this, moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
     let waiting = async {
@@ -67,7 +68,8 @@ pub(crate) async fn run(this: ThisNode, moves: bool) {
 impl Readiness {
     /// Returns what the node still waits for, if anything.
     async fn check(&mut self) -> Result<(), String> {
-        let (map, node) = (self.this.map_copy().current(), self.this.node());
+        let map = self.this.map_copy().current();
+        let node = self.this.node();
         if map.partitions.is_empty() || map.node(node).is_none() {
             return Err("the map does not list this node yet".to_owned());
         }
@@ -95,13 +97,15 @@ impl Readiness {
         let client = self.this.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
         let statuses = of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
         let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).filter(|status| status.fault.is_none());
-        let (node, reported) = (self.this.node(), answers().map(|status| status.replicas).max().unwrap_or(0));
+        let node = self.this.node();
+        let reported = answers().map(|status| status.replicas).max().unwrap_or(0);
         let view = View { map: map.clone(), alive: answers().map(|status| status.node.id).collect(), ..View::default() };
         if !view.alive.contains(&node) || view.alive.len() < 2 {
             return Err("no other node answers, so it is not known which replicas are meant for this one".to_owned());
         }
         let factors = factors(&self.this, map).await.unwrap_or_else(|| Replication::new(reported, BTreeMap::new()));
-        let (view, factor) = (with_factors(view, &factors), factors.namespaces.values().copied().fold(factors.cluster, u32::min));
+        let view = with_factors(view, &factors);
+        let factor = factors.namespaces.values().copied().fold(factors.cluster, u32::min);
         if let Some(partition) = short_of_replicas(&view, node) {
             self.filled_at = Some(Instant::now());
             return Err(format!("{partition} lacks a replica, which this node may be given"));

@@ -148,7 +148,8 @@ async fn has_diverged_replica(this: &ThisNode, descriptor: &Descriptor) -> bool 
 
 /// Starts the removal of replicas, after cancelling any change that is under way.
 async fn remove(group: &Group, descriptor: &Descriptor, replicas: &[ReplicaId]) -> Result<(), CallError> {
-    let (mut descriptor, votes) = (descriptor.clone(), group.membership().voters.iter().flatten().copied().collect());
+    let mut descriptor = descriptor.clone();
+    let votes = group.membership().voters.iter().flatten().copied().collect();
     if descriptor.is_changing() {
         let joining: Vec<_> = descriptor.replicas.iter().filter(|one| one.role == Role::Joining).map(|one| one.id).collect();
         descriptor = change(&descriptor, &[], &joining, &votes)?;
@@ -161,7 +162,8 @@ async fn remove(group: &Group, descriptor: &Descriptor, replicas: &[ReplicaId]) 
 async fn give_up_damaged(this: &ThisNode) {
     // `stopped` holds the replicas that a check has already stopped. No further check is requested for them, because that check
     // would skip them, pass, and clear the earlier check's finding.
-    let (mut retries, mut stopped) = (0, BTreeSet::new());
+    let mut retries = 0;
+    let mut stopped = BTreeSet::new();
     loop {
         let Some(groups) = this.groups() else { return };
         groups.all().iter().filter_map(Group::corruption).for_each(|fault| groups.note_fault(&fault));
@@ -208,7 +210,8 @@ mod tests {
     fn a_round_is_spread_over_the_period() {
         let state = |done_ppm| {
             let mut state = CheckState::default();
-            (state.started_ms, state.done_ppm) = (10_000, done_ppm);
+            state.started_ms = 10_000;
+            state.done_ppm = done_ppm;
             state
         };
         let is_due_at = |done_ppm, now_ms| is_due(&state(done_ppm), now_ms, Duration::from_secs(4));

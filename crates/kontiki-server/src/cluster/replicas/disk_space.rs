@@ -47,10 +47,13 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: Opti
 fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
     {
         let mut capacity = this.meters().capacity.lock();
-        (capacity.disk_bytes, capacity.disk_free_bytes) = (Some(all), Some(free));
+        capacity.disk_bytes = Some(all);
+        capacity.disk_free_bytes = Some(free);
     }
-    let (node, stats) = (this.node(), this.groups().map(|groups| groups.engine_stats()).unwrap_or_default());
-    let (reserve, left) = (reserve_bytes(all, stats.data_bytes).min(reserve_max), free.saturating_sub(stats.unflushed_bytes));
+    let node = this.node();
+    let stats = this.groups().map(|groups| groups.engine_stats()).unwrap_or_default();
+    let reserve = reserve_bytes(all, stats.data_bytes).min(reserve_max);
+    let left = free.saturating_sub(stats.unflushed_bytes);
     // A full node needs some more room to recover, or its leaderships would move back and forth.
     let is_full = left < reserve + if this.fitness().own().is_full { reserve / 8 } else { 0 };
     this.fitness().note_full(is_full);

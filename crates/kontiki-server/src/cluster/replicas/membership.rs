@@ -40,7 +40,9 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::R
         for group in this.replicas().into_iter().filter(may_change) {
             if !busy.lock().contains(&group.partition()) && step(&group).is_some() {
                 busy.lock().insert(group.partition());
-                let (this, peers, busy) = (this.clone(), peers.clone(), busy.clone());
+                let this = this.clone();
+                let peers = peers.clone();
+                let busy = busy.clone();
                 tasks.spawn(async move {
                     tokio::select! {
                         () = advance(&this, &peers, &group) => {}

@@ -144,7 +144,8 @@ fn is_superseded(own: &Descriptor, map: &PartitionMap) -> bool {
 /// Deletes a replica, unless it has diverged and no operator has released it.
 async fn remove(this: &ThisNode, group: &Group) {
     let Some(groups) = this.groups().filter(|groups| groups.kept_by(group).is_none()) else { return };
-    let (partition, replica) = (group.partition(), group.replica());
+    let partition = group.partition();
+    let replica = group.replica();
     match groups.destroy(partition, replica).await {
         Ok(()) => tracing::info!(%partition, %replica, "the replica was moved or merged away, and is deleted here"),
         Err(fault) => {
@@ -169,7 +170,8 @@ fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
 }
 
 fn not_as_known(this: &ThisNode, known: &NodeInfo) -> Option<String> {
-    let (node, own) = (this.node(), this.identity().store);
+    let node = this.node();
+    let own = this.identity().store;
     if let Some(store) = known.store.filter(|store| *store != own) {
         return Some(format!(
             "the cluster knows {node} by store {store}, this data directory is store {own}: the disk of {node} was replaced; \
@@ -221,7 +223,9 @@ mod tests {
 
     #[test]
     fn a_replica_goes_when_a_map_that_is_not_behind_it_does_not_name_it() {
-        let (held, before, after) = (ReplicaId(3), on(&[1, 2, 3], 4), on(&[1, 2], 5));
+        let held = ReplicaId(3);
+        let before = on(&[1, 2, 3], 4);
+        let after = on(&[1, 2], 5);
         assert!(is_removed(held, &before, &after, OWN), "it was away when it was removed");
         assert!(is_removed(held, &after, &after, OWN), "its own removal was the last thing that it has applied");
         assert!(!is_removed(held, &on(&[1, 2, 3], 6), &after, OWN), "the map is behind: it may have been added again since");

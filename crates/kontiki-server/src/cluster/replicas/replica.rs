@@ -54,7 +54,8 @@ pub(crate) fn wake(this: &ThisNode, group: &Group) {
         return;
     }
     let is_given_up = !group.reader().has_state() && given_up::sole_holder(this, &descriptor).is_some();
-    let (stopping, group) = (this.stopping().clone(), group.clone());
+    let stopping = this.stopping().clone();
+    let group = group.clone();
     tokio::spawn(async move {
         tokio::select! {
             () = start_group(&group, &descriptor, is_given_up) => {}
@@ -73,7 +74,8 @@ async fn start_group(group: &Group, descriptor: &Descriptor, is_given_up: bool) 
     if !is_new && !votes_alone {
         return;
     }
-    let (mut leadership, until) = (group.leadership(), Instant::now() + NUDGE_FOR);
+    let mut leadership = group.leadership();
+    let until = Instant::now() + NUDGE_FOR;
     if votes_alone && !is_new {
         nudge(group).await;
     }

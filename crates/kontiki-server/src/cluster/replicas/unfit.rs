@@ -33,7 +33,8 @@ pub(crate) async fn run(this: ThisNode) {
 
 async fn note_damage(this: &ThisNode) {
     let Some((groups, engine)) = this.groups().zip(this.engine()) else { return };
-    let (node, was_damaged) = (this.node(), this.fitness().own().is_damaged);
+    let node = this.node();
+    let was_damaged = this.fitness().own().is_damaged;
     let damage = engine.damage().or_else(|| groups.damage());
     this.fitness().note_damaged(damage.is_some());
     let way = if damage.is_some() && groups.damage().is_none() { way_to_three_replicas(this).await } else { String::new() };

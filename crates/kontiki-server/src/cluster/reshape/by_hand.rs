@@ -27,7 +27,8 @@ const BUSY_US: u64 = 50_000;
 pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Bytes) -> Result<Reshaped, CallError> {
     if bound == Bound::Add { limits::check_split_key(&at) } else { limits::check_key(&at) }?;
     this.level().check(Level::SPLITS)?;
-    let (node, admitted) = (this.clone(), this.reshaping().admit()?);
+    let node = this.clone();
+    let admitted = this.reshaping().admit()?;
     let reshaping = tokio::spawn(this.stopping().clone().run_until_cancelled_owned(async move {
         let _admitted = admitted;
         let system = system_write::newest(&node).await?;
@@ -167,7 +168,8 @@ impl Reshaper<'_> {
             let reports = reports::gather(self.this, nodes.into_iter(), None).await;
             map_update::copy(self.this, self.system, &Vec::from_iter(reports.iter().map(|report| &report.descriptor))).await?;
             let map = self.this.held(self.system).await?.map;
-            let (around, unsettled) = (Around::key(&map, at)?, reports::unsettled(&map, &reports));
+            let around = Around::key(&map, at)?;
+            let unsettled = reports::unsettled(&map, &reports);
             let is_sealed = reports.iter().any(|report| report.descriptor.id == around.own.id && report.seal.is_some());
             if around.before.is_some() == (bound == Bound::Add) && !is_sealed {
                 return Ok((around, reports));

@@ -23,7 +23,8 @@ struct Update<'a> {
 /// Writes the reported descriptors that are newer than the map. Returns `false` if a concurrent write won.
 pub(crate) async fn copy(this: &ThisNode, system: &Group, reported: &[&Descriptor]) -> Result<bool, CallError> {
     let map = this.held(system).await?.map;
-    let (updates, mut writes) = (updates(&map, reported.iter().copied()), Vec::new());
+    let updates = updates(&map, reported.iter().copied());
+    let mut writes = Vec::new();
     for Update { old, new } in updates {
         let has = |all: &[&Descriptor], id| all.iter().any(|descriptor| descriptor.id == id);
         let mut conditions: Vec<_> = old.iter().copied().map(descriptor_is).collect();

@@ -23,7 +23,8 @@ pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
     let capacity = *this.meters().capacity.lock();
     let report = |group: &Group| {
         let mut report = ReplicaReport::new(this.node(), Descriptor::clone(&group.descriptor()));
-        (report.has_state, report.seal) = (group.reader().has_state(), group.reader().seal());
+        report.has_state = group.reader().has_state();
+        report.seal = group.reader().seal();
         report.figures = this.figures(group).map(|figures| with_usable_cuts(figures, &report.descriptor.range));
         report.capacity = Some(capacity);
         report.is_requested_leader = this.leader_placement().is_requested(group);

@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn who_has_taken_the_address_of_a_dead_node_does_not_make_it_live() {
-        let (dead, taker) = (node(3, "a:3"), node(4, "a:3"));
+        let dead = node(3, "a:3");
+        let taker = node(4, "a:3");
         let asked = vec![(dead.clone(), Ok(status(&taker))), (taker.clone(), Ok(status(&taker)))];
         let statuses = of_the_right_nodes(&PartitionMap::default(), asked);
         let why = statuses[0].1.as_ref().expect_err("it is another node").to_string();

@@ -91,7 +91,8 @@ fn a_new_directory_gets_an_identity_that_stays() {
 
 #[test]
 fn lone_nodes_are_clusters_of_their_own() {
-    let (a, b) = (SimulatedDir::new(1), SimulatedDir::new(2));
+    let a = SimulatedDir::new(1);
+    let b = SimulatedDir::new(2);
     let first = open_or_found(&a, &lone(), 1).expect("new");
     let second = open_or_found(&b, &lone(), 2).expect("new");
     assert_ne!(first.cluster, second.cluster);
@@ -117,7 +118,8 @@ fn a_foreign_directory_is_refused_with_both_sides_named() {
 
 #[test]
 fn members_may_be_elsewhere_now_but_must_be_of_this_cluster() {
-    let (dir, none) = (SimulatedDir::new(1), PartitionMap::default());
+    let dir = SimulatedDir::new(1);
+    let none = PartitionMap::default();
     let identity = dir.open(&three()).expect("new");
     let at = |members: &[(u64, &str)]| {
         let members = members.iter().map(|(id, addr)| (NodeId(*id), (*addr).to_owned())).collect();
@@ -190,12 +192,14 @@ fn each_start_is_counted_and_a_copy_is_told_from_it() {
 
 #[test]
 fn a_start_names_those_that_it_descends_from_until_it_is_registered() {
-    let (dir, copy) = (SimulatedDir::new(1), SimulatedDir::new(2));
+    let dir = SimulatedDir::new(1);
+    let copy = SimulatedDir::new(2);
     let next = |dir: &SimulatedDir, seed| crate::directory::incarnation::next(dir, Level::STATED, seed).expect("counted");
     let first = next(&dir, 1).newest();
     crate::directory::incarnation::note_registered(&dir).expect("forgotten");
     small_file::write(&copy.disk, STARTS_FILE, &first).expect("copied");
-    let (second, third) = (next(&dir, 2), next(&dir, 3));
+    let second = next(&dir, 2);
+    let third = next(&dir, 3);
     assert_eq!(third.starts().collect::<Vec<_>>(), [first, second.newest(), third.newest()]);
     // The copy is started repeatedly, and stops each time before it has contacted another node.
     for seed in 10..20 {

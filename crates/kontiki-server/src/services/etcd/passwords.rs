@@ -76,7 +76,8 @@ impl Tokens {
     /// Returns the user of a valid token, and restarts the token's TTL.
     pub(super) fn user_of(&self, logins: &Logins, token: &str, now_ms: u64) -> Option<String> {
         let (user, issued_ms) = signed_for(logins, token)?;
-        let (mut used, is_live) = (self.used.lock(), |at_ms: u64| now_ms.saturating_sub(at_ms) <= self.ttl_ms);
+        let mut used = self.used.lock();
+        let is_live = |at_ms: u64| now_ms.saturating_sub(at_ms) <= self.ttl_ms;
         if !is_live(used.at_ms.get(token).copied().unwrap_or(issued_ms).max(issued_ms)) {
             return None;
         }
@@ -98,7 +99,8 @@ mod tests {
 
     #[test]
     fn a_token_lasts_while_it_is_used_and_expired_ones_are_forgotten() {
-        let (tokens, mut logins) = (Tokens::new(Duration::from_millis(100)), Logins::default());
+        let tokens = Tokens::new(Duration::from_millis(100));
+        let mut logins = Logins::default();
         logins.accounts.insert("ann".to_owned(), Account::default());
         let token_at = |issued_ms| login::sign(&[0; 32], "ann", 0, issued_ms);
         assert_eq!(tokens.user_of(&logins, &token_at(0), 0), None, "the key is not secret while authentication is disabled");

@@ -247,7 +247,9 @@ impl Work {
         let mut response = result.unwrap_or_else(failure);
         let mut size = response.encoded_len();
         if size > CARRIED_BYTES_MAX {
-            let (what, actual, limit) = ("bytes of the answer".to_owned(), size as u64, CARRIED_BYTES_MAX as u64);
+            let what = "bytes of the answer".to_owned();
+            let actual = size as u64;
+            let limit = CARRIED_BYTES_MAX as u64;
             response = failure(failed(Reject::TooLarge { what, actual, limit }));
             size = response.encoded_len();
         }

@@ -64,7 +64,8 @@ async fn lookups(
     loop {
         let before = client.map();
         let Seen { value: rows, token, age_ms } = client.batch_get_with(keys.clone(), level.clone()).await?;
-        let (after, found) = (client.map(), homes(&before));
+        let after = client.map();
+        let found = homes(&before);
         if Arc::ptr_eq(&before, &after) || found == homes(&after) {
             let clocks = found.into_iter().map(|home| home.map_or(0, |(partition, _)| token.at(partition).0));
             let value =

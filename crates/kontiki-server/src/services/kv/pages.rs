@@ -28,7 +28,8 @@ pub(super) fn paced<T: Send + 'static>(
 ) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
     let (sender, mut receiver) = mpsc::channel(1);
     let reading = tokio::spawn(kontiki_observe::inherit(async move {
-        let (mut pages, mut place) = (pages.boxed(), Some(place));
+        let mut pages = pages.boxed();
+        let mut place = Some(place);
         loop {
             let room = tokio::select! {
                 biased;

@@ -172,22 +172,26 @@ impl Calls {
                 if self.buffer.get_u8() != 0 {
                     return Err(Reject::invalid("it is compressed; send it uncompressed"));
                 }
-                (self.message_left, self.lacks_call) = (self.buffer.get_u32() as usize, true);
+                self.message_left = self.buffer.get_u32() as usize;
+                self.lacks_call = true;
                 limits::at_most("message size in bytes", self.message_left, MESSAGE_BYTES_MAX)?;
                 continue;
             }
             let Some(field) = Field::parse(&self.buffer, self.message_left)? else { return Ok(None) };
             if field.number != CALLS_FIELD {
-                (self.unknown_left, self.message_left) = (field.size, self.message_left - field.size);
+                self.unknown_left = field.size;
+                self.message_left -= field.size;
                 continue;
             }
             let length = field.length.ok_or_else(|| Reject::invalid("its field `calls` is not a message"))?;
-            let (header, is_small) = (field.size - length, length <= SMALL_REQUEST_BYTES_MAX);
+            let header = field.size - length;
+            let is_small = length <= SMALL_REQUEST_BYTES_MAX;
             if self.buffer.len() < header + if is_small { length } else { HEAD_BYTES } {
                 return Ok(None);
             }
             self.buffer.advance(header);
-            (self.message_left, self.lacks_call) = (self.message_left - field.size, false);
+            self.message_left -= field.size;
+            self.lacks_call = false;
             if is_small {
                 return Arrival::decode(self.buffer.split_to(length).freeze(), None).map(Some);
             }
@@ -247,7 +251,8 @@ impl Large {
                 kept.extend_from_slice(&buffer[..taken]);
             }
             buffer.advance(taken);
-            (self.left, self.field_left) = (self.left - taken, self.field_left - taken);
+            self.left -= taken;
+            self.field_left -= taken;
         }
         Ok(())
     }

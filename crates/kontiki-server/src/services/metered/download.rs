@@ -58,7 +58,8 @@ impl Download {
             return Poll::Ready(Some(Err(Status::resource_exhausted("the response was dropped: its caller stopped reading"))));
         };
         if unsent.data.is_empty() {
-            (unsent.data, unsent.waiting_since) = (Bytes::new(), None);
+            unsent.data = Bytes::new();
+            unsent.waiting_since = None;
             match ready!(Pin::new(&mut unsent.body).poll_frame(cx)) {
                 Some(Ok(frame)) if frame.is_data() => unsent.data = frame.into_data().unwrap_or_default(),
                 end => return Poll::Ready(end),

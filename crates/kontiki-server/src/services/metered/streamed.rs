@@ -56,7 +56,8 @@ impl Framing {
         while !data.is_empty() {
             if self.left > 0 {
                 let taken = self.left.min(data.len());
-                (self.left, data) = (self.left - taken, &data[taken..]);
+                self.left -= taken;
+                data = &data[taken..];
             } else {
                 self.prefix[self.prefix_filled] = data.get_u8();
                 self.prefix_filled = (self.prefix_filled + 1) % PREFIX_BYTES;
@@ -111,7 +112,8 @@ mod tests {
             let mut random = SmallRng::seed_from_u64(seed);
             // `lengths[i]` is the length of the message that contains byte `i` of the body. It is 0 for all bytes of a message's
             // prefix except the last, because the length is not known until then.
-            let (mut body, mut lengths) = (Vec::<u8>::new(), Vec::<usize>::new());
+            let mut body = Vec::<u8>::new();
+            let mut lengths = Vec::<usize>::new();
             for _ in 0..5 {
                 let length: usize = if random.random() { random.random_range(0..3) } else { random.random_range(0..600) };
                 body.put_u8(0);
@@ -120,7 +122,8 @@ mod tests {
                 lengths.resize(lengths.len() + PREFIX_BYTES - 1, 0);
                 lengths.resize(body.len(), length);
             }
-            let (mut framing, piece) = (Framing::default(), 1_usize << random.random_range(0..10_u32));
+            let mut framing = Framing::default();
+            let piece = 1_usize << random.random_range(0..10_u32);
             for (data, lengths) in body.chunks(piece).zip(lengths.chunks(piece)) {
                 assert_eq!(Some(&framing.advance(data)), lengths.iter().max(), "seed {seed}");
             }

@@ -22,7 +22,8 @@ pub(super) fn body_of(frames: impl Stream<Item = Bytes> + Send + 'static) -> Bod
 
 /// Returns a body with frames of random sizes, many of them tiny.
 pub(super) fn in_pieces(bytes: &[u8], random: &mut SmallRng) -> Body {
-    let (mut rest, mut frames) = (Bytes::copy_from_slice(bytes), Vec::new());
+    let mut rest = Bytes::copy_from_slice(bytes);
+    let mut frames = Vec::new();
     while !rest.is_empty() {
         let most = [2_usize, 2, 16, 16, 16, 200, 16_384][random.random_range(0..7)];
         frames.push(rest.split_to(random.random_range(0..=most).min(rest.len())));

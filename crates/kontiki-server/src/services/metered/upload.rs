@@ -82,7 +82,8 @@ impl Transfer for Upload {
     fn abort_if_stalled(&self, patience: Duration) {
         let Some(mut state) = self.state.try_lock() else { return };
         if let Some((_, waker)) = state.waiting.take_if(|(since, _)| since.elapsed() >= patience) {
-            (state.hold, state.is_aborted) = (None, true);
+            state.hold = None;
+            state.is_aborted = true;
             waker.wake();
         }
     }

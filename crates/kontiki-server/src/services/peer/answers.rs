@@ -122,10 +122,13 @@ mod tests {
     #[tokio::test]
     async fn what_an_answer_costs_does_not_grow_with_their_number() {
         const CALLS: usize = 4 * PACKED_MAX;
-        let (polls, gate) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
-        let (counted, waits) = (polls.clone(), gate.clone());
+        let polls = Arc::new(AtomicUsize::new(0));
+        let gate = Arc::new(Semaphore::new(0));
+        let counted = polls.clone();
+        let waits = gate.clone();
         let answer = move |v1::PeerCall { number, .. }| {
-            let (waits, counted) = (waits.clone(), counted.clone());
+            let waits = waits.clone();
+            let counted = counted.clone();
             let mut answer = async move {
                 drop(waits.acquire().await);
                 v1::PeerAnswer { number, outcome: None }

@@ -85,7 +85,8 @@ impl Sources {
         let permit =
             local.this().feeds().admit_unrouted(mark_bytes / SLOT_BYTES + if create.in_order { ORDERED_SLOTS } else { 1 })?;
         let to_update = move |Update { events, mark, age, restarts, .. }| {
-            let (_held, complete_at) = (&permit, age.and_then(|age| Instant::now().checked_sub(age)));
+            let _held = &permit;
+            let complete_at = age.and_then(|age| Instant::now().checked_sub(age));
             WatchUpdate { events: Arc::new(events), mark, complete_at, restarts, is_routed: false }
         };
         Ok(forwarding(&self.client, local)

@@ -67,7 +67,8 @@ impl Watches {
             if let Some(until) = self.batch_until.take() {
                 sleep_until(until).await;
             }
-            let (this, requests) = (self.sources.local.this(), self.requests.as_mut());
+            let this = self.sources.local.this();
+            let requests = self.requests.as_mut();
             tokio::select! {
                 biased;
                 () = this.stopping().cancelled() => {
@@ -139,8 +140,10 @@ impl Watches {
 
     /// Takes all updates that are ready, and combines identical ones into one message.
     fn round(&mut self, first: Option<Pulled>) {
-        let (mut messages, mut index_of) = (Vec::<(WatchUpdate, usize, Vec<(u64, Source)>)>::new(), BTreeMap::new());
-        let (mut next, mut bytes) = (Some(first), 0);
+        let mut messages = Vec::<(WatchUpdate, usize, Vec<(u64, Source)>)>::new();
+        let mut index_of = BTreeMap::new();
+        let mut next = Some(first);
+        let mut bytes = 0;
         while let Some(pulled) = next {
             match pulled {
                 None => {}
@@ -177,11 +180,13 @@ impl Watches {
     }
 
     fn send(&mut self, update: WatchUpdate, mark: Bytes, cost: u64, ids: Vec<u64>) {
-        let (mut events, mut restarts) = (Vec::with_capacity(update.events.len()), update.restarts);
+        let mut events = Vec::with_capacity(update.events.len());
+        let mut restarts = update.restarts;
         let mut bytes = 0;
         for event in Arc::unwrap_or_clone(update.events) {
             if bytes >= UPDATE_BYTES_MAX && !update.is_routed {
-                let (events, restarts) = (std::mem::take(&mut events), std::mem::take(&mut restarts));
+                let events = std::mem::take(&mut events);
+                let restarts = std::mem::take(&mut restarts);
                 self.ready.push_back(v1::WatchResponse {
                     ids: ids.clone(),
                     events,

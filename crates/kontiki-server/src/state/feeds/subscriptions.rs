@@ -97,7 +97,8 @@ impl SubscriptionIndex {
     /// Adds a watch to an identical subscription, or creates a subscription. A new one has no record of the writes up to version
     /// `closed`.
     pub(super) fn add(&mut self, asked: &Subscription, closed: Version) -> Arc<SharedSubscription> {
-        let (Subscription { range, filters, until, .. }, stem) = (asked.clone(), stem(&asked.range));
+        let Subscription { range, filters, until, .. } = asked.clone();
+        let stem = stem(&asked.range);
         let filed = self.by_stem.entry(stem.clone()).or_default();
         if let Some((subscription, watches)) = filed
             .iter_mut()
@@ -150,7 +151,8 @@ mod tests {
         let keys = ["", "a", "a\0", "a/", "a/1", "a0", "ab", "b", "b\u{7f}"];
         let ranges =
             keys.iter().flat_map(|start| keys.iter().map(|end| KeyRange::new(*start, *end))).filter(|range| !range.is_empty());
-        let (mut subscriptions, mut added) = (SubscriptionIndex::default(), Vec::new());
+        let mut subscriptions = SubscriptionIndex::default();
+        let mut added = Vec::new();
         for range in ranges {
             let asked = Subscription { range, after: Frontier::default(), until: Version::MAX, filters: Filters::default() };
             added.extend([subscriptions.add(&asked, Version::ZERO), subscriptions.add(&asked, Version::ZERO)]);

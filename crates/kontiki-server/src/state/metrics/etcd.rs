@@ -61,7 +61,9 @@ impl EtcdMetrics {
 
     /// Renders the series in the Prometheus text format.
     pub(crate) fn text(&self, fsyncs: Option<Fsyncs>, quota_bytes: Option<u64>) -> String {
-        let (peers, mut registry, mut text) = (self.0.lock().clone(), Registry::default(), String::new());
+        let peers = self.0.lock().clone();
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(Scrape { peers, fsyncs, quota_bytes, process: Process::now() }));
         encode_registry(&mut text, &registry).expect("invariant: writing to a String does not fail");
         Form::Text.write(text)
@@ -93,13 +95,15 @@ impl Peers {
             let labels = [("To", node.to_string())];
             failures.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&pings.failures, None)?;
         }
-        let (name, help) = ("etcd_network_peer_round_trip_time_seconds", "Round-trip time of pings to another member");
+        let name = "etcd_network_peer_round_trip_time_seconds";
+        let help = "Round-trip time of pings to another member";
         let mut round_trips = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         for (node, pings) in &self.pings {
             let labels = [("To", node.to_string())];
             pings.round_trips.encode(round_trips.encode_family(&labels)?)?;
         }
-        let (sent, received) = (self.traffic.sent_bytes.load(Relaxed), self.traffic.received_bytes.load(Relaxed));
+        let sent = self.traffic.sent_bytes.load(Relaxed);
+        let received = self.traffic.received_bytes.load(Relaxed);
         counter(encoder, "etcd_network_peer_sent_bytes", "Bytes of Raft traffic sent to other members", sent as f64)?;
         counter(encoder, "etcd_network_peer_received_bytes", "Bytes of Raft traffic from other members", received as f64)
     }

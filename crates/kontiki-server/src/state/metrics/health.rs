@@ -49,7 +49,8 @@ impl HealthMetrics {
         let mut build = encoder.encode_descriptor("build_info", help, None, MetricType::Gauge)?;
         build.encode_family(&[("version", version.as_str())])?.encode_gauge(&1_i64)?;
 
-        let (help, id) = ("Always 1; the labels are the id and the zone of this node", node.id.0.to_string());
+        let help = "Always 1; the labels are the id and the zone of this node";
+        let id = node.id.0.to_string();
         let mut info = encoder.encode_descriptor("node_info", help, None, MetricType::Gauge)?;
         info.encode_family(&[("node", id.as_str()), ("zone", node.zone.as_str())])?.encode_gauge(&1_i64)?;
 

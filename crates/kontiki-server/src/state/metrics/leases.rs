@@ -26,9 +26,15 @@ pub(crate) struct LeaseMetrics {
 
 impl Default for LeaseMetrics {
     fn default() -> Self {
-        let (leases, renewals, stood, ended, keys_expired) = Default::default();
         // The buckets span 50 ms to 6 s.
-        Self { leases, renewals, stood, ended, keys_expired, late: Histogram::new(exponential_buckets(0.05, 2.0, 8)) }
+        Self {
+            leases: Default::default(),
+            renewals: Default::default(),
+            stood: Default::default(),
+            ended: Default::default(),
+            keys_expired: Default::default(),
+            late: Histogram::new(exponential_buckets(0.05, 2.0, 8)),
+        }
     }
 }
 

@@ -37,7 +37,8 @@ impl Collector for NamespaceMetrics {
             }
             Ok::<_, fmt::Error>(())
         };
-        let (kinds, limits) = (Kind::NAMED.map(|(_, name)| name), Limit::NAMED.map(|(_, name)| name));
+        let kinds = Kind::NAMED.map(|(_, name)| name);
+        let limits = Limit::NAMED.map(|(_, name)| name);
         counter("namespace_calls", "Reads, scan pages and writes that were admitted", "kind", kinds, |counts| counts.calls)?;
         counter("namespace_call_bytes", "Bytes of the keys and values of admitted calls", "kind", kinds, |counts| counts.bytes)?;
         counter("namespace_refusals", "Calls refused by a quota or a share", "limit", limits, |counts| counts.refusals)?;
@@ -56,7 +57,8 @@ impl Collector for NamespaceMetrics {
         let mut times =
             encoder.encode_descriptor("namespace_call_duration", help, Some(&Unit::Seconds), MetricType::Histogram)?;
         for (namespace, counts) in all.iter().filter(|(_, counts)| counts.timed() > 0) {
-            let (labels, sum) = ([("namespace", namespace.as_str())], counts.took.as_secs_f64());
+            let labels = [("namespace", namespace.as_str())];
+            let sum = counts.took.as_secs_f64();
             times.encode_family(&labels)?.encode_histogram::<NoLabelSet>(sum, counts.timed(), &counts.buckets(), None)?;
         }
         Ok(())

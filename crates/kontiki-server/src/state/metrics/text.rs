@@ -54,7 +54,8 @@ fn quality_of(range: &str) -> f32 {
 /// Converts OpenMetrics to Prometheus text, in which a counter is declared under the name of its sample, and there are no
 /// units and no end marker.
 fn plain(open_metrics: &str) -> String {
-    let (mut text, mut help) = (String::with_capacity(open_metrics.len()), None);
+    let mut text = String::with_capacity(open_metrics.len());
+    let mut help = None;
     for line in open_metrics.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {
             help = described.split_once(' ');

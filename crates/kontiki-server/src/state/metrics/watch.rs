@@ -29,9 +29,16 @@ pub(crate) struct WatchMetrics {
 
 impl Default for WatchMetrics {
     fn default() -> Self {
-        let (watches, events, pages, ended, tail_bytes, closed_behind) = Default::default();
         // The buckets span 1 ms to a minute.
-        Self { watches, events, pages, lag: Histogram::new(exponential_buckets(0.001, 4.0, 9)), ended, tail_bytes, closed_behind }
+        Self {
+            watches: Default::default(),
+            events: Default::default(),
+            pages: Default::default(),
+            lag: Histogram::new(exponential_buckets(0.001, 4.0, 9)),
+            ended: Default::default(),
+            tail_bytes: Default::default(),
+            closed_behind: Default::default(),
+        }
     }
 }
 
@@ -68,7 +75,8 @@ impl WatchMetrics {
 
     /// Sets the gauges from the watched replicas.
     pub(crate) fn look<'a>(&self, watched: impl Iterator<Item = &'a MachineReader>) {
-        let (mut bytes, mut behind_ms) = (0, 0);
+        let mut bytes = 0;
+        let mut behind_ms = 0;
         for reader in watched {
             bytes += reader.tail_bytes();
             behind_ms = reader.clock().ms().saturating_sub(reader.closed().ms()).max(behind_ms);

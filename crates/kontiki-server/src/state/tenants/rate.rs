@@ -35,13 +35,15 @@ impl Rate {
     /// Sets the quota. Changing it clears any negative balance.
     pub(super) fn set_quota(&mut self, quota: u64) {
         if quota != self.quota {
-            (self.quota, self.filled) = (quota, None);
+            self.quota = quota;
+            self.filled = None;
         }
     }
 
     /// Sets this node's fraction of the quota to its share of the total demand on all `nodes`.
     pub(super) fn divide(&mut self, own: u64, total: u64, nodes: usize) {
-        let (nodes, reserves) = (nodes.max(1) as f64, self.quota as f64 / RESERVE_PARTS);
+        let nodes = nodes.max(1) as f64;
+        let reserves = self.quota as f64 / RESERVE_PARTS;
         self.fraction = (own as f64 + reserves / nodes) / (total.max(own) as f64 + reserves);
     }
 

@@ -74,8 +74,10 @@ impl Shares {
     pub(super) fn enter(&mut self, id: NamespaceId, weight: u32, kind: Kind, price_ns: u64, now: Instant) -> Entry {
         self.turn_if_due(now);
         let active = self.active.entry(id).or_insert_with(|| Active { weight: 1, called: now, lanes: Default::default() });
-        (active.weight, active.called) = (weight.into(), now);
-        let (turn, share_ns) = (self.turn, self.share_ns(kind, weight.into()));
+        active.weight = weight.into();
+        active.called = now;
+        let turn = self.turn;
+        let share_ns = self.share_ns(kind, weight.into());
         self.active.get_mut(&id).map_or(Entry::Full, |active| active.lanes[kind as usize].enter(price_ns, share_ns, turn))
     }
 
@@ -112,7 +114,8 @@ impl Shares {
         if self.turned.is_some_and(|turned| now - turned < TURN_EVERY) {
             return;
         }
-        (self.turn, self.turned) = (self.turn + 1, Some(now));
+        self.turn += 1;
+        self.turned = Some(now);
         self.active.retain(|_, active| now - active.called < ACTIVE_FOR);
         for (kind, _) in Kind::NAMED {
             let at = kind as usize;
@@ -136,12 +139,14 @@ impl Shares {
 /// `None` if all needs fit.
 fn level_ns(window_ns: u64, mut needs: Vec<(u64, u64)>) -> Option<u64> {
     needs.sort_by_key(|(need_ns, weight)| need_ns / weight);
-    let (mut left_ns, mut weights) = (window_ns, needs.iter().map(|(_, weight)| weight).sum::<u64>());
+    let mut left_ns = window_ns;
+    let mut weights = needs.iter().map(|(_, weight)| weight).sum::<u64>();
     for (need_ns, weight) in needs {
         if need_ns > left_ns / weights * weight {
             return Some(left_ns / weights);
         }
-        (left_ns, weights) = (left_ns - need_ns, weights - weight);
+        left_ns -= need_ns;
+        weights -= weight;
     }
     None
 }
@@ -198,7 +203,8 @@ mod tests {
     /// Simulates namespaces, each given as `(weight, callers)`, on a node whose latency grows with the number of calls in flight.
     /// Returns the number of concurrent calls of each namespace after three seconds.
     fn running(namespaces: &[(u32, usize)]) -> Vec<usize> {
-        let (mut shares, mut now) = (Shares::default(), Instant::now());
+        let mut shares = Shares::default();
+        let mut now = Instant::now();
         let mut calls: Vec<(Vec<Charge>, Vec<oneshot::Receiver<Charge>>)> =
             namespaces.iter().map(|_| Default::default()).collect();
         for _ in 0..300 {
@@ -234,7 +240,10 @@ mod tests {
 
     #[test]
     fn a_call_that_hangs_holds_its_namespace_up_for_two_turns_and_no_other_kind() {
-        let (mut shares, start, (one, other)) = (Shares::default(), Instant::now(), (NamespaceId(1), NamespaceId(2)));
+        let mut shares = Shares::default();
+        let start = Instant::now();
+        let one = NamespaceId(1);
+        let other = NamespaceId(2);
         shares.enter(other, 1, Kind::Read, PRICE_NS, start);
         assert!(matches!(shares.enter(one, 1, Kind::Write, 50 * FLOOR_NS, start), Entry::Now(_)));
         let Entry::Later(mut turn) = shares.enter(one, 1, Kind::Write, QUEUED_NS_MAX, start) else { panic!("it must wait") };

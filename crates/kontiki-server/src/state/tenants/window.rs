@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn it_grows_until_calls_get_slower_and_follows_a_change_of_the_node() {
-        let (mut window, far) = (Window::default(), |floors: f64| 500.0 * floors.max(10.0));
+        let mut window = Window::default();
+        let far = |floors: f64| 500.0 * floors.max(10.0);
         let wide = settled(&mut window, far);
         assert!((10.0..13.0).contains(&wide), "{wide}");
         let narrow = settled(&mut window, |floors| 9000.0 * floors);

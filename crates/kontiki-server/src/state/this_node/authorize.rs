@@ -278,7 +278,8 @@ impl ThisNode {
     }
 
     pub(super) fn access_status(&self) -> AccessStatus {
-        let (access, own) = (self.access(), self.access().own());
+        let access = self.access();
+        let own = self.access().own();
         let distrusted = access.distrusted.lock().first_key_value().map(|(by, why)| format!("{by} says: {why}"));
         AccessStatus {
             has_tls: access.guard.is_some(),

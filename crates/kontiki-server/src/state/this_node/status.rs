@@ -139,7 +139,9 @@ impl ThisNode {
 
     /// Renders the node's metrics. It waits neither for the disk nor for another node.
     pub(crate) fn metrics_text(&self, form: Form) -> String {
-        let (status, groups, peers_up) = (self.now(), self.groups(), self.round_trips().answered());
+        let status = self.now();
+        let groups = self.groups();
+        let peers_up = self.round_trips().answered();
         let leader = |group: &Group| {
             group.leader().filter(|leader| *leader != self.node() || group.has_led_within(self.inner.parts.led_within))
         };
@@ -152,7 +154,8 @@ impl ThisNode {
             reachable: peers_up.iter().filter(|(_, is_up)| **is_up).map(|(peer, _)| *peer).collect(),
             leaders: working.map(|group| (group.partition(), leader(&group))).collect(),
         };
-        let (capacity, fsyncs) = (*self.meters().capacity.lock(), groups.as_deref().map(Groups::fsync_histogram));
+        let capacity = *self.meters().capacity.lock();
+        let fsyncs = groups.as_deref().map(Groups::fsync_histogram);
         let health = HealthMetrics {
             status,
             peers_up,

@@ -118,7 +118,8 @@ impl ThisNode {
     /// Returns the map for callers, with at least the cluster level that this node has reached. After a power cut, the system
     /// partition's state can show a lower level, and clients would then refuse calls that the cluster supports.
     pub(crate) fn advertised_map(&self) -> Arc<PartitionMap> {
-        let (mut map, reached) = (self.map_copy().current(), self.level().now());
+        let mut map = self.map_copy().current();
+        let reached = self.level().now();
         if map.level < reached {
             Arc::make_mut(&mut map).level = reached;
         }

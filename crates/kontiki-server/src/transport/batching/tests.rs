@@ -86,7 +86,8 @@ async fn all_bytes_arrive_in_order_through_a_narrow_socket() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_reads_nothing_blocks_writes_but_not_the_end_of_the_connection() {
-    let ((near, _far), start) = (duplex(4), Instant::now());
+    let (near, _far) = duplex(4);
+    let start = Instant::now();
     let connection = |mut io: Batched| async move {
         send(&mut io, b"too much").await;
         yield_now().await;

@@ -32,7 +32,8 @@ fn what_was_synced_survives_every_crash() {
 
 #[test]
 fn each_sector_and_each_name_has_its_own_fate() {
-    let (mut sectors, mut names) = (std::collections::BTreeSet::new(), std::collections::BTreeSet::new());
+    let mut sectors = std::collections::BTreeSet::new();
+    let mut names = std::collections::BTreeSet::new();
     for seed in 0..200 {
         let disk = SimulatedDisk::new(seed);
         let file = disk.open("f", true).expect("creates");

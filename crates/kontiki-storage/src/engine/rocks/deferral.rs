@@ -97,7 +97,8 @@ impl Deferral {
     /// Returns what level 0 should collect, or `None` if compactions should run as usual. Calls `room` only during an import.
     pub(super) fn portion(&self, room: impl FnOnce() -> Option<Room>) -> Option<Portion> {
         let mut decided = self.decided.lock();
-        let (elapsed, before) = (decided.0.elapsed(), decided.1);
+        let elapsed = decided.0.elapsed();
+        let before = decided.1;
         let least = elapsed.as_secs() * BYTES_PER_SECOND_MIN;
         let is_paused = before.is_some() && self.large_bytes.load(Relaxed).max(self.required_bytes.load(Relaxed)) < least;
         let window = if is_paused { PAUSE_MAX } else { WINDOW };

@@ -54,7 +54,8 @@ pub(super) fn fits_obsolete_tables(free_bytes: u64, table_bytes: u64) -> bool {
 /// Returns the size of level 0 and of the level below it, to the nearest MiB. A list of the tables would be exact, but RocksDB
 /// holds its mutex while it makes one.
 pub(super) fn input_bytes(db: &DB) -> Option<u64> {
-    let (below, levels) = (db.property_int_value("rocksdb.base-level").ok()??, db.property_value("rocksdb.levelstats").ok()??);
+    let below = db.property_int_value("rocksdb.base-level").ok()??;
+    let levels = db.property_value("rocksdb.levelstats").ok()??;
     let mib = |row: &str| match row.split_whitespace().flat_map(str::parse).collect::<Vec<u64>>()[..] {
         [level, _tables, mib] if level <= below => mib,
         _ => 0,
@@ -79,7 +80,8 @@ mod tests {
 
     #[test]
     fn the_input_is_level_0_and_the_level_below_it() {
-        let (folder, mut options) = (tempfile::tempdir().expect("a folder"), rocksdb::Options::default());
+        let folder = tempfile::tempdir().expect("a folder");
+        let mut options = rocksdb::Options::default();
         options.create_if_missing(true);
         options.set_compression_type(rocksdb::DBCompressionType::None);
         let db = DB::open(&options, folder.path()).expect("opens");

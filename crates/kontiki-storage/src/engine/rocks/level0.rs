@@ -52,7 +52,8 @@ impl Level0 {
     /// Makes room for the tables that an import `collects`, and lowers the thresholds again as compaction catches up.
     pub(super) fn adjust(&self, db: &DB, collects: Option<u64>) {
         let Some(mut installed) = self.installed.try_lock() else { return };
-        let (tables, deferred) = (tables(db), self.deferred.load(Ordering::Relaxed));
+        let tables = tables(db);
+        let deferred = self.deferred.load(Ordering::Relaxed);
         let before = *installed + deferred;
         if tables < FEW_TABLES {
             *installed = 0;

@@ -121,7 +121,8 @@ impl RocksEngine {
     /// Opens the engine in a dedicated directory, and creates the database if the directory is empty or missing. Returns a
     /// fault if the directory is in use by another process, unreadable or corrupt.
     pub fn open(path: &Path, options: RocksOptions) -> Result<Arc<Self>, Fault> {
-        let (horizons, damage) = (Arc::default(), Damage::new(Mutex::new(reset::remembered(path))));
+        let horizons = Arc::default();
+        let damage = Damage::new(Mutex::new(reset::remembered(path)));
         let store = Arc::new(RwLock::new(Ok(Store::open(path, &options, &horizons, &damage)?)));
         let cache_budget = Arc::default();
         let handle = |cached| Self {
@@ -178,7 +179,8 @@ impl RocksEngine {
 
 impl Store {
     fn open(path: &Path, options: &RocksOptions, horizons: &Arc<Horizons>, damage: &Damage) -> Result<Arc<Self>, Fault> {
-        let (action, memtable_bytes) = (|| format!("opening the data in {}", path.display()), options.memtable_bytes as u64);
+        let action = || format!("opening the data in {}", path.display());
+        let memtable_bytes = options.memtable_bytes as u64;
         let throttle = Throttle::new(options::compaction_threads(options));
         let mut options = options::database(options).map_err(|error| fault(action(), path, error))?;
         options::fit_to_volume(&mut options, path);
@@ -189,17 +191,20 @@ impl Store {
         // have been replaced.
         options.set_disable_auto_compactions(damage.lock().is_some());
         refuse_headless(path)?;
-        let (horizons, pace) = (Arc::clone(horizons), Arc::new(Pace::in_process()));
+        let horizons = Arc::clone(horizons);
+        let pace = Arc::new(Pace::in_process());
         options.set_compaction_filter_factory(filter::Filters { horizons: Arc::clone(&horizons), pace: Arc::clone(&pace) });
         let info_log = InfoLog::attach(path, &mut options);
         let db = DB::open(&options, path).map_err(|error| fault(action(), path, error))?;
         stage::clear(path)?;
         let deletion = ThrottledDeletion::open(path)?;
-        let (mut write_options, mut write_now_options) = (WriteOptions::default(), WriteOptions::default());
+        let mut write_options = WriteOptions::default();
+        let mut write_now_options = WriteOptions::default();
         write_options.disable_wal(true);
         write_now_options.disable_wal(true);
         write_now_options.set_no_slowdown(true);
-        let (iterators, level0) = (IteratorPool::default(), Level0::of(&db));
+        let iterators = IteratorPool::default();
+        let level0 = Level0::of(&db);
         let store = Arc::new(Self {
             iterators,
             db: Arc::new(db),

@@ -174,7 +174,8 @@ mod tests {
     fn a_compaction_rests_between_its_records() {
         let pace = Pace::default();
         pace.set(0);
-        let (since, mut duty_cycle) = (Instant::now(), DutyCycle::begin());
+        let since = Instant::now();
+        let mut duty_cycle = DutyCycle::begin();
         for _ in 0..4 {
             let piece = Instant::now();
             while piece.elapsed() < WORK {}

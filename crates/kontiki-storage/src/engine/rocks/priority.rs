@@ -59,7 +59,8 @@ impl Priority {
             Trigger::Usual | Trigger::Deferred(_) => tables >= TABLES_MIN && is("rocksdb.num-running-compactions"),
         };
         let wanted = portion.map_or(if is_behind { Trigger::Behind } else { Trigger::Usual }, Trigger::Deferred);
-        let (before, now) = (std::mem::replace(&mut *trigger, wanted).tables_and_bytes(), wanted.tables_and_bytes());
+        let before = std::mem::replace(&mut *trigger, wanted).tables_and_bytes();
+        let now = wanted.tables_and_bytes();
         // Only changes are set, because a small volume, which never defers compactions, has its own size for the level.
         for (name, before, now) in
             [("level0_file_num_compaction_trigger", before.0, now.0), ("max_bytes_for_level_base", before.1, now.1)]
@@ -86,7 +87,8 @@ mod tests {
     #[test]
     fn level_0_waits_longer_only_until_compaction_has_caught_up() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (gate, (began, has_begun)) = (Arc::new(Mutex::new(())), mpsc::channel());
+        let gate = Arc::new(Mutex::new(()));
+        let (began, has_begun) = mpsc::channel();
         let mut options = options::database(&RocksOptions::default()).expect("valid options");
         let waited_for = Arc::clone(&gate);
         options.set_compaction_filter("gate", move |_: u32, _: &[u8], _: &[u8]| {
@@ -94,7 +96,8 @@ mod tests {
             drop(waited_for.lock());
             CompactionDecision::Keep
         });
-        let (db, priority) = (DB::open(&options, dir.path()).expect("opens"), Priority::default());
+        let db = DB::open(&options, dir.path()).expect("opens");
+        let priority = Priority::default();
         let tables = || db.property_int_value("rocksdb.num-files-at-level0").expect("answers").expect("a property");
         // Tables of a single key would not overlap, and RocksDB would move them down without reading them.
         let table = || db.put(b"first", b"").and_then(|()| db.put(b"last", b"")).and_then(|()| db.flush());

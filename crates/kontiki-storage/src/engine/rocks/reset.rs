@@ -123,7 +123,8 @@ mod tests {
 
     /// Returns an engine whose only table has a flipped bit, and the fault that a read of that table returns.
     fn damaged(path: &Path) -> (std::sync::Arc<RocksEngine>, Fault) {
-        let (engine, mut batch) = (RocksEngine::open(path, RocksOptions::default()).expect("opens"), Batch::new());
+        let engine = RocksEngine::open(path, RocksOptions::default()).expect("opens");
+        let mut batch = Batch::new();
         batch.put(b"old", b"value");
         engine.write(&batch).and_then(|()| engine.flush()).expect("writes");
         let mut files = fs::read_dir(path).expect("lists").flatten().map(|file| file.path());

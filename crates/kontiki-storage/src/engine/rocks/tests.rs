@@ -231,7 +231,8 @@ fn cache_misses_neither_change_later_results_nor_repeat() {
     let mut batch = Batch::new();
     (0..2 * KEYS).step_by(3).for_each(|number| batch.put(&numbered(number, 7), b"newer"));
     engine.write(&batch).and_then(|()| engine.flush()).expect("written");
-    let (cached, mut misses) = (engine.cached().expect("RocksDB can read without its disk"), 0);
+    let cached = engine.cached().expect("RocksDB can read without its disk");
+    let mut misses = 0;
     for turn in 0..20_000_u64 {
         let number = (turn * turn).wrapping_mul(0x9e37_79b9_7f4a_7c15) % (2 * KEYS - 1);
         let read = |engine: &dyn Engine| engine.newest(&numbered(number, 9)).map(|found| found.map(|(key, _)| key.to_vec()));
@@ -285,7 +286,8 @@ fn a_read_loads_a_small_part_of_a_filter_that_is_larger_than_the_cache() {
 fn reads_are_right_across_partitions_of_filter_and_index_whatever_is_cached() {
     let folder = tempfile::tempdir().expect("a folder");
     let engine = one_table(folder.path(), 100_000, 256 * 1024);
-    let (cached, mut misses) = (engine.cached().expect("RocksDB can read without its disk"), 0);
+    let cached = engine.cached().expect("RocksDB can read without its disk");
+    let mut misses = 0;
     let in_order = (0..30_000).map(|number| (number, [9, 4, 2][(number / 2 % 3) as usize]));
     for (number, at) in in_order.chain((0..2000).map(|step| (step * 7919 % 200_000, 4))) {
         let expected = [5, 3].into_iter().find(|version| number % 2 == 0 && *version <= at);

@@ -80,7 +80,8 @@ impl Throttle {
     fn charge(&self, bytes: usize) -> Duration {
         let Some(rate) = self.bytes_per_second() else { return Duration::ZERO };
         let cost = Duration::try_from_secs_f64(bytes as f64 / rate).map_or(DELAY_MAX, |cost| cost.min(DELAY_MAX));
-        let (now, mut paid_at) = (Instant::now(), self.paid_at.lock());
+        let now = Instant::now();
+        let mut paid_at = self.paid_at.lock();
         let turn = now.max(*paid_at);
         *paid_at = turn + cost;
         (turn - now).saturating_sub(AHEAD_MAX)

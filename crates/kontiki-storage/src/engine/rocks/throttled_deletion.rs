@@ -194,7 +194,8 @@ mod tests {
         let engine = RocksEngine::open(dir.path(), options).expect("opens");
         let second_names = dir.path().join(DIRECTORY);
         let has_room = engine.store().deletion.has_room().expect("a file system");
-        let (mut rounds, mut compacted) = (0_u32, 0);
+        let mut rounds = 0_u32;
+        let mut compacted = 0;
         while compacted < 20 && rounds < 20_000 {
             let mut batch = Batch::new();
             (0..64_u32).for_each(|key| batch.put(&key.to_be_bytes(), &[rounds.to_be_bytes(); 64].concat()));

@@ -6,7 +6,8 @@ use super::{RocksOptions, Store, headroom};
 impl Store {
     /// Adjusts the compaction throttle and the write throttle to the number of level 0 tables, and to the free disk space.
     pub(super) fn set_pace(&self) {
-        let (mut tables, extra) = (self.property("rocksdb.num-files-at-level0"), self.level0.extra());
+        let mut tables = self.property("rocksdb.num-files-at-level0");
+        let extra = self.level0.extra();
         let is_due = self.property("rocksdb.compaction-pending") > 0;
         let is_running = self.property("rocksdb.num-running-compactions") > 0;
         // Waiting helps only while compaction has work to do. Ingested and deferred tables have their own checks of the space.

@@ -16,7 +16,8 @@ fn record_key(user: &str, version: u64) -> Vec<u8> {
 
 /// Returns an engine with a durable GC horizon and these records, each given as (user key, version, is a tombstone).
 fn engine_with(horizon: u64, records: &[(&str, u64, bool)]) -> Arc<MemoryEngine> {
-    let (engine, mut batch) = (MemoryEngine::new(), Batch::new());
+    let engine = MemoryEngine::new();
+    let mut batch = Batch::new();
     for (user, version, is_tombstone) in records {
         let value = (!is_tombstone).then_some(&b"v"[..]);
         batch.put_with(|out| out.extend(record_key(user, *version)), |out| record::record_into(value, record::Flags::None, out));

@@ -34,12 +34,14 @@ fn compared(engine: &MemoryEngine) -> String {
 #[test]
 fn a_load_stores_what_a_write_stores() {
     let rows = [(1, "a\0b", None), (1, "c", Some(5000)), (1, "d", Some(900)), (3, "a", None), (3, "b", Some(700))];
-    let (loaded, written) = (founded(), founded());
+    let loaded = founded();
+    let written = founded();
     let mut load = Load::begin(loaded.clone(), ABOVE).expect("begins");
     let mut ops = Vec::new();
     for (namespace, user, ttl_ms) in rows {
         load.put(NamespaceId(namespace), user.as_bytes(), b"value", ttl_ms).expect("a row");
-        let (key, value) = (key::internal(NamespaceId(namespace), user.as_bytes()), Bytes::from("value"));
+        let key = key::internal(NamespaceId(namespace), user.as_bytes());
+        let value = Bytes::from("value");
         ops.push(match ttl_ms {
             Some(ttl_ms) => Op::PutFor { key, value, life: Box::new(Life::Ms(ttl_ms)) },
             None => Op::Put { key, value },
@@ -72,7 +74,8 @@ fn a_version_has_a_bounded_number_of_rows_and_bytes() {
 #[test]
 fn a_load_that_fails_or_is_dropped_can_be_repeated() {
     let engine = founded();
-    let (empty, begin) = (compared(&engine), || Load::begin(engine.clone(), ABOVE).expect("begins"));
+    let empty = compared(&engine);
+    let begin = || Load::begin(engine.clone(), ABOVE).expect("begins");
     let with_row = || {
         let mut load = begin();
         load.put(NamespaceId::DEFAULT, b"k", b"v", Some(1000)).expect("a row");

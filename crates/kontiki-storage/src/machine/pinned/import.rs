@@ -40,8 +40,13 @@ impl ApplyContext<'_, '_> {
         if !(self.revision()..=IMPORTED_REVISION_MAX).contains(&revision) {
             return Err(Refusal::OutOfStep);
         }
-        self.change_head(|head| (head.importing, head.trimmed) = (Some(source), if is_new { revision } else { head.trimmed }));
-        (self.state.clock, self.state.horizon, self.changed.horizon) = (version_of(revision), version_of(revision), true);
+        self.change_head(|head| {
+            head.importing = Some(source);
+            head.trimmed = if is_new { revision } else { head.trimmed };
+        });
+        self.state.clock = version_of(revision);
+        self.state.horizon = version_of(revision);
+        self.changed.horizon = true;
         self.changed.pinned.skips_history = true;
         Ok(())
     }
@@ -54,10 +59,15 @@ impl ApplyContext<'_, '_> {
         if !is_at_begin || !pairs.iter().all(fits) || !pairs.is_sorted_by(|one, next| one.key < next.key) {
             return Ok(Err(Refusal::OutOfStep));
         }
-        let (mut is_new, mut gone, mut goes_back) = (vec![true; pairs.len()], Vec::new(), false);
+        let mut is_new = vec![true; pairs.len()];
+        let mut gone = Vec::new();
+        let mut goes_back = false;
         self.pairs().each(range, revision, iter::empty(), |known| {
             match pairs.binary_search_by(|pair| pair.key[..].cmp(known.key)) {
-                Ok(at) => (is_new[at], goes_back) = (pairs[at].modified > known.modified, pairs[at].modified < known.modified),
+                Ok(at) => {
+                    is_new[at] = pairs[at].modified > known.modified;
+                    goes_back = pairs[at].modified < known.modified;
+                }
                 Err(_) => gone.push(Pair::deleted(Bytes::copy_from_slice(known.key), revision)),
             }
             !goes_back

@@ -38,7 +38,9 @@ impl MachineReader {
             if !view.has_state && view.descriptor.epoch.bounds > 1 {
                 return Err(later("caught up").into());
             }
-            let (revision, compacted, range) = (revision_of(view.clock), revision_of(view.horizon), &view.descriptor.range);
+            let revision = revision_of(view.clock);
+            let compacted = revision_of(view.horizon);
+            let range = &view.descriptor.range;
             let pairs = Pairs {
                 engine,
                 namespace: key::namespace_of(&range.start),
@@ -134,7 +136,8 @@ impl MachineReader {
     }
 
     fn lease(&self, lease: i64, with_keys: bool, led_ms: Option<u64>) -> Option<Lease> {
-        let (ends, id) = (self.ends(), LeaseId(lease.cast_unsigned()));
+        let ends = self.ends();
+        let id = LeaseId(lease.cast_unsigned());
         let table = ends.lock();
         let found = table.statuses(id, led_ms.unwrap_or(table.led_ms())).next().filter(|found| found.id == id)?;
         let keys = table.keys_of(id).take_while(|_| with_keys).map(|key| key.slice(key::NAMESPACE_PREFIX_BYTES..)).collect();

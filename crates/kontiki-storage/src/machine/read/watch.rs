@@ -110,11 +110,14 @@ impl MachineReader {
     fn buffered_rows(&self, asked: &Between) -> Option<(Vec<Event>, Version)> {
         let buffer = self.published.event_buffer.read();
         let buffer = buffer.as_ref().filter(|buffer| asked.upto <= buffer.closed)?;
-        let (mut found, mut bytes, mut looked_at) = (Vec::new(), 0, 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        let mut looked_at = 0;
         for (version, rows) in buffer.between(asked.after, asked.upto)? {
             let inside = rows[rows.partition_point(|row| row.key < asked.range.start)..].iter();
             for row in inside.take_while(|row| asked.range.contains(&row.key)) {
-                (bytes, looked_at) = (bytes + row.size_bytes(), looked_at + 1);
+                bytes += row.size_bytes();
+                looked_at += 1;
                 found.push(row.clone());
             }
             looked_at += 1;
@@ -149,7 +152,8 @@ impl MachineReader {
                 (None, _) => None,
                 (_, Flags::Ends(Lifetime::Leased(lease))) => Some(Ttl::Leased(lease)),
                 (_, Flags::Ends(Lifetime::Timed { .. })) => {
-                    let (record, ends) = (Ends::deadline_record(engine, key)?, self.ends());
+                    let record = Ends::deadline_record(engine, key)?;
+                    let ends = self.ends();
                     let table = ends.lock();
                     // The deadline record is missing if the key has expired since the read.
                     let deadline = record.map_or(0, |record| table.deadline_of(key, record));

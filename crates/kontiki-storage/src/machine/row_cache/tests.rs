@@ -199,7 +199,8 @@ fn scans_beside_apply_see_whole_writes() {
     let engine = MemoryEngine::new();
     let mut machine = machine(&engine);
     overwrite(&mut machine, 0..8);
-    let (reader, cache) = (machine.reader(), Arc::clone(&machine.published.cache));
+    let reader = machine.reader();
+    let cache = Arc::clone(&machine.published.cache);
     let commands = (0..2000).map(|round| {
         let op = |number| match round % 5 {
             0 => Op::Delete { key: user(name(number)) },
@@ -209,7 +210,8 @@ fn scans_beside_apply_see_whole_writes() {
     });
     let known = beside_apply(&mut machine, commands, 3, |number, goes_on| {
         let from = [0, 0, 3][number];
-        let (mut last, mut known) = (Version::ZERO, 0);
+        let mut last = Version::ZERO;
+        let mut known = 0;
         while goes_on() {
             let range = KeyRange::new(user(name(from)), user(name(8)));
             let reply = reader.read(&Read::Scan(scan(range, 100)), None).expect("reads");

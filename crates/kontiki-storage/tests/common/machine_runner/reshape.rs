@@ -22,10 +22,13 @@ use super::{MachineRunner, Output, Queued, bytes, internal, show_effects};
 
 impl MachineRunner {
     pub(super) fn reshape(&mut self, line: &Line) -> Output {
-        let (mut args, own) = (line.consume_args(), self.machine()?.descriptor().epoch);
+        let mut args = line.consume_args();
+        let own = self.machine()?.descriptor().epoch;
         let mut number = |name| args.take_key(name).map(str::parse::<u64>).transpose();
-        let (bounds, conf, index, other) =
-            (number("bounds")?, number("conf")?, number("index")?, number("child")?.or(number("into")?));
+        let bounds = number("bounds")?;
+        let conf = number("conf")?;
+        let index = number("index")?;
+        let other = number("child")?.or(number("into")?);
         let or = |epoch: Epoch| Epoch { bounds: bounds.unwrap_or(epoch.bounds), conf: conf.unwrap_or(epoch.conf) };
         let reshape = match (line.name.as_str(), other.map(PartitionId), self.seal) {
             ("split", Some(child), _) => {
@@ -57,12 +60,15 @@ impl MachineRunner {
                 (machine, next_index)
             }
         };
-        (self.partition, self.machine, self.next_index) = (partition, Some(machine), next_index);
+        self.partition = partition;
+        self.machine = Some(machine);
+        self.next_index = next_index;
         Ok(String::new())
     }
 
     pub(super) fn snapshot(&mut self, line: &Line) -> Output {
-        let (mut descriptor, mut ops) = (Descriptor::clone(&*self.machine()?.descriptor()), Vec::new());
+        let mut descriptor = Descriptor::clone(&*self.machine()?.descriptor());
+        let mut ops = Vec::new();
         for argument in &line.args {
             let Argument::KeyValue(name, value) = argument else { return Err("name=value".into()) };
             match name.as_str() {
@@ -73,7 +79,8 @@ impl MachineRunner {
         }
         let write = Write { epoch: descriptor.epoch, request: None, conditions: vec![], ops };
         let command = encoding::encode(&Command::Writes { stamp_ms: self.wall_ms, writes: vec![write] });
-        let (engine, index): (Arc<dyn Engine>, _) = (MemoryEngine::new(), self.next_index + 10);
+        let engine: Arc<dyn Engine> = MemoryEngine::new();
+        let index = self.next_index + 10;
         let mut leader = Machine::create(engine.clone(), descriptor, ReplicaId(2))?;
         leader.apply(&[Entry { index, position: b"T2", membership: None, command: Some(&command) }])?;
         let export = Machine::export(engine.view(), self.partition)?.ok_or("the leader has a state")?;

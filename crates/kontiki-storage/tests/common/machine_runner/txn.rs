@@ -18,7 +18,9 @@ use super::{MachineRunner, Output, Queued, internal, parse, show, show_outcome, 
 
 impl MachineRunner {
     pub(super) fn step(&mut self, line: &Line) -> Output {
-        let (mut own, mut branches, mut has_else) = (BTreeMap::new(), [vec![], vec![]], false);
+        let mut own = BTreeMap::new();
+        let mut branches = [vec![], vec![]];
+        let mut has_else = false;
         for argument in &line.args {
             match argument {
                 Argument::KeyValue(name, value) if ["attempt", "after", "unmet", "at", "anchor"].contains(&name.as_str()) => {
@@ -29,7 +31,8 @@ impl MachineRunner {
             }
         }
         let [write, otherwise] = branches.map(|args| self.write(args));
-        let (write, otherwise) = (write?, otherwise?);
+        let write = write?;
+        let otherwise = otherwise?;
         let request = write.request.ok_or("by=SESSION")?;
         let txn = TxnId {
             session: request.session,
@@ -42,7 +45,8 @@ impl MachineRunner {
             ops: [write.ops, otherwise.ops].map(|ops| (0..).zip(ops).collect()),
             has_else,
         };
-        let (anchor, version) = (internal(own.get("anchor").unwrap_or(&"a")), |name| own.get(name).copied().map(parse));
+        let anchor = internal(own.get("anchor").unwrap_or(&"a"));
+        let version = |name| own.get(name).copied().map(parse);
         let step = match line.name.as_str() {
             "prepare" => TxnStep::Prepare { txn, anchor, part },
             "commit" => {

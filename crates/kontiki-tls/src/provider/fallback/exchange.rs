@@ -62,7 +62,8 @@ pub(super) struct Hybrid;
 
 impl SupportedKxGroup for Hybrid {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
-        let (key, curve) = (DecapsulationKey::generate(&ML_KEM_768).map_err(no_key)?, X25519.start()?);
+        let key = DecapsulationKey::generate(&ML_KEM_768).map_err(no_key)?;
+        let curve = X25519.start()?;
         let public = key.encapsulation_key().and_then(|public| public.key_bytes()).map_err(no_key)?;
         Ok(Box::new(HybridClient { share: [public.as_ref(), curve.pub_key()].concat(), key, curve }))
     }

@@ -63,7 +63,8 @@ impl LoginChange {
     /// Applies the change, and returns whether it had any effect. `token_key` must be random, and is used if the change enables
     /// authentication. After an error, `logins` and `rules` must be discarded.
     pub fn apply(&self, logins: &mut Logins, rules: &mut Rules, token_key: [u8; 32]) -> Result<bool, Reject> {
-        let (before, user_count) = (logins.clone(), rules.users.len());
+        let before = logins.clone();
+        let user_count = rules.users.len();
         match self {
             Self::Enable | Self::Protect if logins.enabled => return Ok(false),
             Self::Enable | Self::Protect => {
@@ -71,7 +72,8 @@ impl LoginChange {
                     require(logins.accounts.contains_key(ROOT), "root user does not exist")?;
                     require(logins.is_admin(ROOT), "root user does not have root role")?;
                 }
-                (logins.enabled, logins.head.token_key) = (true, TokenKey(token_key));
+                logins.enabled = true;
+                logins.head.token_key = TokenKey(token_key);
                 return Ok(true);
             }
             Self::Disable => logins.enabled = false,
@@ -90,7 +92,8 @@ impl LoginChange {
     }
 
     fn change_user(&self, logins: &mut Logins, rules: &mut Rules) -> Result<(), Reject> {
-        let (stamp, is_enabled) = (logins.revision(), logins.enabled);
+        let stamp = logins.revision();
+        let is_enabled = logins.enabled;
         match self {
             Self::AddUser { user, password } => {
                 require(!logins.accounts.contains_key(user), "user name already exists")?;
@@ -104,7 +107,8 @@ impl LoginChange {
             }
             Self::SetPassword { user, password } => {
                 let account = existing(logins, rules, user)?;
-                (account.password, account.stamp) = (password.clone(), stamp);
+                account.password = password.clone();
+                account.stamp = stamp;
             }
             Self::GrantRole { user, role } => {
                 existing(logins, rules, user)?.roles.insert(role.clone());
@@ -120,7 +124,8 @@ impl LoginChange {
                 account.roles = roles.clone();
                 account.roles.extend((is_enabled && user == ROOT).then(|| ROOT.to_owned()));
                 if *password != Password::Unset && *password != account.password {
-                    (account.password, account.stamp) = (password.clone(), stamp);
+                    account.password = password.clone();
+                    account.stamp = stamp;
                 }
             }
             _ => {}

@@ -27,7 +27,8 @@ impl Facts for NoFacts {
 }
 
 fn policy_after(changes: &[LoginChange]) -> Policy {
-    let (mut logins, mut rules) = (Logins::default(), Rules::default());
+    let mut logins = Logins::default();
+    let mut rules = Rules::default();
     for change in changes {
         change.apply(&mut logins, &mut rules, [7; 32]).unwrap();
     }
@@ -36,7 +37,8 @@ fn policy_after(changes: &[LoginChange]) -> Policy {
 }
 
 fn user_with(user: &str, permissions: Vec<Permission>) -> [LoginChange; 2] {
-    let (password, roles) = (Password::Bcrypt("hash".to_owned()), ["r".to_owned()].into());
+    let password = Password::Bcrypt("hash".to_owned());
+    let roles = ["r".to_owned()].into();
     [
         LoginChange::SetRole { role: "r".to_owned(), permissions },
         LoginChange::SetAccount { user: user.to_owned(), password, roles },
@@ -86,9 +88,11 @@ fn an_account_is_the_user_of_its_name_if_there_can_be_one() {
 
 #[test]
 fn authentication_protects_pinned_keys_and_the_administration_and_nothing_else() {
-    let (on, off) = (policy_after(&[LoginChange::Protect]), policy_after(&[]));
+    let on = policy_after(&[LoginChange::Protect]);
+    let off = policy_after(&[]);
     let reads = [PINNED, NamespaceId::SYSTEM, NamespaceId::DEFAULT].map(|namespace| get(namespace, b"k"));
-    let (whole, other) = (KeyRange::namespace(PINNED), KeyRange::namespace(NamespaceId::DEFAULT));
+    let whole = KeyRange::namespace(PINNED);
+    let other = KeyRange::namespace(NamespaceId::DEFAULT);
     for (need, is_protected) in [
         (Need::Read(PartitionId(2), &reads[0]), true),
         (Need::Read(PartitionId(2), &reads[1]), true),
@@ -108,7 +112,8 @@ fn authentication_protects_pinned_keys_and_the_administration_and_nothing_else()
 #[test]
 fn secrets_are_not_shown() {
     let policy = policy_after(&[&[LoginChange::Protect][..], &user_with("a", Vec::new())[..]].concat());
-    let (logins, text) = (policy.logins(), format!("{policy:?}"));
+    let logins = policy.logins();
+    let text = format!("{policy:?}");
     assert!(!text.contains("hash") && !text.contains("7, 7"), "{text}");
     assert_eq!((logins.token_key(), logins.shown(true).token_key()), (&[7; 32], &[0; 32]));
     assert!(logins.shown(false).enabled && logins.shown(false).accounts.is_empty());
@@ -129,7 +134,8 @@ proptest! {
             [0] => *key <= asked,
             _ => *key <= asked && asked < *end,
         });
-        let (read, range) = (get(PINNED, &asked), KeyRange::of_key(&key::internal(PINNED, &asked)));
+        let read = get(PINNED, &asked);
+        let range = KeyRange::of_key(&key::internal(PINNED, &asked));
         prop_assert_eq!(may(&policy, "a", Need::Read(PartitionId(2), &read)), covers(true));
         prop_assert_eq!(may(&policy, "a", Need::WriteRange(&range)), covers(false));
     }

@@ -133,15 +133,17 @@ fn print(outcome: &Outcome, judgement: &Judgement) {
 
 /// Prints the write outages.
 fn print_gaps(outcome: &Outcome, history: &[Operation]) {
-    let (windows, end_us) = (&outcome.windows, outcome.stopped_us);
+    let windows = &outcome.windows;
+    let end_us = outcome.stopped_us;
     let found = gaps(history, windows, end_us);
     println!("median and worst of:{:31}  gap               recovery          gap after it", "");
     let or_never = |us: Option<u64>| us.map_or_else(|| "never".to_owned(), duration);
     for row in summaries(windows, &found) {
-        let (gap, after) =
-            ((duration(row.gap_us.0), duration(row.gap_us.1)), (duration(row.after_us.0), duration(row.after_us.1)));
+        let gap = (duration(row.gap_us.0), duration(row.gap_us.1));
+        let after = (duration(row.after_us.0), duration(row.after_us.1));
         let recovery = (or_never(row.recovery_us.0), or_never(row.recovery_us.1));
-        let (count, name) = (row.count, row.name);
+        let count = row.count;
+        let name = row.name;
         println!(
             "{count:>4}  {name:<44} {:>7} {:>7}   {:>7} {:>7}   {:>7} {:>7}",
             gap.0, gap.1, recovery.0, recovery.1, after.0, after.1

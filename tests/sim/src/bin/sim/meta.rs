@@ -57,12 +57,15 @@ enum Traces {
 }
 
 fn first_difference(first: BufReader<ChildStdout>, second: BufReader<ChildStdout>) -> Result<Traces, String> {
-    let (mut first, mut second) = (first.split(b'\n'), second.split(b'\n'));
+    let mut first = first.split(b'\n');
+    let mut second = second.split(b'\n');
     let mut before = std::collections::VecDeque::new();
-    let (mut lines, mut hash) = (0, DefaultHasher::new());
+    let mut lines = 0;
+    let mut hash = DefaultHasher::new();
     loop {
         let failed = |error| format!("reading a trace: {error}");
-        let (one, other) = (first.next().transpose().map_err(failed)?, second.next().transpose().map_err(failed)?);
+        let one = first.next().transpose().map_err(failed)?;
+        let other = second.next().transpose().map_err(failed)?;
         if one != other {
             let text = |line: Option<Vec<u8>>| {
                 line.map_or_else(|| "(the end)".to_owned(), |line| String::from_utf8_lossy(&line).into_owned())

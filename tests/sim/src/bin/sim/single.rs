@@ -51,7 +51,10 @@ pub(crate) fn run(run: &args::Run) -> Result<bool, String> {
     } else if let Some(filter) = &run.log {
         log_to(filter, std::io::stderr)?;
     }
-    let (seed, seeded, aloud, drawn) = (run.seed, !run.unseeded, !run.quiet && !run.trace, cuts.clone());
+    let seed = run.seed;
+    let seeded = !run.unseeded;
+    let aloud = !run.quiet && !run.trace;
+    let drawn = cuts.clone();
     let report = simulate(seeded.then_some(seed), move || {
         run::run(&Plan::draw(seed, &drawn), Arc::new(Story::new(aloud)), panics::noted)
     })?;

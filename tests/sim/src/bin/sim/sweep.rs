@@ -38,13 +38,17 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
     let mut waiting = seeds.iter().copied();
     let in_time = || sweep.within.is_none_or(|seconds| begun.elapsed() < Duration::from_secs(seconds));
     let (done, ended) = mpsc::channel();
-    let (mut running, mut failed, mut count, mut simulated_ms) = (0, Vec::new(), 0_usize, 0);
+    let mut running = 0;
+    let mut failed = Vec::new();
+    let mut count = 0_usize;
+    let mut simulated_ms = 0;
     let mut coverage = Coverage::default();
     loop {
         while running < jobs && (failed.is_empty() || sweep.all) && in_time() {
             let Some(seed) = waiting.next() else { break };
             running += 1;
-            let (done, cuts) = (done.clone(), cuts.clone());
+            let done = done.clone();
+            let cuts = cuts.clone();
             std::thread::spawn(move || drop(done.send(one(seed, &cuts))));
         }
         if running == 0 {
@@ -65,11 +69,12 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
             }
             failed.push(seed);
         }
-        if count % (seeds.len() / 10).max(1) == 0 {
+        if count.is_multiple_of((seeds.len() / 10).max(1)) {
             println!("{count} of {} seeds, {} failed, {} s", seeds.len(), failed.len(), begun.elapsed().as_secs());
         }
     }
-    let (wall_s, simulated_s) = (begun.elapsed().as_secs_f64(), simulated_ms as f64 / 1000.0);
+    let wall_s = begun.elapsed().as_secs_f64();
+    let simulated_s = simulated_ms as f64 / 1000.0;
     println!(
         "{count} seeds from {}: {simulated_s:.0} s simulated in {wall_s:.0} s by {jobs} processes: {:.1} simulated s per s and process, {:.0} seeds per hour",
         seeds[0],
@@ -110,7 +115,8 @@ pub(crate) fn start(seed: u64, cuts: &str, more: &[&str]) -> Result<Child, Strin
 }
 
 fn wait(mut child: Child) -> Result<(bool, String), String> {
-    let (out, err) = (child.stdout.take(), child.stderr.take());
+    let out = child.stdout.take();
+    let err = child.stderr.take();
     let read = |from: Box<dyn std::io::Read + Send>| {
         std::thread::spawn(move || BufReader::new(from).lines().map_while(Result::ok).map(|line| line + "\n").collect::<String>())
     };

@@ -94,7 +94,9 @@ impl Seen {
     }
 
     fn check_history(&self) -> Result<(), String> {
-        let (mut last, mut values, mut revisions) = (BTreeMap::<_, &KeyValue>::new(), BTreeSet::new(), BTreeSet::new());
+        let mut last = BTreeMap::<_, &KeyValue>::new();
+        let mut values = BTreeSet::new();
+        let mut revisions = BTreeSet::new();
         for pair in self.history.iter().flatten() {
             let before = last.insert(&pair.key, pair).filter(|before| before.version > 0);
             let due = before.map_or((pair.mod_revision, 1), |before| (before.create_revision, before.version + 1));
@@ -118,7 +120,8 @@ impl Seen {
     /// Checks a watcher's guarantees: events are delivered in order and exactly once, no revision is delivered in part, and no
     /// event is at or below the revision of an earlier progress notification.
     fn check_watch(&self, Watched { keys, start, told, .. }: &Watched) -> Result<usize, String> {
-        let (mut reached, mut count) = (start - 1, 0);
+        let mut reached = start - 1;
+        let mut count = 0;
         for told in told {
             let (upto, events) = match told {
                 Told::Created(now) if *start == 0 => {
@@ -131,7 +134,8 @@ impl Seen {
                 Told::Progress(upto) => (reached.max(*upto), &[][..]),
                 Told::Events(events) => (pairs(events).last().map_or(0, |last| last.mod_revision), &events[..]),
             };
-            let (due, mut got) = (self.changes(reached, upto).filter(|pair| keys.contains(&pair.key)), pairs(events));
+            let due = self.changes(reached, upto).filter(|pair| keys.contains(&pair.key));
+            let mut got = pairs(events);
             let is_behind = got.first().is_some_and(|first| first.mod_revision <= reached);
             got.retain(|pair| pair.mod_revision <= self.known());
             if is_behind || !due.eq(&got) {
@@ -144,7 +148,8 @@ impl Seen {
                     return Err(format!("{event:?} follows {before:?}"));
                 }
             }
-            (reached, count) = (upto, count + got.len());
+            reached = upto;
+            count += got.len();
         }
         Ok(count)
     }
@@ -162,7 +167,9 @@ mod tests {
 
     #[test]
     fn each_broken_promise_is_found() {
-        let (a, b, c) = (put("a", 2), put("b", 2), put("c", 3));
+        let a = put("a", 2);
+        let b = put("b", 2);
+        let c = put("c", 3);
         let events = |all: &[&Event]| Told::Events(all.iter().copied().cloned().collect());
         let judged = |told: Vec<Told>| {
             let mut seen = Seen::default();

@@ -88,7 +88,9 @@ impl Consumer {
     /// timeout.
     async fn follow(&mut self, shared: &Shared) -> Result<bool, Error> {
         let Some((mut watch, id)) = self.watch.take() else { return Ok(false) };
-        let (since_us, until, mut has_caught_up) = (clock::now_us(), Instant::now() + CATCH_UP_WITHIN, false);
+        let since_us = clock::now_us();
+        let until = Instant::now() + CATCH_UP_WITHIN;
+        let mut has_caught_up = false;
         while !has_caught_up && let Ok(Some(update)) = timeout_at(until, watch.next()).await {
             let update = update?;
             let complete_us = update.age.map(|age| clock::now_us().saturating_sub(age.as_micros() as u64));

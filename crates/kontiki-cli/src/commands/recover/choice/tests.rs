@@ -17,7 +17,8 @@ fn partition(id: u64, keys: &str, bounds: u64) -> Descriptor {
 /// A replica that has applied its whole log, and knows it to be committed. Its replica id equals its node id.
 fn on(node: u64, descriptor: Descriptor, term: u64, index: u64) -> Held {
     let last = LogEnd { term, leader: ReplicaId(0), index };
-    let (replica, clock) = (ReplicaId(node), Version::ZERO);
+    let replica = ReplicaId(node);
+    let clock = Version::ZERO;
     let found =
         FoundReplica { descriptor: descriptor.clone(), replica, applied: last, committed: last, last, voters: vec![], clock };
     Held { committed: Some(descriptor), applied_index: (term > 0).then_some(index), ..Held::new(NodeId(node), found) }
@@ -41,8 +42,11 @@ fn chosen(held: &[Held], map: &[Descriptor]) -> Vec<String> {
 
 #[test]
 fn a_lagging_parent_gives_only_the_keys_that_nothing_newer_holds() {
-    let (wide, narrow, child) = (partition(2, "..", 1), partition(2, "..m", 2), partition(3, "m..", 2));
-    let (lagging, ahead) = (on(1, wide.clone(), 1, 10), on(2, narrow, 1, 30));
+    let wide = partition(2, "..", 1);
+    let narrow = partition(2, "..m", 2);
+    let child = partition(3, "m..", 2);
+    let lagging = on(1, wide.clone(), 1, 10);
+    let ahead = on(2, narrow, 1, 30);
     let born = [lagging.clone(), ahead.clone(), on(2, child.clone(), 2, 5)];
     assert_eq!(chosen(&born, &[]), ["p2 ..m from p2 on n2, whole", "p3 m.. from p3 on n2, whole"]);
     let waiting = [lagging.clone(), ahead.clone(), empty(2, child.clone())];
@@ -67,7 +71,9 @@ fn a_split_that_was_never_committed_loses_to_one_that_was() {
 
 #[test]
 fn a_merge_counts_unless_the_right_partition_has_gone_on() {
-    let (left, right, joint) = (partition(2, "..m", 2), partition(3, "m..", 2), partition(2, "..", 3));
+    let left = partition(2, "..m", 2);
+    let right = partition(3, "m..", 2);
+    let joint = partition(2, "..", 3);
     let seal = Seal { into: Route { partition: left.id, epoch: left.epoch }, index: 7 };
     let behind = [on(1, left, 1, 20), Held { seal: Some(seal), ..on(1, right.clone(), 2, 7) }];
     let with = |other: Held| [behind[0].clone(), behind[1].clone(), other];

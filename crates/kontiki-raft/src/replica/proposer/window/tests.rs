@@ -43,10 +43,15 @@ struct Outcome {
 
 /// Runs the model for 300 writes a caller. Unless it `adapts`, the window gets no samples and keeps its width.
 fn run(window: &mut Window, adapts: bool, costs: Costs, callers: u64) -> Outcome {
-    let (start, us) = (Instant::now(), Duration::from_micros);
+    let start = Instant::now();
+    let us = Duration::from_micros;
     let mut events: BTreeMap<_, _> = (0..callers).map(|caller| ((caller * costs.call, caller), Event::Queued)).collect();
-    let (mut sequence, mut busy_until, mut sync_begins) = (callers, callers * costs.call, 0_u64);
-    let (mut queued, mut written, mut widest) = (0, 0, 0);
+    let mut sequence = callers;
+    let mut busy_until = callers * costs.call;
+    let mut sync_begins = 0_u64;
+    let mut queued = 0;
+    let mut written = 0;
+    let mut widest = 0;
     loop {
         let ((now, _), event) = events.pop_first().expect("the window never blocks an idle group");
         let mut compute = |cost: u64| {
@@ -135,7 +140,8 @@ fn neither_a_lone_caller_nor_a_throttled_disk_widens_the_window() {
 
 #[test]
 fn a_stall_closes_a_wide_window_before_any_entry_has_ended() {
-    let (mut window, start) = (wide(), Instant::now());
+    let mut window = wide();
+    let start = Instant::now();
     let admitted = (0..100).filter_map(|tick| window.begin(start + Duration::from_millis(60) * tick)).count();
     assert_eq!(admitted, WIDTH_MIN);
     window.note_applied(Duration::from_secs(5), Duration::ZERO, Duration::ZERO);
@@ -168,7 +174,8 @@ fn a_long_link_fills_with_large_rounds_until_they_queue() {
 #[test]
 fn a_wide_window_holds_no_more_than_two_full_rounds() {
     let admitted = |entries: usize, writes: usize, bytes: usize| {
-        let (mut window, now) = (wide(), Instant::now());
+        let mut window = wide();
+        let now = Instant::now();
         while window.begin(now).is_some() {
             (0..entries).for_each(|_| window.add_entry(writes, bytes));
         }

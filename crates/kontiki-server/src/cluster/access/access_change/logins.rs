@@ -21,15 +21,18 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Access/ChangeLogins", Need::Admin)?;
+    let before = policy.rules();
     // The tag in the hashed value keeps its encoding distinct from that of other changes.
-    let (before, hash) = (policy.rules(), hash_of(&("logins", change)));
+    let hash = hash_of(&("logins", change));
     if let Some(version) = made(&before.head, hash, after)? {
         return Ok(version);
     }
-    let (mut logins, mut rules) = (policy.logins().clone(), before.clone());
+    let mut logins = policy.logins().clone();
+    let mut rules = before.clone();
     let token_key = kontiki_tls::login::new_key().map_err(|error| CallError::unavailable(error.to_string()))?;
     let is_changed = change.apply(&mut logins, &mut rules, token_key)?;
-    let (map, mut conditions) = (this.held(&system).await?.map, Vec::new());
+    let map = this.held(&system).await?.map;
+    let mut conditions = Vec::new();
     if matches!(change, LoginChange::Enable | LoginChange::Protect | LoginChange::MayProtect) && !this.access().is_protected() {
         check_enabling(this, origin, &map, *change != LoginChange::Enable).await?;
         conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });

@@ -27,7 +27,8 @@ fn check(count: u32, clusters: [(u8, u32, Content); 2], running: [u32; 2]) {
     let mut yields = [false; 2];
     for own in &all {
         let side = side(own.nonce as u32).expect("it runs");
-        let ((_, founders, content), theirs) = (clusters[side], running[1 - side]);
+        let (_, founders, content) = clusters[side];
+        let theirs = running[1 - side];
         let is_accident = content == Content::Empty && theirs & !founders != 0 && founders & !(running[0] | running[1]) == 0;
         match decide(Holding::Data(own), &all) {
             Decision::Yield(to) => {
@@ -68,7 +69,8 @@ fn of_any_two_clusters_on_up_to_five_members_only_an_empty_accident_yields_and_a
 
 #[test]
 fn neither_a_stranger_nor_a_write_on_a_peer_lets_an_empty_node_yield() {
-    let (own, older) = (answer(0, 3, (1, 0b011, Content::Empty)), answer(2, 3, (2, 0b111, Content::Written)));
+    let own = answer(0, 3, (1, 0b011, Content::Empty));
+    let older = answer(2, 3, (2, 0b111, Content::Written));
     let stranger = [Answer { cluster: cluster_id("other", &[]), cluster_name: "other".to_owned(), ..older.clone() }];
     assert_eq!(decide(Holding::Data(&own), &stranger), Decision::Serve { rivals: vec![], strangers: vec![&stranger[0]] });
     let others = [older, answer(1, 3, (1, 0b011, Content::Written))];
@@ -125,7 +127,8 @@ fn check_applicant(own: &Applicant, there: &[There]) {
     };
     let answers: Vec<_> = (1..).zip(there).filter_map(answer_of).collect();
     let empty = |of: &[There]| of.iter().filter(|there| **there == There::Empty).count() + 1;
-    let (has, voters) = (|kind| there.contains(&kind), own.voters.len());
+    let has = |kind| there.contains(&kind);
+    let voters = own.voters.len();
     let may_create = !has(There::Restarted)
         && (empty(there) == count || (!own.is_list_plain && !own.has_seen_cluster && empty(there) * 2 > count));
     let voting = empty(&there[..voters - 1]);

@@ -54,7 +54,8 @@ impl Reverted {
     }
 
     fn compare(&mut self, this: &ThisNode, known: &NodeInfo, status: &NodeStatus) {
-        let (id, nonce) = (known.id, status.node.incarnation.nonce);
+        let id = known.id;
+        let nonce = status.node.incarnation.nonce;
         let mut starts = this.map_copy().remembered(id).into_iter().chain([known.incarnation]);
         let is_older = self.older.remove(&id) == Some(nonce)
             || (status.node.store == known.store && starts.any(|start| status.is_older_copy_of(start)));

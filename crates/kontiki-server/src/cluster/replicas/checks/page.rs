@@ -27,7 +27,8 @@ pub(super) const MALFORMED_RECORD: &str = "a record is wrong";
 
 /// Returns the digest of one page, read from the view of the engine that the replica took when the check began.
 pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageReply, CallError> {
-    let (partition, node) = (request.partition, this.node());
+    let partition = request.partition;
+    let node = this.node();
     let held = this.groups().zip(this.replica(partition).filter(|group| group.replica() == request.replica));
     let missing = || CallError::unavailable(format!("replica {} of {partition} is not open on {node}", request.replica));
     let (groups, group) = held.ok_or_else(missing)?;
@@ -43,7 +44,8 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
     let digest = match groups.damage().or_else(|| group.corruption()) {
         Some(fault) => Err(fault),
         None => {
-            let (view, wall_ms) = (group.check_view(request.begun).await?, this.wall_ms());
+            let view = group.check_view(request.begun).await?;
+            let wall_ms = this.wall_ms();
             let dir = this.dir().filter(|_| request.saves);
             let read = move || {
                 let export = Machine::export(view, partition)?.filter(|export| export.header().applied_index == request.begun);

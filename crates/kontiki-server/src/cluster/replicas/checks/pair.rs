@@ -57,7 +57,8 @@ fn damaged_partner(this: &ThisNode, descriptor: &Descriptor) -> Option<ReplicaId
 }
 
 async fn remove_partner(this: &ThisNode, group: &Group) -> Result<(), CallError> {
-    let (partition, mut from) = (group.partition(), Some(Bytes::new()));
+    let partition = group.partition();
+    let mut from = Some(Bytes::new());
     while let Some(at) = from {
         let engine = this.engine().ok_or_else(|| CallError::unavailable("this node has stopped"))?;
         let read = move || {

@@ -114,20 +114,24 @@ struct Comparison<'a> {
 /// Checks the span that begins at the position `from`. Fails if one of the voters does not answer.
 pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pace) -> Result<CheckedSpan, CallError> {
     let stopped = || CallError::unavailable(format!("{} has stopped", this.node()));
-    let (descriptor, until) = (group.descriptor(), Instant::now() + pace.time);
+    let descriptor = group.descriptor();
+    let until = Instant::now() + pace.time;
     let page_bytes = pace.page_bytes_max.min(this.groups().ok_or_else(stopped)?.check_page_bytes() * pace.page_units);
     let mut replicas: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.role == Role::Voter).copied().collect();
     if replicas.is_empty() {
         return Err(CallError::unavailable(format!("all replicas of {} are being moved", descriptor.id)));
     }
     replicas.sort_by_key(|replica| replica.node != this.node());
-    let (mut state, started_ms) = (group.begin_check().await?, this.wall_ms());
+    let mut state = group.begin_check().await?;
+    let started_ms = this.wall_ms();
     let comparison = Comparison { this, descriptor: &descriptor, replicas, begun: state.begun, page_bytes, pace };
     if from.is_empty() && !is_urgent(&state) {
         state.started_ms = started_ms;
     }
     let (span, is_complete) = comparison.run(&mut state, from, until).await?;
-    let (engine, of, next) = (this.engine().ok_or_else(stopped)?, descriptor.clone(), span.next.clone());
+    let engine = this.engine().ok_or_else(stopped)?;
+    let of = descriptor.clone();
+    let next = span.next.clone();
     state.next = span.next.clone();
     state.done_ppm = match span.is_last() {
         true => ROUND_PPM,
@@ -155,7 +159,9 @@ impl Comparison<'_> {
     async fn run(&self, state: &mut CheckState, from: Bytes, until: Instant) -> Result<(CheckedSpan, bool), CallError> {
         let voters = self.descriptor.replicas.iter().filter(|replica| replica.votes()).count();
         let mut span = CheckedSpan::default();
-        (span.partition, span.replicas, span.next) = (self.descriptor.id, self.replicas.len() as u32, from);
+        span.partition = self.descriptor.id;
+        span.replicas = self.replicas.len() as u32;
+        span.next = from;
         loop {
             let from = std::mem::take(&mut span.next);
             let (to, replies) = self.read_page(&from).await?;
@@ -166,17 +172,22 @@ impl Comparison<'_> {
                 Verdict::Undecided { detail } => (None, Some((detail, Vec::new()))),
             };
             if let Some(digest) = &agreed {
-                (span.records, span.bytes, span.next) = (span.records + digest.records, span.bytes + digest.bytes, to.clone());
+                span.records += digest.records;
+                span.bytes += digest.bytes;
+                span.next = to.clone();
             }
             if let Some((detail, replaced)) = problem {
                 self.save_page(&replies, (&from, &to)).await;
                 self.stop_or_release(&replaced, &replies, (&from, &to)).await?;
 
                 let mut finding = Finding::default();
-                (finding.at_ms, finding.span) = (self.this.wall_ms(), describe_span(&from, &to));
-                (finding.detail, finding.replaced) = (detail, replaced);
+                finding.at_ms = self.this.wall_ms();
+                finding.span = describe_span(&from, &to);
+                finding.detail = detail;
+                finding.replaced = replaced;
                 self.report(&finding);
-                (state.finding, span.finding) = (Some((finding.clone(), from)), Some(finding));
+                state.finding = Some((finding.clone(), from));
+                span.finding = Some(finding);
             } else if !self.descriptor.is_changing() {
                 // Clear a finding only after its stopped replicas have been replaced, because agreement among the remaining ones
                 // proves nothing new. The placement driver restores an odd number of voters, so an odd number shows that the

@@ -54,9 +54,11 @@ fn random_call(random: &mut SmallRng) -> StreamCall {
 #[tokio::test]
 async fn a_full_pool_refuses_exactly_the_large_calls_wherever_the_frames_end() {
     for seed in 0..200 {
-        let (mut random, pool) = (SmallRng::seed_from_u64(seed), pool());
+        let mut random = SmallRng::seed_from_u64(seed);
+        let pool = pool();
         let full = (seed % 2 == 0).then(|| fill(&pool));
-        let (mut body, mut expected) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut expected = Vec::new();
         for _ in 0..4 {
             let calls: Vec<_> = (0..random.random_range(0..4_u32)).map(|_| random_call(&mut random)).collect();
             expected.extend(calls.is_empty().then_some(Err(0)));
@@ -96,7 +98,8 @@ async fn a_refused_call_is_identified_even_if_its_id_comes_last() {
     // A `BatchGetRequest` passes for a stream message, because its keys have the same field number and wire type as a stream's
     // calls. Its namespace is then an unknown field.
     let message = v1::BatchGetRequest { keys: vec![call.into()], namespace: "unknown".to_owned(), ..Default::default() };
-    let (body, pool) = (framed(&message), pool());
+    let body = framed(&message);
+    let pool = pool();
     let _full = fill(&pool);
     let mut random = SmallRng::seed_from_u64(1);
     assert_eq!(read_all(reader(in_pieces(&body, &mut random), &pool)).await, Ok(vec![Err(300)]));
@@ -105,7 +108,8 @@ async fn a_refused_call_is_identified_even_if_its_id_comes_last() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_call_gives_its_room_up_and_the_stream_continues() {
-    let (pool, (frames, body)) = (pool(), unbounded());
+    let pool = pool();
+    let (frames, body) = unbounded();
     let mut calls = reader(body_of(body), &pool);
     let message = Bytes::from(framed(&v1::StreamRequest { calls: vec![put(1, POOL_BYTES / 2), put(2, 1)] }));
     frames.unbounded_send(message.slice(..100)).expect("open");
@@ -128,7 +132,8 @@ async fn a_stalled_call_gives_its_room_up_and_the_stream_continues() {
 async fn a_call_is_charged_for_its_decoded_items_until_it_is_dropped() {
     let get = v1::BatchGetRequest { keys: vec![Bytes::new(); 3000], ..Default::default() };
     let call = StreamCall { id: 1, request: Some(Question::BatchGet(get)), ..Default::default() };
-    let (body, pool) = (framed(&v1::StreamRequest { calls: vec![call] }), pool());
+    let body = framed(&v1::StreamRequest { calls: vec![call] });
+    let pool = pool();
     let mut calls = reader(in_pieces(&body, &mut SmallRng::seed_from_u64(1)), &pool);
     let arrival = poll_fn(|cx| calls.poll_next(cx)).await.expect("readable").expect("a call");
     assert!(pool.admit(2, POOL_BYTES / 2).is_err(), "6 KB on the wire take 375 KiB");

@@ -29,7 +29,8 @@ fn state(is_new: bool) -> Rows {
 }
 
 fn content(engine: &RocksEngine) -> Rows {
-    let (mut cursor, mut found) = (engine.cursor(&[], &[]).expect("a cursor"), Vec::new());
+    let mut cursor = engine.cursor(&[], &[]).expect("a cursor");
+    let mut found = Vec::new();
     cursor.seek(&[]).expect("seeks");
     while cursor.valid() {
         found.push((cursor.key().to_vec(), cursor.value().to_vec()));
@@ -45,7 +46,8 @@ fn begin(path: &Path) -> (Arc<RocksEngine>, Box<RocksStage>) {
     state(false).iter().for_each(|(key, value)| old.put(key, value));
     engine.write(&old).and_then(|()| engine.flush()).expect("written");
     let mut stage = Box::new(RocksStage::new(engine.store(), 0).expect("a stage"));
-    (stage.gathered_bytes_max, stage.file_bytes_max) = (3 * VALUE_BYTES, 11 * VALUE_BYTES);
+    stage.gathered_bytes_max = 3 * VALUE_BYTES;
+    stage.file_bytes_max = 11 * VALUE_BYTES;
     stage.replace(b"m", b"n").expect("a range");
     (engine, stage)
 }
@@ -57,7 +59,8 @@ fn put(stage: &mut RocksStage, rows: &[(Vec<u8>, Vec<u8>)]) {
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
     for entry in std::fs::read_dir(from).expect("lists").map(|entry| entry.expect("an entry")) {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() { copy(&from, &to) } else { std::fs::copy(from, to).map(drop).expect("copies") }
     }
 }
@@ -88,14 +91,17 @@ fn files_named(path: &Path, part: &str) -> Vec<PathBuf> {
 /// Returns the distinct database contents in the order of the crashes. Calls `retry` on the last image that lacks the ingested
 /// tables.
 fn contents_after_crashes(engine: &RocksEngine, install: impl FnOnce(), retry: impl FnOnce(Arc<RocksEngine>)) -> Vec<Rows> {
-    let (path, staged) = (engine.store().path.clone(), tempfile::tempdir().expect("a directory"));
+    let path = engine.store().path.clone();
+    let staged = tempfile::tempdir().expect("a directory");
     let [manifest] = &files_named(&path, "MANIFEST-")[..] else { panic!("a database has one MANIFEST") };
     let before = std::fs::read(manifest).expect("reads").len();
     copy(&directory(&path), staged.path());
     install();
-    let (installed, whole) = (content(engine), std::fs::read(manifest).expect("the same MANIFEST"));
+    let installed = content(engine);
+    let whole = std::fs::read(manifest).expect("the same MANIFEST");
     let cuts = (0..MANIFEST_CUTS).map(|cut| before + (whole.len() - before) * cut / MANIFEST_CUTS);
-    let (mut contents, mut last_old) = (Vec::new(), None);
+    let mut contents = Vec::new();
+    let mut last_old = None;
     for length in cuts.chain([whole.len() - 1, whole.len()]) {
         let image = tempfile::tempdir().expect("a directory");
         copy(&path, image.path());
@@ -119,7 +125,8 @@ fn contents_after_crashes(engine: &RocksEngine, install: impl FnOnce(), retry: i
 #[test]
 fn a_crash_at_any_step_leaves_the_old_state_or_the_new_one() {
     let dir = tempfile::tempdir().expect("a directory");
-    let ((engine, mut stage), new) = (begin(dir.path()), rows(true));
+    let (engine, mut stage) = begin(dir.path());
+    let new = rows(true);
     let store = engine.store();
     disable_compactions(&engine);
     let is_old = |step: &str| after_crash(dir.path(), |engine| assert!(content(engine) == state(false), "{step}"));
@@ -192,7 +199,8 @@ fn content_hash(engine: &RocksEngine, partition: PartitionId) -> u64 {
 /// in different tables.
 #[test]
 fn a_crash_during_the_ingestion_leaves_a_whole_replica_and_its_neighbour() {
-    let (own, other) = (PartitionId(2), PartitionId(3));
+    let own = PartitionId(2);
+    let other = PartitionId(3);
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     let [source, target] = dirs.each_ref().map(|dir| RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens"));
     disable_compactions(&target);
@@ -202,7 +210,8 @@ fn a_crash_during_the_ingestion_leaves_a_whole_replica_and_its_neighbour() {
     target.flush().expect("flushes");
     let old = content(&target);
     replica(&target, other, ["t", "z"], &["t", "y"]);
-    let (flushed, neighbour) = (content(&target), content_hash(&target, other));
+    let flushed = content(&target);
+    let neighbour = content_hash(&target, other);
 
     let export = Machine::export(source.view(), own).expect("reads").expect("a replica");
     let receive = |engine: &RocksEngine| {
@@ -252,7 +261,8 @@ fn the_tables_of_a_load_cover_their_rows_and_nothing_else() {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");
     let mut stage = Box::new(RocksStage::new(engine.store(), 0).expect("a stage").for_load());
-    (stage.gathered_bytes_max, stage.file_bytes_max) = (3 * VALUE_BYTES, 110 * VALUE_BYTES);
+    stage.gathered_bytes_max = 3 * VALUE_BYTES;
+    stage.file_bytes_max = 110 * VALUE_BYTES;
     stage.replace(b"m", b"n").expect("a range");
     put(&mut stage, &rows(true));
     stage.install().expect("installs");
