@@ -99,7 +99,7 @@ struct Batch {
     client: Client,
     /// The end key of the batch's partition, if that key is inside the namespace. A batch stops there, because a batch that spans
     /// partitions would need a slower distributed transaction.
-    cut: Option<Bytes>,
+    partition_end: Option<Bytes>,
     puts: WriteBatch,
     bytes: usize,
 }
@@ -109,12 +109,12 @@ impl Batch {
         let id = client.namespace_id();
         let map = client.map();
         let end = map.lookup(&key::internal(id, first)).map(|home| &home.range.end).filter(|end| key::namespace_of(end) == id);
-        Self { cut: end.map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..)), client, puts: WriteBatch::new(), bytes: 0 }
+        Self { partition_end: end.map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..)), client, puts: WriteBatch::new(), bytes: 0 }
     }
 
     fn takes(&self, row: &SavedRow) -> bool {
         let has_room = self.puts.len() < BATCH_ROWS && self.bytes + row.key.len() + row.value.len() <= BATCH_BYTES;
-        has_room && self.cut.as_ref().is_none_or(|cut| row.key < cut)
+        has_room && self.partition_end.as_ref().is_none_or(|partition_end| row.key < partition_end)
     }
 
     fn with(self, row: SavedRow) -> Self {

@@ -172,13 +172,13 @@ impl<'a> Rebuild<'a> {
     }
 
     async fn set_partitioning(&self, targets: &Targets) -> Result<(), Error> {
-        let Partitioning { settings, cuts, .. } = &self.plan.partitioning;
+        let Partitioning { settings, cuts: split_keys, .. } = &self.plan.partitioning;
         if let Some(settings) = settings {
             let limits = SettingsChange::default().split_size(settings.split_size).split_load(settings.split_load);
             self.client.change_partition_settings(limits).await?;
         }
-        for cut in cuts {
-            if let Some((namespace, user)) = key::split_internal(cut)
+        for split_key in split_keys {
+            if let Some((namespace, user)) = key::split_internal(split_key)
                 && let Some(client) = targets.known(namespace)
                 && let Err(error) = client.split_at(Bytes::copy_from_slice(user)).await
                 // An earlier release may have accepted a split key that breaks appends. The data does not depend on it.

@@ -155,7 +155,7 @@ impl Output {
         let shown = self.encoding.show(bytes);
         match shown.char_indices().nth(CELL_CHARS_MAX) {
             None => shown,
-            Some((cut, _)) => format!("{}... ({} bytes)", &shown[..cut], bytes.len()),
+            Some((end, _)) => format!("{}... ({} bytes)", &shown[..end], bytes.len()),
         }
     }
 }

@@ -112,7 +112,7 @@ pub struct ServerSettings {
     /// The highest cluster level (feature version) that the node agrees to. `None` means the newest.
     pub level_max: Option<Level>,
     /// The initial partitioning of a new cluster, if given.
-    pub cut: Option<Cut>,
+    pub partitioning: Option<InitialPartitioning>,
     /// The cluster's name. If empty, the name in the data directory is used.
     pub cluster_name: String,
     /// The sources of the node's secret or certificates.
@@ -148,14 +148,14 @@ pub struct Budget {
 
 /// The initial partitioning of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub enum InitialPartitioning {
     /// This many partitions that divide the key space evenly.
     Even(u32),
     /// Partitions with these split keys.
     At(Vec<Bytes>),
 }
 
-impl Cut {
+impl InitialPartitioning {
     /// Parses a list of split keys. Keys in text encoding are not trimmed.
     pub fn at(list: &SettingList, encoding: Encoding) -> Result<Self, Failure> {
         let typed: Vec<&str> = match list {
@@ -215,11 +215,11 @@ impl ServerSettings {
         }
         let partitions = from.one("partitions", args.partitions, file.partitions);
         let (partitions, boundaries) = one_of(partitions, from.several("boundaries", args.boundaries, file.boundaries))?;
-        let cut = match (partitions, boundaries) {
-            (_, Some(boundaries)) => {
-                Some(Cut::at(&boundaries.lines, encoding).map_err(|failure| boundaries.refused(&failure.message))?)
-            }
-            (Some(partitions), None) => Some(Cut::Even(partitions.parse(amounts::count)?)),
+        let partitioning = match (partitions, boundaries) {
+            (_, Some(boundaries)) => Some(
+                InitialPartitioning::at(&boundaries.lines, encoding).map_err(|failure| boundaries.refused(&failure.message))?,
+            ),
+            (Some(partitions), None) => Some(InitialPartitioning::Even(partitions.parse(amounts::count)?)),
             (None, None) => None,
         };
         let listen = from.one("listen", args.listen, file.listen);
@@ -268,7 +268,7 @@ impl ServerSettings {
                 amounts::within::<2, 64>,
             )?,
             level_max: read(from.one("level_max", args.level_max, file.level_max), level)?,
-            cut,
+            partitioning,
             credentials,
             http_open: read(from.one("http_open", args.http_open, file.http_open), amounts::switch)?.unwrap_or(false),
             rules_max_age,

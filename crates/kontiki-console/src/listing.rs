@@ -100,9 +100,11 @@ impl Listing {
 fn pieces(client: &Client, start: Bytes, end: &Bytes, count: usize) -> Vec<KeyRange> {
     let map = client.map();
     let whole = KeyRange::in_namespace(client.namespace_id(), &start, end);
-    let cuts = map.partitions.iter().map(|descriptor| &descriptor.range.start);
-    let cuts = cuts.filter(|cut| **cut > whole.start && whole.contains(cut)).map(|cut| cut.slice(key::NAMESPACE_PREFIX_BYTES..));
-    let bounds: Vec<Bytes> = [start].into_iter().chain(cuts).chain([end.clone()]).take(count + 1).collect();
+    let split_keys = map.partitions.iter().map(|descriptor| &descriptor.range.start);
+    let split_keys = split_keys
+        .filter(|split_key| **split_key > whole.start && whole.contains(split_key))
+        .map(|split_key| split_key.slice(key::NAMESPACE_PREFIX_BYTES..));
+    let bounds: Vec<Bytes> = [start].into_iter().chain(split_keys).chain([end.clone()]).take(count + 1).collect();
     bounds.windows(2).map(|pair| KeyRange::new(pair[0].clone(), pair[1].clone())).collect()
 }
 

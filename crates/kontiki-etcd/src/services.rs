@@ -77,7 +77,7 @@ macro_rules! stream {
             handler: Handler::Stream(|call, requests| {
                 let decoding = call.clone();
                 let requests = requests.and_then(move |bytes| std::future::ready(decoding.decode(bytes))).boxed();
-                call.until_cut_off($answer(call.clone(), requests))
+                call.until_aborted($answer(call.clone(), requests))
             }),
         }
     };

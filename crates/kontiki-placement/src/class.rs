@@ -206,22 +206,22 @@ struct Load<'a> {
     now_us: u64,
     peak_us: Option<u64>,
     /// The split key, and the load to its left.
-    cut: Option<(&'a Bytes, u64)>,
+    split: Option<(&'a Bytes, u64)>,
 }
 
 impl<'a> Load<'a> {
     fn of(figures: &'a Figures, view: &View) -> Self {
         if view.has_adaptive_load() {
-            let cut = figures.calls_cut.as_ref().map(|at| (at, figures.left_calls_us));
-            return Self { now_us: figures.calls_us, peak_us: figures.peak_calls_us, cut };
+            let split = figures.calls_cut.as_ref().map(|at| (at, figures.left_calls_us));
+            return Self { now_us: figures.calls_us, peak_us: figures.peak_calls_us, split };
         }
-        let cut = if let Some(Hot::Cut { at, left_load_us }) = &figures.hot { Some((at, *left_load_us)) } else { None };
-        Self { now_us: figures.load_us, peak_us: figures.peak_load_us, cut }
+        let split = if let Some(Hot::Cut { at, left_load_us }) = &figures.hot { Some((at, *left_load_us)) } else { None };
+        Self { now_us: figures.load_us, peak_us: figures.peak_load_us, split }
     }
 }
 
 fn load_cut(before: Option<&Class>, load: &Load<'_>) -> Option<(Bytes, u64)> {
-    let (at, left_us) = load.cut?;
+    let (at, left_us) = load.split?;
     let share = left_us.saturating_mul(100).checked_div(load.now_us)?.min(100);
     let judged = before.and_then(|class| class.load_cut.as_ref()).map(|(_, share)| *share);
     Some((at.clone(), judged.filter(|judged| judged.abs_diff(share) <= SHARE_SLACK).unwrap_or(share)))

@@ -114,7 +114,7 @@ impl Gauge {
     pub fn hot(&self, settings: &PartitionSettings) -> Option<Hot> {
         let load_us = self.load_us()?;
         match self.finder.as_ref()?.finding()? {
-            Finding::Cut { at, left_percent } => {
+            Finding::Split { at, left_percent } => {
                 Some(Hot::Cut { at: at.clone(), left_load_us: load_us.saturating_mul(*left_percent) / 100 })
             }
             Finding::Key(key) => (load_us >= limits::hot_load_us(settings)).then(|| Hot::Key(key.clone())),

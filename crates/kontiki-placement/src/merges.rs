@@ -23,7 +23,7 @@ pub(crate) fn pairs(view: &View) -> Vec<(&Descriptor, &Descriptor)> {
         return pairs;
     }
     let total_us = view.classes.values().map(peak_us).fold(0, u64::saturating_add);
-    let needed = view.factor_bounds();
+    let needed = view.factor_boundaries();
     for (left, right) in view.map.partitions.iter().zip(view.map.partitions.iter().skip(1)) {
         let is_taken = pairs.last().is_some_and(|(_, taken)| taken.id == left.id);
         if !is_taken && !needed.contains(&right.range.start) && belong_together(view, left, right, total_us) {

@@ -38,10 +38,10 @@ pub fn next_cut(
         return None;
     }
     let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
-    let cut_inside: BTreeSet<_> = starts.filter(|(_, user)| !user.is_empty()).map(|(id, _)| id).collect();
+    let split_inside: BTreeSet<_> = starts.filter(|(_, user)| !user.is_empty()).map(|(id, _)| id).collect();
     let stands_alone = |id: &NamespaceId| {
         let is_large = settings.split_size != SplitLimit::Off && usages.get(id).is_some_and(|usage| usage.bytes >= LARGE_BYTES);
-        is_large || cut_inside.contains(id) || (settings.split_load != SplitLimit::Off && stays_busy(*id))
+        is_large || split_inside.contains(id) || (settings.split_load != SplitLimit::Off && stays_busy(*id))
     };
     let is_shared = |bound: &Bytes| {
         map.lookup(bound).is_some_and(|around| {
@@ -50,14 +50,14 @@ pub fn next_cut(
             sides.into_iter().all(|(start, end)| holds_one(KeyRange::new(start.clone(), end.clone())))
         })
     };
-    table.all().map(|namespace| namespace.id).filter(stands_alone).flat_map(bounds_of).find(is_shared)
+    table.all().map(|namespace| namespace.id).filter(stands_alone).flat_map(boundaries_of).find(is_shared)
 }
 
-/// Returns the boundaries that automatic merges must keep below `Level::FEW_PARTITIONS`. These are the manual split keys (`cuts`)
-/// in namespaces that still exist, and all namespace boundaries, where [`next_cut`] might otherwise split again.
-pub fn kept_bounds(table: &Namespaces, cuts: &BTreeSet<Bytes>) -> BTreeSet<Bytes> {
-    let own = table.all().filter(|_| table.is_used()).flat_map(|namespace| bounds_of(namespace.id));
-    own.chain(cuts.iter().filter(|cut| !table.is_gone(key::namespace_of(cut))).cloned()).collect()
+/// Returns the boundaries that automatic merges must keep below `Level::FEW_PARTITIONS`. These are the manual split keys
+/// (`split_keys`) in namespaces that still exist, and all namespace boundaries, where [`next_cut`] might otherwise split again.
+pub fn kept_bounds(table: &Namespaces, split_keys: &BTreeSet<Bytes>) -> BTreeSet<Bytes> {
+    let own = table.all().filter(|_| table.is_used()).flat_map(|namespace| boundaries_of(namespace.id));
+    own.chain(split_keys.iter().filter(|split_key| !table.is_gone(key::namespace_of(split_key))).cloned()).collect()
 }
 
 /// Moves the split key of an oversized partition to the start of the key's namespace, if the partition starts before that
@@ -67,7 +67,7 @@ pub fn between_namespaces(at: Bytes, partition: &KeyRange) -> Bytes {
     if start > partition.start { start } else { at }
 }
 
-fn bounds_of(id: NamespaceId) -> [Bytes; 2] {
+fn boundaries_of(id: NamespaceId) -> [Bytes; 2] {
     let KeyRange { start, end } = KeyRange::namespace(id);
     [start, end]
 }
@@ -81,7 +81,7 @@ mod tests {
 
     /// Returns the ids of the namespaces at whose starts the cluster ends up split. The cluster has namespaces 1 to 6 except 4,
     /// and initially has one split within the namespace `inside`.
-    fn cuts(inside: Option<u32>, large: u32, busy: u32, settings: PartitionSettings) -> Vec<u32> {
+    fn split_keys(inside: Option<u32>, large: u32, busy: u32, settings: PartitionSettings) -> Vec<u32> {
         let table = Namespaces::of(NamespaceId(7), [2, 3, 5, 6].map(|id| Namespace::new(NamespaceId(id), id.to_string())));
         let mut usages = Usages::new();
         usages.entry(NamespaceId(large)).or_default().bytes = LARGE_BYTES;
@@ -101,15 +101,15 @@ mod tests {
     #[test]
     fn a_namespace_is_cut_off_where_it_has_neighbours() {
         let on = PartitionSettings::default();
-        assert_eq!(cuts(None, 0, 0, on), [0; 0]);
-        assert_eq!(cuts(Some(1), 0, 0, on), [2]);
-        assert_eq!(cuts(None, 3, 0, on), [3, 4]);
-        assert_eq!(cuts(None, 3, 5, on), [3, 4, 6]);
-        assert_eq!(cuts(None, 0, 6, on), [6]);
+        assert_eq!(split_keys(None, 0, 0, on), [0; 0]);
+        assert_eq!(split_keys(Some(1), 0, 0, on), [2]);
+        assert_eq!(split_keys(None, 3, 0, on), [3, 4]);
+        assert_eq!(split_keys(None, 3, 5, on), [3, 4, 6]);
+        assert_eq!(split_keys(None, 0, 6, on), [6]);
         let mut off = on;
         off.split_size = SplitLimit::Off;
         off.split_load = SplitLimit::Off;
-        assert_eq!(cuts(Some(2), 3, 5, off), [2, 3]);
+        assert_eq!(split_keys(Some(2), 3, 5, off), [2, 3]);
     }
 
     #[test]

@@ -258,7 +258,7 @@ impl View {
     }
 
     /// Returns the internal keys at which the replication factor changes. No partition may span such a key.
-    pub(crate) fn factor_bounds(&self) -> BTreeSet<Bytes> {
+    pub(crate) fn factor_boundaries(&self) -> BTreeSet<Bytes> {
         replication::bounds(odd(self.factor) as u32, &self.namespace_factors)
     }
 

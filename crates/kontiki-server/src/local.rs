@@ -234,7 +234,7 @@ impl Local {
                 Ok(done) => done,
                 Err(_) => Err(late(format!("{} did not finish within {} ms", self.this.node(), within.as_millis()))),
             },
-            () = self.this.cut().cancelled() => Err(late(format!("{} was stopped meanwhile", self.this.node()))),
+            () = self.this.aborting().cancelled() => Err(late(format!("{} was stopped meanwhile", self.this.node()))),
         };
         let took = timed.end(result.as_ref().err());
         if self.on_follower && !self.is_unconfirmed {

@@ -315,13 +315,13 @@ impl PartitionMap {
 pub fn initial_partitions(boundaries: &[Bytes], nodes: &[NodeId]) -> Vec<Descriptor> {
     let user_space = KeyRange::namespace(crate::id::NamespaceId::DEFAULT);
     let system = Descriptor::new(PartitionId::SYSTEM, KeyRange::new(Bytes::new(), user_space.start.clone()), nodes);
-    let mut cuts = vec![user_space.start.clone()];
-    cuts.extend(boundaries.iter().map(|boundary| key::internal(crate::id::NamespaceId::DEFAULT, boundary)));
-    cuts.push(Bytes::new());
-    let users = cuts.windows(2).zip(0..).map(|(cut, at)| {
+    let mut edges = vec![user_space.start.clone()];
+    edges.extend(boundaries.iter().map(|boundary| key::internal(crate::id::NamespaceId::DEFAULT, boundary)));
+    edges.push(Bytes::new());
+    let users = edges.windows(2).zip(0..).map(|(pair, at)| {
         let mut order = nodes.to_vec();
         order.rotate_left(at % nodes.len().max(1));
-        Descriptor::new(PartitionId(at as u64 + 2), KeyRange::new(cut[0].clone(), cut[1].clone()), &order)
+        Descriptor::new(PartitionId(at as u64 + 2), KeyRange::new(pair[0].clone(), pair[1].clone()), &order)
     });
     std::iter::once(system).chain(users).collect()
 }
@@ -332,8 +332,8 @@ pub fn even_boundaries(count: u32) -> Vec<Bytes> {
     (1..count)
         .map(|part| {
             let at = (u64::from(part) * (1 << 16)) / u64::from(count);
-            let cut = (at as u16).to_be_bytes();
-            if cut[1] == 0 { Bytes::copy_from_slice(&cut[..1]) } else { Bytes::copy_from_slice(&cut) }
+            let split_key = (at as u16).to_be_bytes();
+            if split_key[1] == 0 { Bytes::copy_from_slice(&split_key[..1]) } else { Bytes::copy_from_slice(&split_key) }
         })
         .collect()
 }
@@ -407,9 +407,9 @@ mod tests {
     #[test]
     fn even_boundaries_are_sorted_and_distinct() {
         for count in [1, 2, 3, 16, 100, 256, 1000] {
-            let cuts = even_boundaries(count);
-            assert_eq!(cuts.len(), count as usize - 1);
-            assert!(cuts.windows(2).all(|pair| pair[0] < pair[1]));
+            let edges = even_boundaries(count);
+            assert_eq!(edges.len(), count as usize - 1);
+            assert!(edges.windows(2).all(|pair| pair[0] < pair[1]));
         }
     }
 }

@@ -2,7 +2,7 @@
 //! is the key whose partition decides whether it commits. `docs/internals/design/transactions.md` describes the protocol. Keys
 //! are internal keys.
 
-mod cut;
+mod parts;
 mod spans;
 
 use std::collections::BTreeSet;

@@ -74,8 +74,8 @@ pub(super) async fn manifest(
     let map = client.map();
     let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
     let has_default = only.is_none_or(|name| name == DEFAULT_NAME);
-    let cuts = starts.filter(|(id, user)| has_default && *id == NamespaceId::DEFAULT && !user.is_empty());
-    let manifest = Manifest::new(cluster, version, base, cuts.map(|(_, user)| Bytes::copy_from_slice(user)).collect());
+    let split_keys = starts.filter(|(id, user)| has_default && *id == NamespaceId::DEFAULT && !user.is_empty());
+    let manifest = Manifest::new(cluster, version, base, split_keys.map(|(_, user)| Bytes::copy_from_slice(user)).collect());
     let manifest = manifest.of_cluster_called(name).of_namespaces(&namespaces, only.is_some()).with_pinned(&pinned);
     Ok(manifest.with_users(users).with_revoked(&revoked).with_logins(&logins))
 }

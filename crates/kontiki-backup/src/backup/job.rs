@@ -273,7 +273,7 @@ fn write(
     let mut part: Option<PartWriter> = None;
     // In an increment, a pinned namespace begins with a new part, so that later increments can read its changes alone.
     let pinned = progress.manifest.pinned().into_keys().filter(|_| progress.manifest.base.is_some());
-    let cuts: Vec<Bytes> = pinned.map(|id| kontiki_types::key::internal(id, b"")).collect();
+    let split_keys: Vec<Bytes> = pinned.map(|id| kontiki_types::key::internal(id, b"")).collect();
     while let Some(page) = pages.blocking_recv() {
         let number = progress.manifest.parts.len() as u32 + 1;
         let mut writer = match part.take() {
@@ -285,8 +285,8 @@ fn write(
         }
         page.deleted.into_iter().for_each(|id| progress.manifest.leave_out(id));
         page.continues.into_iter().for_each(|(id, after)| progress.continue_pinned(id, after));
-        let is_cut = writer.has_entries() && cuts.contains(&page.next);
-        if writer.bytes() < part_bytes && !page.next.is_empty() && !is_cut {
+        let is_boundary = writer.has_entries() && split_keys.contains(&page.next);
+        if writer.bytes() < part_bytes && !page.next.is_empty() && !is_boundary {
             part = Some(writer);
             continue;
         }

@@ -394,8 +394,8 @@ fn load<T: DeserializeOwned>(path: &Location) -> Result<Option<(T, u32)>, Error>
 fn unseal<T: DeserializeOwned>(path: &Location, bytes: Vec<u8>) -> Result<(T, u32), Error> {
     let damaged = |why: &str| bad_file(format!("{path} is damaged: {why}; use another copy of this backup"));
     let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
-    let Some(cut) = text.rfind("crc32 ") else { return Err(damaged("it has no checksum: it is truncated")) };
-    let (json, line) = text.split_at(cut);
+    let Some(checksum_at) = text.rfind("crc32 ") else { return Err(damaged("it has no checksum: it is truncated")) };
+    let (json, line) = text.split_at(checksum_at);
     if line != checksum_line(json) {
         return Err(damaged("its checksum does not match"));
     }

@@ -27,7 +27,7 @@ pub struct DirectoryRestore {
     restore: Restore,
     data: PathBuf,
     /// The number of partitions that divide the key space evenly, and the split keys. `None` keeps the old cluster's split keys.
-    cut: Option<(u32, Vec<Bytes>)>,
+    partitioning: Option<(u32, Vec<Bytes>)>,
     replicas: u32,
     cluster_name: Option<String>,
     level_max: Option<Level>,
@@ -54,19 +54,27 @@ impl Restore {
     /// Restores everything in the backup into a data directory that is new or empty. Needs the default feature `rocksdb`.
     pub fn into_directory(self, data: impl Into<PathBuf>) -> DirectoryRestore {
         let data = data.into();
-        DirectoryRestore { restore: self, data, cut: None, replicas: 3, cluster_name: None, level_max: None, is_closed: false }
+        DirectoryRestore {
+            restore: self,
+            data,
+            partitioning: None,
+            replicas: 3,
+            cluster_name: None,
+            level_max: None,
+            is_closed: false,
+        }
     }
 }
 
 impl DirectoryRestore {
     /// Divides the key space evenly into this many partitions, instead of using the old split keys.
     pub fn partitions(self, count: u32) -> Self {
-        Self { cut: Some((count, Vec::new())), ..self }
+        Self { partitioning: Some((count, Vec::new())), ..self }
     }
 
     /// Uses these split keys instead of the old ones.
     pub fn boundaries(self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
-        Self { cut: Some((1, keys.into_iter().map(Into::into).collect())), ..self }
+        Self { partitioning: Some((1, keys.into_iter().map(Into::into).collect())), ..self }
     }
 
     /// Sets the number of replicas per partition, once the cluster has enough nodes. The default is 3.
@@ -121,14 +129,14 @@ impl DirectoryRestore {
 
     fn plan(&self, manifest: &Manifest) -> Plan {
         let cluster_name = self.cluster_name.clone().unwrap_or_else(|| manifest.cluster_name().to_owned());
-        let (partitions, boundaries) = self.cut.clone().unwrap_or_else(|| (1, manifest.boundaries.clone()));
+        let (partitions, boundaries) = self.partitioning.clone().unwrap_or_else(|| (1, manifest.boundaries.clone()));
         let mut rules = manifest.rules().unwrap_or_default();
         if self.is_closed {
             rules.head.mode = Mode::Closed;
         }
         Plan {
             partitions,
-            inherits_cut: self.cut.is_none() && !boundaries.is_empty(),
+            inherits_cut: self.partitioning.is_none() && !boundaries.is_empty(),
             boundaries,
             replicas: self.replicas,
             level_max: self.level_max,

@@ -7,7 +7,7 @@ use kontiki_backup::Location;
 
 use super::backup::ChoiceArgs;
 use crate::failure::Failure;
-use crate::settings::{self, Cut, TypedLocation};
+use crate::settings::{self, InitialPartitioning, TypedLocation};
 use crate::values::times::At;
 
 /// Parses the `--level-max` of `restore` and `recover`.
@@ -59,7 +59,7 @@ pub struct Restore {
     /// The new data directory.
     pub data: PathBuf,
     /// How to partition the new cluster. `None` keeps the partitioning of the old one.
-    pub cut: Option<Cut>,
+    pub partitioning: Option<InitialPartitioning>,
     /// The number of replicas per partition.
     pub replicas: u32,
     /// The new cluster's name. `None` keeps the old name.

@@ -8,7 +8,7 @@ use super::high::{HighArgs, Target, Task};
 use super::local::LocalCommand;
 use super::low::OutputFormat;
 use super::partition::PartitionTask;
-use crate::settings::{Cut, ServerSettings};
+use crate::settings::{InitialPartitioning, ServerSettings};
 
 /// A set of global options, by their long names.
 type Options = &'static [&'static str];
@@ -100,7 +100,9 @@ fn overruled(args: &HighArgs, option: &str) -> Option<&'static str> {
     let is_json = args.output == OutputFormat::Json;
     match (&args.task, option) {
         (Task::Server(settings), _) => overruled_in_server(settings, option),
-        (Task::Restore(restore), "encoding") if !matches!(restore.cut, Some(Cut::At(_))) => Some("without --boundaries"),
+        (Task::Restore(restore), "encoding") if !matches!(restore.partitioning, Some(InitialPartitioning::At(_))) => {
+            Some("without --boundaries")
+        }
         (Task::Export(export), "append") if export.target == Target::Stdout => Some("on standard output"),
         (Task::Get { raw: true, .. }, "output") if is_json => Some("with --raw, except on errors"),
         (Task::Completions(_) | Task::ManPages(_), "output") if is_json => Some("on this command, except on its errors"),
@@ -111,7 +113,7 @@ fn overruled(args: &HighArgs, option: &str) -> Option<&'static str> {
 fn overruled_in_server(settings: &ServerSettings, option: &str) -> Option<&'static str> {
     let has_etcd = settings.etcd.listen.is_some();
     match option {
-        "encoding" if !matches!(settings.cut, Some(Cut::At(_))) => Some("without --boundaries"),
+        "encoding" if !matches!(settings.partitioning, Some(InitialPartitioning::At(_))) => Some("without --boundaries"),
         "console-hosts" if settings.http.is_none() => Some("without --http"),
         "http-open" if settings.http.is_none() && !has_etcd => Some("without --http or --etcd"),
         _ if option.starts_with("etcd-") && !has_etcd => Some("without --etcd"),

@@ -21,7 +21,7 @@ use super::replicas::ReplicasChange;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::settings::{CredentialArgs, Cut, LogFormat, ServerSettings, SettingList, TypedLocation};
+use crate::settings::{CredentialArgs, InitialPartitioning, LogFormat, ServerSettings, SettingList, TypedLocation};
 use crate::values::NodeName;
 use crate::values::addresses::Addresses;
 
@@ -438,14 +438,14 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
             ));
         }
     };
-    let cut = match args.boundaries.join(",") {
-        keys if keys.trim_matches(',').is_empty() => args.partitions.map(Cut::Even),
-        keys => Some(Cut::at(&SettingList::Joined(keys), encoding)?),
+    let partitioning = match args.boundaries.join(",") {
+        keys if keys.trim_matches(',').is_empty() => args.partitions.map(InitialPartitioning::Even),
+        keys => Some(InitialPartitioning::at(&SettingList::Joined(keys), encoding)?),
     };
     let replicas = args.replicas;
     let cluster_name = args.cluster_name;
     let level_max = args.level_max;
-    Ok(Task::Restore(Restore { cut, from, is_chosen, data, replicas, cluster_name, level_max }))
+    Ok(Task::Restore(Restore { partitioning, from, is_chosen, data, replicas, cluster_name, level_max }))
 }
 
 fn backup(args: BackupArgs) -> Result<Task, Failure> {

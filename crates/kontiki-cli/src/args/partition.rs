@@ -80,7 +80,7 @@ impl PartitionCommand {
         Ok(match self {
             Self::List => PartitionTask::List,
             Self::Split(SplitArgs { at }) => {
-                let mut keys = at.iter().map(|typed| cut(typed, encoding)).collect::<Result<Vec<_>, _>>()?;
+                let mut keys = at.iter().map(|typed| split_key(typed, encoding)).collect::<Result<Vec<_>, _>>()?;
                 for key in &keys {
                     let checked = limits::check_split_key(&key::internal(NamespaceId::DEFAULT, key));
                     checked.map_err(|reject| Failure::usage(reject.to_string()))?;
@@ -96,7 +96,7 @@ impl PartitionCommand {
                 }
                 PartitionTask::Split(keys)
             }
-            Self::Merge(MergeArgs { at }) => PartitionTask::Merge(cut(&at, encoding)?),
+            Self::Merge(MergeArgs { at }) => PartitionTask::Merge(split_key(&at, encoding)?),
             Self::Settings(args) => {
                 let mut change = SettingsChange::default();
                 change.split_size = args.split_size;
@@ -109,7 +109,7 @@ impl PartitionCommand {
     }
 }
 
-fn cut(typed: &str, encoding: Encoding) -> Result<Bytes, Failure> {
+fn split_key(typed: &str, encoding: Encoding) -> Result<Bytes, Failure> {
     let key = encoding.decode("key of --at", typed)?;
     if key.is_empty() {
         return Err(Failure::usage("the key of --at is empty; give the first key of the right partition, 1 byte or more"));

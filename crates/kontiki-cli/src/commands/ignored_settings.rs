@@ -42,12 +42,12 @@ pub struct Given {
     /// The number of replicas per partition.
     pub replicas: Option<u32>,
     /// The split keys.
-    pub cuts: Option<Vec<Bytes>>,
+    pub split_keys: Option<Vec<Bytes>>,
 }
 
 /// Waits until the cluster exists, and warns about each setting in `given` that differs from what the cluster was created with.
 pub async fn settled(client: Client, given: Given) {
-    if given.replicas.is_none() && given.cuts.is_none() {
+    if given.replicas.is_none() && given.split_keys.is_none() {
         return;
     }
     for _ in 0..ASKED_MAX {
@@ -78,8 +78,9 @@ fn differing(given: &Given, map: &PartitionMap, replicas: u32) -> Vec<String> {
         ));
     }
     // Additional split keys are not a mistake, because the cluster may have split since its creation.
-    let cuts = cuts(map);
-    let missing: Vec<&Bytes> = given.cuts.iter().flatten().filter(|cut| cuts.binary_search(cut).is_err()).collect();
+    let split_keys = split_keys(map);
+    let missing: Vec<&Bytes> =
+        given.split_keys.iter().flatten().filter(|split_key| split_keys.binary_search(split_key).is_err()).collect();
     if let Some(first) = missing.first() {
         differing.push(format!(
             "partitions and boundaries have no effect once a cluster is created: this one lacks {} of their split keys, the \
@@ -92,11 +93,11 @@ fn differing(given: &Given, map: &PartitionMap, replicas: u32) -> Vec<String> {
 }
 
 /// Returns the cluster's split keys.
-fn cuts(map: &PartitionMap) -> Vec<Bytes> {
+fn split_keys(map: &PartitionMap) -> Vec<Bytes> {
     let starts = map.partitions.iter().filter_map(|held| key::split_internal(&held.range.start));
-    let mut cuts: Vec<_> = starts.map(|(_, user)| Bytes::copy_from_slice(user)).filter(|user| !user.is_empty()).collect();
-    cuts.sort();
-    cuts
+    let mut split_keys: Vec<_> = starts.map(|(_, user)| Bytes::copy_from_slice(user)).filter(|user| !user.is_empty()).collect();
+    split_keys.sort();
+    split_keys
 }
 
 #[cfg(test)]
@@ -118,8 +119,10 @@ mod tests {
         let of = |id, from: &[u8], to: &[u8]| Descriptor::new(PartitionId(id), KeyRange::new(start(from), start(to)), &[]);
         let map =
             PartitionMap { partitions: vec![of(2, b"", b"g"), of(3, b"g", b"p"), of(4, b"p", b"z")], ..PartitionMap::default() };
-        let at = |cuts: &[&'static str]| Some(cuts.iter().map(|cut| Bytes::from_static(cut.as_bytes())).collect());
-        let told = |replicas, cuts| differing(&Given { replicas, cuts }, &map, 3);
+        let at = |split_keys: &[&'static str]| {
+            Some(split_keys.iter().map(|split_key| Bytes::from_static(split_key.as_bytes())).collect())
+        };
+        let told = |replicas, split_keys| differing(&Given { replicas, split_keys }, &map, 3);
         assert_eq!(told(None, None), Vec::<String>::new());
         assert_eq!(told(Some(3), at(&["g", "p"])), Vec::<String>::new());
         let both = told(Some(5), at(&["h"]));

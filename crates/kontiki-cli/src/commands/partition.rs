@@ -65,13 +65,13 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
         old.chain(table).collect::<Vec<_>>().join("\n")
     };
     output.confirm(human, || {
-        let cuts: Vec<_> = done.iter().map(|(key, reshaped)| cut_json(key, reshaped, encoding)).collect();
+        let split_keys: Vec<_> = done.iter().map(|(key, reshaped)| boundary_json(key, reshaped, encoding)).collect();
         let partitions = touched.values().map(|descriptor| {
             let mut object = bounds_json(descriptor, encoding);
             object.insert("leader".to_owned(), leader_of(descriptor, &statuses).map(|node| node.0).into());
             object
         });
-        json!({ "cuts": cuts, "partitions": partitions.collect::<Vec<_>>() })
+        json!({ "cuts": split_keys, "partitions": partitions.collect::<Vec<_>>() })
     })
 }
 
@@ -99,7 +99,7 @@ async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> 
             _ => format!("no partition begins at {}; nothing to do", show_key(&key, encoding)),
         },
         || {
-            let mut object = cut_json(&key, &reshaped, encoding);
+            let mut object = boundary_json(&key, &reshaped, encoding);
             object.insert("gone".to_owned(), reshaped.gone.map(|gone| gone.0).into());
             let partitions = reshaped.partitions.iter().map(|descriptor| Value::Object(bounds_json(descriptor, encoding)));
             object.insert("partitions".to_owned(), partitions.collect());
@@ -116,7 +116,7 @@ fn unfinished(error: Error, again: &str) -> Failure {
     if is_unfinished { Failure::from(error).with_advice(again) } else { error.into() }
 }
 
-fn cut_json(key: &[u8], reshaped: &Reshaped, encoding: Encoding) -> Map<String, Value> {
+fn boundary_json(key: &[u8], reshaped: &Reshaped, encoding: Encoding) -> Map<String, Value> {
     let mut object = Map::new();
     encoding.add_field(&mut object, "at", key);
     object.insert("changed".to_owned(), reshaped.changed.into());

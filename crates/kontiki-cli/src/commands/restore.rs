@@ -11,7 +11,7 @@ use super::backup::{note, shown_in, time};
 use super::import::bar;
 use crate::args::{Restore, RestoreInto};
 use crate::output::{self, Output, Stop};
-use crate::settings::Cut;
+use crate::settings::InitialPartitioning;
 use crate::signals::Signals;
 use crate::text::for_shell;
 use crate::values::show_rows;
@@ -41,10 +41,10 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     super::server::raise_open_files();
     let bar = bar(None);
     let restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_directory(&asked.data).replicas(asked.replicas);
-    let mut restore = match asked.cut {
+    let mut restore = match asked.partitioning {
         None => restore,
-        Some(Cut::Even(count)) => restore.partitions(count),
-        Some(Cut::At(keys)) => restore.boundaries(keys),
+        Some(InitialPartitioning::Even(count)) => restore.partitions(count),
+        Some(InitialPartitioning::At(keys)) => restore.boundaries(keys),
     };
     restore = asked.cluster_name.into_iter().fold(restore, DirectoryRestore::cluster_name);
     restore = asked.level_max.into_iter().fold(restore, DirectoryRestore::level_max);

@@ -13,16 +13,16 @@ use super::systemd::Notifier;
 use super::{local, machine};
 use crate::failure::Failure;
 use crate::output::Stop;
-use crate::settings::{Credentials, Cut, Diagnostics, ServerSettings};
+use crate::settings::{Credentials, Diagnostics, InitialPartitioning, ServerSettings};
 use crate::signals::{Received, Signals};
 
 fn options(settings: ServerSettings) -> NodeOptions {
     let mut options = NodeOptions::default();
     options.engine.background_jobs_max = settings.background_jobs.unwrap_or_else(machine::default_background_jobs);
-    let (partitions, boundaries) = match settings.cut {
+    let (partitions, boundaries) = match settings.partitioning {
         None => (1, Vec::new()),
-        Some(Cut::Even(count)) => (count, Vec::new()),
-        Some(Cut::At(keys)) => (1, keys),
+        Some(InitialPartitioning::Even(count)) => (count, Vec::new()),
+        Some(InitialPartitioning::At(keys)) => (1, keys),
     };
     NodeOptions {
         data_dir: settings.data,
@@ -178,7 +178,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     ignored_settings::variables();
     announce_traces(&settings.diagnostics);
     let replicas = settings.replicas;
-    let is_cut = settings.cut.is_some();
+    let is_partitioned = settings.partitioning.is_some();
     let Credentials { secret, certificates, node_names, token: _ } = settings.credentials.load()?;
     let security = SecurityOptions {
         secret,
@@ -235,8 +235,10 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         serve_console(&node, &options, &console_hosts);
         bad_settings.iter().for_each(|problem| node.note_problem(problem.clone()));
         let scheduler = backups.start(&node, retention)?;
-        let settled =
-            tokio::spawn(ignored_settings::settled(node.client(), Given { replicas, cuts: is_cut.then(|| options.cuts()) }));
+        let settled = tokio::spawn(ignored_settings::settled(
+            node.client(),
+            Given { replicas, split_keys: is_partitioned.then(|| options.cuts()) },
+        ));
         let lost = tokio::select! {
             received = signals.next() => break (node, scheduler, received.signal),
             never = systemd.report_readiness(&node) => match never {},

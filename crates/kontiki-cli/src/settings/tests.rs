@@ -22,7 +22,7 @@ fn what_is_typed_wins_over_the_file_and_the_file_over_the_default() {
     assert_eq!(settings.listen, "0.0.0.0:1");
     assert_eq!(settings.http.as_deref(), Some("0.0.0.0:3"));
     assert_eq!((settings.snapshot_rate, settings.disk_reserve), (Some(8 << 20), Some(2 << 30)));
-    assert_eq!((settings.cluster_name.as_str(), settings.node_id, settings.cut), ("", NodeId(1), None));
+    assert_eq!((settings.cluster_name.as_str(), settings.node_id, settings.partitioning), ("", NodeId(1), None));
 }
 
 /// A setting, its accepted forms, and their expected meaning. Each form is tested as a string in the settings file, as a native
@@ -68,11 +68,16 @@ const CASES: &[Case] = &[
         actual: |s| s.join.join(" "),
         expected: "a:1 b:1",
     },
-    Case { name: "partitions", forms: &["8", " 8 ", "'8'"], actual: |s| format!("{:?}", s.cut), expected: "Some(Even(8))" },
+    Case {
+        name: "partitions",
+        forms: &["8", " 8 ", "'8'"],
+        actual: |s| format!("{:?}", s.partitioning),
+        expected: "Some(Even(8))",
+    },
     Case {
         name: "boundaries",
         forms: &["g,p", "g,p,", "'g,p'"],
-        actual: |s| format!("{:?}", s.cut),
+        actual: |s| format!("{:?}", s.partitioning),
         expected: "Some(At([b\"g\", b\"p\"]))",
     },
     Case { name: "replicas", forms: &["5", "'5'"], actual: |s| s.replicas.unwrap_or_default().to_string(), expected: "5" },
@@ -268,16 +273,23 @@ fn lists_of_the_file_may_be_lists_of_toml() {
     let text = "members = [\"2=b:1\", \"1=a:1\"]\nboundaries = [\"a,b\", \"c d\"]";
     let settings = merge(flag("zone", ""), text).expect("merges");
     assert_eq!(settings.members, [(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:1".to_owned())]);
-    assert_eq!(settings.cut, Some(Cut::At(vec![Bytes::from_static(b"a,b"), Bytes::from_static(b"c d")])), "keys are text");
+    assert_eq!(
+        settings.partitioning,
+        Some(InitialPartitioning::At(vec![Bytes::from_static(b"a,b"), Bytes::from_static(b"c d")])),
+        "keys are text"
+    );
     let table = merge(flag("zone", ""), "[members]\n1 = \"a:1\"\n2 = \"b:1\"").expect("merges");
     assert_eq!(table.members, settings.members);
 }
 
 #[test]
 fn of_what_excludes_each_other_the_nearer_source_wins_as_a_whole() {
-    let at = |key: &'static str| Some(Cut::At(vec![Bytes::from_static(key.as_bytes())]));
-    assert_eq!(merge(flag("partitions", "4"), "boundaries = [\"m\"]").expect("merges").cut, Some(Cut::Even(4)));
-    assert_eq!(merge(flag("boundaries", "m"), "partitions = 4").expect("merges").cut, at("m"));
+    let at = |key: &'static str| Some(InitialPartitioning::At(vec![Bytes::from_static(key.as_bytes())]));
+    assert_eq!(
+        merge(flag("partitions", "4"), "boundaries = [\"m\"]").expect("merges").partitioning,
+        Some(InitialPartitioning::Even(4))
+    );
+    assert_eq!(merge(flag("boundaries", "m"), "partitions = 4").expect("merges").partitioning, at("m"));
     let settings = merge(flag("join", "a:1"), "members = \"1=b:1\"").expect("merges");
     assert_eq!((settings.join.len(), settings.members.len()), (1, 0));
     let both = ServerArgs { join: vec!["a:1".to_owned()], from_environment: vec!["join".to_owned()], ..flag("members", "1=b:1") };

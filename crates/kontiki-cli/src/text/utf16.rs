@@ -41,7 +41,7 @@ pub fn decode(bytes: &[u8], order: Order) -> Result<String, String> {
     let mut text = BytesMut::new();
     take(&mut left, order, &mut text).map_err(|error| error.to_string())?;
     if !left.is_empty() {
-        return Err(cut().to_string());
+        return Err(truncated().to_string());
     }
     String::from_utf8(text.to_vec()).map_err(|error| error.to_string())
 }
@@ -61,7 +61,7 @@ fn take(left: &mut BytesMut, order: Order, text: &mut BytesMut) -> io::Result<()
     Ok(())
 }
 
-fn cut() -> io::Error {
+fn truncated() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "the text ends in the middle of a UTF-16 character")
 }
 
@@ -89,7 +89,7 @@ impl<R: AsyncBufRead + Unpin> AsyncRead for AsUtf8<R> {
             let read = ready!(Pin::new(&mut this.from).poll_fill_buf(context))?;
             let length = read.len();
             if length == 0 {
-                return Poll::Ready(if this.left.is_empty() { Ok(()) } else { Err(cut()) });
+                return Poll::Ready(if this.left.is_empty() { Ok(()) } else { Err(truncated()) });
             }
             this.left.extend_from_slice(read);
             Pin::new(&mut this.from).consume(length);
@@ -121,8 +121,8 @@ mod tests {
             runtime.block_on(reader.read_to_string(&mut read)).expect("reads");
             prop_assert_eq!(read, text);
             if !bytes.is_empty() {
-                let mut cut = AsUtf8::new(&bytes[..bytes.len() - 1], order);
-                prop_assert!(runtime.block_on(cut.read_to_string(&mut String::new())).is_err());
+                let mut truncated = AsUtf8::new(&bytes[..bytes.len() - 1], order);
+                prop_assert!(runtime.block_on(truncated.read_to_string(&mut String::new())).is_err());
             }
         }
     }

@@ -142,13 +142,13 @@ impl Pager {
             return Ok(ChangesPage { changes: Vec::new(), resume: None, version, token: Token::default() });
         }
         let page = router.changes_page(&self.left, version, self.client.call()).await;
-        let (served, cut) = page.map_err(Failure::into_call)?;
+        let (served, subrange) = page.map_err(Failure::into_call)?;
         let partition = served.partition;
         let seen = served.seen(&ReadLevel::Snapshot(version));
         let ReadData::Changes { changes, resume } = served.reply.data else {
             return Err(CallError::unavailable("the node answered with something other than changes"));
         };
-        self.left.range.start = resume.unwrap_or(cut.end);
+        self.left.range.start = resume.unwrap_or(subrange.end);
         self.done = self.left.range.start.is_empty() || self.left.range.is_empty();
         self.client.observe(partition, seen);
         let token = self.client.token_of(partition, seen);

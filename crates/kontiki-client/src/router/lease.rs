@@ -129,8 +129,8 @@ impl Router {
             Some(home) => Location::At(home, range.intersect(&map.partitions[home].range)),
             None => Location::Nowhere,
         };
-        let send = |target: &Target, cut: KeyRange, time| {
-            target.endpoint.lifetimes(target.route, cut.clone(), at, time).map_ok(|page| (page, cut)).boxed()
+        let send = |target: &Target, subrange: KeyRange, time| {
+            target.endpoint.lifetimes(target.route, subrange.clone(), at, time).map_ok(|page| (page, subrange)).boxed()
         };
         match self.perform(&mut call, Aim::LeaderFirst, place, send).await.map_err(Failure::into_call) {
             // An idle partition may not have reached version `at`. A snapshot read at that version advances its clock.

@@ -91,16 +91,16 @@ impl Router {
 
     /// Reads the next page of `scan.range` in scan direction, from the partition that currently holds those keys.
     pub(crate) async fn page(&self, scan: &Scan, level: &ReadLevel, mut call: Call) -> Result<(Served, KeyRange), Failure> {
-        let cut = parking_lot::Mutex::new(KeyRange::default());
+        let subrange = parking_lot::Mutex::new(KeyRange::default());
         let served = self
             .read(level, &mut call, |map| {
                 let Some(at) = near_end(map, scan) else { return Location::Nowhere };
                 let range = scan.range.intersect(&map.partitions[at].range);
-                *cut.lock() = range.clone();
+                *subrange.lock() = range.clone();
                 Location::At(at, Read::Scan(Scan { range, ..scan.clone() }))
             })
             .await?;
-        Ok((served, cut.into_inner()))
+        Ok((served, subrange.into_inner()))
     }
 
     /// Reads the first page of changes in `changes.range` at a version, from the partition that currently holds the start
@@ -111,16 +111,16 @@ impl Router {
         at: Version,
         mut call: Call,
     ) -> Result<(Served, KeyRange), Failure> {
-        let cut = parking_lot::Mutex::new(KeyRange::default());
+        let subrange = parking_lot::Mutex::new(KeyRange::default());
         let served = self
             .read(&ReadLevel::Snapshot(at), &mut call, |map| {
                 let Some(home) = map.index_of(&changes.range.start) else { return Location::Nowhere };
                 let range = changes.range.intersect(&map.partitions[home].range);
-                *cut.lock() = range.clone();
+                *subrange.lock() = range.clone();
                 Location::At(home, Read::Changes(Changes { range, ..changes.clone() }))
             })
             .await?;
-        Ok((served, cut.into_inner()))
+        Ok((served, subrange.into_inner()))
     }
 
     /// The clock of the partition that holds `key`.

@@ -65,12 +65,12 @@ impl Router {
         self.await_transactions(&mut call, None).await?;
         loop {
             let view = self.map.view();
-            let Some(cut) = reads.iter().map(|read| view.map.cut(&read.range)).collect::<Option<Vec<_>>>() else {
+            let Some(subranges) = reads.iter().map(|read| view.map.cut(&read.range)).collect::<Option<Vec<_>>>() else {
                 self.refresh_and_pause(&mut call, view.generation, "the map has no partition for the range yet").await?;
                 continue;
             };
             let mut groups = BTreeMap::<usize, Vec<ReadRange>>::new();
-            for (read, pieces) in reads.iter().zip(&cut) {
+            for (read, pieces) in reads.iter().zip(&subranges) {
                 for (at, range) in pieces {
                     groups.entry(*at).or_default().push(ReadRange { range: range.clone(), since: read.since });
                 }
@@ -82,7 +82,7 @@ impl Router {
             match try_join_all(asked).await {
                 Ok(clocks) => {
                     let Some(clocks) = clocks.into_iter().collect::<Option<BTreeMap<_, _>>>() else { return Ok(false) };
-                    for (read, pieces) in reads.iter_mut().zip(cut) {
+                    for (read, pieces) in reads.iter_mut().zip(subranges) {
                         read.since = read.since.max(pieces.iter().map(|(at, _)| clocks[at]).min().unwrap_or_default());
                     }
                     return Ok(true);

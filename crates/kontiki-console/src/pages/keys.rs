@@ -85,15 +85,15 @@ pub(super) fn form(query: &Query) -> Markup {
 /// Shows the key or prefix of the query, with a link to each folder that contains it.
 pub(super) fn path(query: &Query) -> Markup {
     let key = &query.key[..];
-    let mut cuts = vec![0];
-    cuts.extend((1..key.len()).filter(|end| key[end - 1] == b'/').take(CRUMBS_MAX));
+    let mut offsets = vec![0];
+    offsets.extend((1..key.len()).filter(|end| key[end - 1] == b'/').take(CRUMBS_MAX));
     html! {
         p.path {
             a href=(query.link_to_key("keys", b"")) { "All keys" }
-            @for pair in cuts.windows(2) {
+            @for pair in offsets.windows(2) {
                 a href=(query.link_to_key("keys", &key[..pair[1]])) { (layout::key(&key[pair[0]..pair[1]])) }
             }
-            @if !key.is_empty() { span { (layout::key(&key[cuts[cuts.len() - 1]..])) } }
+            @if !key.is_empty() { span { (layout::key(&key[offsets[offsets.len() - 1]..])) } }
         }
     }
 }

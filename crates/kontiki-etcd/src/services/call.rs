@@ -243,11 +243,11 @@ impl Call {
 
     /// Wraps a response stream so that it ends when the node stops, when etcd's authentication gets enabled, or when the caller
     /// requires a leader and there is none. The stream ends with an error that makes clients reconnect.
-    pub(super) fn until_cut_off(&self, answers: Messages) -> Messages {
+    pub(super) fn until_aborted(&self, answers: Messages) -> Messages {
         let store = self.store.clone();
         let needs_leader = self.needs_leader;
         let has_auth = self.identity.has_auth;
-        let cut_off = Box::pin(async move {
+        let aborted = Box::pin(async move {
             let mut leader = store.leader.subscribe();
             let leaderless = async {
                 loop {
@@ -267,7 +267,7 @@ impl Call {
             };
             store.ended.run_until_cancelled(ending).await.unwrap_or_else(stopped)
         });
-        let mut until = answers.take_until(cut_off);
+        let mut until = answers.take_until(aborted);
         let ended =
             stream::poll_fn(move |cx| until.poll_next_unpin(cx).map(|next| next.or_else(|| until.take_result().map(Err))));
         ended.boxed()

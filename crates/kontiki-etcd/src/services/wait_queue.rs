@@ -71,7 +71,7 @@ fn changes(call: &Call, ranges: Vec<KeyRange>, start_revision: Revision) -> BoxS
         let asked = WatchCreateRequest { key: start, range_end: end, start_revision, ..WatchCreateRequest::default() };
         Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(asked)) })
     };
-    let responses = call.until_cut_off(watch::watch(call.clone(), stream::iter(ranges).map(create).boxed()));
+    let responses = call.until_aborted(watch::watch(call.clone(), stream::iter(ranges).map(create).boxed()));
     let decode = |bytes: Bytes| WatchResponse::decode(bytes).map_err(|error| Status::internal(error.to_string()));
     let responses = responses.map(move |response| match decode(response?)? {
         WatchResponse { canceled: true, compact_revision: 0, cancel_reason, .. } => Err(Status::unknown(cancel_reason)),

@@ -36,7 +36,7 @@ impl Sample {
 /// The split key or hot key found in two consecutive sampling windows.
 #[derive(Clone, Debug)]
 pub(super) enum Finding {
-    Cut {
+    Split {
         at: Bytes,
         left_percent: u64,
     },
@@ -86,9 +86,9 @@ impl SplitKeyFinder {
         self.seen = 0;
         let best = window.best();
         self.finding = match (self.before.take(), &best) {
-            (Some(Finding::Cut { at, .. }), Some(_)) if window.smaller_side(&at).is_some() => best.clone(),
+            (Some(Finding::Split { at, .. }), Some(_)) if window.smaller_side(&at).is_some() => best.clone(),
             // A newly found split key is not reported until the next window confirms it.
-            (Some(Finding::Key(_)), Some(Finding::Cut { .. })) | (None, _) | (_, None) => None,
+            (Some(Finding::Key(_)), Some(Finding::Split { .. })) | (None, _) | (_, None) => None,
             (Some(_), Some(_)) => window.middle(),
         };
         self.before = best;
@@ -128,7 +128,7 @@ impl Window {
         let good = self.firsts.iter().filter_map(|at| Some((self.smaller_side(at)?, at)));
         let Some((_, at)) = good.max() else { return self.middle() };
         let (left, right) = self.sides(at);
-        Some(Finding::Cut { at: at.clone(), left_percent: (left * 100 / (left + right)) as u64 })
+        Some(Finding::Split { at: at.clone(), left_percent: (left * 100 / (left + right)) as u64 })
     }
 
     fn middle(&self) -> Option<Finding> {

@@ -59,8 +59,8 @@ impl Space {
     /// Converts an internal range to a user range, clipped to the namespace.
     pub fn user_range(self, range: &KeyRange) -> Result<(Bytes, Bytes), Reject> {
         let whole = KeyRange::namespace(self.0);
-        let cut = range.intersect(&whole);
-        let end = if cut.end == whole.end { Bytes::new() } else { self.user_key(&cut.end)? };
-        Ok((self.user_key(&cut.start)?, end))
+        let subrange = range.intersect(&whole);
+        let end = if subrange.end == whole.end { Bytes::new() } else { self.user_key(&subrange.end)? };
+        Ok((self.user_key(&subrange.start)?, end))
     }
 }

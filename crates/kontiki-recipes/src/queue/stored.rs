@@ -106,8 +106,8 @@ pub(super) fn new_value(order_key: &[u8], body: &[u8]) -> Result<Bytes, Error> {
 }
 
 fn encode(failures: u32, order_key: &[u8], error: &str, body: &[u8]) -> Bytes {
-    let cut = (0..=error.len().min(ERROR_BYTES_MAX)).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0);
-    let error = &error.as_bytes()[..cut];
+    let end = (0..=error.len().min(ERROR_BYTES_MAX)).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0);
+    let error = &error.as_bytes()[..end];
     let length = |part: &[u8]| (part.len() as u16).to_be_bytes();
     [&[FORMAT][..], &failures.to_be_bytes(), &length(order_key), order_key, &length(error), error, body].concat().into()
 }

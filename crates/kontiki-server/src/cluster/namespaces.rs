@@ -29,8 +29,8 @@ use kontiki_placement::load::Periods;
 use crate::cluster::access::succession;
 use crate::state::this_node::ThisNode;
 
-/// Runs until the node stops. `cuts` says whether this node may split partitions automatically.
-pub(crate) async fn run(this: ThisNode, periods: Periods, cuts: bool) {
+/// Runs until the node stops. `may_split` says whether this node may split partitions automatically.
+pub(crate) async fn run(this: ThisNode, periods: Periods, may_split: bool) {
     let all = async {
         // The sender lives as long as the node.
         let _ = this.access().adopted.subscribe().wait_for(|_| this.tenants().is_used()).await.map(drop);
@@ -43,7 +43,7 @@ pub(crate) async fn run(this: ThisNode, periods: Periods, cuts: bool) {
             reached::run(&this, periods.tick),
             purge::run(&this, periods.tick),
             succession::run(&this, periods.tick),
-            upkeep::run(&this, periods, cuts)
+            upkeep::run(&this, periods, may_split)
         )
     };
     this.stopping().run_until_cancelled(Box::pin(all)).await;

@@ -112,9 +112,14 @@ impl<'a> Reshaper<'a> {
         system_write::write(self.system, vec![is_known], ops).await
     }
 
-    /// Merges two adjacent partitions that are on the same nodes, and returns the merged partition. With `spares_cuts`, the
-    /// merge is refused if a user requested the split between them.
-    pub(crate) async fn merge(&self, left: &Descriptor, right: &Descriptor, spares_cuts: bool) -> Result<Descriptor, CallError> {
+    /// Merges two adjacent partitions that are on the same nodes, and returns the merged partition. With `keeps_manual_splits`,
+    /// the merge is refused if a user requested the split between them.
+    pub(crate) async fn merge(
+        &self,
+        left: &Descriptor,
+        right: &Descriptor,
+        keeps_manual_splits: bool,
+    ) -> Result<Descriptor, CallError> {
         [left, right].into_iter().try_for_each(|half| check_may_reshape(half, half.epoch))?;
         let is_beside =
             |of: &Descriptor, other: &Descriptor| of.replicas.iter().all(|replica| other.replica_on(replica.node).is_some());
@@ -122,7 +127,7 @@ impl<'a> Reshaper<'a> {
             return Err(CallError::unavailable(format!("{} and {} are not neighbours on the same nodes", left.id, right.id)));
         }
         let (_turn, held) = self.turn(&[left, right]).await?;
-        if spares_cuts && held.partitioning.cuts.contains(&right.range.start) {
+        if keeps_manual_splits && held.partitioning.cuts.contains(&right.range.start) {
             return Err(CallError::unavailable("a user has requested this split key meanwhile"));
         }
         // Until the first split, the next partition id is derived from the highest id in the map. Record it now, so that the

@@ -180,9 +180,9 @@ impl KvService {
         &self,
         pages: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<T, Status>> {
-        let ended = self.local.this().cut().clone();
+        let ended = self.local.this().aborting().clone();
         let ending = stream::once(async move { ended.is_cancelled().then(|| Err(Status::unavailable("the node is stopping"))) });
-        let until_stopped = pages.take_until(self.local.this().cut().clone().cancelled_owned());
+        let until_stopped = pages.take_until(self.local.this().aborting().clone().cancelled_owned());
         until_stopped.chain(ending.filter_map(std::future::ready)).boxed()
     }
 

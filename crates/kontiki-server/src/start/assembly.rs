@@ -146,7 +146,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         metrics: Metrics::new(member.access.tenants.clone()),
         slow_calls: SlowCalls::new(more.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
         stopping: ports.stopping.clone(),
-        cut: ports.cut.clone(),
+        aborting: ports.aborting.clone(),
     };
     (ThisNode::new(parts, ground.groups.clone(), ground.engine()), audit_rows)
 }
@@ -205,9 +205,10 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
 impl Assembled {
     /// Takes over the duty to stop everything, and returns the sockets that are not served yet.
     fn new(this: ThisNode, clients: Clients, ports: Ports, ground: Ground, own: Option<&OwnRuntime>) -> (Self, Sockets) {
-        let Ports { sockets, probes, http, cut, until_it_runs, .. } = ports;
+        let Ports { sockets, probes, http, aborting, until_it_runs, .. } = ports;
         let ended = CancellationToken::new();
-        let mut running = Running::new(this.clone(), cut, ground, (ended.clone().drop_guard(), own.map(|own| own.users.token())));
+        let mut running =
+            Running::new(this.clone(), aborting, ground, (ended.clone().drop_guard(), own.map(|own| own.users.token())));
         until_it_runs.into_iter().for_each(|guard| drop(guard.disarm()));
         let (serving, http_addr) = http.unzip();
         running.tasks.extend(serving);
@@ -239,7 +240,7 @@ impl Assembled {
             let services = grpc::Services::new(this.clone(), client.clone(), this.metrics().clone(), links.peers.clone())?;
             let acceptor = acceptor(this.access().guard.clone(), this, options);
             let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
-            let incoming = Incoming::new(sockets.grpc, acceptor, places, this.cut().clone());
+            let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting().clone());
             this.monitor_port(incoming.limit.clone());
             self.run([
                 tokio::spawn(grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)),

@@ -314,7 +314,7 @@ impl NodeBuilder {
     /// which of them a user requested, so the cluster starts with merging off. Has no effect on an existing cluster.
     #[doc(hidden)]
     pub fn inherited_boundaries(mut self, is_inherited: bool) -> Self {
-        self.more.inherits_cuts = is_inherited;
+        self.more.inherits_split_keys = is_inherited;
         self
     }
 

@@ -180,7 +180,7 @@ pub(super) fn start(
         let share = if served.is_monitoring_only { reserved / for_metrics } else { (places - reserved) / for_api };
         let is_tls_only = served.scheme == Scheme::Https;
         let acceptor = acceptor(guard.clone(), this, options).map(|acceptor| Acceptor { is_tls_only, ..acceptor });
-        let connections = Incoming::new(listener, acceptor, share, this.cut().clone());
+        let connections = Incoming::new(listener, acceptor, share, this.aborting().clone());
         this.monitor_port(connections.limit.clone());
         incoming.push(connections.into_stream().map_ok(move |connection| (connection, served)).boxed());
     }

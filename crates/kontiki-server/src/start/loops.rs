@@ -107,8 +107,8 @@ impl Loops<'_> {
         let policy = LeaderPolicy::new(spreads_leaders, settings.more.leader_zone.clone(), dirs.measuring());
         let plan = bootstrap::Plan {
             members: member.identity.members_now(&member.addr, options),
-            cuts: options.cuts(),
-            inherits_cuts: settings.more.inherits_cuts,
+            split_keys: options.cuts(),
+            inherits_split_keys: settings.more.inherits_split_keys,
             replicas: options.replicas,
             gathers_leaders: options.balance && !spreads_leaders,
             is_list_plain: settings.is_list_plain,

@@ -54,7 +54,7 @@ pub(crate) struct Running {
     /// Loops and services.
     pub(crate) tasks: Vec<JoinHandle<()>>,
     /// Cancelling this token closes the connections and aborts any remaining work.
-    cut: CancellationToken,
+    aborting: CancellationToken,
     ground: Ground,
     /// The node's runtime. The handle is kept because the node may be dropped outside the runtime.
     runtime: Handle,
@@ -244,7 +244,7 @@ async fn hand_over(own: NodeId, group: Group, turn: usize) {
 /// get an error immediately, and keep no files open.
 struct Unstopped {
     this: ThisNode,
-    cut: CancellationToken,
+    aborting: CancellationToken,
 }
 
 impl Unstopped {
@@ -258,16 +258,16 @@ impl Drop for Unstopped {
     fn drop(&mut self) {
         if !self.this.stopping().is_cancelled() {
             self.this.stopping().cancel();
-            self.cut.cancel();
+            self.aborting.cancel();
             self.this.release();
         }
     }
 }
 
 impl Running {
-    pub(crate) fn new(this: ThisNode, cut: CancellationToken, ground: Ground, alive: Alive) -> Self {
-        let tasks = vec![tokio::spawn(Unstopped { this: this.clone(), cut: cut.clone() }.stay())];
-        Self { this, tasks, cut, ground, runtime: Handle::current(), alive }
+    pub(crate) fn new(this: ThisNode, aborting: CancellationToken, ground: Ground, alive: Alive) -> Self {
+        let tasks = vec![tokio::spawn(Unstopped { this: this.clone(), aborting: aborting.clone() }.stay())];
+        Self { this, tasks, aborting, ground, runtime: Handle::current(), alive }
     }
 
     /// Stops the node gracefully. Runs to completion even if the caller stops waiting.
@@ -292,7 +292,7 @@ impl Running {
     /// Stops the node immediately, in the background. The handle completes when the directory has been released.
     pub(crate) fn abandon(self) -> JoinHandle<()> {
         self.this.stopping().cancel();
-        self.cut.cancel();
+        self.aborting.cancel();
         let leaving = ending::begin();
         self.runtime.clone().spawn(async move {
             self.end().await;
@@ -317,8 +317,8 @@ impl Running {
 
     /// Stops all tasks, aborting them if necessary, and releases the data directory.
     async fn end(self) {
-        let Self { this, tasks, cut, ground, runtime: _, alive } = self;
-        cut.cancel();
+        let Self { this, tasks, aborting, ground, runtime: _, alive } = self;
+        aborting.cancel();
         let deadline = Instant::now() + END_TIMEOUT;
         for mut task in tasks {
             if timeout_at(deadline, &mut task).await.is_err() {

@@ -34,7 +34,7 @@ pub(super) struct BuilderOptions {
     pub(super) memory: MemorySettings,
     pub(super) explicit: Explicit,
     pub(super) threads: Threads,
-    pub(super) inherits_cuts: bool,
+    pub(super) inherits_split_keys: bool,
     pub(super) slow_call: Option<Duration>,
     pub(super) check_period: Option<Duration>,
     pub(super) naming: Naming,
@@ -82,7 +82,7 @@ pub(super) struct Ports {
     /// The task that serves HTTP, and its address.
     pub(super) http: Option<(JoinHandle<()>, String)>,
     pub(super) stopping: CancellationToken,
-    pub(super) cut: CancellationToken,
+    pub(super) aborting: CancellationToken,
     /// If the start fails or is cancelled, these guards stop whatever is already being served.
     pub(super) until_it_runs: [DropGuard; 2],
 }
@@ -91,17 +91,17 @@ impl Ports {
     pub(super) async fn open(Settings { env, options, tls_only, .. }: &Settings) -> Result<Self, Error> {
         let mut sockets = Sockets::take(env, options, *tls_only).await?;
         let stopping = CancellationToken::new();
-        let cut = CancellationToken::new();
-        let until_it_runs = [stopping.clone().drop_guard(), cut.clone().drop_guard()];
+        let aborting = CancellationToken::new();
+        let until_it_runs = [stopping.clone().drop_guard(), aborting.clone().drop_guard()];
         let probes = Probes::new(&options.security);
         // Build the TLS acceptor even without an HTTP port, so that wrong credentials are detected before the directory is partly
         // initialized.
         let acceptor = http_acceptor(env, options, &sockets)?;
         let http = sockets.http.take().map(|(listener, addr)| {
-            let incoming = Incoming::new(listener, acceptor, sockets.descriptors_max / HTTP_SHARE, cut.clone());
+            let incoming = Incoming::new(listener, acceptor, sockets.descriptors_max / HTTP_SHARE, aborting.clone());
             (tokio::spawn(http::serve(incoming, probes.clone(), stopping.clone())), addr)
         });
-        Ok(Self { sockets, probes, http, stopping, cut, until_it_runs })
+        Ok(Self { sockets, probes, http, stopping, aborting, until_it_runs })
     }
 }
 

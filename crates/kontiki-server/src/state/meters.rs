@@ -68,9 +68,9 @@ pub(crate) struct Meter {
 pub(crate) struct SizeFigures {
     pub(crate) bytes: u64,
     pub(crate) stored_bytes: u64,
-    pub(crate) cut: Option<Bytes>,
-    pub(crate) stored_cut: Option<Bytes>,
-    pub(crate) lease_cut: Option<Bytes>,
+    pub(crate) split_key: Option<Bytes>,
+    pub(crate) stored_split_key: Option<Bytes>,
+    pub(crate) lease_split_key: Option<Bytes>,
     pub(crate) writes_at_end: bool,
 }
 

@@ -156,7 +156,7 @@ pub(crate) struct Parts {
     /// Set when the node begins to stop and accepts no new work.
     pub stopping: CancellationToken,
     /// Set when the stopping node aborts its remaining work.
-    pub cut: CancellationToken,
+    pub aborting: CancellationToken,
 }
 
 impl ThisNode {
@@ -478,8 +478,8 @@ impl ThisNode {
     }
 
     /// Set when the stopping node aborts its remaining work.
-    pub(crate) fn cut(&self) -> &CancellationToken {
-        &self.inner.parts.cut
+    pub(crate) fn aborting(&self) -> &CancellationToken {
+        &self.inner.parts.aborting
     }
 
     /// Records why a replica could not be opened. `None` records that it has now been opened.

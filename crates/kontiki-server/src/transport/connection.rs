@@ -19,21 +19,21 @@ use crate::state::origin::{Link, Origin};
 pub(crate) struct Connection {
     io: Box<dyn Io>,
     link: Arc<Link>,
-    cut: BoxFuture<'static, ()>,
-    is_cut: bool,
+    abort: BoxFuture<'static, ()>,
+    is_aborted: bool,
     /// The connection's slot in its port's connection limit, released when the connection ends.
     _place: Option<OwnedSemaphorePermit>,
 }
 
 impl Connection {
-    /// Wraps `io` so that it closes when `cut` completes.
+    /// Wraps `io` so that it closes when `abort` completes.
     pub(super) fn new(
         io: Box<dyn Io>,
         link: Arc<Link>,
-        cut: impl Future<Output = ()> + Send + 'static,
+        abort: impl Future<Output = ()> + Send + 'static,
         place: Option<OwnedSemaphorePermit>,
     ) -> Self {
-        Self { io, link, cut: cut.boxed(), is_cut: false, _place: place }
+        Self { io, link, abort: abort.boxed(), is_aborted: false, _place: place }
     }
 
     /// The other end of the connection.
@@ -48,9 +48,9 @@ impl Connection {
         written
     }
 
-    fn poll_cut(&mut self, cx: &mut Context<'_>) -> bool {
-        self.is_cut = self.is_cut || self.cut.as_mut().poll(cx).is_ready();
-        self.is_cut
+    fn poll_abort(&mut self, cx: &mut Context<'_>) -> bool {
+        self.is_aborted = self.is_aborted || self.abort.as_mut().poll(cx).is_ready();
+        self.is_aborted
     }
 }
 
@@ -65,8 +65,8 @@ impl Connected for Connection {
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         // Report end of file, as if the peer had closed the connection. A read is always pending here, so the reader is woken
-        // when `cut` completes.
-        if self.poll_cut(cx) {
+        // when `abort` completes.
+        if self.poll_abort(cx) {
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
@@ -80,7 +80,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if self.is_cut {
+        if self.is_aborted {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let written = Pin::new(&mut self.io).poll_write(cx, buf);
@@ -88,7 +88,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        if self.is_cut {
+        if self.is_aborted {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let written = Pin::new(&mut self.io).poll_write_vectored(cx, bufs);
@@ -100,7 +100,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.is_cut {
+        if self.is_aborted {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         Pin::new(&mut self.io).poll_flush(cx)

@@ -61,18 +61,19 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// Accepts connections from `listener`, with at most `connections_max` open at a time. All of them close when `cut` is
+    /// Accepts connections from `listener`, with at most `connections_max` open at a time. All of them close when `abort` is
     /// cancelled.
     pub(crate) fn new(
         listener: Box<dyn Listener>,
         acceptor: Option<Acceptor>,
         connections_max: u64,
-        cut: CancellationToken,
+        abort: CancellationToken,
     ) -> Self {
         let places_max = usize::try_from(connections_max).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
         let places = Arc::new(Semaphore::new(places_max));
         let limit = Arc::new(PortLimit::new(listener.local_addr().unwrap_or_default(), places_max));
-        let port = Port { listener, cut: cut.clone(), places, limit: limit.clone(), warned_at: None, newcomers: VecDeque::new() };
+        let port =
+            Port { listener, abort: abort.clone(), places, limit: limit.clone(), warned_at: None, newcomers: VecDeque::new() };
         let connections = match acceptor.map(Arc::new) {
             None => stream::unfold(port, |mut port| async { Some((port.next_plain().await, port)) }).boxed(),
             Some(acceptor) => {
@@ -83,10 +84,10 @@ impl Incoming {
                 handshakes.buffer_unordered(2 * NEWCOMERS_MAX).filter_map(|done| future::ready(done.ok().flatten())).boxed()
             }
         };
-        Self { connections: connections.take_until(cut.cancelled_owned()).boxed(), limit }
+        Self { connections: connections.take_until(abort.cancelled_owned()).boxed(), limit }
     }
 
-    /// Returns the connections as a stream. It ends when `cut` is cancelled.
+    /// Returns the connections as a stream. It ends when `abort` is cancelled.
     pub(crate) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> + Send {
         self.connections.map(Ok)
     }
@@ -95,7 +96,7 @@ impl Incoming {
 /// A recent connection, which may be evicted.
 struct Newcomer {
     since: Instant,
-    cut: CancellationToken,
+    abort: CancellationToken,
     /// The connection's link. The cell is empty during the handshake, and is dropped when the connection ends.
     link: Weak<OnceLock<Arc<Link>>>,
 }
@@ -105,7 +106,7 @@ impl Newcomer {
     fn evict(self) -> bool {
         let is_stranger = self.link.upgrade().is_some_and(|link| link.get().is_none_or(|link| link.admitted.get().is_none()));
         if is_stranger {
-            self.cut.cancel();
+            self.abort.cancel();
         }
         is_stranger
     }
@@ -114,7 +115,7 @@ impl Newcomer {
 /// A listener and the slots for its connections.
 struct Port {
     listener: Box<dyn Listener>,
-    cut: CancellationToken,
+    abort: CancellationToken,
     /// One permit for each connection that may be open.
     places: Arc<Semaphore>,
     limit: Arc<PortLimit>,
@@ -125,27 +126,27 @@ struct Port {
 impl Port {
     async fn next_plain(&mut self) -> Connection {
         let (Accepted { io, peer }, place) = self.accept().await;
-        Connection::new(io, Link::new(&peer.addr, Proof::PLAIN), self.cut.child_token().cancelled_owned(), place)
+        Connection::new(io, Link::new(&peer.addr, Proof::PLAIN), self.abort.child_token().cancelled_owned(), place)
     }
 
     /// Accepts a connection, and returns the future that performs its TLS handshake.
     async fn next_guarded(&mut self, acceptor: Arc<Acceptor>) -> impl Future<Output = Option<Connection>> + use<> {
         let (accepted, place) = self.accept().await;
-        let cut = self.cut.child_token();
+        let abort = self.abort.child_token();
         let slot = Arc::new(OnceLock::new());
-        self.newcomers.push_back(Newcomer { since: Instant::now(), cut: cut.clone(), link: Arc::downgrade(&slot) });
+        self.newcomers.push_back(Newcomer { since: Instant::now(), abort: abort.clone(), link: Arc::downgrade(&slot) });
         if self.newcomers.len() > NEWCOMERS_MAX {
             self.newcomers.pop_front().map(Newcomer::evict);
         }
         async move {
-            let (io, link, lasts) = cut.run_until_cancelled(acceptor.accept(accepted)).await??;
+            let (io, link, lasts) = abort.run_until_cancelled(acceptor.accept(accepted)).await??;
             let own = slot.get_or_init(|| link.clone()).clone();
             let ended = async move {
                 let refused = async {
                     own.refused.notified().await;
                     sleep(REFUSED_TIME).await;
                 };
-                let _ = timeout(lasts, cut.run_until_cancelled(refused)).await;
+                let _ = timeout(lasts, abort.run_until_cancelled(refused)).await;
                 drop(slot);
             };
             Some(Connection::new(io, link, ended, place))

@@ -74,7 +74,7 @@ pub(crate) async fn commit(
         return answer(this, earlier).await;
     }
 
-    let run = this.cut().clone().run_until_cancelled_owned(Box::pin(coordinator.run()));
+    let run = this.aborting().clone().run_until_cancelled_owned(Box::pin(coordinator.run()));
     // The coordinator has its own span, because it resolves the locks after the call has ended.
     tokio::spawn(tracing::debug_span!(target: TRACE_TARGET, "coordinate").in_scope(|| inherit(run)));
     answer(this, phases).await

@@ -151,7 +151,7 @@ impl Sample {
 }
 
 /// Divides `[from, to)` into parts at file boundaries. `files` lists the first key and the size of each file, in order.
-pub(super) fn cut(from: &[u8], to: &[u8], files: &[(Vec<u8>, u64)], part_bytes: u64) -> Vec<Part> {
+pub(super) fn divide(from: &[u8], to: &[u8], files: &[(Vec<u8>, u64)], part_bytes: u64) -> Vec<Part> {
     let mut parts = Vec::new();
     let mut open = Part { from: from.to_vec(), to: to.to_vec(), bytes: 0 };
     for (start, bytes) in files {
@@ -182,14 +182,14 @@ mod tests {
 
     #[test]
     fn parts_follow_each_other_and_end_where_a_file_begins() {
-        assert_eq!(shown(&cut(b"a", b"z", &[], 10)), "a-z:0");
-        assert_eq!(shown(&cut(b"a", b"", &files(&[("b", 4)]), 10)), "a-:4");
+        assert_eq!(shown(&divide(b"a", b"z", &[], 10)), "a-z:0");
+        assert_eq!(shown(&divide(b"a", b"", &files(&[("b", 4)]), 10)), "a-:4");
         assert_eq!(
-            shown(&cut(b"a", b"z", &files(&[("b", 9), ("c", 1), ("d", 9), ("d", 5), ("e", 1)]), 10)),
+            shown(&divide(b"a", b"z", &files(&[("b", 9), ("c", 1), ("d", 9), ("d", 5), ("e", 1)]), 10)),
             "a-d:10 d-e:14 e-z:1"
         );
         // Many versions of one key can fill several files that all start with that key. No part may be empty.
-        assert_eq!(shown(&cut(b"a", b"z", &files(&[("a", 20), ("a", 20), ("b", 1)]), 10)), "a-b:40 b-z:1");
+        assert_eq!(shown(&divide(b"a", b"z", &files(&[("a", 20), ("a", 20), ("b", 1)]), 10)), "a-b:40 b-z:1");
     }
 
     #[test]

@@ -268,7 +268,7 @@ impl Engine for MemoryEngine {
         let inside = disk.durable.range::<[u8], _>((Bound::Included(from), Bound::Unbounded));
         let inside = inside.take_while(|(key, _)| to.is_empty() || key.as_ref() < to);
         let records: Vec<_> = inside.map(|(key, value)| (key.to_vec(), (key.len() + value.len()) as u64)).collect();
-        Ok(garbage::cut(from, to, &records, part_bytes))
+        Ok(garbage::divide(from, to, &records, part_bytes))
     }
 
     fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault> {

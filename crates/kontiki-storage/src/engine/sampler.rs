@@ -189,17 +189,17 @@ impl<'a> Sampler<'a> {
         let Some(at) = from.iter().zip(&last).position(|(first, last)| first != last) else { return Ok(None) };
         let mut middle = last[..=at].to_vec();
         middle[at] -= last[at].saturating_sub(from[at]) / 2;
-        let Some((cut, cut_bytes)) = self.find(from, to, |cursor| cursor.seek(&middle))? else { return Ok(None) };
+        let Some((split_key, split_key_bytes)) = self.find(from, to, |cursor| cursor.seek(&middle))? else { return Ok(None) };
 
         // The index may count a block on the wrong side of the cut, so each half weighs at least a part of one. A block holds a
         // whole record, which is assumed to compress as much as the cells have shrunk.
-        let block_bytes = cut_bytes * self.cell_bytes / CELL_BYTES;
+        let block_bytes = split_key_bytes * self.cell_bytes / CELL_BYTES;
         let doubt_bytes = (block_bytes / 4).min(table_bytes / 4).max(self.cell_bytes / 32);
-        let left_bytes = self.engine.table_bytes(from, &cut)?.min(*table_bytes);
+        let left_bytes = self.engine.table_bytes(from, &split_key)?.min(*table_bytes);
         let left_weight = left_bytes.clamp(doubt_bytes, table_bytes - doubt_bytes);
 
-        let left = Slice { from: from.clone(), to: cut.clone(), table_bytes: left_bytes, last: None };
-        let right = Slice { from: cut, to: to.clone(), table_bytes: table_bytes - left_bytes, last: Some(last) };
+        let left = Slice { from: from.clone(), to: split_key.clone(), table_bytes: left_bytes, last: None };
+        let right = Slice { from: split_key, to: to.clone(), table_bytes: table_bytes - left_bytes, last: Some(last) };
         Ok(Some((left, right, left_weight as f64 / *table_bytes as f64)))
     }
 

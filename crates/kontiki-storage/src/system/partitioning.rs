@@ -12,7 +12,7 @@ use crate::machine::MachineReader;
 
 const NEXT: &[u8] = b"next-partition";
 const SETTINGS: &[u8] = b"partitioning";
-const CUT: &[u8] = b"cut/";
+const SPLIT_KEY: &[u8] = b"cut/";
 const REASON: &[u8] = b"reason/";
 const MERGE_UNKNOWN: &[u8] = b"merge-unknown";
 
@@ -31,8 +31,14 @@ impl Partitioning {
     /// Reads all fields at one version.
     pub fn read(reader: &MachineReader) -> Result<Self, Fault> {
         let at = reader.clock();
-        let cuts = rows(reader, prefixed(CUT), at)?.into_iter().map(|row| row.key.slice(NAMESPACE_PREFIX_BYTES + CUT.len()..));
-        Ok(Self { next: value(reader, named(NEXT), at)?, settings: value(reader, named(SETTINGS), at)?, cuts: cuts.collect() })
+        let split_keys = rows(reader, prefixed(SPLIT_KEY), at)?
+            .into_iter()
+            .map(|row| row.key.slice(NAMESPACE_PREFIX_BYTES + SPLIT_KEY.len()..));
+        Ok(Self {
+            next: value(reader, named(NEXT), at)?,
+            settings: value(reader, named(SETTINGS), at)?,
+            cuts: split_keys.collect(),
+        })
     }
 
     /// Returns a compare-and-swap that sets the partition id for the next split's child, if that id is unchanged since it was
@@ -49,12 +55,12 @@ impl Partitioning {
 
 /// Records a split key that a user has requested.
 pub fn put_cut(at: &[u8]) -> Op<Bytes> {
-    Op::Put { key: named(&[CUT, at].concat()), value: Bytes::new() }
+    Op::Put { key: named(&[SPLIT_KEY, at].concat()), value: Bytes::new() }
 }
 
 /// Removes a split key that a user has requested.
 pub fn delete_cut(at: &[u8]) -> Op<Bytes> {
-    Op::Delete { key: named(&[CUT, at].concat()) }
+    Op::Delete { key: named(&[SPLIT_KEY, at].concat()) }
 }
 
 /// Reads the reason for each split key that the cluster has chosen. After a merge removes a boundary, its record may remain until

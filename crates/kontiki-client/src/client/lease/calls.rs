@@ -153,7 +153,8 @@ impl Client {
         if range.is_empty() || router.map.view().map.level < Level::LEASES {
             return Ok((Vec::new(), None));
         }
-        let ((page, resume), cut) = router.lifetimes(&range, version, self.call()).await.map_err(|error| self.failed(error))?;
-        Ok((page, resume.or_else(|| (cut.end != range.end).then(|| user(&cut.end)))))
+        let ((page, resume), subrange) =
+            router.lifetimes(&range, version, self.call()).await.map_err(|error| self.failed(error))?;
+        Ok((page, resume.or_else(|| (subrange.end != range.end).then(|| user(&subrange.end)))))
     }
 }

@@ -88,9 +88,9 @@ impl Transaction {
     /// Returns whether a range is known to have had no write between the oldest read and its own.
     async fn was_quiet(&self, read: &ReadRange) -> bool {
         let asked = Changes { range: read.range.clone(), after: self.oldest, rows_max: 1, bytes_max: 1 };
-        let Ok((served, cut)) = self.client.router().changes_page(&asked, read.since, self.read_calls()()).await else {
+        let Ok((served, subrange)) = self.client.router().changes_page(&asked, read.since, self.read_calls()()).await else {
             return false;
         };
-        cut == read.range && matches!(served.reply.data, ReadData::Changes { changes, resume: None } if changes.is_empty())
+        subrange == read.range && matches!(served.reply.data, ReadData::Changes { changes, resume: None } if changes.is_empty())
     }
 }

@@ -232,12 +232,13 @@ impl Watcher {
             bytes_max: limits::SCAN_PAGE_BYTES_MAX,
         };
         let level = ReadLevel::Snapshot(self.frontier().lowest());
-        let (served, cut) = self.client.router().page(&scan, &level, self.client.call()).await.map_err(Failure::into_call)?;
+        let (served, subrange) =
+            self.client.router().page(&scan, &level, self.client.call()).await.map_err(Failure::into_call)?;
         self.client.observe(served.partition, served.seen(&level));
         let ReadData::Page { rows, resume } = served.reply.data else {
             return Err(CallError::unavailable("the node answered with something other than rows"));
         };
-        let next = resume.unwrap_or(cut.end);
+        let next = resume.unwrap_or(subrange.end);
         self.phase = if next == self.range.end { Phase::Events } else { Phase::Rows(next, false) };
 
         let events: Vec<_> = rows.into_iter().map(|row| Event::new(user(&row.key), Some(row.value), row.version)).collect();

@@ -40,14 +40,14 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the partitions of a new cluster. If there are more members than replicas per partition, each partition is placed
 /// on a subset of the members, and the system partition on the first members.
-fn founding_partitions(cuts: &[Bytes], members: &[(NodeId, String)], replicas: u32) -> Vec<Descriptor> {
+fn founding_partitions(split_keys: &[Bytes], members: &[(NodeId, String)], replicas: u32) -> Vec<Descriptor> {
     let nodes: Vec<_> = members.iter().map(|(id, _)| *id).collect();
     let most = (replicas as usize).saturating_sub(1) | (replicas as usize & 1);
-    let cut = |descriptor: Descriptor| {
+    let place_replicas = |descriptor: Descriptor| {
         let on: Vec<_> = descriptor.replicas.iter().map(|replica| replica.node).take(most.max(1)).collect();
         Descriptor::new(descriptor.id, descriptor.range, &on)
     };
-    initial_partitions(cuts, &nodes).into_iter().map(cut).collect()
+    initial_partitions(split_keys, &nodes).into_iter().map(place_replicas).collect()
 }
 
 /// The configuration of the new cluster, as given to all its founding members.
@@ -55,9 +55,9 @@ pub(crate) struct Plan {
     /// All founding members, including this node.
     pub members: Vec<(NodeId, String)>,
     /// The split keys.
-    pub cuts: Vec<Bytes>,
+    pub split_keys: Vec<Bytes>,
     /// Whether the split keys were taken over from a former cluster. It is then unknown which of them a user requested.
-    pub inherits_cuts: bool,
+    pub inherits_split_keys: bool,
     /// The target number of replicas per partition.
     pub replicas: u32,
     /// Whether placement gathers leaders. They then start on one node where possible, which saves the transfers.
@@ -70,7 +70,7 @@ pub(crate) struct Plan {
 impl Plan {
     /// Returns the partitions of the first map.
     fn partitions(&self) -> Vec<Descriptor> {
-        let mut partitions = founding_partitions(&self.cuts, &self.members, self.replicas);
+        let mut partitions = founding_partitions(&self.split_keys, &self.members, self.replicas);
         let nodes: Vec<_> = self.members.iter().map(|(id, _)| *id).collect();
         for descriptor in partitions.iter_mut().filter(|of| self.gathers_leaders && of.replicas.len() == nodes.len()) {
             *descriptor = Descriptor::new(descriptor.id, descriptor.range.clone(), &nodes);
@@ -157,8 +157,8 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
     ops.extend(plan.partitions().iter().map(put_descriptor));
     ops.extend(nodes.iter().map(put_node));
-    if this.level().known() >= Level::FEW_PARTITIONS && !plan.inherits_cuts {
-        ops.extend(merging_by_default(&plan.cuts));
+    if this.level().known() >= Level::FEW_PARTITIONS && !plan.inherits_split_keys {
+        ops.extend(merging_by_default(&plan.split_keys));
     }
     let is_closed = this.access().guard.is_some() && this.level().known() >= Level::ACCESS;
     if is_closed {
@@ -178,11 +178,11 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
 
 /// Returns the operations that enable automatic merges and exempt the initial split keys from them. No cluster level is required:
 /// every program version that can merge honours both records, and older versions never read them.
-fn merging_by_default(cuts: &[Bytes]) -> impl Iterator<Item = Op<Bytes>> {
+fn merging_by_default(split_keys: &[Bytes]) -> impl Iterator<Item = Op<Bytes>> {
     let mut settings = PartitionSettings::default();
     settings.merge = true;
     let (_, put_settings) = Partitioning::default().put_settings(&settings);
-    cuts.iter().map(|cut| put_cut(&key::internal(NamespaceId::DEFAULT, cut))).chain([put_settings])
+    split_keys.iter().map(|split_key| put_cut(&key::internal(NamespaceId::DEFAULT, split_key))).chain([put_settings])
 }
 
 #[cfg(test)]
@@ -192,9 +192,9 @@ mod tests {
     #[test]
     fn more_members_than_replicas_share_the_partitions() {
         let members: Vec<_> = (1..=5).map(|id| (NodeId(id), format!("a:{id}"))).collect();
-        let cuts: Vec<Bytes> = vec!["b".into(), "c".into(), "d".into()];
+        let split_keys: Vec<Bytes> = vec!["b".into(), "c".into(), "d".into()];
         let on = |replicas| -> Vec<Vec<u64>> {
-            let all = founding_partitions(&cuts, &members, replicas);
+            let all = founding_partitions(&split_keys, &members, replicas);
             all.iter().map(|descriptor| descriptor.replicas.iter().map(|replica| replica.node.0).collect()).collect()
         };
         assert_eq!(on(3), [[1, 2, 3], [1, 2, 3], [2, 3, 4], [3, 4, 5], [4, 5, 1]]);

@@ -25,7 +25,7 @@ use crate::state::this_node::ThisNode;
 const POLL_TICKS: u32 = 2;
 
 /// Runs the maintenance loop. Never returns.
-pub(super) async fn run(this: &ThisNode, periods: Periods, cuts: bool) {
+pub(super) async fn run(this: &ThisNode, periods: Periods, may_split: bool) {
     let mut busy_since = BTreeMap::new();
     loop {
         sleep(periods.tick * POLL_TICKS).await;
@@ -36,11 +36,11 @@ pub(super) async fn run(this: &ThisNode, periods: Periods, cuts: bool) {
         if let Err(error) = expire(this).await {
             tracing::info!(%error, "a deleted namespace is not removed yet");
         }
-        if let Err(error) = forget_cuts(this, &system).await {
+        if let Err(error) = forget_split_keys(this, &system).await {
             tracing::info!(%error, "the split keys of a deleted namespace are not removed yet");
         }
-        let cuts = cuts && !this.level().allows(Level::FEW_PARTITIONS);
-        if cuts && let Err(error) = cut(this, &system, periods, &mut busy_since).await {
+        let may_split = may_split && !this.level().allows(Level::FEW_PARTITIONS);
+        if may_split && let Err(error) = split_between_namespaces(this, &system, periods, &mut busy_since).await {
             tracing::info!(%error, "a namespace has no partitions of its own yet");
         }
     }
@@ -61,20 +61,20 @@ async fn expire(this: &ThisNode) -> Result<(), CallError> {
 
 /// Removes the records of manual splits inside permanently removed namespaces. The records would keep the empty partitions from
 /// merging.
-async fn forget_cuts(this: &ThisNode, system: &Group) -> Result<(), CallError> {
+async fn forget_split_keys(this: &ThisNode, system: &Group) -> Result<(), CallError> {
     if this.access().policy().namespaces().gone().next().is_none() {
         return Ok(());
     }
     let held = this.held(system).await?;
     let ops: Vec<_> = {
         let policy = this.access().policy();
-        let gone = held.partitioning.cuts.iter().filter(|cut| policy.namespaces().is_gone(key::namespace_of(cut)));
-        gone.take(WRITE_OPS_MAX).map(|cut| delete_cut(cut)).collect()
+        let gone = held.partitioning.cuts.iter().filter(|split_key| policy.namespaces().is_gone(key::namespace_of(split_key)));
+        gone.take(WRITE_OPS_MAX).map(|split_key| delete_cut(split_key)).collect()
     };
     if ops.is_empty() { Ok(()) } else { system_write::write(system, Vec::new(), ops).await }
 }
 
-async fn cut(
+async fn split_between_namespaces(
     this: &ThisNode,
     system: &Group,
     periods: Periods,
@@ -89,7 +89,7 @@ async fn cut(
     let settings = held.partitioning.settings.unwrap_or_default();
     let at = next_cut(&held.map, this.access().policy().namespaces(), &settings, &usages, stays_busy);
     match at {
-        Some(at) => Reshaper::new(this, system)?.cut(&at, BoundaryReason::Namespace).await.map(drop),
+        Some(at) => Reshaper::new(this, system)?.ensure_boundary(&at, BoundaryReason::Namespace).await.map(drop),
         None => Ok(()),
     }
 }

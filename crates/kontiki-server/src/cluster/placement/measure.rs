@@ -146,7 +146,7 @@ impl Load {
         figures.peak_load_us = self.gauge.peak_load_us();
         figures.hot = self.gauge.hot(&self.settings);
         figures.size_bytes = size.bytes;
-        figures.size_cut = size.cut;
+        figures.size_cut = size.split_key;
         figures.writes_at_end = size.writes_at_end;
         figures.apply_us = self.apply.load_us()?;
         figures.peak_apply_us = self.apply.peak_load_us();
@@ -157,8 +157,8 @@ impl Load {
             figures.left_calls_us = left_load_us;
         }
         figures.stored_bytes = Some(size.stored_bytes);
-        figures.stored_cut = size.stored_cut;
-        figures.lease_cut = size.lease_cut;
+        figures.stored_cut = size.stored_split_key;
+        figures.lease_cut = size.lease_split_key;
         figures.lease_percent = lease_percent(group);
         Some(figures)
     }
@@ -283,18 +283,18 @@ async fn estimate(
         size = size.after(last_size);
     }
 
-    let mut lease_cut = None;
+    let mut lease_split_key = None;
     if lease_percent(group) > LEASE_PERCENT_MAX {
         let ends = group.reader().ends();
-        lease_cut = this.blocking(move || ends.middle()).await?;
+        lease_split_key = this.blocking(move || ends.middle()).await?;
     }
 
     *meter.size.lock() = Some(SizeFigures {
         bytes: size.live_bytes,
         stored_bytes: size.stored_bytes,
-        cut: size.middle.clone(),
-        stored_cut: size.stored_middle.clone(),
-        lease_cut,
+        split_key: size.middle.clone(),
+        stored_split_key: size.stored_middle.clone(),
+        lease_split_key,
         writes_at_end: size.end_written.is_some_and(|written| written.ms() + END_WRITTEN_MS_MAX >= clock.ms()),
     });
     let at = Instant::now();

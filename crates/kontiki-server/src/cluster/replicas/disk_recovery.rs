@@ -16,7 +16,7 @@ pub(crate) async fn run(this: ThisNode) {
     while let Some(groups) = this.groups().filter(|_| !this.is_excluded()) {
         let reopened = tokio::select! {
             reopened = groups.reopen_stopped() => reopened,
-            () = this.cut().cancelled() => return,
+            () = this.aborting().cancelled() => return,
         };
         drop(groups);
         reopened.iter().for_each(|group| wake(&this, group));

@@ -84,7 +84,7 @@ impl Around {
 
 impl Reshaper<'_> {
     /// Splits at a key, unless a partition already starts there.
-    pub(crate) async fn cut(&self, at: &Bytes, reason: BoundaryReason) -> Result<Reshaped, CallError> {
+    pub(crate) async fn ensure_boundary(&self, at: &Bytes, reason: BoundaryReason) -> Result<Reshaped, CallError> {
         let (around, reports) = self.settled(at, Bound::Add).await?;
         Ok(if around.before.is_some() {
             Reshaped::new(false, around.both().cloned().collect())
@@ -108,7 +108,7 @@ impl Reshaper<'_> {
             return Ok(true);
         }
         if own.range.start != keys.start && own.range.end != keys.end {
-            self.cut(&keys.start, BoundaryReason::Namespace).await?;
+            self.ensure_boundary(&keys.start, BoundaryReason::Namespace).await?;
         }
         let (Around { own, .. }, reports) = self.settled(&key::successor(&keys.start), Bound::Add).await?;
         let (at, child_is_left) = match (own.range.start == keys.start, own.range.end == keys.end) {
@@ -124,7 +124,7 @@ impl Reshaper<'_> {
     }
 
     async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
-        let reshaped = self.cut(&at, BoundaryReason::Manual).await?;
+        let reshaped = self.ensure_boundary(&at, BoundaryReason::Manual).await?;
         if self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
             return Ok(reshaped);
         }
@@ -135,7 +135,7 @@ impl Reshaper<'_> {
         audit::write_completed(self.this, self.system, (user, &change), vec![put_cut(&at)]).await?;
         drop(turn);
         // No automatic merge across this key can begin any more. If one has just removed the boundary, split again.
-        if reshaped.changed { Ok(reshaped) } else { self.cut(&at, BoundaryReason::Manual).await }
+        if reshaped.changed { Ok(reshaped) } else { self.ensure_boundary(&at, BoundaryReason::Manual).await }
     }
 
     async fn merge_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {

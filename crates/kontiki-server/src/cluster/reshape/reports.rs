@@ -25,7 +25,7 @@ pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
         let mut report = ReplicaReport::new(this.node(), Descriptor::clone(&group.descriptor()));
         report.has_state = group.reader().has_state();
         report.seal = group.reader().seal();
-        report.figures = this.figures(group).map(|figures| with_usable_cuts(figures, &report.descriptor.range));
+        report.figures = this.figures(group).map(|figures| with_usable_split_keys(figures, &report.descriptor.range));
         report.capacity = Some(capacity);
         report.is_requested_leader = this.leader_placement().is_requested(group);
         let checks = group.reader().check_state();
@@ -58,12 +58,12 @@ pub(crate) async fn add_boundaries(this: &ThisNode, reports: &mut [ReplicaReport
 
 /// Truncates the keys in `figures` to the maximum length of a split key, and drops proposed split keys that then fall outside the
 /// range.
-fn with_usable_cuts(mut figures: Figures, range: &KeyRange) -> Figures {
+fn with_usable_split_keys(mut figures: Figures, range: &KeyRange) -> Figures {
     let short = |key: Bytes| key.slice(..key.len().min(NAMESPACE_PREFIX_BYTES + SPLIT_KEY_BYTES_MAX));
     let is_inside = |at: &Bytes| *at != range.start && range.contains(at);
     figures.size_cut = figures.size_cut.map(short).map(|at| between_namespaces(at, range)).filter(is_inside);
-    for cut in [&mut figures.stored_cut, &mut figures.lease_cut, &mut figures.calls_cut] {
-        *cut = cut.take().map(short).filter(is_inside);
+    for split_key in [&mut figures.stored_cut, &mut figures.lease_cut, &mut figures.calls_cut] {
+        *split_key = split_key.take().map(short).filter(is_inside);
     }
     figures.hot = figures.hot.map(|hot| match hot {
         Hot::Cut { at, left_load_us } if is_inside(&short(at.clone())) => Hot::Cut { at: short(at), left_load_us },

@@ -28,7 +28,7 @@ pub(crate) struct PartitionMetrics {
     size_bytes: PartitionGauge,
     stored_bytes: PartitionGauge,
     load_ratio: Family<PartitionLabels, Gauge<f64, AtomicU64>>,
-    hot_without_cut: PartitionGauge,
+    hot_without_split_key: PartitionGauge,
     splits: Family<SplitLabels, Counter>,
     merges: Family<MergeLabels, Counter>,
     births: Histogram,
@@ -42,7 +42,7 @@ impl Default for PartitionMetrics {
             size_bytes: Family::default(),
             stored_bytes: Family::default(),
             load_ratio: Family::default(),
-            hot_without_cut: Family::default(),
+            hot_without_split_key: Family::default(),
             splits: Family::default(),
             merges: Family::default(),
             // The buckets span 0.5 ms to 16 s.
@@ -62,7 +62,7 @@ impl PartitionMetrics {
         let help = "Processor time per second of a partition that this node leads, estimated by a cost model";
         registry.register("partition_load_ratio", help, self.load_ratio.clone());
         let help = "1 if a partition that this node leads is hot, and no split key divides its load";
-        registry.register("partition_hot_without_cut", help, self.hot_without_cut.clone());
+        registry.register("partition_hot_without_cut", help, self.hot_without_split_key.clone());
         registry.register("partition_splits", "Splits that this node has ordered, by reason", self.splits.clone());
         registry.register("partition_merges", "Merges that this node has driven, by outcome", self.merges.clone());
         let help = "Time from applying a split until the new partition has a leader";
@@ -105,12 +105,12 @@ impl PartitionMetrics {
             self.size_bytes.remove(&labels);
             self.stored_bytes.remove(&labels);
             self.load_ratio.remove(&labels);
-            self.hot_without_cut.remove(&labels);
+            self.hot_without_split_key.remove(&labels);
             return;
         };
         self.size_bytes.get_or_create(&labels).set(figures.size_bytes);
         self.stored_bytes.get_or_create(&labels).set(figures.stored_bytes.unwrap_or(figures.size_bytes));
         self.load_ratio.get_or_create(&labels).set(Duration::from_micros(figures.load_us).as_secs_f64());
-        self.hot_without_cut.get_or_create(&labels).set(matches!(figures.hot, Some(Hot::Key(_))).into());
+        self.hot_without_split_key.get_or_create(&labels).set(matches!(figures.hot, Some(Hot::Key(_))).into());
     }
 }

@@ -490,7 +490,7 @@ impl Engine for RocksEngine {
         let mut files: Vec<_> =
             bounds.filter(|(start, end, _)| inside(start, end)).map(|(start, _, bytes)| (start, bytes)).collect();
         files.sort_unstable();
-        Ok(garbage::cut(from, to, &files, part_bytes))
+        Ok(garbage::divide(from, to, &files, part_bytes))
     }
 
     fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault> {
