@@ -33,7 +33,7 @@ use sampling::Traces;
 /// The queue of log lines, if logging is non-blocking.
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 /// How long the program waits at exit for the queue to drain.
-const READER_PATIENCE: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts logging. The filter is a level, or targets with levels: `info,kontiki_raft=debug`. With `never_blocks`, lines go
 /// through a queue, so that a stalled reader of standard error cannot block a server or a lock holder. Also starts the export
@@ -123,7 +123,7 @@ pub fn say(text: &str) {
 pub fn finish() {
     otlp::finish();
     if let Some(queue) = QUEUE.get() {
-        queue.is_written_within(READER_PATIENCE);
+        queue.is_written_within(DRAIN_TIMEOUT);
     }
 }
 

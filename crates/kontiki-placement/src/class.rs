@@ -44,7 +44,7 @@ pub struct Classifier {
 
 #[derive(Clone, Debug, Default)]
 struct Known {
-    bounds: u64,
+    range_epoch: u64,
     range: KeyRange,
     class: Option<Class>,
     /// The number of consecutive rounds without measurements.
@@ -66,7 +66,8 @@ impl Classifier {
         let mut before = std::mem::take(&mut self.known);
         let is_first_look = before.is_empty();
         let stored_bytes = |descriptor: &Descriptor| {
-            let class = || before.get(&descriptor.id).filter(|known| known.bounds == descriptor.epoch.bounds)?.class.as_ref();
+            let class =
+                || before.get(&descriptor.id).filter(|known| known.range_epoch == descriptor.epoch.bounds)?.class.as_ref();
             let last_known = || Some(class().filter(|class| !class.is_awaited)?.counted_bytes);
             figures.get(&descriptor.id).map(stored_bytes).or_else(last_known)
         };
@@ -75,12 +76,12 @@ impl Classifier {
         let mut has_new_load = false;
         let mut warm_us = 0;
         for descriptor in &view.map.partitions {
-            let bounds = descriptor.epoch.bounds;
-            let is_known = before.get(&descriptor.id).is_some_and(|known| known.bounds == bounds);
+            let range_epoch = descriptor.epoch.bounds;
+            let is_known = before.get(&descriptor.id).is_some_and(|known| known.range_epoch == range_epoch);
             let kept = if is_known { before.remove(&descriptor.id) } else { None };
             let mut known = kept.unwrap_or_else(|| {
                 let class = (!is_first_look).then(|| awaited(view, descriptor, &before));
-                Known { bounds, range: descriptor.range.clone(), class, ..Known::default() }
+                Known { range_epoch, range: descriptor.range.clone(), class, ..Known::default() }
             });
             let limits = scale.limits(descriptor);
             warm_us = limits.warm_us();

@@ -70,12 +70,12 @@ fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us:
 /// merged at a time, because a move copies all data of the right partition.
 pub(crate) fn merge(view: &View) -> Option<Step> {
     let is_one_at_a_time = view.map.level >= Level::FEW_PARTITIONS;
-    if !view.is_time_to_reshape() || (is_one_at_a_time && (view.awaits_figures() || !view.unsettled.is_empty())) {
+    if !view.is_time_to_repartition() || (is_one_at_a_time && (view.awaits_figures() || !view.unsettled.is_empty())) {
         return None;
     }
     let is_ready = |descriptor: &Descriptor| {
         let is_well = |node| view.may_take(node) && view.works(descriptor.id, node);
-        view.is_ready_to_reshape(descriptor) && descriptor.replicas.iter().all(|replica| is_well(replica.node))
+        view.is_ready_to_repartition(descriptor) && descriptor.replicas.iter().all(|replica| is_well(replica.node))
     };
     let mut pairs = pairs(view);
     pairs.retain(|(left, right)| is_ready(left) && is_ready(right) && left.replicas.len() == right.replicas.len());

@@ -71,9 +71,9 @@ fn can_do_without(view: &View, descriptor: &Descriptor, replica: &Replica) -> bo
 /// Adds a missing replica to a partition, or removes a surplus replica. A partition that is about to be split between two
 /// replication factors keeps its replicas until then, so that no data is copied needlessly.
 pub(crate) fn resize(view: &View) -> Option<Step> {
-    let bounds = view.factor_boundaries();
+    let boundaries = view.factor_boundaries();
     let holds = view.weights();
-    let is_uniform = |descriptor: &&Descriptor| splits::factor_boundary(view, &bounds, descriptor).is_none();
+    let is_uniform = |descriptor: &&Descriptor| splits::factor_boundary(view, &boundaries, descriptor).is_none();
     settled_partitions(view).into_iter().filter(is_uniform).find_map(|descriptor| {
         let has = descriptor.replicas.len();
         let most = view.most(descriptor);

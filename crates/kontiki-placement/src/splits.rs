@@ -25,20 +25,20 @@ const UNEVEN_PERCENT: u128 = 135;
 /// Splits a partition between two namespaces that have different replication factors. An operator has asked for those factors, so
 /// this split neither depends on the split settings nor waits for a node that is down.
 pub(crate) fn by_factor(view: &View) -> Option<Step> {
-    let bounds = view.factor_boundaries();
-    if bounds.is_empty() || view.unsettled.len() >= RESHAPES_MAX {
+    let boundaries = view.factor_boundaries();
+    if boundaries.is_empty() || view.unsettled.len() >= RESHAPES_MAX {
         return None;
     }
-    view.by_id().into_iter().filter(|descriptor| view.is_ready_to_reshape(descriptor)).find_map(|descriptor| {
-        let at = factor_boundary(view, &bounds, descriptor)?;
+    view.by_id().into_iter().filter(|descriptor| view.is_ready_to_repartition(descriptor)).find_map(|descriptor| {
+        let at = factor_boundary(view, &boundaries, descriptor)?;
         Some(step(descriptor, at, false, first_leader(view, descriptor), SplitReason::Namespace))
     })
 }
 
-/// Returns the first of `bounds` at which a partition has to be split, or `None` if the cluster can make no more splits.
-pub(crate) fn factor_boundary<'a>(view: &View, bounds: &'a BTreeSet<Bytes>, descriptor: &Descriptor) -> Option<&'a Bytes> {
+/// Returns the first of `boundaries` at which a partition has to be split, or `None` if the cluster can make no more splits.
+pub(crate) fn factor_boundary<'a>(view: &View, boundaries: &'a BTreeSet<Bytes>, descriptor: &Descriptor) -> Option<&'a Bytes> {
     let may_split = view.may_reshape && view.map.partitions.len() < PARTITIONS_MAX as usize;
-    let mut later = bounds.range::<Bytes, _>((Bound::Excluded(&descriptor.range.start), Bound::Unbounded));
+    let mut later = boundaries.range::<Bytes, _>((Bound::Excluded(&descriptor.range.start), Bound::Unbounded));
     later.next().filter(|at| may_split && descriptor.range.contains(at))
 }
 
@@ -182,10 +182,10 @@ fn offers<'a>(view: &'a View) -> Vec<Offer<'a>> {
 
 /// The partitions that may be split now, by id.
 fn splittable(view: &View) -> Vec<&Descriptor> {
-    if view.map.partitions.len() >= AUTOMATIC_PARTITIONS_MAX || !view.is_time_to_reshape() {
+    if view.map.partitions.len() >= AUTOMATIC_PARTITIONS_MAX || !view.is_time_to_repartition() {
         return Vec::new();
     }
-    view.by_id().into_iter().filter(|descriptor| view.is_ready_to_reshape(descriptor)).collect()
+    view.by_id().into_iter().filter(|descriptor| view.is_ready_to_repartition(descriptor)).collect()
 }
 
 /// Returns whether a split at this key would be accepted. A split that is rejected repeatedly would block all later steps.

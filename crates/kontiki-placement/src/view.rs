@@ -170,7 +170,7 @@ impl View {
 
     /// Returns whether the cluster can afford a split or merge. All members must respond, none may be slow or still receiving a
     /// large share of its replicas, and only a few splits or merges may be in progress.
-    pub(crate) fn is_time_to_reshape(&self) -> bool {
+    pub(crate) fn is_time_to_repartition(&self) -> bool {
         let mut members = self.map.nodes.iter().filter(|node| node.state.is_member());
         let all_are_well = members.all(|node| self.alive.contains(&node.id) && !self.slow.contains(&node.id));
         self.may_reshape && self.unsettled.len() < RESHAPES_MAX && all_are_well && !self.is_filling_a_node()
@@ -186,7 +186,7 @@ impl View {
     }
 
     /// Returns whether the partition's own state allows a split or merge.
-    pub(crate) fn is_ready_to_reshape(&self, descriptor: &Descriptor) -> bool {
+    pub(crate) fn is_ready_to_repartition(&self, descriptor: &Descriptor) -> bool {
         self.leaders.contains_key(&descriptor.id)
             && !self.unsettled.contains(&descriptor.id)
             && check_may_reshape(descriptor, descriptor.epoch).is_ok()

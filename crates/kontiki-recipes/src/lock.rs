@@ -68,10 +68,10 @@ impl Lock {
         self.acquire_within(Duration::ZERO).await
     }
 
-    /// Like [`Lock::acquire`], but returns `None` after waiting in the queue for `patience`.
-    pub async fn acquire_within(&self, patience: Duration) -> Result<Option<Held>, Error> {
+    /// Like [`Lock::acquire`], but returns `None` after waiting in the queue for `wait_max`.
+    pub async fn acquire_within(&self, wait_max: Duration) -> Result<Option<Held>, Error> {
         let candidate = self.0.join(Bytes::new()).await?;
-        let waited = if patience.is_zero() { None } else { timeout(patience, candidate.wait_until_first()).await.ok() };
+        let waited = if wait_max.is_zero() { None } else { timeout(wait_max, candidate.wait_until_first()).await.ok() };
         let is_first = match waited {
             Some(waited) => waited.map(|()| true),
             None => candidate.is_first().await,

@@ -125,8 +125,8 @@ impl Ends {
 
     /// Loads the table from the engine, which holds the state after log entry `index`.
     pub(crate) fn load(engine: &dyn Engine, of: &Descriptor, index: u64) -> Result<Self, Fault> {
-        let ends = Self::new(of);
-        let mut table = ends.lock();
+        let expiry = Self::new(of);
+        let mut table = expiry.lock();
         table.read_at_index = index;
         table.may_have_older_keys = true;
         let mut take = |key: Key<Bytes>, on_disk: &[u8], record: &[u8]| {
@@ -154,7 +154,7 @@ impl Ends {
         walk(engine, schema::ends(of.id), &mut take)?;
         walk(engine, schema::leased(&of.range), &mut take)?;
         drop(table);
-        Ok(ends)
+        Ok(expiry)
     }
 
     /// Locks the table. Applying log entries blocks while the lock is held.
@@ -208,9 +208,9 @@ impl Table {
         self.leases.get(&lease).map_or(&NONE, |known| &known.keys).iter()
     }
 
-    /// Returns the leases that have expired by the lease clock timestamp `led_ms`, with their deadlines, earliest first.
-    pub fn over(&self, led_ms: u64) -> impl Iterator<Item = (u64, LeaseId)> {
-        self.by_deadline.iter().copied().take_while(move |(deadline, _)| *deadline <= led_ms)
+    /// Returns the leases that have expired by the lease clock timestamp `lease_clock_ms`, with their deadlines, earliest first.
+    pub fn over(&self, lease_clock_ms: u64) -> impl Iterator<Item = (u64, LeaseId)> {
+        self.by_deadline.iter().copied().take_while(move |(deadline, _)| *deadline <= lease_clock_ms)
     }
 
     /// The leases whose home keys are in a range.
@@ -224,16 +224,16 @@ impl Table {
         self.remote_leases.iter().filter_map(|id| Some(LeaseRef { id: *id, at: self.place_of(*id)?.clone() }))
     }
 
-    /// Returns the status of each local and remote lease whose id is at least `from`, as of the lease clock time `led_ms`. Home
-    /// keys are returned as internal keys (with their namespace prefix).
-    pub fn statuses(&self, from: LeaseId, led_ms: u64) -> impl Iterator<Item = LeaseStatus> {
+    /// Returns the status of each local and remote lease whose id is at least `from`, as of the lease clock time
+    /// `lease_clock_ms`. Home keys are returned as internal keys (with their namespace prefix).
+    pub fn statuses(&self, from: LeaseId, lease_clock_ms: u64) -> impl Iterator<Item = LeaseStatus> {
         self.leases.range(from..).map(move |(id, lease)| {
             let mut status = LeaseStatus::new(*id, lease.at.clone());
             status.ttl_ms = lease.ttl_ms;
             status.key_count = lease.keys.len() as u64;
             // The time left can exceed the TTL if the lease was granted again with a shorter TTL. An imported lease has no
             // deadline until `start_all` starts its TTL.
-            let left_ms = lease.deadline.saturating_sub(led_ms.max(self.led_ms()));
+            let left_ms = lease.deadline.saturating_sub(lease_clock_ms.max(self.led_ms()));
             status.left_ms = if lease.deadline == u64::MAX { lease.ttl_ms } else { left_ms };
             status
         })
@@ -267,9 +267,9 @@ impl Table {
     }
 
     /// Advances the lease clock to the timestamp carried by log entry `index`.
-    pub(crate) fn advance_lease_clock(&mut self, led_ms: u64, index: u64, batch: &mut Batch) {
+    pub(crate) fn advance_lease_clock(&mut self, lease_clock_ms: u64, index: u64, batch: &mut Batch) {
         self.read_at_index = index;
-        self.update_lease_clock(batch, |state| state.ms = state.ms.max(led_ms));
+        self.update_lease_clock(batch, |state| state.ms = state.ms.max(lease_clock_ms));
         self.drop_old_shifts(batch);
     }
 

@@ -21,7 +21,7 @@ use crate::schema::{self, Key};
 pub type Rows = BTreeMap<Bytes, Option<Bytes>>;
 
 /// The locks and pending writes that a transaction holds from `Prepare` to `Resolve`. Stored as
-/// `(anchor, vote, rows, reads)`, then `deeds`, then `terms`. Empty trailing items are omitted.
+/// `(anchor, vote, rows, reads)`, then `side_effects`, then `terms`. Empty trailing items are omitted.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Prepared {
     /// The key whose partition decides the transaction's outcome.
@@ -54,13 +54,13 @@ type Plain = (Bytes, Vote, [Rows; 2], Spans);
 type Stored = (Plain, [Deeds; 2], Terms);
 
 fn encode(stored: &Stored) -> Vec<u8> {
-    let (plain, deeds, terms) = stored;
+    let (plain, side_effects, terms) = stored;
     if *terms != Terms::default() {
         encoding::encode(stored)
-    } else if deeds.iter().all(Deeds::is_empty) {
+    } else if side_effects.iter().all(Deeds::is_empty) {
         encoding::encode(plain)
     } else {
-        encoding::encode(&(plain, deeds))
+        encoding::encode(&(plain, side_effects))
     }
 }
 
@@ -71,15 +71,15 @@ fn decode(record: &[u8]) -> Result<Stored, encoding::DecodeError> {
     }
     match encoding::decode::<(Plain, [Deeds; 2])>(record) {
         Err(encoding::DecodeError::Trailing(_)) => encoding::decode(record),
-        both => both.map(|(plain, deeds)| (plain, deeds, Terms::default())),
+        both => both.map(|(plain, side_effects)| (plain, side_effects, Terms::default())),
     }
 }
 
 impl Prepared {
-    fn new(((anchor, vote, rows, reads), deeds, terms): Stored, size_bytes: usize) -> Arc<Self> {
+    fn new(((anchor, vote, rows, reads), side_effects, terms): Stored, size_bytes: usize) -> Arc<Self> {
         let written = rows.iter().flat_map(Rows::keys).map(|key| KeyRange::of_key(key));
-        let intents = written.chain(deeds.iter().flat_map(Deeds::intents)).collect();
-        Arc::new(Self { anchor, vote, rows, reads, deeds, intents, terms, size_bytes })
+        let intents = written.chain(side_effects.iter().flat_map(Deeds::intents)).collect();
+        Arc::new(Self { anchor, vote, rows, reads, deeds: side_effects, intents, terms, size_bytes })
     }
 
     /// Returns the part of this record that falls within `range`, or `None` if there is none.
@@ -88,12 +88,13 @@ impl Prepared {
             rows.iter().filter(|(key, _)| range.contains(key)).map(|(key, value)| (key.clone(), value.clone())).collect::<Rows>()
         });
         let reads: Spans = self.reads.ranges().iter().map(|read| read.intersect(range)).collect();
-        let deeds = self.deeds.each_ref().map(|deeds| deeds.inside(range));
-        let holds = !reads.ranges().is_empty() || rows.iter().any(|rows| !rows.is_empty()) || !deeds.iter().all(Deeds::is_empty);
+        let side_effects = self.deeds.each_ref().map(|side_effects| side_effects.inside(range));
+        let holds =
+            !reads.ranges().is_empty() || rows.iter().any(|rows| !rows.is_empty()) || !side_effects.iter().all(Deeds::is_empty);
         let mut terms = self.terms.clone();
         terms.leases.iter_mut().for_each(|leases| leases.retain(|(_, at)| range.contains(at)));
         let holds = holds || terms.leases.iter().any(|leases| !leases.is_empty());
-        holds.then(|| ((self.anchor.clone(), self.vote.clone(), rows, reads), deeds, terms))
+        holds.then(|| ((self.anchor.clone(), self.vote.clone(), rows, reads), side_effects, terms))
     }
 }
 
@@ -187,7 +188,7 @@ impl Locks {
 
     /// Returns the TTL with which a prepared transaction would grant the lease, if there is such a transaction.
     pub(crate) fn granting(&self, lease: LeaseId) -> Option<u64> {
-        self.iter().flat_map(|(_, held)| &held.deeds).find_map(|deeds| Some(deeds.grants.get(&lease)?.1))
+        self.iter().flat_map(|(_, held)| &held.deeds).find_map(|side_effects| Some(side_effects.grants.get(&lease)?.1))
     }
 
     /// Returns a prepared transaction that attaches keys to the lease, and so prevents its expiry or revocation.
@@ -203,14 +204,16 @@ impl Locks {
 
     /// Returns a prepared transaction that would revoke the lease.
     pub(crate) fn revoking(&self, lease: LeaseId) -> Option<TxnId> {
-        self.iter().find(|(_, held)| held.deeds.iter().any(|deeds| deeds.ends.contains_key(&lease))).map(|(txn, _)| txn)
+        self.iter()
+            .find(|(_, held)| held.deeds.iter().any(|side_effects| side_effects.ends.contains_key(&lease)))
+            .map(|(txn, _)| txn)
     }
 
     /// Returns whether a split at `at` could separate a prepared append from the key that it will create.
     pub(crate) fn appends_across(&self, at: &Bytes) -> bool {
         self.iter().any(|(_, held)| {
             let lowest = |slot| appended_key(append_prefix(slot), held.vote.version, 0);
-            held.deeds.iter().flat_map(|deeds| &deeds.appends).any(|row| lowest(&row.slot) < at && *at <= row.slot)
+            held.deeds.iter().flat_map(|side_effects| &side_effects.appends).any(|row| lowest(&row.slot) < at && *at <= row.slot)
         })
     }
 
@@ -241,18 +244,18 @@ impl Locks {
 
     /// Divides all locks between the two halves of a split, and returns the child's locks.
     pub(crate) fn split(&mut self, parent: &Descriptor, child: &Descriptor, batch: &mut Batch) -> Self {
-        let mut born = Self::default();
+        let mut of_child = Self::default();
         for (txn, held) in self.clone().iter() {
             let Some(given) = held.inside(&child.range) else { continue };
             let record = encode(&given);
-            born.put(child.id, txn, given, &record, batch);
+            of_child.put(child.id, txn, given, &record, batch);
             self.remove(parent.id, txn, batch);
             if let Some(kept) = held.inside(&parent.range) {
                 let record = encode(&kept);
                 self.put(parent.id, txn, kept, &record, batch);
             }
         }
-        born
+        of_child
     }
 
     /// Releases a transaction's locks, and returns them.
@@ -283,12 +286,12 @@ impl Decisions {
 
     /// Moves the decisions whose anchor keys belong to the child of a split, and returns them.
     pub(crate) fn split(&self, parent: PartitionId, child: &Descriptor, batch: &mut Batch) -> Self {
-        let born = Self::default();
+        let of_child = Self::default();
         for (txn, decided) in self.all().into_iter().filter(|(_, decided)| child.range.contains(&decided.anchor)) {
             self.remove(parent, txn, batch);
-            born.insert(child.id, txn, Decided::clone(&decided), batch);
+            of_child.insert(child.id, txn, Decided::clone(&decided), batch);
         }
-        born
+        of_child
     }
 
     /// Takes over the commit decisions of a partition that was absorbed by a merge.

@@ -28,7 +28,7 @@ pub const HEADER_BYTES: usize = 3;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const NO_FLAGS: u8 = 0;
-const TIMED: u8 = 1;
+const WITH_TTL: u8 = 1;
 const LEASED: u8 = 2;
 const EXPIRED: u8 = 4;
 const PINNED: u8 = 8;
@@ -74,7 +74,7 @@ pub fn record_into(value: Option<&[u8]>, flags: Flags, out: &mut Vec<u8>) {
     match (value, flags) {
         (Some(value), Flags::Ends(lifetime)) => {
             let (flag, number) = match lifetime {
-                Lifetime::Timed { ttl_ms } => (TIMED, ttl_ms),
+                Lifetime::Timed { ttl_ms } => (WITH_TTL, ttl_ms),
                 Lifetime::Leased(lease) => (LEASED, lease.0),
             };
             out.extend([RECORD_FORMAT, PUT, flag]);
@@ -111,7 +111,7 @@ pub fn pair<'a>(key: &'a [u8], modified: Version, record: &'a [u8]) -> Option<Pa
 pub fn flags(record: &[u8]) -> Flags {
     let number = || record.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
     match record.get(HEADER_BYTES - 1) {
-        Some(&TIMED) => Flags::Ends(Lifetime::Timed { ttl_ms: number() }),
+        Some(&WITH_TTL) => Flags::Ends(Lifetime::Timed { ttl_ms: number() }),
         Some(&LEASED) => Flags::Ends(Lifetime::Leased(LeaseId(number()))),
         Some(&EXPIRED) => Flags::Expired,
         Some(&PINNED) => match pair(&[], Version::ZERO, record).map_or(NO_LEASE, |pair| pair.lease) {
@@ -125,7 +125,7 @@ pub fn flags(record: &[u8]) -> Flags {
 /// The value of a record that [`kind`] accepts; empty for a delete.
 pub fn value(record: &[u8]) -> &[u8] {
     match record {
-        [_, _, TIMED | LEASED, rest @ ..] => rest.get(LIFETIME_BYTES..).unwrap_or_default(),
+        [_, _, WITH_TTL | LEASED, rest @ ..] => rest.get(LIFETIME_BYTES..).unwrap_or_default(),
         [_, _, PINNED, rest @ ..] => rest.get(PINNED_BYTES..).unwrap_or_default(),
         _ => record.get(HEADER_BYTES..).unwrap_or_default(),
     }
@@ -144,9 +144,9 @@ pub fn kind(key: &[u8], record: &[u8]) -> Result<Kind, Fault> {
     match *header {
         [RECORD_FORMAT, PUT, NO_FLAGS] => Ok(Kind::Put),
         [RECORD_FORMAT, DELETE, NO_FLAGS | EXPIRED] => Ok(Kind::Delete),
-        [RECORD_FORMAT, PUT, TIMED | LEASED] if record.len() >= HEADER_BYTES + LIFETIME_BYTES => Ok(Kind::Put),
+        [RECORD_FORMAT, PUT, WITH_TTL | LEASED] if record.len() >= HEADER_BYTES + LIFETIME_BYTES => Ok(Kind::Put),
         [RECORD_FORMAT, PUT, PINNED] if record.len() >= HEADER_BYTES + PINNED_BYTES => Ok(Kind::Put),
-        [RECORD_FORMAT, PUT, TIMED | LEASED | PINNED] => {
+        [RECORD_FORMAT, PUT, WITH_TTL | LEASED | PINNED] => {
             Err(Fault::corrupt(schema::place(key), "it is truncated before its value"))
         }
         [RECORD_FORMAT, PUT | DELETE, flags] => {

@@ -48,14 +48,14 @@ const PREPARED: u8 = 0x06;
 const DECIDED: u8 = 0x07;
 const SEAL: u8 = 0x08;
 const INHERITANCE: u8 = 0x09;
-const LED: u8 = 0x0a;
+const LEASE_CLOCK: u8 = 0x0a;
 const LEASE: u8 = 0x0b;
 const SHIFTS: u8 = 0x0c;
 const PINNED: u8 = 0x0d;
 const HISTORY: u8 = 0x0e;
 const CHECK: u8 = 0x0f;
 const DATA: u8 = 0x10;
-const TIMED: u8 = 0x11;
+const DEADLINE: u8 = 0x11;
 const LEASED: u8 = 0x12;
 
 /// A placeholder for the partition id of a session. It is used in the keys of the metadata records that sort after a partition's
@@ -207,7 +207,7 @@ impl<B: AsRef<[u8]>> Key<B> {
                 put_data_prefix(out, key.as_ref());
                 out.extend((!version.0).to_be_bytes());
             }
-            Self::Led { partition } => put_after_sessions(out, LED, *partition),
+            Self::Led { partition } => put_after_sessions(out, LEASE_CLOCK, *partition),
             Self::Lease { partition, lease } => {
                 put_after_sessions(out, LEASE, *partition);
                 out.extend(lease.0.to_be_bytes());
@@ -220,7 +220,7 @@ impl<B: AsRef<[u8]>> Key<B> {
                 out.extend(revision.0.to_be_bytes());
                 out.extend(part.to_be_bytes());
             }
-            Self::Timed { key } => out.extend([&[TIMED], key.as_ref()].concat()),
+            Self::Timed { key } => out.extend([&[DEADLINE], key.as_ref()].concat()),
             Self::Leased { key } => out.extend([&[LEASED], key.as_ref()].concat()),
         }
     }
@@ -245,7 +245,7 @@ impl Key<Bytes> {
                     return match opened {
                         [SEAL] => Some(Self::Seal { partition }),
                         [INHERITANCE] => Some(Self::Inheritance { partition }),
-                        [LED] => Some(Self::Led { partition }),
+                        [LEASE_CLOCK] => Some(Self::Led { partition }),
                         [LEASE, lease @ ..] => number(lease).map(|lease| Self::Lease { partition, lease: LeaseId(lease) }),
                         [SHIFTS] => Some(Self::Shifts { partition }),
                         [PINNED] => Some(Self::Pinned { partition }),
@@ -266,7 +266,7 @@ impl Key<Bytes> {
                 let (prefix, version) = split_data(bytes)?;
                 Some(Self::Data { key: data_key(prefix)?, version })
             }
-            TIMED if rest.len() > NAMESPACE_PREFIX_BYTES => Some(Self::Timed { key: Bytes::copy_from_slice(rest) }),
+            DEADLINE if rest.len() > NAMESPACE_PREFIX_BYTES => Some(Self::Timed { key: Bytes::copy_from_slice(rest) }),
             LEASED if rest.len() > NAMESPACE_PREFIX_BYTES => Some(Self::Leased { key: Bytes::copy_from_slice(rest) }),
             _ => None,
         }
@@ -349,7 +349,7 @@ pub fn ends(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the engine range `[from, to)` that holds the deadlines of the keys in `range`.
 pub fn timed(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
-    by_key(TIMED, range)
+    by_key(DEADLINE, range)
 }
 
 /// Returns the engine range `[from, to)` that records the lease of each key in `range`.
@@ -365,9 +365,9 @@ fn by_key(kind: u8, range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
 pub type ByKey = fn(&KeyRange) -> (Vec<u8>, Vec<u8>);
 
 /// Returns one range function for each kind of record that is indexed by key, in sort order. The only such kind is data records,
-/// unless `has_ends` says that the partition has had leases or TTLs.
-pub fn kinds_by_key(has_ends: bool) -> &'static [ByKey] {
-    if has_ends { &[data, timed, leased] } else { &[data] }
+/// unless `has_expiry` says that the partition has had leases or TTLs.
+pub fn kinds_by_key(has_expiry: bool) -> &'static [ByKey] {
+    if has_expiry { &[data, timed, leased] } else { &[data] }
 }
 
 /// Returns the engine range `[from, to)` that holds all data records of the keys in `range`.

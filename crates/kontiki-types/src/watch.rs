@@ -1,12 +1,12 @@
 //! Watch types: subscriptions, events and delivery progress. `docs/internals/design/watch.md` describes the protocol.
 
 mod frontier;
-mod mark;
+mod resume_token;
 
 use bytes::Bytes;
 
 pub use self::frontier::Frontier;
-pub use self::mark::Mark;
+pub use self::resume_token::Mark;
 use crate::{KeyRange, Row, Version};
 
 /// The fixed overhead per event that counts towards size limits, in addition to the event's key and values.

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   watchers ── copy   watch every key; compared with scans, and with the acknowledged puts
-//!   ends               leased keys and keys with a TTL: none expires early, and all expire eventually
+//!   expiry             leased keys and keys with a TTL: none expires early, and all expire eventually
 //!   locks              paused lock holders; no guarded write of an earlier holder follows one of a later holder
 //!   namespaces         tenants that create and delete namespaces, which must hold only their own writes
 //!   etcd               a counter that is swapped, read and watched through etcd's API
@@ -16,8 +16,8 @@
 
 mod backups;
 mod copy;
-mod ends;
 mod etcd;
+mod expiry;
 mod locks;
 mod namespaces;
 mod watchers;
@@ -117,7 +117,7 @@ impl Witnesses {
             let (promise, counted, awaited) = match kind {
                 Kind::Watch => (watchers::PROMISE, watchers::COUNTED, "a watcher has not reached the version of a scan"),
                 Kind::Lease => {
-                    (ends::PROMISE, ends::COUNTED, "a key that is to end is still there, or cannot be written or read")
+                    (expiry::PROMISE, expiry::COUNTED, "a key that is to end is still there, or cannot be written or read")
                 }
                 Kind::Lock => (locks::PROMISE, locks::COUNTED, "a candidate has not got the lock, or cannot write under it"),
                 Kind::Namespace => (namespaces::PROMISE, namespaces::COUNTED, "a namespace cannot be changed or read"),
@@ -138,7 +138,7 @@ impl Witnesses {
                 let client = cluster.client(machine, options(dice.below(u64::MAX)));
                 match kind {
                     Kind::Watch => running.spawn(watchers::follow(case, client.await?, number, dice)),
-                    Kind::Lease => running.spawn(ends::hold(case, client.await?, number, dice)),
+                    Kind::Lease => running.spawn(expiry::hold(case, client.await?, number, dice)),
                     Kind::Namespace => running.spawn(namespaces::rent(case, client.await?, number, dice)),
                     Kind::Etcd => running.spawn(etcd::call(case, operator.clone(), (number, machine), swaps.clone(), dice)),
                     Kind::Backup => running.spawn(backups::make(case, client.await?, operator.clone(), dice)),

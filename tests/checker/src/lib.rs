@@ -13,7 +13,7 @@
 //!      ├─ age                   whether stale reads respect their bounds
 //!      └─ availability          the longest time without a success, and the recovery time after a fault
 //!   watch                       whether each watch delivers every write once, and reports a true age
-//!   ends                        whether leases and keys with a TTL expire on time, and never early
+//!   expiry                      whether leases and keys with a TTL expire on time, and never early
 //!   turns                       whether a lock has one holder, and a queue completes each job once and in order
 //! ```
 //!
@@ -27,7 +27,7 @@ pub mod age;
 pub mod availability;
 pub mod causal;
 pub mod cut;
-pub mod ends;
+pub mod expiry;
 pub mod explain;
 pub mod history;
 pub mod linear;

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::ends::Upsets;
+use crate::expiry::Upsets;
 
 /// The input of the checks.
 #[derive(Clone, Debug, Default)]

@@ -11,7 +11,7 @@
 mod chains;
 mod cut;
 mod damage;
-mod ends;
+mod expiry;
 mod loader;
 mod members;
 mod proof;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_checker::ends::Upsets;
+use kontiki_checker::expiry::Upsets;
 use kontiki_server::{Node, NodeOptions, SecurityOptions};
 use kontiki_testing::links::Trouble;
 use kontiki_testing::machines::{Machines, PORT};

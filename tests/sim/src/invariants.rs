@@ -1,8 +1,8 @@
 //! The invariants that must hold at every moment, whatever fails. Each has its own file, which cites its source.
 
-mod births;
 mod bounds;
 mod checks;
+mod children;
 mod committed;
 mod content;
 mod durable;
@@ -52,7 +52,7 @@ pub(crate) fn cheap() -> Vec<Box<dyn Invariant>> {
         Box::<ranges::Ranges>::default(),
         Box::<tiles::Tiles>::default(),
         Box::<leaving::Leaving>::default(),
-        Box::<births::Births>::default(),
+        Box::<children::Children>::default(),
         Box::new(founding::Founding),
         Box::new(sound::Sound),
         Box::new(voters::Voters),

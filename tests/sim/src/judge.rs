@@ -1,6 +1,6 @@
 //! Runs all checkers on a history.
 
-use kontiki_checker::ends::Ends;
+use kontiki_checker::expiry::Ends;
 use kontiki_checker::history::{Call, ListOp, Operation, Transaction};
 use kontiki_checker::linear::{self, Budget, Verdict};
 use kontiki_checker::{age, causal, cut, explain, serial, session, watch};

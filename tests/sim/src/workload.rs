@@ -7,12 +7,12 @@
 //!                         ── caller   retries: one session of its own for all partitions
 //!           ── Clients    ── caller   heirs: accesses the keys that a split or merge moves, with stale maps
 //!                               └── Shared: the history, the phase
-//!           ── optional workloads: watchers, ends (expiry), recipes, etcd ── Ledger; namespaces, tenants, backups, deletes
+//!           ── optional workloads: watchers, expiry, recipes, etcd ── Ledger; namespaces, tenants, backups, deletes
 //!   node    ── its own Client ── caller   stale, followers, watchers; flushes
 //!   operator ── transfers leadership; after all faults heal, writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
 //!            ── health   demands a listed problem while writes fail, and tries `can-stop`
-//!            ── ends     observes when keys expire
+//!            ── expiry   observes when keys expire
 //!            ── access   with authentication: grants and revokes rights, and tries forbidden calls
 //! ```
 //!
@@ -22,8 +22,8 @@
 mod access;
 mod backups;
 mod deletes;
-mod ends;
 pub(crate) mod etcd;
+mod expiry;
 pub(crate) mod flushes;
 pub(crate) mod followers;
 mod health;
@@ -354,7 +354,7 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
             }
             Extra::Watchers => drop(running.spawn(watchers::run(caller()))),
             Extra::Backups => drop((number == 0).then(|| running.spawn(backups::run(caller())))),
-            Extra::Ends => drop(running.spawn(ends::run(caller()))),
+            Extra::Ends => drop(running.spawn(expiry::run(caller()))),
             Extra::Namespaces => drop(running.spawn(namespaces::run(caller()))),
             Extra::Etcd => drop((running.spawn(etcd::write(caller())), running.spawn(etcd::watch(caller())))),
             Extra::Recipes => drop((running.spawn(recipes::contend(caller())), running.spawn_local(recipes::queue(caller())))),

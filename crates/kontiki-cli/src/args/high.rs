@@ -235,7 +235,7 @@ pub struct Import {
     /// The maximum number of puts in flight.
     pub concurrency: usize,
     /// How long to keep retrying one row.
-    pub patience: Duration,
+    pub retry_timeout: Duration,
 }
 
 /// What to export, and where to.
@@ -564,8 +564,8 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
     let state = args.state.or_else(beside);
     let restart = args.restart;
     let concurrency = args.concurrency as usize;
-    let patience = args.patience;
-    Task::Import(Import { file, state, restart, concurrency, patience })
+    let retry_timeout = args.patience;
+    Task::Import(Import { file, state, restart, concurrency, retry_timeout })
 }
 
 fn export(args: ExportArgs, encoding: Encoding) -> Result<Task, Failure> {

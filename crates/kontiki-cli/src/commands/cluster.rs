@@ -220,7 +220,7 @@ impl<'a> View<'a> {
     }
 
     fn json(&self, figures: Option<&Figures>, newest: Option<&ReplicaReport>, encoding: Encoding) -> Value {
-        let mut object = bounds_json(self.descriptor, encoding);
+        let mut object = descriptor_json(self.descriptor, encoding);
         object.insert("leader".to_owned(), self.leader().map(|node| node.0).into());
         object.insert("size_bytes".to_owned(), figures.map(|figures| figures.size_bytes).into());
         object.insert("stored_bytes".to_owned(), stored_bytes(figures).into());
@@ -264,7 +264,7 @@ pub fn leader_of(descriptor: &Descriptor, statuses: &Statuses) -> Option<NodeId>
 }
 
 /// Returns the id, key range and epoch of a partition as JSON.
-pub fn bounds_json(descriptor: &Descriptor, encoding: Encoding) -> Map<String, Value> {
+pub fn descriptor_json(descriptor: &Descriptor, encoding: Encoding) -> Map<String, Value> {
     let mut object = Map::new();
     object.insert("partition".to_owned(), descriptor.id.0.into());
     object.insert("system".to_owned(), (descriptor.id == PartitionId::SYSTEM).into());

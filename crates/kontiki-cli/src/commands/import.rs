@@ -157,7 +157,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let started = Instant::now();
     let bar = bar(lines.size_bytes);
     let mut progress = Progress::new(start, import.state.clone(), bar);
-    let put = putter(client.clone(), import.patience);
+    let put = putter(client.clone(), import.retry_timeout);
     // After the first signal, the import waits for the puts in flight. A second signal stops it at once.
     let ended = tokio::select! {
         ended = put_rows(&mut lines, &put, import.concurrency, &mut progress, interrupted(1)) => ended,
@@ -193,13 +193,16 @@ fn interrupted(times: usize) -> impl Future<Output = ()> {
     }
 }
 
-/// Returns a function that puts one row, retrying transient errors for up to `patience`. A blind put is idempotent, so it
+/// Returns a function that puts one row, retrying transient errors for up to `retry_timeout`. A blind put is idempotent, so it
 /// is retried even after an ambiguous result.
-fn putter(client: Client, patience: Duration) -> impl Fn(SavedRow) -> futures::future::BoxFuture<'static, Result<(), Error>> {
+fn putter(
+    client: Client,
+    retry_timeout: Duration,
+) -> impl Fn(SavedRow) -> futures::future::BoxFuture<'static, Result<(), Error>> {
     move |row| {
         let client = client.clone();
         Box::pin(async move {
-            let until = Instant::now() + patience;
+            let until = Instant::now() + retry_timeout;
             loop {
                 let error = match client.write(row.clone().put(WriteBatch::new())).await {
                     Ok(_) => return Ok(()),

@@ -98,7 +98,7 @@ fn lost(message: String) -> Failure {
 async fn acquire(lock: &Lock, asked: &LockArgs, name: &str, output: Output) -> Result<Held, Failure> {
     let mut acquiring = std::pin::pin!(async {
         match asked.wait.or(asked.no_wait.then_some(Duration::ZERO)) {
-            Some(patience) => lock.acquire_within(patience).await,
+            Some(wait_max) => lock.acquire_within(wait_max).await,
             None => lock.acquire().await.map(Some),
         }
     });

@@ -9,7 +9,7 @@ use kontiki_client::Client;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{self, Statuses, bounds_json, leader_of, show_key, show_range};
+use super::cluster::{self, Statuses, descriptor_json, leader_of, show_key, show_range};
 use crate::args::partition::PartitionTask;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
@@ -67,7 +67,7 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
     output.confirm(human, || {
         let split_keys: Vec<_> = done.iter().map(|(key, reshaped)| boundary_json(key, reshaped, encoding)).collect();
         let partitions = touched.values().map(|descriptor| {
-            let mut object = bounds_json(descriptor, encoding);
+            let mut object = descriptor_json(descriptor, encoding);
             object.insert("leader".to_owned(), leader_of(descriptor, &statuses).map(|node| node.0).into());
             object
         });
@@ -101,7 +101,7 @@ async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> 
         || {
             let mut object = boundary_json(&key, &reshaped, encoding);
             object.insert("gone".to_owned(), reshaped.gone.map(|gone| gone.0).into());
-            let partitions = reshaped.partitions.iter().map(|descriptor| Value::Object(bounds_json(descriptor, encoding)));
+            let partitions = reshaped.partitions.iter().map(|descriptor| Value::Object(descriptor_json(descriptor, encoding)));
             object.insert("partitions".to_owned(), partitions.collect());
             Value::Object(object)
         },

@@ -31,14 +31,14 @@ impl Progress {
         let replicas = namespace.map_or(factors.cluster, |id| factors.of_namespace(id));
         let nodes = map.nodes.iter().filter(|node| node.state == NodeState::Active).count();
         let keys = namespace.map_or_else(KeyRange::all, KeyRange::namespace);
-        let mut bounds = factors.bounds();
-        bounds.retain(|at| map.lookup(at).is_some_and(|around| around.range.start != *at));
+        let mut boundaries = factors.bounds();
+        boundaries.retain(|at| map.lookup(at).is_some_and(|around| around.range.start != *at));
         let is_pending = |one: &&Descriptor| {
             // Another namespace may have a replication factor above the number of nodes. Do not wait for its missing replicas.
             let most = factors.of_partition(one);
             let least = if most == replicas { most as usize } else { factors.possible(one, nodes) };
             let has_its_count = (least..=most as usize).contains(&one.replicas.len());
-            one.is_changing() || !has_its_count || bounds.iter().any(|at| one.range.contains(at))
+            one.is_changing() || !has_its_count || boundaries.iter().any(|at| one.range.contains(at))
         };
         let concerned = map.partitions.iter().filter(|one| one.id == PartitionId::SYSTEM || one.range.overlaps(&keys));
         Self { replicas, nodes, pending: concerned.filter(is_pending).count() }

@@ -14,7 +14,7 @@ use crate::signals::Signals;
 
 /// How often JSON output includes a resume token while there are no writes. This keeps a saved token from becoming older than the
 /// retained history.
-const QUIET_MARK_EVERY: Duration = Duration::from_secs(5);
+const QUIET_TOKEN_EVERY: Duration = Duration::from_secs(5);
 /// The lag at which the user is warned that the watch is behind. Without the warning, a lack of output could be mistaken for a
 /// lack of writes.
 const STALE: Duration = Duration::from_secs(5);
@@ -24,7 +24,7 @@ struct Printer {
     output: Output,
     keys_only: bool,
     /// When the last resume token was printed.
-    marked_at: Option<Instant>,
+    token_printed_at: Option<Instant>,
     is_stale: bool,
     /// Whether the initial snapshot of `--rows` is being printed.
     is_in_rows: bool,
@@ -38,15 +38,15 @@ impl Printer {
         if self.output.format == OutputFormat::Json {
             lines.extend(update.restarts.then(|| json!({ "type": "restart" }).to_string()));
             lines.extend(update.events.iter().map(|event| self.object(event).to_string()));
-            if !lines.is_empty() || ends_rows || self.marked_at.is_none_or(|at| at.elapsed() >= QUIET_MARK_EVERY) {
+            if !lines.is_empty() || ends_rows || self.token_printed_at.is_none_or(|at| at.elapsed() >= QUIET_TOKEN_EVERY) {
                 let age_ms = update.age.map(|age| age.as_millis() as u64);
                 lines.push(json!({ "type": "mark", "mark": update.mark.to_string(), "age_ms": age_ms }).to_string());
-                self.marked_at = Some(Instant::now());
+                self.token_printed_at = Some(Instant::now());
             }
         } else {
             self.remark(update);
             lines.extend(update.events.iter().map(|event| self.line(event)));
-            self.marked_at = Some(Instant::now());
+            self.token_printed_at = Some(Instant::now());
         }
         if !lines.is_empty() {
             output::line(&lines.join("\n"))?;
@@ -59,7 +59,7 @@ impl Printer {
 
     /// Reports restarts and lag on standard error, since the event lines cannot show them.
     fn remark(&mut self, update: &Update) {
-        if update.restarts && self.marked_at.is_some() {
+        if update.restarts && self.token_printed_at.is_some() {
             say("kontiki: the history behind this watch is gone; all rows follow");
         }
         let is_stale = update.age.is_some_and(|age| age >= STALE);
@@ -104,9 +104,9 @@ fn kind(event: &Event) -> &'static str {
 pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_only: bool) -> Result<(), Stop> {
     let mut signals = Signals::listen_with_deadline();
     let mut reader_gone = std::pin::pin!(output::reader_gone());
-    let mut printer = Printer { output, keys_only, marked_at: None, is_stale: false, is_in_rows: false };
+    let mut printer = Printer { output, keys_only, token_printed_at: None, is_stale: false, is_in_rows: false };
     let mut watch = client.watch(options);
-    let mut mark = None::<Mark>;
+    let mut resume_token = None::<Mark>;
     let failure = loop {
         let update = tokio::select! {
             biased;
@@ -117,7 +117,7 @@ pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_on
         match update {
             Some(Ok(update)) => {
                 printer.print(&update)?;
-                mark = Some(update.mark);
+                resume_token = Some(update.mark);
             }
             Some(Err(error)) if matches!(error.kind(), ErrorKind::Version | ErrorKind::HistoryChanged) => {
                 let message =
@@ -128,8 +128,8 @@ pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_on
             None => break Failure::internal("the watch has ended without a reason"),
         }
     };
-    Err(match mark {
-        Some(mark) => failure.with_advice(format!("to resume, add --after {mark}")).into(),
+    Err(match resume_token {
+        Some(resume_token) => failure.with_advice(format!("to resume, add --after {resume_token}")).into(),
         None => failure.into(),
     })
 }

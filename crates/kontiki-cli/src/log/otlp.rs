@@ -24,7 +24,7 @@ use crate::failure::Failure;
 use crate::settings::{ServerSettings, TraceExport};
 
 /// How long the program waits at exit for the last spans to be exported.
-const COLLECTOR_PATIENCE: Duration = Duration::from_secs(1);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum interval between two warnings about the collector.
 const WARN_EVERY: Duration = Duration::from_secs(600);
 
@@ -79,7 +79,7 @@ fn in_batches(export: &TraceExport, exporter: impl SpanExporter + 'static) -> Ba
 pub fn finish() {
     if let Some((provider, _)) = EXPORT.get() {
         // Ignore a failure, which loses only the last spans.
-        let _ = provider.shutdown_with_timeout(COLLECTOR_PATIENCE);
+        let _ = provider.shutdown_with_timeout(EXPORT_TIMEOUT);
     }
 }
 

@@ -79,9 +79,9 @@ impl Queue {
     }
 
     /// Waits until all queued lines are written. Returns `false` on timeout.
-    pub fn is_written_within(&self, patience: Duration) -> bool {
+    pub fn is_written_within(&self, timeout: Duration) -> bool {
         let is_left = |waiting: &mut Waiting| waiting.writing || !waiting.text.is_empty();
-        let waited = self.0.changed.wait_timeout_while(self.lock(), patience, is_left);
+        let waited = self.0.changed.wait_timeout_while(self.lock(), timeout, is_left);
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 }

@@ -118,16 +118,19 @@ impl Client {
         let updates = stream::unfold((raw.boxed(), None::<(Mark, Option<Instant>)>), |(mut raw, mut last)| async {
             let next = match &last {
                 None => raw.next().await?,
-                Some((mark, complete_at)) => match timeout(UPDATE_EVERY, raw.next()).await {
+                Some((resume_token, complete_at)) => match timeout(UPDATE_EVERY, raw.next()).await {
                     Ok(next) => next?,
-                    Err(_) => {
-                        Ok(RawUpdate { events: Vec::new(), mark: mark.clone(), complete_at: *complete_at, restarts: false })
-                    }
+                    Err(_) => Ok(RawUpdate {
+                        events: Vec::new(),
+                        resume_token: resume_token.clone(),
+                        complete_at: *complete_at,
+                        restarts: false,
+                    }),
                 },
             };
-            let update = next.map(|RawUpdate { events, mark, complete_at, restarts }| {
-                last = Some((mark.clone(), complete_at));
-                Update { events, mark, age: complete_at.map(|at| at.elapsed()), restarts }
+            let update = next.map(|RawUpdate { events, resume_token, complete_at, restarts }| {
+                last = Some((resume_token.clone(), complete_at));
+                Update { events, mark: resume_token, age: complete_at.map(|at| at.elapsed()), restarts }
             });
             Some((update, (raw, last)))
         });

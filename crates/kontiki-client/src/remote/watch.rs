@@ -59,14 +59,14 @@ impl WatchStream {
         let received = match response.failure {
             Some(failure) => Err(error::from_failure(failure)),
             None => {
-                let mark = Mark::from_bytes(&response.mark).map_err(|error| Status::unavailable(error.to_string()))?;
+                let resume_token = Mark::from_bytes(&response.mark).map_err(|error| Status::unavailable(error.to_string()))?;
                 let events = Arc::new(response.events.into_iter().map(Into::into).collect());
                 let made_at = Instant::now();
                 // The response may have been delayed in transit, so count its age from `stamp_ms`: the node's estimate of the
                 // send time on this process's clock.
                 let sent_at = self.began.checked_add(Duration::from_millis(response.stamp_ms)).map(|at| at.min(made_at));
                 let complete_at = response.age_ms.and_then(|age_ms| sent_at?.checked_sub(Duration::from_millis(age_ms)));
-                Ok((Delivery { events, reached: mark.into_parts().1, complete_at, made_at }, response.cost))
+                Ok((Delivery { events, reached: resume_token.into_parts().1, complete_at, made_at }, response.cost))
             }
         };
         if let Some(queues) = &*self.queues.lock() {

@@ -13,7 +13,7 @@ use super::{Aim, Call, Failure, Router, Target};
 
 /// Extra time for an attempt to split or merge, which takes about a dozen round trips between nodes. A retry would find the work
 /// done, and report that it has changed nothing.
-const RESHAPE_ALLOWANCE: Duration = Duration::from_secs(4);
+const REPARTITION_ALLOWANCE: Duration = Duration::from_secs(4);
 
 impl Router {
     async fn await_splits(&self, call: &mut Call) -> Result<(), CallError> {
@@ -23,7 +23,7 @@ impl Router {
     /// Splits or merges partitions at a key.
     pub(crate) async fn reshape(&self, bound: Bound, at: Bytes, mut call: Call) -> Result<Reshaped, CallError> {
         self.await_splits(&mut call).await?;
-        call.allowance = RESHAPE_ALLOWANCE;
+        call.allowance = REPARTITION_ALLOWANCE;
         let send = |target: &Target, (), time| target.endpoint.reshape(bound, at.clone(), time);
         let (_, reshaped) = self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?;
         self.map.learn(&reshaped.partitions);

@@ -73,8 +73,8 @@ impl Sequences {
     /// Returns whether the session appears to be blocked by writes whose callers have stopped polling.
     fn is_blocked(&self) -> bool {
         let is_mostly_finished = self.outstanding.len() as u64 <= self.span_max / 2;
-        let patience = if is_mostly_finished { TAKE_OVER_AFTER } else { FULL_FOR_MAX };
-        self.full_since.is_some_and(|since| since.elapsed() >= patience)
+        let wait_max = if is_mostly_finished { TAKE_OVER_AFTER } else { FULL_FOR_MAX };
+        self.full_since.is_some_and(|since| since.elapsed() >= wait_max)
     }
 
     fn finish(&mut self, sequence: u64) {

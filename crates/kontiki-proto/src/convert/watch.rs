@@ -35,10 +35,10 @@ pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscri
     };
     let after = match create.from.as_ref().filter(|_| !create.rows_first && !create.in_order).ok_or_else(wrong)? {
         create_watch::From::AfterVersion(version) => Frontier::even(Version(*version)),
-        create_watch::From::Mark(mark) => {
-            let mark = Mark::from_bytes(mark)?;
-            let is_own = mark.check_namespace(space.id());
-            match mark.into_parts() {
+        create_watch::From::Mark(resume_token) => {
+            let resume_token = Mark::from_bytes(resume_token)?;
+            let is_own = resume_token.check_namespace(space.id());
+            match resume_token.into_parts() {
                 (asked, ..) if asked != here => return Err(Reject::OtherCluster { asked, here }),
                 (_, _, Some(_)) => return Err(wrong()),
                 (_, after, None) => is_own.map(|()| after)?,

@@ -116,8 +116,8 @@ impl GroupLog {
 
     /// Initializes the vote of a replica that a split created, unless it has voted already. The vote names the leader id of the
     /// replica's initial log position, because openraft requires a vote that is not older than the replica's state.
-    pub(crate) fn assume_vote(&self, born_at: LogId) {
-        self.state.lock().vote.get_or_insert(Vote { leader_id: born_at.leader_id, committed: false });
+    pub(crate) fn assume_vote(&self, start: LogId) {
+        self.state.lock().vote.get_or_insert(Vote { leader_id: start.leader_id, committed: false });
     }
 
     /// Empties a log that ends before `applied`, as after a crash between installing a snapshot and purging the log. openraft

@@ -83,7 +83,7 @@ struct Attempt<'p> {
 struct TransferStream {
     out: mpsc::Sender<Envelope>,
     answers: BoxStream<'static, Result<Envelope, TransportError>>,
-    patience: Duration,
+    progress_timeout: Duration,
 }
 
 impl Attempt<'_> {
@@ -149,7 +149,7 @@ impl Attempt<'_> {
         let messages = stream::unfold(queue, |mut queue| async move { queue.recv().await.map(|message| (message, queue)) });
         let opened = self.peer.transport.snapshot(self.peer.to_node, messages.boxed(), SETUP).await;
         let answers = opened.inspect_err(|error| self.peer.from.identity.note_refused(self.peer.to_node, error))?;
-        Ok(TransferStream { out, answers, patience: self.peer.snapshots.shared.options.progress_timeout() })
+        Ok(TransferStream { out, answers, progress_timeout: self.peer.snapshots.shared.options.progress_timeout() })
     }
 
     /// Sends all chunks, with a few of them unacknowledged at a time. Returns the position after the last chunk. The inner
@@ -219,8 +219,13 @@ impl Attempt<'_> {
 
     async fn send(&self, channel: &mut TransferStream, message: &Up, attachments: Vec<Bytes>) -> Result<(), TransportError> {
         let envelope = self.peer.envelope(kind::SNAPSHOT, message.encode(), attachments);
-        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, channel.patience, channel.out.send(envelope))
-            .await
+        match while_progressing(
+            self.peer.transport.as_ref(),
+            self.peer.to_node,
+            channel.progress_timeout,
+            channel.out.send(envelope),
+        )
+        .await
         {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.broken("the stream ended")),
@@ -229,7 +234,9 @@ impl Attempt<'_> {
     }
 
     async fn answer(&self, channel: &mut TransferStream) -> Result<Down, TransportError> {
-        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, channel.patience, channel.answers.next()).await {
+        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, channel.progress_timeout, channel.answers.next())
+            .await
+        {
             Ok(Some(answer)) => Down::decode(&self.peer.checked(answer)?.payload),
             Ok(None) => Err(self.broken("the stream ended")),
             Err(_) => Err(self.broken("no answer came in time")),

@@ -66,10 +66,10 @@ fn stage(pin: &Pin, engine: &dyn Engine) -> Result<Import, Fault> {
 pub(crate) type EffectSink = Arc<dyn Fn(PartitionId, Effect) + Send + Sync>;
 
 /// The effect of a split or merge on another replica of this node.
-pub(crate) enum Reshaped {
+pub(crate) enum RangeChange {
     /// A split created `child` in the engine at the time `at`. `is_logged` says whether the split's commit index is in the log,
     /// so that recovery replays the split after a crash. The parent's log is not trimmed until `unopened` is dropped.
-    Born { child: PartitionId, at: Instant, is_logged: bool, unopened: Arc<()> },
+    Split { child: PartitionId, at: Instant, is_logged: bool, unopened: Arc<()> },
     /// A merge removed the replica from the engine.
     Absorbed(PartitionId, ReplicaId),
 }
@@ -93,7 +93,7 @@ pub(crate) struct StateMachine {
     /// Identifies the current start (incarnation) of this node. It is part of each snapshot transfer id.
     start: u64,
     effects: EffectSink,
-    reshaped: mpsc::UnboundedSender<Reshaped>,
+    range_changes: mpsc::UnboundedSender<RangeChange>,
     /// The log position of the last snapshot. `None` until openraft first builds or installs a snapshot, because until then
     /// openraft expects that no snapshot exists.
     snapshot_at: Option<Option<LogId>>,
@@ -116,7 +116,7 @@ pub(crate) struct Parts {
     pub(crate) replicas: Arc<tokio::sync::Mutex<()>>,
     pub(crate) start: u64,
     pub(crate) effects: EffectSink,
-    pub(crate) reshaped: mpsc::UnboundedSender<Reshaped>,
+    pub(crate) range_changes: mpsc::UnboundedSender<RangeChange>,
 }
 
 impl StateMachine {
@@ -137,7 +137,7 @@ impl StateMachine {
             replicas,
             start,
             effects,
-            reshaped,
+            range_changes,
         } = parts;
         machine.set_prefetcher(applier.prefetcher());
         machine.limit_batches(applier.batch_bytes_max());
@@ -162,7 +162,7 @@ impl StateMachine {
             replicas,
             start,
             effects,
-            reshaped,
+            range_changes,
             snapshot_at,
             replayed_to,
         };
@@ -224,9 +224,9 @@ impl StateMachine {
             let _ = match &effect {
                 Effect::Born(child) => {
                     let unopened = self.progress.unopened_child();
-                    self.reshaped.send(Reshaped::Born { child: child.id, at: Instant::now(), is_logged, unopened })
+                    self.range_changes.send(RangeChange::Split { child: child.id, at: Instant::now(), is_logged, unopened })
                 }
-                Effect::Absorbed(partition, replica) => self.reshaped.send(Reshaped::Absorbed(*partition, *replica)),
+                Effect::Absorbed(partition, replica) => self.range_changes.send(RangeChange::Absorbed(*partition, *replica)),
                 Effect::MapChanged | Effect::DescriptorChanged(_) | Effect::CheckBegun | Effect::CheckEnded => Ok(()),
             };
             (self.effects)(self.partition, effect);
@@ -356,11 +356,11 @@ impl StateMachine {
         let last_id = last.log_id;
         let last_index = last.log_id.index;
         let membership = chunk.iter().rev().find_map(|(entry, _)| membership_of(entry));
-        let bears = outcome.effects.iter().any(|effect| matches!(effect, Effect::Born(_)));
-        let _unopened = bears.then(|| self.progress.unopened_child());
+        let has_split = outcome.effects.iter().any(|effect| matches!(effect, Effect::Born(_)));
+        let _unopened = has_split.then(|| self.progress.unopened_child());
         self.progress.set_applied(last_id, membership);
         self.publish_applied(last_index + 1);
-        let logged = if bears { self.log.push_committed(last_id).await } else { Ok(()) };
+        let logged = if has_split { self.log.push_committed(last_id).await } else { Ok(()) };
         self.report_effects(outcome.effects, logged.is_ok());
         for ((_, responder), reply) in chunk.into_iter().zip(outcome.replies) {
             if let Some(responder) = responder {

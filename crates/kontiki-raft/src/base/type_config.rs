@@ -53,7 +53,7 @@ pub(crate) type VoteReply = openraft::raft::VoteResponse<TypeConfig>;
 
 /// Returns the log position at which a partition created by a split starts, as if it had installed a snapshot. No replica has the
 /// id 0, so no leader can write another entry with this log id.
-pub(crate) fn birth_position() -> LogId {
+pub(crate) fn child_start_position() -> LogId {
     LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: 0 }
 }
 

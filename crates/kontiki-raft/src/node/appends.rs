@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::base::codec::batched::{self, Append, NumberedReply};
 use crate::base::codec::{self, kind};
 use crate::base::transport::{Address, Envelope, Refusal, TransportError};
-use crate::base::type_config::{AppendReply, AppendRequest, LogId, append_bytes, birth_position};
+use crate::base::type_config::{AppendReply, AppendRequest, LogId, append_bytes, child_start_position};
 use crate::base::worker;
 use crate::node::groups::Groups;
 use crate::replica::divergence::Contradiction;
@@ -133,8 +133,8 @@ impl Groups {
         // After a split, the new partition may elect a leader before this node has opened its replica. Wait briefly, because a
         // refusal would make that leader back off. The leader sends no other append until its first one is answered, so waiting
         // reorders nothing.
-        if append.request.prev_log_id == Some(birth_position()) {
-            Box::pin(self.await_birth(append.address.partition)).await;
+        if append.request.prev_log_id == Some(child_start_position()) {
+            Box::pin(self.await_child(append.address.partition)).await;
         }
         check_well_formed(&append.request, append.address.from.0)?;
         let group = self.replica_at(from, append.address)?;

@@ -1,7 +1,7 @@
 //! All Raft groups of a node. They share one worker, one log, one engine and one transport. Each partition on this node has
 //! one replica here.
 
-mod births;
+mod children;
 mod creating;
 mod damage;
 mod diverged;
@@ -23,7 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-use self::births::Births;
+use self::children::Children;
 use self::creating::Creating;
 use crate::adapter::applier::Applier;
 use crate::adapter::link::Links;
@@ -146,7 +146,7 @@ pub struct Groups {
     laggards: Mutex<Laggards>,
     log_room: Mutex<LogRoom>,
     creating: Creating,
-    births: Births,
+    children: Children,
     disk: Arc<DiskWatch>,
     /// A cached copy of the engine's statistics, because fetching them may block.
     engine_stats: Mutex<EngineStats>,
@@ -227,7 +227,7 @@ impl Groups {
             laggards: Mutex::default(),
             log_room: Mutex::default(),
             creating: Creating::default(),
-            births: Births::new(),
+            children: Children::new(),
             disk: watch,
             engine_stats: Mutex::new(engine_stats),
             reopening: tokio::sync::Mutex::default(),

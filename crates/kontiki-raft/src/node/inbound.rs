@@ -23,7 +23,7 @@ impl Groups {
             kind::READ_INDEXES => return self.answer_read_indexes(&message).await,
             kind::VOTE | kind::PRE_VOTE => {
                 self.identity().check(&message)?;
-                self.await_birth(message.partition).await;
+                self.await_child(message.partition).await;
                 self.addressee(&message).await?
             }
             _ => self.addressee(&message).await?,

@@ -88,8 +88,8 @@ async fn serve(
     mut messages: BoxStream<'static, Envelope>,
     out: mpsc::Sender<Result<Envelope, TransportError>>,
 ) -> Result<(), TransportError> {
-    let patience = groups.snapshots().options.progress_timeout();
-    let first = timeout(patience, messages.next()).await.ok().flatten();
+    let progress_timeout = groups.snapshots().options.progress_timeout();
+    let first = timeout(progress_timeout, messages.next()).await.ok().flatten();
     let first = first.ok_or_else(|| TransportError::Unreachable("no snapshot was offered".to_owned()))?;
     let group = groups.addressee(&first).await?;
     let template = Envelope { payload: Bytes::new(), attachments: Vec::new(), ..first.clone() };
@@ -107,7 +107,7 @@ async fn serve(
     };
     let incoming = session.group.incoming().clone();
     session.taken_over = incoming.take_over();
-    let mut staged = timeout(patience, incoming.staged.lock()).await;
+    let mut staged = timeout(progress_timeout, incoming.staged.lock()).await;
     let Ok(place) = staged.as_mut() else { return session.answer(Down::Busy).await };
     let received = session.receive(&offer, place).await;
     match received {
@@ -353,11 +353,11 @@ impl Session {
     }
 
     async fn next(&mut self) -> Result<Envelope, TransportError> {
-        let patience = self.groups.snapshots().options.progress_timeout();
+        let progress_timeout = self.groups.snapshots().options.progress_timeout();
         let transport = self.groups.config().transport.as_ref();
         let sender = self.template.from_node;
         let message = tokio::select! {
-            message = while_progressing(transport, sender, patience, self.messages.next()) => message,
+            message = while_progressing(transport, sender, progress_timeout, self.messages.next()) => message,
             () = self.taken_over.cancelled() => return Err(TransportError::Unreachable("another attempt has begun".to_owned())),
         };
         let message = message.map_err(|_| TransportError::Timeout("nothing more of the snapshot came".to_owned()))?;
@@ -374,8 +374,8 @@ impl Session {
     /// Sends a reply with a timeout, so that a sender that reads no replies cannot hold its transfer slot indefinitely.
     async fn answer(&mut self, answer: Down) -> Result<(), TransportError> {
         let envelope = self.groups.answer(&self.template, kind::SNAPSHOT_REPLY, answer.encode());
-        let patience = self.groups.snapshots().options.progress_timeout();
-        match timeout(patience, self.out.send(Ok(envelope))).await {
+        let progress_timeout = self.groups.snapshots().options.progress_timeout();
+        match timeout(progress_timeout, self.out.send(Ok(envelope))).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(TransportError::Unreachable("the sender has gone".to_owned())),
             Err(_) => Err(TransportError::Timeout("the sender does not read the answers".to_owned())),

@@ -74,8 +74,8 @@ impl LeaseTime {
         // Read the index first, so that the clock value reflects every timestamp in the log up to that index.
         let applied_index = self.shared.reader.applied_index();
         self.tick();
-        let Some(led_ms) = self.clock.to_compare(term) else { return Ok(true) };
-        let is_agreed = ask(applied_index, led_ms).await?;
+        let Some(lease_clock_ms) = self.clock.to_compare(term) else { return Ok(true) };
+        let is_agreed = ask(applied_index, lease_clock_ms).await?;
         if is_agreed {
             self.clock.note_agreed(term);
         }
@@ -83,8 +83,8 @@ impl LeaseTime {
     }
 
     /// On the leader: compares its clock with the value that a follower read after it had applied `applied_index`.
-    pub(super) fn compare(&self, applied_index: u64, led_ms: u64) -> Comparison {
-        self.clock.compare(|| self.input(), applied_index, led_ms)
+    pub(super) fn compare(&self, applied_index: u64, lease_clock_ms: u64) -> Comparison {
+        self.clock.compare(|| self.input(), applied_index, lease_clock_ms)
     }
 
     /// Returns whether the clock should be written to the log before a leadership transfer.
@@ -94,8 +94,8 @@ impl LeaseTime {
             return false;
         }
         let now_ms = self.tick().unwrap_or(0);
-        let ends = self.shared.reader.ends();
-        let table = ends.lock();
+        let expiry = self.shared.reader.ends();
+        let table = expiry.lock();
         table.has_deadlines() && Duration::from_millis(now_ms.saturating_sub(table.led_ms())) > TOLERANCE
     }
 
@@ -110,12 +110,12 @@ impl LeaseTime {
         let before = leader();
         let confirmed_ago = self.shared.confirmed_ago();
         let leads = confirmed_ago.filter(|_| leader() == before).map(|ago| (before, ago));
-        let ends = self.shared.reader.ends();
+        let expiry = self.shared.reader.ends();
         let is_sealed = self.shared.reader.seal().is_some();
         let next = *self.shared.applied.borrow();
         let awaited = self.shared.log.last_index().is_some_and(|last| last >= next).then_some(next);
         let disk_hangs = self.shared.disk.hang().is_some();
-        let table = ends.lock();
+        let table = expiry.lock();
         TickInput { leads, applied_ms: table.led_ms(), applied_at: table.read_at_index(), is_sealed, awaited, disk_hangs }
     }
 

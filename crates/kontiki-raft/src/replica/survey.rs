@@ -41,19 +41,19 @@ impl Surveyor {
     }
 
     /// Pre-scans a write's ranges for tombstones, and reserves the memory for its apply. Returns what is left of the queue
-    /// timeout `patience`, and the reservation. If the time runs out, the write is refused, and its retry skips the deleted keys
-    /// that have been found so far.
+    /// timeout, and the reservation. If the time runs out, the write is refused, and its retry skips the deleted
+    /// keys that have been found so far.
     pub(super) async fn survey(
         &self,
         step: &Step<Bytes>,
         survey: Survey,
-        patience: Option<Duration>,
+        queue_timeout: Option<Duration>,
     ) -> Result<(Option<Duration>, Option<OwnedSemaphorePermit>), CallError> {
         if self.shared.reader.is_short(&survey, SHORT_KEYS_MAX.min(self.shared.disk.keys_per_survey_step())) {
-            return Ok((patience, None));
+            return Ok((queue_timeout, None));
         }
         let began = Instant::now();
-        let limit = patience.map_or(Duration::MAX, |patience| patience.max(TIMEOUT_MIN));
+        let limit = queue_timeout.map_or(Duration::MAX, |queue_timeout| queue_timeout.max(TIMEOUT_MIN));
         let late = |what| {
             let limit_ms = usize::try_from(limit.as_millis()).unwrap_or(usize::MAX);
             self.shared.outage().unwrap_or_else(|| overloaded(what, limit_ms))
@@ -67,7 +67,10 @@ impl Surveyor {
                 .map_err(|_| late("the time in ms that a write waits for the memory that other range deletes use"))?,
             None => None,
         };
-        Ok((patience.map(|patience| patience.saturating_sub(began.elapsed()).max(patience.min(TIMEOUT_MIN))), reserved))
+        Ok((
+            queue_timeout.map(|queue_timeout| queue_timeout.saturating_sub(began.elapsed()).max(queue_timeout.min(TIMEOUT_MIN))),
+            reserved,
+        ))
     }
 
     /// Runs the tombstone pre-scan, and returns the bytes of memory that applying the write needs. Only an etcd transaction can

@@ -121,21 +121,22 @@ impl SnapshotOptions {
     }
 }
 
-/// Awaits one step of a snapshot transfer with a peer. Times out once no bytes have moved for the duration of `patience`.
+/// Awaits one step of a snapshot transfer with a peer. Times out once no bytes have moved for the duration of `progress_timeout`.
 pub(crate) async fn while_progressing<T>(
     transport: &dyn Transport,
     peer: NodeId,
-    patience: Duration,
+    progress_timeout: Duration,
     step: impl Future<Output = T>,
 ) -> Result<T, Elapsed> {
     let mut step = std::pin::pin!(step);
-    let mut wait = patience;
+    let mut wait = progress_timeout;
     loop {
         let result = timeout(wait, &mut step).await;
         if result.is_ok() {
             return result;
         }
-        wait = transport.last_snapshot_transfer(peer).map_or(Duration::ZERO, |last| patience.saturating_sub(last.elapsed()));
+        wait =
+            transport.last_snapshot_transfer(peer).map_or(Duration::ZERO, |last| progress_timeout.saturating_sub(last.elapsed()));
         if wait.is_zero() {
             return result;
         }

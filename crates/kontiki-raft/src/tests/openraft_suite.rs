@@ -41,7 +41,7 @@ fn open(dir: &TempDir) -> (GroupLog, StateMachine) {
     let machine = Machine::create(engine.clone(), descriptor, ReplicaId(1)).expect("creates");
     let parts = Parts {
         check_view: crate::snapshot::check_view::CheckView::new(exec.clone()),
-        reshaped: tokio::sync::mpsc::unbounded_channel().0,
+        range_changes: tokio::sync::mpsc::unbounded_channel().0,
         progress: ReplicaProgress::new(applied_state(&machine).expect("readable")),
         flush: Arc::new(FlushBarrier::new(engine.clone(), exec.clone())),
         machine,

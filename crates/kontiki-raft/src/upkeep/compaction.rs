@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::adapter::acknowledged::SILENT_AFTER;
 use crate::base::options::LogRetention;
-use crate::base::type_config::birth_position;
+use crate::base::type_config::child_start_position;
 use crate::log::exec::discard;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
@@ -169,8 +169,8 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
 /// snapshot, and a follower that skips the split by installing a snapshot of the parent drops its copy of the new partition's
 /// data.
 fn unconfirmed_children(groups: &Groups) -> Vec<KeyRange> {
-    let is_newborn = |group: &Group| group.progress().applied().0 == Some(birth_position());
-    groups.all().into_iter().filter(is_newborn).map(|group| group.descriptor().range.clone()).collect()
+    let is_new_child = |group: &Group| group.progress().applied().0 == Some(child_start_position());
+    groups.all().into_iter().filter(is_new_child).map(|group| group.descriptor().range.clone()).collect()
 }
 
 /// Returns the first index that a group's log should keep, considering only the retention limits.

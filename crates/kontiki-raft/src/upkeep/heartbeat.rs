@@ -203,10 +203,10 @@ fn wake_if_needed(group: &Group, options: &RaftOptions, in_time: bool) {
         return;
     }
     // Wait at least as long as openraft would. Stagger the followers, or they would campaign against each other.
-    let patience = options.lease() + Duration::from_millis(options.election_min_ms);
+    let silence_max = options.lease() + Duration::from_millis(options.election_min_ms);
     let turn = Duration::from_millis(options.election_min_ms) * group.elections().turn();
     let silence = group.quiescence().silence().unwrap_or(Duration::MAX);
-    let is_silent = silence.checked_sub(patience).is_some_and(|beyond| beyond >= turn);
+    let is_silent = silence.checked_sub(silence_max).is_some_and(|beyond| beyond >= turn);
     if group.quiescence().leads() || (is_silent && in_time) {
         group.quiescence().wake();
     }

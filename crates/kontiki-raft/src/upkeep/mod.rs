@@ -38,7 +38,7 @@ impl Groups {
         let groups = Self::recover(config).await?;
         let weak = || Arc::downgrade(&groups);
         let stopping = || groups.stopping().clone();
-        tokio::spawn(Self::follow_reshapes(weak(), stopping()));
+        tokio::spawn(Self::follow_range_changes(weak(), stopping()));
         tokio::spawn(compaction::run(weak(), stopping()));
         tokio::spawn(history::run(weak(), stopping()));
         tokio::spawn(tombstones::run(weak(), stopping()));

@@ -34,7 +34,7 @@ pub(crate) struct MemorySettings {
 pub(crate) struct Shares {
     pub(crate) row_cache_bytes: usize,
     pub(crate) log_cache_bytes: usize,
-    pub(crate) tail_bytes: usize,
+    pub(crate) event_buffer_bytes: usize,
     pub(crate) response_bytes: usize,
     /// The memory for the keys that a range delete holds while it is applied. This memory is used rarely and only briefly, so no
     /// other share is reduced for it.
@@ -58,7 +58,7 @@ impl MemorySettings {
         let shares = Shares {
             row_cache_bytes: (divided / 16).min(ROW_CACHE_BYTES_MAX),
             log_cache_bytes: divided / 32,
-            tail_bytes: (divided / 32).min(TAIL_BYTES_MAX),
+            event_buffer_bytes: (divided / 32).min(TAIL_BYTES_MAX),
             response_bytes: divided / 16,
             range_bytes: budget / 2,
         };
@@ -119,7 +119,7 @@ mod tests {
             options.check().expect("valid");
             let engine = options.engine.block_cache_bytes + 3 * options.engine.memtable_bytes;
             // The journals and the runs of deleted keys each take a quarter as much as the row cache.
-            let caches = shares.row_cache_bytes / 2 * 3 + shares.log_cache_bytes + shares.tail_bytes;
+            let caches = shares.row_cache_bytes / 2 * 3 + shares.log_cache_bytes + shares.event_buffer_bytes;
             // The pool for control requests adds a quarter of `write_bytes_max`. A response exists in up to three forms while it
             // is sent.
             let calls = options.admission.write_bytes_max / 4 * 5 + 3 * shares.response_bytes;

@@ -39,13 +39,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_DISKS_EVERY: Duration = Duration::from_millis(100);
 
 /// Executes splits and merges, one at a time, on the leader of the system partition.
-pub(crate) struct Reshaper<'a> {
+pub(crate) struct Repartitioner<'a> {
     this: &'a ThisNode,
     system: &'a Group,
     client: Client,
 }
 
-impl<'a> Reshaper<'a> {
+impl<'a> Repartitioner<'a> {
     /// `system` is this node's replica of the system partition.
     pub(crate) fn new(this: &'a ThisNode, system: &'a Group) -> Result<Self, CallError> {
         Ok(Self { this, system, client: this.client(this.allow(STEP_TIMEOUT, 5))? })
@@ -53,7 +53,7 @@ impl<'a> Reshaper<'a> {
 
     /// Waits for any split or merge in progress, and checks that the map still contains the descriptors in `seen`.
     async fn turn(&self, seen: &[&Descriptor]) -> Result<(MutexGuard<'a, ()>, Held), CallError> {
-        let turn = self.this.reshaping().one_at_a_time.lock().await;
+        let turn = self.this.repartitioning().one_at_a_time.lock().await;
         let held = self.this.held(self.system).await?;
         match seen.iter().find(|seen| held.map.get(seen.id) != Some(seen)) {
             Some(changed) => Err(has_changed(changed.id)),

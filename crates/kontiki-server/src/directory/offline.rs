@@ -229,7 +229,7 @@ impl Replayed {
         std::iter::from_fn(move || {
             let row = rows.next()?;
             Some(
-                row.map(|(key, value)| (rows.ends.remove(&key), key, value))
+                row.map(|(key, value)| (rows.lifetimes.remove(&key), key, value))
                     .map(|(end, key, value)| (rows.namespace, key, value, end)),
             )
         })
@@ -259,7 +259,7 @@ impl Replayed {
         let range = self.reader.descriptor().range.intersect(keys);
         let at = self.reader.clock();
         let left = (!range.is_empty()).then_some(range);
-        Rows { reader: self.reader, at, left, page: VecDeque::new(), namespace: NamespaceId::DEFAULT, ends: BTreeMap::new() }
+        Rows { reader: self.reader, at, left, page: VecDeque::new(), namespace: NamespaceId::DEFAULT, lifetimes: BTreeMap::new() }
     }
 }
 
@@ -272,7 +272,7 @@ pub struct Rows {
     /// The namespace of all rows in the page.
     namespace: NamespaceId,
     /// The TTLs and leases of the page's rows, by user key.
-    ends: BTreeMap<Bytes, Lifetime>,
+    lifetimes: BTreeMap<Bytes, Lifetime>,
 }
 
 impl Rows {
@@ -280,7 +280,7 @@ impl Rows {
     pub fn with_lifetimes(mut self) -> impl Iterator<Item = Result<(Bytes, Bytes, Option<Lifetime>), Error>> {
         std::iter::from_fn(move || {
             let row = self.next()?;
-            Some(row.map(|(key, value)| (self.ends.remove(&key), key, value)).map(|(end, key, value)| (key, value, end)))
+            Some(row.map(|(key, value)| (self.lifetimes.remove(&key), key, value)).map(|(end, key, value)| (key, value, end)))
         })
     }
 
@@ -292,7 +292,7 @@ impl Rows {
         else {
             return Err(Error::new(ErrorKind::Internal, "a scan was not answered with a page"));
         };
-        self.ends.clear();
+        self.lifetimes.clear();
         self.namespace = rows.first().map_or(self.namespace, |first| key::namespace_of(&first.key));
         if let Some(other) = rows.iter().position(|row| key::namespace_of(&row.key) != self.namespace) {
             resume = rows.drain(other..).next().map(|row| row.key);
@@ -300,8 +300,8 @@ impl Rows {
         let mut left =
             rows.first().zip(rows.last()).map(|(first, last)| KeyRange::new(first.key.clone(), key::successor(&last.key)));
         while let Some(keys) = left {
-            let (ends, next) = self.reader.lifetimes(&keys, self.at).map_err(not_refused)?;
-            self.ends.extend(ends);
+            let (lifetimes, next) = self.reader.lifetimes(&keys, self.at).map_err(not_refused)?;
+            self.lifetimes.extend(lifetimes);
             left = next.map(|user| KeyRange::new(key::internal(self.namespace, &user), keys.end));
         }
         self.page = rows.into();

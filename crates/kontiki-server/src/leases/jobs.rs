@@ -97,8 +97,10 @@ pub(super) async fn compare(this: &ThisNode, group: &Group) -> Result<(), CallEr
     if let Some(leader) = group.leader() {
         client.suggest_leader(group.partition(), leader);
     }
-    let ask = |applied_index, led_ms| async move {
-        let reply = client.reshape_step(group.partition(), None, ReshapeStep::CompareTime { applied_index, led_ms }).await;
+    let ask = |applied_index, lease_clock_ms| async move {
+        let reply = client
+            .reshape_step(group.partition(), None, ReshapeStep::CompareTime { applied_index, led_ms: lease_clock_ms })
+            .await;
         reply.map(|reply| reply == Reply::None)
     };
     let agreed = group.check_led_time(ask).await;

@@ -35,8 +35,8 @@ impl Local {
         // Renewals bypass admission control, so that leases do not expire because writes have used up its capacity.
         let group = if only_look { self.newest(route, wait).await? } else { self.group(route).await? };
         let (known, own): (Option<Vec<u64>>, Vec<bool>) = {
-            let ends = group.reader().ends();
-            let table = ends.lock();
+            let expiry = group.reader().ends();
+            let table = expiry.lock();
             // Authorization used the home key that the caller gave, but the log entry carries only the lease id. So renew only
             // the leases whose stored home key matches.
             let is_own = |lease: &LeaseRef| table.place_of(lease.id).is_none_or(|at| *at == lease.at);
@@ -87,8 +87,8 @@ impl Local {
                     || self.this.may(&self.origin, Need::Read(partition, &Read::Get { keys: vec![key.clone()] })))
         };
         let user = |key: &Bytes| key.slice(key::NAMESPACE_PREFIX_BYTES.min(key.len())..);
-        let ends = leader.ends();
-        let table = ends.lock();
+        let expiry = leader.ends();
+        let table = expiry.lock();
         let (Listing::From(first) | Listing::Only(first)) = listing;
         let asked = table
             .statuses(first, now_ms.unwrap_or(table.led_ms()))
@@ -113,8 +113,8 @@ impl Local {
         let at = self.read_now(route, &ReadLevel::Linearizable, &Read::Get { keys: vec![key.clone()] }, wait).await?.clock;
         let group = self.group(route).await?;
         let reader = group.reader().clone();
-        let led_ms = group.turn_led_time().unwrap_or_default();
-        self.with_successors(&group, route, self.this.read_blocking(move || reader.ttl(&key, at, led_ms)).await?)
+        let lease_clock_ms = group.turn_led_time().unwrap_or_default();
+        self.with_successors(&group, route, self.this.read_blocking(move || reader.ttl(&key, at, lease_clock_ms)).await?)
     }
 
     pub(super) async fn lifetimes_now(

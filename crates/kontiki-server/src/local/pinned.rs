@@ -190,10 +190,10 @@ impl Local {
         };
         let of_lease = |lease: i64| {
             authorize(Need::WriteWithin(&whole()))?;
-            let ends = group.reader().ends();
+            let expiry = group.reader().ends();
             let lease = LeaseId(lease.cast_unsigned());
             let span = {
-                let table = ends.lock();
+                let table = expiry.lock();
                 let bounds = table.keys_of(lease).next().zip(table.keys_of(lease).next_back());
                 bounds.map(|(first, last)| KeyRange::new(first.clone(), key::successor(last)))
             };
@@ -201,7 +201,7 @@ impl Local {
             if span.is_none_or(|span| self.this.may(&self.origin, Need::WriteRange(&span))) {
                 return Ok(());
             }
-            let keys: Vec<_> = ends.lock().keys_of(lease).cloned().collect();
+            let keys: Vec<_> = expiry.lock().keys_of(lease).cloned().collect();
             keys.iter().try_for_each(|key| authorize(Need::WriteRange(&KeyRange::of_key(key))))
         };
         let of_txn = |txn: &Txn| {

@@ -40,7 +40,7 @@ impl Local {
             }
         }
         match settings {
-            Some(settings) => *self.this.reshaping().received_settings.lock() = settings,
+            Some(settings) => *self.this.repartitioning().received_settings.lock() = settings,
             // Add the reasons for the split keys only if the caller sent no settings. The placement driver, which sends the
             // settings every round, has the reasons already.
             None => reports::add_boundaries(&self.this, &mut own).await,
@@ -84,13 +84,13 @@ impl Local {
                 }
                 group.propose_reshape(command).await
             }
-            ReshapeStep::CompareTime { applied_index, led_ms } => {
-                let is_agreed = group.compare_led_time(applied_index, led_ms).await?;
+            ReshapeStep::CompareTime { applied_index, led_ms: lease_clock_ms } => {
+                let is_agreed = group.compare_led_time(applied_index, lease_clock_ms).await?;
                 Ok(if is_agreed { Reply::None } else { Reply::Steps(Vec::new()) })
             }
             ReshapeStep::GrantVersions { leases } => {
-                let ends = group.reader().ends();
-                let table = ends.lock();
+                let expiry = group.reader().ends();
+                let table = expiry.lock();
                 let versions = leases.into_iter().map(|(id, at)| table.granted_at(&LeaseRef { id, at })).collect();
                 Ok(Reply::Steps(vec![StepReply::GrantVersions(versions)]))
             }
@@ -165,7 +165,7 @@ async fn record_time(group: &Group, absorbed: Option<Group>) -> Result<(), CallE
 /// Returns an id that the two partitions use for different leases, if any. A merge would combine them into one lease.
 fn shared_number(left: &Group, right: &Group) -> Option<LeaseId> {
     let theirs: Vec<_> = right.reader().ends().lock().statuses(LeaseId(0), 0).collect();
-    let ends = left.reader().ends();
-    let own = ends.lock();
+    let expiry = left.reader().ends();
+    let own = expiry.lock();
     theirs.into_iter().find(|lease| own.place_of(lease.id).is_some_and(|at| *at != lease.at)).map(|lease| lease.id)
 }

@@ -24,7 +24,7 @@ use crate::base::etcd::{EtcdOptions, Scheme, Served, WriteSnapshot};
 use crate::base::options::NodeOptions;
 use crate::state::buffers::{Account, Hold, Pool};
 use crate::state::metrics::Form;
-use crate::state::origin::{ETCD_GUEST, Link, Origin};
+use crate::state::origin::{ETCD_ANONYMOUS, Link, Origin};
 use crate::state::this_node::ThisNode;
 
 /// The memory that a list request reserves before it reads. Its actual size is not known until then.
@@ -150,7 +150,7 @@ pub(crate) struct EtcdCaller {
     port: Arc<EtcdPort>,
     address: Served,
     /// The cached results of [`Caller::by_certificate`] and [`Caller::certified_user`].
-    guest: OnceLock<Arc<dyn Caller>>,
+    anonymous: OnceLock<Arc<dyn Caller>>,
     certified: OnceLock<Arc<dyn Caller>>,
     /// Whether this caller is a result of [`Caller::certified_user`].
     is_certified: bool,
@@ -170,7 +170,7 @@ impl EtcdCaller {
             connection,
             port,
             address,
-            guest: Default::default(),
+            anonymous: Default::default(),
             certified: Default::default(),
             is_certified: false,
             verified: Default::default(),
@@ -217,7 +217,7 @@ impl EtcdCaller {
 
     /// Returns whether the port admits this connection without asking for a user. A node's certificate needs no such admission, and
     /// that of a removed node must not get it.
-    fn is_guest(&self) -> bool {
+    fn is_anonymous(&self) -> bool {
         let takes_certificates = self.port.has_own_authorities || self.port.options.any_certificate;
         self.port.options.is_open || (takes_certificates && self.has_trusted_certificate() && !self.is_node())
     }
@@ -286,8 +286,8 @@ impl Caller for EtcdCaller {
 
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
         // Refuse if the access rules are unknown or too old, because authentication may have been enabled since.
-        (self.is_guest() && self.this.access().version() != Rules::ASSUMED && self.this.check_rules_age().is_ok())
-            .then(|| self.guest.get_or_init(|| Arc::new(self.acting(ETCD_GUEST.map(str::to_owned).to_vec()))).clone())
+        (self.is_anonymous() && self.this.access().version() != Rules::ASSUMED && self.this.check_rules_age().is_ok())
+            .then(|| self.anonymous.get_or_init(|| Arc::new(self.acting(ETCD_ANONYMOUS.map(str::to_owned).to_vec()))).clone())
     }
 
     fn certified_user(&self) -> Option<Arc<dyn Caller>> {
@@ -399,7 +399,7 @@ impl Caller for EtcdCaller {
     }
 
     fn metrics(&self) -> Result<String, CallError> {
-        if !(self.port.is_http_open || self.address.is_monitoring_only || self.is_guest()) {
+        if !(self.port.is_http_open || self.address.is_monitoring_only || self.is_anonymous()) {
             self.judge("/metrics", Need::Observe)?;
         }
         Ok(self.this.metrics_text(Form::Text))

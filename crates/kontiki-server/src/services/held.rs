@@ -75,7 +75,9 @@ impl Holding for v1::CreateWatch {
     fn held(&self) -> Vec<Held> {
         let after = match &self.from {
             Some(v1::create_watch::From::AfterVersion(version)) => Some(Version(*version)),
-            Some(v1::create_watch::From::Mark(mark)) => Mark::from_bytes(mark).ok().and_then(|mark| mark.bare_version()),
+            Some(v1::create_watch::From::Mark(resume_token)) => {
+                Mark::from_bytes(resume_token).ok().and_then(|resume_token| resume_token.bare_version())
+            }
             None => None,
         };
         after.map(Held::After).into_iter().collect()

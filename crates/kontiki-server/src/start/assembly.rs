@@ -67,7 +67,7 @@ pub(super) async fn assemble(
     let mut settings = Settings::check(env, options, more)?;
     let mut ports = Ports::open(&settings).await?;
     let member = Member::establish(&mut settings, &mut ports).await?;
-    let (ended, ended_connections) = mpsc::channel(failure_detector::ENDS_WAITING_MAX);
+    let (ended, ended_connections) = mpsc::channel(failure_detector::DISCONNECTS_WAITING_MAX);
     let (links, ground) = open_replicas(&settings, &member, ended).await?;
     let (this, audit_rows) = shared_state(&settings, &ports, &member, &links, &ground);
     let clients = clients(&settings.env, &this, own.as_ref());
@@ -120,7 +120,7 @@ async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender
 /// Creates the state that all loops and services share.
 fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Links, ground: &Ground) -> (ThisNode, AuditRows) {
     let Settings { env, options, more, shares, .. } = settings;
-    let tail_bytes = shares.map_or(TAIL_BYTES_MAX, |shares| shares.tail_bytes);
+    let event_buffer_bytes = shares.map_or(TAIL_BYTES_MAX, |shares| shares.event_buffer_bytes);
     let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
     let parts = Parts {
         identity: member.identity.clone(),
@@ -142,7 +142,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         audit,
         admission: Arc::new(Admission::new(options.admission.clone())),
         buffers: shares.map(|shares| Arc::new(Buffers::new(options.admission.write_bytes_max, shares.response_bytes))),
-        feeds: Feeds::new(Duration::from_millis(options.history.retention_ms), tail_bytes),
+        feeds: Feeds::new(Duration::from_millis(options.history.retention_ms), event_buffer_bytes),
         metrics: Metrics::new(member.access.tenants.clone()),
         slow_calls: SlowCalls::new(more.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
         stopping: ports.stopping.clone(),

@@ -119,7 +119,7 @@ impl Newcomer<'_> {
                 "members lists only {sole}, which would create a second cluster if it lost its disk; list three nodes"
             );
         }
-        let mut requests = Requests::new(self.env, &addrs, join, Patience::UntilReadmitted);
+        let mut requests = Requests::new(self.env, &addrs, join, RetryPolicy::UntilReadmitted);
         let mut probe_at = Instant::now() + PROBE_EVERY;
         let mut warn_at = Instant::now() + PROBE_EVERY;
         loop {
@@ -161,14 +161,14 @@ impl Newcomer<'_> {
             let all: BTreeSet<&String> = members.iter().chain(&others).chain(&options.join).collect();
             let addrs: Vec<String> = all.into_iter().filter(|addr| **addr != join.addr).cloned().collect();
             let join = Join { cluster_name: cluster_name.clone(), ..join };
-            return Ok(Some((ask(env, &addrs, join, Patience::ForCluster(*cluster), probes).await?, former)));
+            return Ok(Some((ask(env, &addrs, join, RetryPolicy::ForCluster(*cluster), probes).await?, former)));
         }
         if !options.join.is_empty() {
-            return Ok(Some((ask(env, &options.join, join, Patience::Limited, probes).await?, None)));
+            return Ok(Some((ask(env, &options.join, join, RetryPolicy::Limited, probes).await?, None)));
         }
         let is_plain = self.list.as_ref().is_some_and(|list| list.is_plain);
         let awaits_readmission = self.list.as_ref().is_some_and(|list| !list.is_first_by_default());
-        let patience = if awaits_readmission { Patience::UntilReadmitted } else { Patience::Limited };
+        let retry_policy = if awaits_readmission { RetryPolicy::UntilReadmitted } else { RetryPolicy::Limited };
         let join = Join { cluster_name: options.new_cluster_name().to_owned(), ..join };
         probes.note("it asks the other members whether there is a cluster already");
         let own = Applicant {
@@ -198,14 +198,14 @@ impl Newcomer<'_> {
                 );
                 // If the list has no ids, only the address identifies the member that this node replaces.
                 let join = Join { former: former.filter(|_| !is_plain), ..join };
-                Some((ask(env, &others, join, patience, probes).await?, former))
+                Some((ask(env, &others, join, retry_policy, probes).await?, former))
             }
-            Decision::Join => Some((ask(env, &others, join, patience, probes).await?, None)),
+            Decision::Join => Some((ask(env, &others, join, retry_policy, probes).await?, None)),
             Decision::JoinRestored(found) => {
                 let at = self.until_expected(&own, &join.addr, found.clone()).await?;
                 // The address identifies the member that this node replaces. The id in this node's options may belong to a
                 // different node in the restored cluster.
-                let joined = ask(env, &at, join, patience, probes).await?;
+                let joined = ask(env, &at, join, retry_policy, probes).await?;
                 let former = former.filter(|former| *former != joined.node);
                 Some((joined, former))
             }
@@ -308,14 +308,14 @@ async fn ask_patiently(env: &Env, own: &Applicant, others: &[String]) -> Vec<Ans
 
 /// Requests to join until some node responds. If `join` has no cluster name, the name of the first node that responds is
 /// used.
-async fn ask(env: &Env, addrs: &[String], join: Join, patience: Patience, probes: &Probes) -> Result<Joined, Error> {
-    let mut requests = Requests::new(env, addrs, join, patience);
+async fn ask(env: &Env, addrs: &[String], join: Join, retry_policy: RetryPolicy, probes: &Probes) -> Result<Joined, Error> {
+    let mut requests = Requests::new(env, addrs, join, retry_policy);
     loop {
         probes.note(format!("it waits to join the cluster at {}; {}", addrs.join(", "), requests.last));
         if let Some(joined) = requests.round().await? {
             return Ok(joined);
         }
-        if patience == Patience::Limited && requests.since.elapsed() > JOIN_TIMEOUT {
+        if retry_policy == RetryPolicy::Limited && requests.since.elapsed() > JOIN_TIMEOUT {
             let asked = addrs.join(", ");
             let within = JOIN_TIMEOUT.as_secs();
             let last = requests.last;
@@ -333,7 +333,7 @@ async fn ask(env: &Env, addrs: &[String], join: Join, patience: Patience, probes
 
 /// How long a node tries to join, and what it waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Patience {
+enum RetryPolicy {
     /// The node gives up after [`JOIN_TIMEOUT`].
     Limited,
     /// The node never gives up. If it has a former member's address, it also waits for an operator to readmit that address.
@@ -347,7 +347,7 @@ struct Requests<'a> {
     env: &'a Env,
     addrs: &'a [String],
     join: Join,
-    patience: Patience,
+    retry_policy: RetryPolicy,
     since: Instant,
     /// The last failure at each address, so that a failure that repeats is logged once.
     logged: BTreeMap<String, String>,
@@ -359,11 +359,11 @@ struct Requests<'a> {
 }
 
 impl<'a> Requests<'a> {
-    fn new(env: &'a Env, addrs: &'a [String], join: Join, patience: Patience) -> Self {
+    fn new(env: &'a Env, addrs: &'a [String], join: Join, retry_policy: RetryPolicy) -> Self {
         let since = Instant::now();
         let logged = BTreeMap::new();
         let last = String::new();
-        Self { env, addrs, join, patience, since, logged, last, is_held_back: false, rounds: 0 }
+        Self { env, addrs, join, retry_policy, since, logged, last, is_held_back: false, rounds: 0 }
     }
 
     fn pause(&self) -> Duration {
@@ -379,7 +379,7 @@ impl<'a> Requests<'a> {
         let dial = rotated(self.env.dial.clone(), self.rounds);
         self.rounds += 1;
         for addr in self.addrs {
-            let cluster = if let Patience::ForCluster(cluster) = self.patience { Some(cluster) } else { None };
+            let cluster = if let RetryPolicy::ForCluster(cluster) = self.retry_policy { Some(cluster) } else { None };
             let node = remote(&dial, addr, cluster, &ClientOptions::default()).map_err(Error::from)?;
             match self.attempt(&node).await {
                 Ok(Some(joined)) => return Ok(Some(joined)),
@@ -419,7 +419,7 @@ impl<'a> Requests<'a> {
     }
 
     async fn attempt(&mut self, node: &Remote) -> Result<Option<Joined>, CallError> {
-        if self.patience != Patience::Limited {
+        if self.retry_policy != RetryPolicy::Limited {
             let map = node.map(ATTEMPT_TIMEOUT).await?;
             if map.partitions.is_empty() {
                 return Err(CallError::unavailable("the cluster has not been created yet"));

@@ -159,10 +159,10 @@ impl Ground {
     async fn close(self) {
         let Self { groups, exec, engine, log, dir } = self;
         // Waiting does not help if the disk hangs.
-        let patience = if groups.disk_hang().is_some() { END_TIMEOUT } else { SETTLE_TIMEOUT };
+        let close_timeout = if groups.disk_hang().is_some() { END_TIMEOUT } else { SETTLE_TIMEOUT };
         // Wait for the replicas to stop, which may be slow on a busy machine. A process that exits while they still use the
         // engine can abort in RocksDB.
-        let deadline = Instant::now() + END_TIMEOUT + patience;
+        let deadline = Instant::now() + END_TIMEOUT + close_timeout;
         if timeout_at(deadline, groups.shutdown()).await.is_err() {
             tracing::warn!("the replicas did not stop in time; they are left to the runtime");
         }
@@ -181,7 +181,7 @@ impl Ground {
             drop((engine, log));
             drop(dir);
         })));
-        if timeout(patience, closing).await.is_err() {
+        if timeout(close_timeout, closing).await.is_err() {
             tracing::warn!("the disk does not answer; the data directory is released when it does");
         }
     }

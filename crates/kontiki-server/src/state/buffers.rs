@@ -64,7 +64,7 @@ impl Buffers {
 pub(crate) trait Transfer: Send + Sync {
     /// Aborts the transfer and drops its [`Hold`] if it has waited this long for its caller. Must not block, because this
     /// transfer may itself be the one that needs room.
-    fn abort_if_stalled(&self, patience: Duration);
+    fn abort_if_stalled(&self, stall_timeout: Duration);
 }
 
 /// A byte budget that calls share.

@@ -39,13 +39,13 @@ pub(crate) struct Feeds {
     /// How long old versions are kept.
     pub(crate) retention: Duration,
     /// The total size of all feeds' event buffers, which keep the newest rows in memory.
-    pub(crate) tail_bytes: usize,
+    pub(crate) event_buffer_bytes: usize,
     /// The memory in which ordered watches sort the keys of their backlogs.
     pub(crate) backlogs: Arc<BacklogBudget>,
 }
 
 impl Feeds {
-    pub(crate) fn new(retention: Duration, tail_bytes: usize) -> Self {
+    pub(crate) fn new(retention: Duration, event_buffer_bytes: usize) -> Self {
         let [slots, unrouted] = [WATCHES_MAX, UNROUTED_MAX].map(|most| Arc::new(Semaphore::new(most)));
         Self {
             all: Mutex::default(),
@@ -54,8 +54,8 @@ impl Feeds {
             pages: Semaphore::new(PAGES_MAX),
             runtime: Handle::current(),
             retention,
-            tail_bytes,
-            backlogs: BacklogBudget::new(tail_bytes),
+            event_buffer_bytes,
+            backlogs: BacklogBudget::new(event_buffer_bytes),
         }
     }
 
@@ -78,7 +78,7 @@ fn take(of: &Arc<Semaphore>, slots: usize, what: &str, limit: usize) -> Result<O
 /// The state of one watched replica. It is valid for one range epoch, that is, until the next split or merge.
 pub(crate) struct Feed {
     pub(crate) reader: MachineReader,
-    pub(crate) bounds: u64,
+    pub(crate) range_epoch: u64,
     state: RwLock<State>,
 }
 
@@ -104,13 +104,13 @@ pub(crate) struct Progress {
 }
 
 impl Feed {
-    pub(crate) fn new(reader: MachineReader, bounds: u64, closed: Version) -> Self {
+    pub(crate) fn new(reader: MachineReader, range_epoch: u64, closed: Version) -> Self {
         let state = State {
             progress: Progress { closed, ..Progress::default() },
             subscriptions: SubscriptionIndex::default(),
             idle_since: Instant::now(),
         };
-        Self { reader, bounds, state: RwLock::new(state) }
+        Self { reader, range_epoch, state: RwLock::new(state) }
     }
 
     /// Returns the subscription for a watch, which identical watches share. The watch releases it with [`Feed::unsubscribe`].

@@ -43,7 +43,7 @@ pub(crate) struct InFlight(#[expect(dead_code, reason = "it is held, not used")]
 /// The load counters of one partition. They are valid until its leader changes, or it is split or merged.
 pub(crate) struct Meter {
     /// The range epoch.
-    pub(crate) bounds: u64,
+    pub(crate) range_epoch: u64,
     /// The total cost of all requests so far, according to the cost model.
     price_ns: AtomicU64,
     /// The total cost of applying all writes so far.
@@ -86,8 +86,8 @@ impl Meters {
     }
 
     /// Returns the figures of a partition, if they were measured at this range epoch.
-    pub(crate) fn figures(&self, partition: PartitionId, bounds: u64) -> Option<Figures> {
-        self.led.load().get(&partition).filter(|meter| meter.bounds == bounds)?.figures.lock().clone()
+    pub(crate) fn figures(&self, partition: PartitionId, range_epoch: u64) -> Option<Figures> {
+        self.led.load().get(&partition).filter(|meter| meter.range_epoch == range_epoch)?.figures.lock().clone()
     }
 
     /// Records the start of a read. [`Meters::read`] counts its cost later.
@@ -144,9 +144,9 @@ impl Meters {
 
 impl Meter {
     /// A meter that has counted nothing.
-    pub(crate) fn new(bounds: u64) -> Self {
+    pub(crate) fn new(range_epoch: u64) -> Self {
         Self {
-            bounds,
+            range_epoch,
             price_ns: AtomicU64::new(0),
             apply_ns: AtomicU64::new(0),
             writes: AtomicU64::new(0),

@@ -17,7 +17,7 @@ pub(crate) mod paused;
 pub(crate) mod port_limit;
 pub(crate) mod redundancy;
 pub(crate) mod refusals;
-pub(crate) mod reshaping;
+pub(crate) mod repartitioning;
 pub(crate) mod round_trips;
 pub(crate) mod slow_calls;
 pub(crate) mod system_partition;

@@ -15,11 +15,11 @@ const PUBLIC_CALLS_MAX: usize = 16;
 
 /// The names of an etcd client that has all permissions only because etcd's authentication is disabled. A node that knows it to be
 /// enabled refuses them, so a node with outdated rules cannot forward such a call. Older nodes take the first name.
-pub(crate) const ETCD_GUEST: [&str; 2] = [ROOT, "(etcd guest)"];
+pub(crate) const ETCD_ANONYMOUS: [&str; 2] = [ROOT, "(etcd guest)"];
 
-/// Returns whether a caller has the names [`ETCD_GUEST`].
-pub(crate) fn is_etcd_guest(caller: &Caller) -> bool {
-    matches!(caller, Caller::Certified(names) if *names == ETCD_GUEST)
+/// Returns whether a caller has the names [`ETCD_ANONYMOUS`].
+pub(crate) fn is_etcd_anonymous(caller: &Caller) -> bool {
+    matches!(caller, Caller::Certified(names) if *names == ETCD_ANONYMOUS)
 }
 
 /// The bytes on the connections that carry Raft messages between this node and its peers.

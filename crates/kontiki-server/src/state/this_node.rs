@@ -46,7 +46,7 @@ use crate::state::leaders::Leaders;
 use crate::state::map::MapCopy;
 use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
-use crate::state::reshaping::Reshaping;
+use crate::state::repartitioning::Repartitioning;
 use crate::state::round_trips::RoundTrips;
 use crate::state::slow_calls::SlowCalls;
 use crate::state::system_partition::Held;
@@ -90,7 +90,7 @@ struct Inner {
     leaders: Leaders,
     round_trips: RoundTrips,
     transactions: Transactions,
-    reshaping: Reshaping,
+    repartitioning: Repartitioning,
     meters: Meters,
     usage: UsageBook,
     fitness: Fitness,
@@ -183,7 +183,7 @@ impl ThisNode {
             leaders: Leaders::default(),
             round_trips: RoundTrips::default(),
             transactions: Transactions::default(),
-            reshaping: Reshaping::default(),
+            repartitioning: Repartitioning::default(),
             meters: Meters::default(),
             usage: UsageBook::default(),
             fitness: Fitness::default(),
@@ -263,13 +263,13 @@ impl ThisNode {
     }
 
     /// The state of the splits and merges that this node drives.
-    pub(crate) fn reshaping(&self) -> &Reshaping {
-        &self.inner.reshaping
+    pub(crate) fn repartitioning(&self) -> &Repartitioning {
+        &self.inner.repartitioning
     }
 
     /// The split and merge settings, as last received from the placement driver.
     pub(crate) fn partition_settings(&self) -> PartitionSettings {
-        *self.inner.reshaping.received_settings.lock()
+        *self.inner.repartitioning.received_settings.lock()
     }
 
     /// The load meters of the partitions that this node leads.

@@ -419,7 +419,7 @@ impl Coordinator {
         let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
         let is_large = self.txn.size_bytes() >= LARGE_BYTES_MIN;
         let _preparing = is_large.then(|| Preparing::begin(&self.this, self.id));
-        let patience = if is_large { Duration::MAX } else { self.this.allow(LOCK_TIMEOUT, 2) };
+        let prepare_timeout = if is_large { Duration::MAX } else { self.this.allow(LOCK_TIMEOUT, 2) };
         parts.sort_by_key(|(participant, _)| Some(participant.id) == self.contended);
         if (parts.len() == 1 || self.id.attempt > 0)
             && let Some((participant, step)) = parts.pop()
@@ -429,7 +429,7 @@ impl Coordinator {
         if !votes.is_incomplete() {
             let (participants, replies): (Vec<_>, Vec<_>) = parts
                 .into_iter()
-                .map(|(to, step)| (to, self.prepare_part(to, step, self.is_barrier(), left().min(patience))))
+                .map(|(to, step)| (to, self.prepare_part(to, step, self.is_barrier(), left().min(prepare_timeout))))
                 .unzip();
             let replies = join_all(replies).await;
             participants.into_iter().zip(replies).for_each(|(participant, reply)| votes.add(participant, reply));

@@ -24,17 +24,17 @@ const MOVES_PER_RETENTION: u32 = 8;
 pub(super) fn subscribe(
     this: &ThisNode,
     group: &Group,
-    bounds: u64,
+    range_epoch: u64,
     asked: &Subscription,
 ) -> (Arc<Feed>, Arc<SharedSubscription>) {
     let mut all = this.feeds().all.lock();
-    if let Some(feed) = all.get(&group.partition()).filter(|feed| feed.bounds == bounds && !feed.has_ended()) {
+    if let Some(feed) = all.get(&group.partition()).filter(|feed| feed.range_epoch == range_epoch && !feed.has_ended()) {
         return (feed.clone(), feed.subscribe(asked));
     }
     let reader = group.reader();
-    reader.keep_tail(this.feeds().tail_bytes / (all.len() + 1));
+    reader.keep_tail(this.feeds().event_buffer_bytes / (all.len() + 1));
     // Start at version zero, because the dispatcher must first check that the replica has this range epoch.
-    let feed = Arc::new(Feed::new(reader.clone(), bounds, Version::ZERO));
+    let feed = Arc::new(Feed::new(reader.clone(), range_epoch, Version::ZERO));
     all.insert(group.partition(), feed.clone());
     let mut dispatcher = Dispatcher { this: this.clone(), group: group.clone(), feed: feed.clone(), sample: None, moved: None };
     if let Err(why) = dispatcher.advance_feed(true) {
@@ -107,7 +107,7 @@ impl Dispatcher {
             sample.has_locks = false;
         }
         // Check this last, so that everything read above belongs to this range epoch.
-        if reader.serving_bounds() != Some(self.feed.bounds) {
+        if reader.serving_bounds() != Some(self.feed.range_epoch) {
             return Err(Reject::StaleEpoch { partition: self.group.partition(), descriptors: Vec::new() }.into());
         }
         let freshness = self.sample.take_if(|sample| !sample.has_locks && sample.clock <= closed);
@@ -123,7 +123,7 @@ impl Dispatcher {
             self.feed.end(CallError::unavailable("nothing has watched the replica for a while"));
             return false;
         }
-        self.feed.reader.keep_tail(self.this.feeds().tail_bytes / all.len().max(1));
+        self.feed.reader.keep_tail(self.this.feeds().event_buffer_bytes / all.len().max(1));
         if all.keys().next() == Some(&self.group.partition()) {
             self.this.metrics().watch().look(all.values().map(|feed| &feed.reader));
         }

@@ -74,11 +74,11 @@ impl Table {
 
     /// Moves the leases and keys that belong to the child of a split out of this table, and returns the child's table.
     pub(crate) fn split(&mut self, parent: &Descriptor, child: &Descriptor, batch: &mut Batch) -> Ends {
-        let ends = Ends::new(child);
+        let expiry = Ends::new(child);
         self.range = parent.range.clone();
         self.soon = None;
-        let Some(state) = self.lease_clock else { return ends };
-        let mut child_table = ends.lock();
+        let Some(state) = self.lease_clock else { return expiry };
+        let mut child_table = expiry.lock();
         child_table.tracks_grants = self.tracks_grants;
         child_table.may_have_older_keys = true;
         child_table.update_lease_clock(batch, |own| *own = state);
@@ -102,7 +102,7 @@ impl Table {
             half.bytes += half.leased.keys().map(|key| key.len()).sum::<usize>();
         }
         drop(child_table);
-        ends
+        expiry
     }
 
     /// Merges in the table of an absorbed partition whose version clock was at `clock`. The leader must have recorded this

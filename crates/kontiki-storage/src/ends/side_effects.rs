@@ -74,11 +74,11 @@ impl Deeds {
 impl Table {
     /// Checks that the side effects give the correct home key for each lease, and that the table has room for them. The limits
     /// are part of the replicated format, because all replicas must reject the same writes.
-    pub(crate) fn check(&self, deeds: &Deeds) -> Result<(), Reject> {
-        let granted = deeds.grants.iter().map(|(id, (at, _))| (*id, at));
+    pub(crate) fn check(&self, side_effects: &Deeds) -> Result<(), Reject> {
+        let granted = side_effects.grants.iter().map(|(id, (at, _))| (*id, at));
         let mut places = BTreeMap::new();
         let mut bytes = 0;
-        for (id, at) in granted.chain(deeds.leased().map(|(_, id, at)| (id, at))) {
+        for (id, at) in granted.chain(side_effects.leased().map(|(_, id, at)| (id, at))) {
             let known = self.place_of(id).unwrap_or_else(|| *places.entry(id).or_insert(at));
             if known != at {
                 return Err(Reject::invalid(format!("lease {id} lies at another key; name that one, or draw a new number")));
@@ -86,7 +86,7 @@ impl Table {
         }
         let mut added = 0;
         let mut keys = BTreeMap::new();
-        for (key, id, _) in deeds.leased().filter(|(key, id, _)| self.lease_of(key).is_none_or(|(own, _)| own != *id)) {
+        for (key, id, _) in side_effects.leased().filter(|(key, id, _)| self.lease_of(key).is_none_or(|(own, _)| own != *id)) {
             added += 1;
             bytes += key.len();
             *keys.entry(id).or_insert(self.keys_of(id).len()) += 1;

@@ -50,10 +50,10 @@ impl Table {
         self.soon = None;
     }
 
-    /// Returns the keys of the in-memory set that have expired as of the lease clock timestamp `led_ms`, with their deadlines,
-    /// earliest first.
-    pub fn timed_over(&self, led_ms: u64) -> impl Iterator<Item = &(u64, Bytes)> {
-        self.soon.iter().flat_map(|soon| &soon.by_deadline).take_while(move |(deadline, _)| *deadline <= led_ms)
+    /// Returns the keys of the in-memory set that have expired as of the lease clock timestamp `lease_clock_ms`, with their
+    /// deadlines, earliest first.
+    pub fn timed_over(&self, lease_clock_ms: u64) -> impl Iterator<Item = &(u64, Bytes)> {
+        self.soon.iter().flat_map(|soon| &soon.by_deadline).take_while(move |(deadline, _)| *deadline <= lease_clock_ms)
     }
 
     /// Gives a key a deadline, and returns its deadline record.

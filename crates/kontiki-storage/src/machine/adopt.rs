@@ -19,7 +19,7 @@ impl Machine {
         let mut batch = Batch::new();
         machine.state.put_applied(&mut batch);
         // Without a lease clock, readers would not look for the TTLs and leases of rows.
-        machine.state.ends.lock().advance_lease_clock(0, 0, &mut batch);
+        machine.state.expiry.lock().advance_lease_clock(0, 0, &mut batch);
         machine.engine.write(&batch)
     }
 }

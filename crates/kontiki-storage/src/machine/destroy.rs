@@ -27,7 +27,7 @@ impl Machine {
         let newest = Self::tombstone(engine, partition)?.map_or(replica, |known| known.max(replica));
         let mut stage = engine.stage()?;
         stage_removal(&mut *stage, partition, newest)?;
-        let kinds = schema::kinds_by_key(header::has_ends(&|key| engine.get(key), partition)?);
+        let kinds = schema::kinds_by_key(header::has_expiry(&|key| engine.get(key), partition)?);
         for (from, to) in kinds.iter().map(|kind| kind(&descriptor.range)).filter(|(from, to)| from < to) {
             stage.replace(&from, &to)?;
         }

@@ -26,7 +26,7 @@ impl ApplyContext<'_, '_> {
                 let version = self.next_version(stamp_ms)?;
                 let mut ended = (0, 0);
                 for lease in leases {
-                    let is_expired = self.state.ends.lock().is_expired(*lease);
+                    let is_expired = self.state.expiry.lock().is_expired(*lease);
                     ended.0 += u64::from(is_expired && self.remove_lease(*lease, version)?);
                 }
                 for key in keys {
@@ -38,21 +38,21 @@ impl ApplyContext<'_, '_> {
                 let version = self.next_version(stamp_ms)?;
                 let mut ended = 0;
                 for lease in leases {
-                    let is_meant = self.state.ends.lock().is_remote_since(*lease, *asked_at);
+                    let is_meant = self.state.expiry.lock().is_remote_since(*lease, *asked_at);
                     ended += u64::from(is_meant && self.remove_lease(*lease, version)?);
                 }
                 Ok(StepReply::Ended { leases: ended, keys: 0 })
             }
             EndStep::Purge { range, leases, keys } => Ok(self.purge(range, leases, keys)),
             EndStep::TrackGrants => {
-                self.state.ends.lock().track_grants(&mut self.batch);
+                self.state.expiry.lock().track_grants(&mut self.batch);
                 Ok(StepReply::Done)
             }
             EndStep::Superseded { leases } => {
                 let version = self.next_version(stamp_ms)?;
                 let mut ended = 0;
                 for (lease, upto) in leases {
-                    let keys: Vec<Bytes> = self.state.ends.lock().keys_up_to(*lease, *upto).cloned().collect();
+                    let keys: Vec<Bytes> = self.state.expiry.lock().keys_up_to(*lease, *upto).cloned().collect();
                     if !keys.is_empty() && self.check_keys_free(keys.iter()).is_ok() {
                         keys.iter().for_each(|key| self.expire(key, version));
                         ended += 1;
@@ -67,7 +67,7 @@ impl ApplyContext<'_, '_> {
     /// it is kept without a deadline, like a lease whose home key is in another partition.
     fn purge(&mut self, range: &KeyRange, leases: &[LeaseId], keys: &[Bytes]) -> StepReply {
         let range = range.intersect(&self.state.descriptor.range);
-        let mut table = self.state.ends.lock();
+        let mut table = self.state.expiry.lock();
         let mut dropped = (0, 0);
         for lease in leases {
             if table.place_of(*lease).is_some_and(|at| range.contains(at)) {
@@ -77,7 +77,7 @@ impl ApplyContext<'_, '_> {
         }
         for key in keys.iter().filter(|key| range.contains(key)) {
             self.batch.delete(&Key::Timed { key }.encode());
-            self.timed.insert(key.clone(), None);
+            self.deadlines.insert(key.clone(), None);
             table.note_soon(key, None);
             dropped.1 += 1;
         }
@@ -87,7 +87,7 @@ impl ApplyContext<'_, '_> {
     /// Expires a lease whose deadline has passed, before a transaction locks it. A locked lease cannot expire, so a series of
     /// overlapping transactions would otherwise keep the lease alive without a renewal.
     pub(super) fn expire_if_due(&mut self, stamp_ms: u64, lease: LeaseId) -> Result<(), Stop> {
-        let table = self.state.ends.lock();
+        let table = self.state.expiry.lock();
         if !table.is_expired(lease) {
             return Ok(());
         }
@@ -103,10 +103,10 @@ impl ApplyContext<'_, '_> {
     pub(super) fn expire_before_update(&mut self, stamp_ms: u64, part: &Part) -> Result<(), Stop> {
         for op in part.ops() {
             let (Op::Add { key, .. } | Op::PutKeepingTtl { key, .. }) = op else { continue };
-            let lease = self.state.ends.lock().lease_of(key);
+            let lease = self.state.expiry.lock().lease_of(key);
             if let Some((lease, _)) = lease {
                 self.expire_if_due(stamp_ms, lease)?;
-            } else if self.state.has_ends {
+            } else if self.state.has_expiry {
                 self.expire_key(key, self.next_version(stamp_ms)?)?;
             }
         }
@@ -114,7 +114,7 @@ impl ApplyContext<'_, '_> {
     }
 
     fn renew(&mut self, lease: LeaseId) -> u64 {
-        match self.state.ends.lock().renew(lease, &mut self.batch) {
+        match self.state.expiry.lock().renew(lease, &mut self.batch) {
             // A transaction that grants the lease may be acknowledged but not yet resolved here. Returning the TTL of that grant
             // is safe, because the TTL starts when the transaction is resolved, which is later than this renewal.
             0 => self.state.locks.granting(lease).unwrap_or(0),
@@ -128,32 +128,32 @@ impl ApplyContext<'_, '_> {
         if self.state.pinned.is_some() {
             return self.revoke(lease).map(|()| true);
         }
-        let keys: Vec<Bytes> = self.state.ends.lock().keys_of(lease).cloned().collect();
+        let keys: Vec<Bytes> = self.state.expiry.lock().keys_of(lease).cloned().collect();
         if self.check_lease_free(lease, keys.iter()).is_err() {
             return Ok(false);
         }
         keys.iter().for_each(|key| self.expire(key, version));
-        self.state.ends.lock().end(lease, &mut self.batch);
+        self.state.expiry.lock().end(lease, &mut self.batch);
         Ok(true)
     }
 
     /// Drops a key's deadline record if the deadline has passed. Returns whether the key was deleted too.
     fn expire_key(&mut self, key: &Bytes, version: Version) -> Result<bool, Fault> {
-        let record = match self.timed.get(key) {
+        let record = match self.deadlines.get(key) {
             _ if !self.state.descriptor.range.contains(key) => None,
             Some(pending) => *pending,
             None => Ends::deadline_record(self.engine, key)?,
         };
-        let mut table = self.state.ends.lock();
+        let mut table = self.state.expiry.lock();
         let deadline = record.map(|record| table.deadline_of(key, record));
         let waits =
             deadline.is_some_and(|deadline| deadline > table.led_ms()) || self.check_keys_free([key].into_iter()).is_err();
         table.note_soon(key, deadline.filter(|_| waits));
         drop(table);
-        let Some((timed_at, _)) = record.filter(|_| !waits) else { return Ok(false) };
+        let Some((ttl_set_at, _)) = record.filter(|_| !waits) else { return Ok(false) };
         self.batch.delete(&Key::Timed { key }.encode());
-        self.timed.insert(key.clone(), None);
-        let is_same = self.newest(key)?.is_some_and(|(newest, _)| newest == timed_at);
+        self.deadlines.insert(key.clone(), None);
+        let is_same = self.newest(key)?.is_some_and(|(newest, _)| newest == ttl_set_at);
         if is_same {
             self.expire(key, version);
         }

@@ -65,12 +65,12 @@ pub(super) fn load(get: Get<'_>, partition: PartitionId) -> Result<Option<(Heade
     let stored = get(&key)?.ok_or_else(|| corrupt(format!("{partition} has a replica here but no applied record")))?;
     let (applied_index, clock, position, membership, horizon): AppliedRecord<Bytes> =
         encoding::decode(&stored).map_err(|error| corrupt(error.to_string()))?;
-    let has_ends = has_ends(get, partition)?;
-    Ok(Some((Header { descriptor, applied_index, clock, horizon, position, membership, has_ends }, replica)))
+    let has_expiry = has_expiry(get, partition)?;
+    Ok(Some((Header { descriptor, applied_index, clock, horizon, position, membership, has_ends: has_expiry }, replica)))
 }
 
 /// Reads [`Header::has_ends`].
-pub(super) fn has_ends(get: Get<'_>, partition: PartitionId) -> Result<bool, Fault> {
+pub(super) fn has_expiry(get: Get<'_>, partition: PartitionId) -> Result<bool, Fault> {
     Ok(get(&Key::<&[u8]>::Led { partition }.encode())?.is_some())
 }
 
@@ -98,12 +98,12 @@ impl Header {
 
     /// Reads what [`Header::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        let (decoded, has_ends): (Result<(Descriptor, AppliedRecord<Bytes>), _>, _) = match (encoding::decode(bytes), bytes) {
+        let (decoded, has_expiry): (Result<(Descriptor, AppliedRecord<Bytes>), _>, _) = match (encoding::decode(bytes), bytes) {
             (Err(encoding::DecodeError::Trailing(1)), [before @ .., 1]) => (encoding::decode(before), true),
             (decoded, _) => (decoded, false),
         };
         let (descriptor, (applied_index, clock, position, membership, horizon)) =
             decoded.map_err(|error| Fault::corrupt("the header of a snapshot", error.to_string()))?;
-        Ok(Self { descriptor, applied_index, clock, horizon, position, membership, has_ends })
+        Ok(Self { descriptor, applied_index, clock, horizon, position, membership, has_ends: has_expiry })
     }
 }

@@ -164,10 +164,10 @@ impl Load {
         let Some(ttl_ms) = ttl_ms else { return Ok(()) };
         let home = self.states.partition_point(|state| &state.descriptor.range.start[..] <= key) - 1;
         let state = &mut self.states[home];
-        state.has_ends = true;
+        state.has_expiry = true;
         // `set_ttl` writes the deadline last, possibly after a record for the lease clock. Only the deadline is staged, because
         // `finish` stores the lease clock.
-        state.ends.lock().set_ttl(key, version, ttl_ms, &mut self.buffer);
+        state.expiry.lock().set_ttl(key, version, ttl_ms, &mut self.buffer);
         self.deadlines.put_last(namespace, &self.buffer)
     }
 
@@ -184,9 +184,9 @@ impl Load {
         for state in states.iter_mut().filter(|state| takes_rows(state)) {
             state.clock = version;
             state.put_applied(&mut batch);
-            if state.has_ends {
+            if state.has_expiry {
                 // This stores the lease clock without moving it.
-                state.ends.lock().advance_lease_clock(0, state.applied_index, &mut batch);
+                state.expiry.lock().advance_lease_clock(0, state.applied_index, &mut batch);
             }
         }
         engine.write(&batch)?;

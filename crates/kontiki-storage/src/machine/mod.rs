@@ -118,9 +118,9 @@ struct State {
     sessions: Sessions,
     locks: Locks,
     decisions: Decisions,
-    ends: Ends,
-    /// Whether the expiry table `ends` is in use. If not, a put need not lock the table.
-    has_ends: bool,
+    expiry: Ends,
+    /// Whether the expiry table is in use. If not, a put need not lock the table.
+    has_expiry: bool,
     /// The metadata of a pinned (etcd-compatible) partition. `None` for other partitions.
     pinned: Option<Arc<Head>>,
     /// Set while the partition waits to be absorbed by a merge.
@@ -184,8 +184,8 @@ impl Machine {
             )));
         }
         let state = State {
-            ends: Ends::new(&descriptor),
-            has_ends: false,
+            expiry: Ends::new(&descriptor),
+            has_expiry: false,
             pinned: descriptor.is_pinned().then(Arc::default),
             clock: if descriptor.is_pinned() { version_of(FIRST_REVISION) } else { Version::ZERO },
             descriptor: Arc::new(descriptor),
@@ -219,8 +219,8 @@ impl Machine {
     fn load(engine: &dyn Engine, partition: PartitionId) -> Result<Option<Opened>, Fault> {
         let get = |key: &[u8]| engine.get(key);
         let Some((header, replica)) = header::load(&get, partition)? else { return Ok(None) };
-        let Header { descriptor, applied_index, clock, horizon, position, membership, has_ends } = header;
-        let ends = if has_ends { Ends::load(engine, &descriptor, applied_index)? } else { Ends::new(&descriptor) };
+        let Header { descriptor, applied_index, clock, horizon, position, membership, has_ends: has_expiry } = header;
+        let expiry = if has_expiry { Ends::load(engine, &descriptor, applied_index)? } else { Ends::new(&descriptor) };
         let floor = header::load_value(&get, &Key::Floor { partition })?;
         let seal = header::load_value(&get, &Key::Seal { partition })?;
         let sessions = Sessions::load(engine, partition)?;
@@ -238,8 +238,8 @@ impl Machine {
             sessions,
             locks,
             decisions,
-            ends,
-            has_ends,
+            expiry,
+            has_expiry,
             seal,
             check: Arc::new(header::load_value(&get, &Key::Check { partition })?.unwrap_or_default()),
             child: None,

@@ -105,11 +105,11 @@ impl ApplyContext<'_, '_> {
     }
 
     fn has_lease(&self, lease: i64) -> bool {
-        self.state.ends.lock().place_of(LeaseId(lease.cast_unsigned())).is_some()
+        self.state.expiry.lock().place_of(LeaseId(lease.cast_unsigned())).is_some()
     }
 
     fn check_room(&self) -> Result<(), Refusal> {
-        if self.state.ends.lock().is_full() { Err(Refusal::TableFull) } else { Ok(()) }
+        if self.state.expiry.lock().is_full() { Err(Refusal::TableFull) } else { Ok(()) }
     }
 
     fn run_at(
@@ -203,17 +203,17 @@ impl ApplyContext<'_, '_> {
         }
         self.check_room()?;
         let at = &self.state.descriptor.range.start;
-        self.state.ends.lock().grant(LeaseId(lease.cast_unsigned()), at, ttl_ms.max(1), Version::ZERO, &mut self.batch);
-        self.state.has_ends = true;
+        self.state.expiry.lock().grant(LeaseId(lease.cast_unsigned()), at, ttl_ms.max(1), Version::ZERO, &mut self.batch);
+        self.state.has_expiry = true;
         Ok(())
     }
 
     /// Revokes a lease. Its keys are deleted in one revision, in key order.
     pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<(), Fault> {
         let keys: Vec<Bytes> =
-            self.state.ends.lock().keys_of(lease).map(|key| key.slice(key::NAMESPACE_PREFIX_BYTES..)).collect();
+            self.state.expiry.lock().keys_of(lease).map(|key| key.slice(key::NAMESPACE_PREFIX_BYTES..)).collect();
         self.make_revision(self.events_of(keys.into_iter().map(|key| Pair::deleted(key, self.revision() + 1)))?);
-        self.state.ends.lock().end(lease, &mut self.batch);
+        self.state.expiry.lock().end(lease, &mut self.batch);
         Ok(())
     }
 
@@ -251,8 +251,8 @@ impl ApplyContext<'_, '_> {
         if pair.is_deleted() {
             self.engine.horizons().deletes().deleted(&key, version);
         }
-        if self.state.has_ends {
-            let mut table = self.state.ends.lock();
+        if self.state.has_expiry {
+            let mut table = self.state.expiry.lock();
             let at = &self.state.descriptor.range.start;
             table.detach(&key, &mut self.batch);
             if pair.lease != NO_LEASE {

@@ -33,7 +33,7 @@ pub(super) enum LargeRange {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) rows: Rows,
-    pub(super) deeds: Deeds,
+    pub(super) side_effects: Deeds,
     pub(super) results: Indexed<OpResult>,
 }
 
@@ -41,8 +41,8 @@ impl Plan {
     fn set(&mut self, key: &Bytes, value: Option<&Bytes>, life: Option<&Life<Bytes>>) {
         self.rows.insert(key.clone(), value.cloned());
         match life {
-            Some(life) => self.deeds.lives.insert(key.clone(), life.clone()),
-            None => self.deeds.lives.remove(key),
+            Some(life) => self.side_effects.lives.insert(key.clone(), life.clone()),
+            None => self.side_effects.lives.remove(key),
         };
     }
 }
@@ -53,7 +53,7 @@ impl ApplyContext<'_, '_> {
         let mut plan = Plan::default();
         for (_, op) in ops {
             if let Op::Grant { lease, at, ttl_ms } = op {
-                plan.deeds.grants.insert(*lease, (at.clone(), (*ttl_ms).max(1)));
+                plan.side_effects.grants.insert(*lease, (at.clone(), (*ttl_ms).max(1)));
             }
         }
         for (index, op) in ops {
@@ -75,7 +75,7 @@ impl ApplyContext<'_, '_> {
                 Op::Append { slot, value, .. } => {
                     let index = u16::try_from(*index).map_err(|_| Reject::invalid("an append is beyond operation 65535"))?;
                     self.check_appended(slot, appended_key(append_prefix(slot), version, index))?;
-                    plan.deeds.appends.push(Appended {
+                    plan.side_effects.appends.push(Appended {
                         slot: slot.clone(),
                         index,
                         value: value.clone(),
@@ -92,8 +92,8 @@ impl ApplyContext<'_, '_> {
             }
             plan.results.push((*index, result));
         }
-        if !plan.deeds.is_empty() {
-            self.check_leases(&plan.deeds)?;
+        if !plan.side_effects.is_empty() {
+            self.check_leases(&plan.side_effects)?;
         }
         Ok(plan)
     }
@@ -122,17 +122,17 @@ impl ApplyContext<'_, '_> {
     }
 
     fn plan_revoke(&self, lease: LeaseRef, plan: &mut Plan) -> Result<OpResult, Stop> {
-        let table = self.state.ends.lock();
-        let is_granted = plan.deeds.grants.get(&lease.id).is_some_and(|(at, _)| *at == lease.at);
+        let table = self.state.expiry.lock();
+        let is_granted = plan.side_effects.grants.get(&lease.id).is_some_and(|(at, _)| *at == lease.at);
         let existed = is_granted || table.ttl_of(&lease).is_some_and(|ttl_ms| ttl_ms > 0);
         if existed {
             self.check_lease_free(lease.id, table.keys_of(lease.id))?;
             for key in table.keys_of(lease.id) {
-                if !plan.rows.contains_key(key) || plan.deeds.lives.get(key) == Some(&KEPT) {
+                if !plan.rows.contains_key(key) || plan.side_effects.lives.get(key) == Some(&KEPT) {
                     plan.set(key, None, None);
                 }
             }
-            plan.deeds.ends.insert(lease.id, lease.at);
+            plan.side_effects.ends.insert(lease.id, lease.at);
         }
         Ok(OpResult::Deleted { existed })
     }
@@ -152,7 +152,7 @@ impl ApplyContext<'_, '_> {
     /// the leases' home keys must be in this one.
     pub(super) fn check_leases_exist(&self, leases: &BTreeSet<(LeaseId, Bytes)>) -> Result<(), Stop> {
         for (id, at) in leases {
-            let ttl_ms = self.state.ends.lock().ttl_of(&LeaseRef { id: *id, at: at.clone() });
+            let ttl_ms = self.state.expiry.lock().ttl_of(&LeaseRef { id: *id, at: at.clone() });
             if ttl_ms.ok_or_else(|| self.stale_epoch())? == 0 {
                 // If the home key is locked, report that instead of a missing lease. A transaction that grants the lease may be
                 // acknowledged but not yet resolved here.
@@ -179,13 +179,13 @@ impl ApplyContext<'_, '_> {
     }
 
     /// Checks the limits of the expiry table, and that the leases whose home keys are in this partition exist.
-    fn check_leases(&self, deeds: &Deeds) -> Result<(), Stop> {
-        let table = self.state.ends.lock();
-        table.check(deeds)?;
+    fn check_leases(&self, side_effects: &Deeds) -> Result<(), Stop> {
+        let table = self.state.expiry.lock();
+        table.check(side_effects)?;
         let is_gone = |id: LeaseId, at: &Bytes| {
-            !deeds.grants.contains_key(&id) && table.ttl_of(&LeaseRef { id, at: at.clone() }) == Some(0)
+            !side_effects.grants.contains_key(&id) && table.ttl_of(&LeaseRef { id, at: at.clone() }) == Some(0)
         };
-        let Some((_, _, at)) = deeds.leased().find(|(_, id, at)| is_gone(*id, at)) else { return Ok(()) };
+        let Some((_, _, at)) = side_effects.leased().find(|(_, id, at)| is_gone(*id, at)) else { return Ok(()) };
         // If the home key is locked, report that instead of a missing lease. A transaction that grants the lease may be
         // acknowledged but not yet resolved here.
         self.check_keys_free([at].into_iter())?;
@@ -193,26 +193,27 @@ impl ApplyContext<'_, '_> {
     }
 
     /// Writes the planned rows and applies their side effects, at `version`.
-    pub(super) fn apply_plan(&mut self, rows: &Rows, deeds: &Deeds, version: Version) -> Result<(), Fault> {
-        for (id, (at, ttl_ms)) in &deeds.grants {
-            self.state.ends.lock().grant(*id, at, *ttl_ms, version, &mut self.batch);
+    pub(super) fn apply_plan(&mut self, rows: &Rows, side_effects: &Deeds, version: Version) -> Result<(), Fault> {
+        for (id, (at, ttl_ms)) in &side_effects.grants {
+            self.state.expiry.lock().grant(*id, at, *ttl_ms, version, &mut self.batch);
         }
-        self.state.has_ends |= !deeds.grants.is_empty();
+        self.state.has_expiry |= !side_effects.grants.is_empty();
         for (key, value) in rows {
-            let is_of_ended = || self.state.ends.lock().lease_of(key).is_some_and(|(id, _)| deeds.ends.contains_key(&id));
+            let is_of_ended =
+                || self.state.expiry.lock().lease_of(key).is_some_and(|(id, _)| side_effects.ends.contains_key(&id));
             match value {
-                Some(value) if deeds.lives.get(key) == Some(&KEPT) => self.put_keeping(key, version, value)?,
-                Some(value) => self.put_with_expiry(key, version, value, deeds.lives.get(key)),
-                None if !deeds.ends.is_empty() && is_of_ended() => {
+                Some(value) if side_effects.lives.get(key) == Some(&KEPT) => self.put_keeping(key, version, value)?,
+                Some(value) => self.put_with_expiry(key, version, value, side_effects.lives.get(key)),
+                None if !side_effects.ends.is_empty() && is_of_ended() => {
                     self.record(Cow::Owned(key.to_vec()), version, None, Flags::Expired)
                 }
                 None => self.record(Cow::Owned(key.to_vec()), version, None, Flags::None),
             }
         }
-        for Appended { slot, index, value, life } in &deeds.appends {
+        for Appended { slot, index, value, life } in &side_effects.appends {
             self.put_with_expiry(&appended_key(append_prefix(slot), version, *index), version, value, life.as_ref());
         }
-        deeds.ends.keys().for_each(|id| self.state.ends.lock().end(*id, &mut self.batch));
+        side_effects.ends.keys().for_each(|id| self.state.expiry.lock().end(*id, &mut self.batch));
         Ok(())
     }
 
@@ -222,11 +223,11 @@ impl ApplyContext<'_, '_> {
         match life {
             None => return,
             Some(Life::Ms(ttl_ms)) => {
-                let record = self.state.ends.lock().set_ttl(key, version, *ttl_ms, &mut self.batch);
-                self.timed.insert(key.clone(), Some(record));
+                let record = self.state.expiry.lock().set_ttl(key, version, *ttl_ms, &mut self.batch);
+                self.deadlines.insert(key.clone(), Some(record));
             }
-            Some(Life::Lease { lease, at }) => self.state.ends.lock().attach(key, version, (*lease, at), &mut self.batch),
+            Some(Life::Lease { lease, at }) => self.state.expiry.lock().attach(key, version, (*lease, at), &mut self.batch),
         }
-        self.state.has_ends = true;
+        self.state.has_expiry = true;
     }
 }

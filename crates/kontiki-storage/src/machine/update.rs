@@ -21,7 +21,7 @@ impl ApplyContext<'_, '_> {
         let old = self.plan_update(key, plan)?;
         let sum = counter::add(old.as_deref(), increment).map_err(|reason| counter::reject(key.clone(), reason))?;
         if let (None, Some(ttl_ms)) = (old, increment.ttl_ms) {
-            plan.deeds.lives.insert(key.clone(), Life::Ms(ttl_ms));
+            plan.side_effects.lives.insert(key.clone(), Life::Ms(ttl_ms));
         }
         plan.rows.insert(key.clone(), Some(sum.to_string().into()));
         Ok(counter::result(sum))
@@ -35,7 +35,7 @@ impl ApplyContext<'_, '_> {
         }
         let (value, flags) = self.newest_with_flags(key)?;
         if let Flags::Ends(_) = flags {
-            plan.deeds.lives.insert(key.clone(), KEPT);
+            plan.side_effects.lives.insert(key.clone(), KEPT);
         }
         Ok(value)
     }
@@ -48,10 +48,10 @@ impl ApplyContext<'_, '_> {
     pub(super) fn put_keeping(&mut self, key: &Bytes, version: Version, value: &Bytes) -> Result<(), Fault> {
         let (_, flags) = self.newest_with_flags(key)?;
         if let Flags::Ends(Lifetime::Timed { .. }) = flags
-            && let Some(old) = self.timed.get(key).copied().map_or_else(|| Ends::deadline_record(self.engine, key), Ok)?
+            && let Some(old) = self.deadlines.get(key).copied().map_or_else(|| Ends::deadline_record(self.engine, key), Ok)?
         {
-            let record = self.state.ends.lock().keep_deadline(key, old, version, &mut self.batch);
-            self.timed.insert(key.clone(), Some(record));
+            let record = self.state.expiry.lock().keep_deadline(key, old, version, &mut self.batch);
+            self.deadlines.insert(key.clone(), Some(record));
         }
         self.record_attached(Cow::Owned(key.to_vec()), version, Some(Cow::Owned(value.to_vec())), flags);
         Ok(())

@@ -73,7 +73,7 @@ impl Sessions {
     pub(crate) fn track_evictions(&mut self, floor: Version, now: Version) {
         let watermarks = self.watermarks.get_or_insert_with(|| {
             // Until now, the table has held only this partition's own sessions and those inherited in a split or merge.
-            let mut first = Watermarks { floor: self.inheritance.reshaped_at, by_opener: BTreeMap::new() };
+            let mut first = Watermarks { floor: self.inheritance.range_changed_at, by_opener: BTreeMap::new() };
             first.cover(SessionId { partition: self.partition, opened: now });
             first
         });

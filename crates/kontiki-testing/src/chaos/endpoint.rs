@@ -1,4 +1,4 @@
-//! Wraps the endpoints of the service's client, so that its reads and writes spring the faults that wait for them. The node's own
+//! Wraps the endpoints of the service's client, so that its reads and writes trigger the faults that wait for them. The node's own
 //! calls do not pass through here.
 
 use std::collections::BTreeMap;
@@ -81,7 +81,7 @@ impl Injector {
             return Err(error);
         }
 
-        if let Some(mut planned) = self.spring(&call, true).await {
+        if let Some(mut planned) = self.trigger(&call, true).await {
             let error = self.inject(&mut planned, &call);
             if is_follower {
                 self.refused.lock().push((call, error.clone()));
@@ -99,15 +99,15 @@ impl Injector {
         if !self.traps.lock().note_reply(self.node, &call, &reply) {
             return Ok(reply);
         }
-        match self.spring(&call, false).await {
+        match self.trigger(&call, false).await {
             Some(mut planned) => Err(self.inject(&mut planned, &call)),
             None => Ok(reply),
         }
     }
 
-    /// Springs a fault, and returns it if it is an error of the call.
-    async fn spring(&self, call: &Call, is_request: bool) -> Option<Planned> {
-        let planned = self.traps.lock().spring(self.node, call, is_request)?;
+    /// Triggers a fault, and returns it if it is an error of the call.
+    async fn trigger(&self, call: &Call, is_request: bool) -> Option<Planned> {
+        let planned = self.traps.lock().trigger(self.node, call, is_request)?;
         if planned.fault.is_error() {
             return Some(planned);
         }

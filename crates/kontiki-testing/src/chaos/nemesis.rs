@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::fault::Fault;
 use super::plan::{Moment, Plan, Planned, Profile, STEP};
 use super::timeline::{Kind, Timeline, seconds};
-use super::traps::{Sprung, Traps};
+use super::traps::{Traps, Triggered};
 use crate::builder::millis;
 use crate::host::{Death, Host};
 use crate::links::{How, Trouble};
@@ -96,8 +96,8 @@ impl Nemesis {
         {
             if !planned.fault.is_error() {
                 // All callers may be waiting for the lease of a dead process to expire.
-                let patience_ms = if planned.site.is_some() { self.profile.takeover_ms() } else { 0 };
-                self.aiming = Some((planned.number, clock::now_ms() + patience_ms));
+                let wait_ms = if planned.site.is_some() { self.profile.takeover_ms() } else { 0 };
+                self.aiming = Some((planned.number, clock::now_ms() + wait_ms));
             }
             self.traps.lock().arm(planned);
         }
@@ -106,7 +106,7 @@ impl Nemesis {
     fn choose_victims(&mut self, stage: &Stage) {
         let now_ms = clock::now_ms();
         let mut traps = self.traps.lock();
-        for Sprung { planned, node, call } in traps.sprung.drain(..) {
+        for Triggered { planned, node, call } in traps.triggered.drain(..) {
             let (delay_ms, occasion) = match planned.moment {
                 Moment::Request => (0, format!(", just before its {call}")),
                 Moment::Reply => (0, format!(", as its {call} returns")),

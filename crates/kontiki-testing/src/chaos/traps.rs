@@ -1,4 +1,4 @@
-//! The faults that wait for a call of the service. The nemesis arms them, and the endpoints spring them.
+//! The faults that wait for a call of the service. The nemesis arms them, and the endpoints trigger them.
 
 use std::any::Any;
 use std::fmt;
@@ -35,7 +35,7 @@ impl fmt::Display for Call {
 }
 
 /// A fault of a machine that has found its call.
-pub(super) struct Sprung {
+pub(super) struct Triggered {
     pub(super) planned: Planned,
     pub(super) node: NodeId,
     pub(super) call: Call,
@@ -52,7 +52,7 @@ pub(super) struct Traps {
     /// The node that has acquired a lock most recently.
     pub(super) holder: Option<NodeId>,
     armed: Vec<Armed>,
-    pub(super) sprung: Vec<Sprung>,
+    pub(super) triggered: Vec<Triggered>,
 }
 
 impl Traps {
@@ -80,8 +80,8 @@ impl Traps {
         Some(self.note_call(false, key))
     }
 
-    /// Returns whether a reply may spring a fault. A read of a lock's wait queue does so only if it finds nobody ahead, so that the
-    /// fault hits a holder.
+    /// Returns whether a fault may be injected at this reply. For a read of a lock's wait queue, that is so only if the caller is
+    /// first in the queue, so that the fault hits the lock's holder.
     pub(super) fn note_reply(&mut self, node: NodeId, call: &Call, reply: &dyn Any) -> bool {
         let Some(read) = reply.downcast_ref::<ReadReply>().filter(|_| call.site.is_lock) else { return true };
         let is_holder = matches!(&read.data, ReadData::Page { rows, .. } if rows.len() == 1);
@@ -110,7 +110,7 @@ impl Traps {
         self.armed.push(Armed { planned, misses: 0 });
     }
 
-    /// Takes a fault back, unless it has sprung.
+    /// Takes a fault back, unless it has been triggered.
     pub(super) fn disarm(&mut self, number: usize) -> Option<Planned> {
         let at = self.armed.iter().position(|armed| armed.planned.number == number)?;
         Some(self.armed.remove(at).planned)
@@ -121,7 +121,7 @@ impl Traps {
     }
 
     /// Returns a fault that waits for this request, or for its reply. The caller injects an error, and the nemesis any other fault.
-    pub(super) fn spring(&mut self, node: NodeId, call: &Call, is_request: bool) -> Option<Planned> {
+    pub(super) fn trigger(&mut self, node: NodeId, call: &Call, is_request: bool) -> Option<Planned> {
         let at = self.armed.iter().position(|Armed { planned, misses }| {
             (planned.moment == Moment::Request) == is_request
                 && (call.site.is_write || !planned.fault.needs_write())
@@ -130,7 +130,7 @@ impl Traps {
 
         let planned = self.armed.remove(at).planned;
         if !planned.fault.is_error() {
-            self.sprung.push(Sprung { planned: planned.clone(), node, call: call.clone() });
+            self.triggered.push(Triggered { planned: planned.clone(), node, call: call.clone() });
         }
         Some(planned)
     }

@@ -1,7 +1,7 @@
 //! The observations of the optional workloads, such as watches, leases, locks and queues, in the forms that their checkers
 //! accept.
 
-use kontiki_checker::ends::Ends;
+use kontiki_checker::expiry::Ends;
 use kontiki_checker::history::ListOp;
 use kontiki_checker::turns::Turns;
 use kontiki_checker::watch::{Watched, Written};

@@ -13,7 +13,7 @@ use kontiki_workload::{Caller as _, object};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::{Caller, Order, Phase, Shared, access, ends, health, recipes, reshape};
+use super::{Caller, Order, Phase, Shared, access, expiry, health, recipes, reshape};
 use crate::clock;
 use crate::faults::Kind;
 use crate::plan::Extra;
@@ -32,8 +32,8 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
     let client = shared.connect_as(None, shared.plan.seed ^ 0x6f70).await;
     tokio::spawn(access::run(Arc::clone(&shared), client.clone()));
     tokio::task::spawn_local(health::run(Arc::clone(&shared), client.clone()));
-    for prefix in ends::prefixes(&shared).into_iter().filter(|_| shared.plan.extras.contains(&Extra::Ends)) {
-        tokio::spawn(ends::witness(Arc::clone(&shared), client.clone(), prefix));
+    for prefix in expiry::prefixes(&shared).into_iter().filter(|_| shared.plan.extras.contains(&Extra::Ends)) {
+        tokio::spawn(expiry::witness(Arc::clone(&shared), client.clone(), prefix));
     }
     let client = client.with_timeout(ATTEMPT);
     let mut reshaping = VecDeque::new();

@@ -16,7 +16,7 @@ use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_workload::Caller as _;
 use tokio::time::sleep;
 
-use super::{Caller, Phase, Shared, ends, recipes};
+use super::{Caller, Phase, Shared, expiry, recipes};
 use crate::plan::{Extra, Plan};
 
 /// A TTL much longer than a run, so that only deleting the namespace removes the keys and leases that have it.
@@ -99,9 +99,9 @@ fn workloads(inner: &Arc<Shared>, client: &Client) -> Vec<LocalBoxFuture<'static
     let caller = || Caller::new(inner, client.clone());
     let mut all = Vec::new();
     if inner.plan.extras.contains(&Extra::Ends) {
-        let witness = |prefix| ends::witness(Arc::clone(inner), client.clone(), prefix).boxed_local();
-        all.extend(ends::prefixes(inner).into_iter().map(witness));
-        all.extend([ends::run(caller()).boxed_local(), ends::run(caller()).boxed_local()]);
+        let witness = |prefix| expiry::witness(Arc::clone(inner), client.clone(), prefix).boxed_local();
+        all.extend(expiry::prefixes(inner).into_iter().map(witness));
+        all.extend([expiry::run(caller()).boxed_local(), expiry::run(caller()).boxed_local()]);
     }
     if inner.plan.extras.contains(&Extra::Recipes) {
         all.extend([recipes::contend(caller()).boxed_local(), recipes::contend(caller()).boxed_local()]);

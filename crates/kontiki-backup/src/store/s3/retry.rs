@@ -31,7 +31,7 @@ const WRONG_ENDPOINT: [&str; 5] =
     ["dns error", "received corrupt message", "received fatal alert", "peer is incompatible", "invalid HTTP version"];
 
 /// Returns how long an outage may last.
-fn patience(timeout: Duration) -> Duration {
+fn outage_max(timeout: Duration) -> Duration {
     timeout.saturating_mul(5) / 2
 }
 
@@ -91,7 +91,7 @@ impl Retrying {
         if *server == Server::Unknown && is_plausible {
             *server = Server::Found;
         }
-        let is_last = elapsed >= patience(self.timeout) || (*server != Server::Found && elapsed >= BRIEF);
+        let is_last = elapsed >= outage_max(self.timeout) || (*server != Server::Found && elapsed >= BRIEF);
         if is_last {
             *server = Server::Down;
         }

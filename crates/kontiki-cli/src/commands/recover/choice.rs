@@ -2,7 +2,7 @@
 //!
 //! Among the replicas of one partition that hold a key, the replica with the most up-to-date log wins, because in any majority
 //! that log contains every acknowledged write. Among partitions that hold the key, the highest range epoch wins. The range epoch
-//! (`bounds`) grows with each split or merge, and never decreases for any given key.
+//! (`Epoch::bounds`) grows with each split or merge, and never decreases for any given key.
 //!
 //! **Invariant:** a partition that a split created, but that has no stored state, contributes no rows, however high its range
 //! epoch is.
@@ -65,8 +65,8 @@ impl Held {
     /// Returns the sort key for choosing among partitions that hold the same key. If two partitions have the same range epoch,
     /// one of them comes from a split that was never committed, so a committed epoch ranks higher.
     fn rank(&self) -> (u64, bool, Version) {
-        let bounds = self.now.epoch.bounds;
-        (bounds, self.committed.as_ref().is_some_and(|committed| committed.epoch.bounds == bounds), self.clock)
+        let range_epoch = self.now.epoch.bounds;
+        (range_epoch, self.committed.as_ref().is_some_and(|committed| committed.epoch.bounds == range_epoch), self.clock)
     }
 }
 
@@ -140,7 +140,7 @@ fn source_of<'a>(held: &'a [Held], key: &[u8]) -> Option<&'a Held> {
 
 /// Returns all start and end keys of the partitions, sorted. All keys between two neighbouring bounds are recovered from the same
 /// replica.
-fn bounds<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> BTreeSet<Bytes> {
+fn boundaries<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> BTreeSet<Bytes> {
     let ends = descriptors.flat_map(|descriptor| [descriptor.range.start.clone(), descriptor.range.end.clone()]);
     ends.chain([Bytes::new(), KeyRange::namespace(NamespaceId::DEFAULT).start]).collect()
 }
@@ -148,7 +148,7 @@ fn bounds<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> BTreeSet<Byt
 /// Returns the replicas whose whole log must be replayed: those that supply rows, and the most up-to-date replica of each
 /// partition, because its log may contain a split or merge.
 pub fn to_replay(held: &[Held]) -> impl Iterator<Item = &Held> {
-    let sources = bounds(held.iter().map(|held| &held.now)).into_iter().filter_map(|key| source_of(held, &key));
+    let sources = boundaries(held.iter().map(|held| &held.now)).into_iter().filter_map(|key| source_of(held, &key));
     let all = newest_of_each(held.iter().filter(|held| held.has_data())).chain(sources);
     all.map(|held| (held.name(), held)).collect::<BTreeMap<_, _>>().into_values()
 }
@@ -176,7 +176,7 @@ pub fn is_given_up(held: &[Held], node: NodeId, right: PartitionId, seal: Seal) 
 pub fn pieces(held: &[Held], map: &[Descriptor]) -> Vec<Piece> {
     let committed: Vec<&Descriptor> = held.iter().filter_map(|held| held.committed.as_ref()).chain(map).collect();
     let mut pieces: Vec<Piece> = Vec::new();
-    for key in bounds(held.iter().map(|held| &held.now).chain(committed.iter().copied())) {
+    for key in boundaries(held.iter().map(|held| &held.now).chain(committed.iter().copied())) {
         let piece = piece_from(key, held, &committed);
         let names = |piece: &Piece| {
             (piece.is_system(), piece.partition.as_ref().map(|known| known.id), piece.source.as_ref().map(Held::name))

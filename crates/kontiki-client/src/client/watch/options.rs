@@ -10,7 +10,7 @@ use kontiki_types::{Reject, Version, key};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Start {
     Now,
-    Mark(Mark),
+    ResumeToken(Mark),
     Version(Version),
 }
 
@@ -62,8 +62,8 @@ impl WatchOptions {
 
     /// Resumes after a resume token, which must come from a watch of the same keys.
     #[doc(alias = "resume_token", alias = "resume_after")]
-    pub fn after(self, mark: Mark) -> Self {
-        Self { from: Start::Mark(mark), ..self }
+    pub fn after(self, resume_token: Mark) -> Self {
+        Self { from: Start::ResumeToken(resume_token), ..self }
     }
 
     /// Delivers the writes after `version`, which must be the version of a scan of these keys.
@@ -140,7 +140,7 @@ impl WatchOptions {
         }
         let from = match &create.from {
             None => Start::Now,
-            Some(create_watch::From::Mark(mark)) => Start::Mark(Mark::from_bytes(mark)?),
+            Some(create_watch::From::Mark(resume_token)) => Start::ResumeToken(Mark::from_bytes(resume_token)?),
             Some(create_watch::From::AfterVersion(version)) => Start::Version(Version(*version)),
         };
         let (start, end) = convert::watch::bounds(create)?;

@@ -36,7 +36,7 @@ const IN_ORDER_UNTIL: Version = Version(Version::MAX.0 - 1);
 /// Like `Update`, but instead of an age it has `complete_at`: every write acknowledged before that instant has been delivered.
 pub(super) struct RawUpdate {
     pub(super) events: Vec<Event>,
-    pub(super) mark: Mark,
+    pub(super) resume_token: Mark,
     pub(super) complete_at: Option<Instant>,
     pub(super) restarts: bool,
 }
@@ -133,10 +133,10 @@ impl Watcher {
         let after = match &self.options.from {
             Start::Now => None,
             Start::Version(version) => Some(*version),
-            Start::Mark(mark) => {
-                let checked = mark.check_namespace(self.client.namespace).map_err(Error::from);
+            Start::ResumeToken(resume_token) => {
+                let checked = resume_token.check_namespace(self.client.namespace).map_err(Error::from);
                 checked.map_err(|error| Error::new(ErrorKind::HistoryChanged, error.message()))?;
-                mark.bare_version()
+                resume_token.bare_version()
             }
         };
         let Some(after) = after.filter(|after| Held::After(*after).check(self.client.named_at).is_err()) else { return Ok(()) };
@@ -165,13 +165,13 @@ impl Watcher {
                 self.client.router().check_reached(&self.range.start, version, self.client.call()).await?;
                 self.start_at(Frontier::even(version), Phase::Events);
             }
-            Start::Mark(mark) => self.resume(mark)?,
+            Start::ResumeToken(resume_token) => self.resume(resume_token)?,
         }
         Ok(self.deliver(Vec::new(), false))
     }
 
-    fn resume(&mut self, mark: Mark) -> Result<(), Reject> {
-        let (asked, frontier, rows_from) = mark.into_parts();
+    fn resume(&mut self, resume_token: Mark) -> Result<(), Reject> {
+        let (asked, frontier, rows_from) = resume_token.into_parts();
         let frontier = frontier.within(&self.range);
         if asked != self.cluster {
             return Err(Reject::OtherCluster { asked, here: self.cluster });
@@ -418,8 +418,8 @@ impl Watcher {
         let rows_from = if let Phase::Rows(from, _) = &self.phase { Some(from.clone()) } else { None };
         let complete_at = self.complete_at();
         self.last_update = Some((Instant::now(), complete_at.is_some()));
-        let mark = Mark::new(self.cluster, frontier, rows_from).of_namespace(self.client.namespace);
-        RawUpdate { events, mark, complete_at, restarts }
+        let resume_token = Mark::new(self.cluster, frontier, rows_from).of_namespace(self.client.namespace);
+        RawUpdate { events, resume_token, complete_at, restarts }
     }
 }
 

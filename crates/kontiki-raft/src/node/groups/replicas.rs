@@ -16,7 +16,7 @@ use crate::adapter::raft::Raft;
 use crate::adapter::state_machine::{self, StateMachine};
 use crate::base::identity::ReplicaIdentity;
 use crate::base::latency::Latency;
-use crate::base::type_config::birth_position;
+use crate::base::type_config::child_start_position;
 use crate::log::exec::{executor_gone, run_blocking, try_blocking};
 use crate::log::flush::ReplicaProgress;
 use crate::replica::freshness::Freshness;
@@ -203,8 +203,8 @@ impl Groups {
         let replica = machine.replica();
         check_log_reaches(&machine, &log)?;
         let applied_state = state_machine::applied_state(&machine)?;
-        if applied_state.0 == Some(birth_position()) {
-            log.assume_vote(birth_position());
+        if applied_state.0 == Some(child_start_position()) {
+            log.assume_vote(child_start_position());
         }
         if let Some(applied) = applied_state.0 {
             log.resume_after(applied).await?;
@@ -227,7 +227,7 @@ impl Groups {
             replicas: self.replicas.clone(),
             start: self.identity.incarnation.nonce.wrapping_add(self.identity.incarnation.starts),
             effects: self.config.effects.clone(),
-            reshaped: self.births.reshaped_sender.clone(),
+            range_changes: self.children.range_change_sender.clone(),
         });
         let from = ReplicaIdentity { identity: self.identity.clone(), partition, replica };
         let snapshots =
@@ -275,14 +275,14 @@ impl Groups {
             // Log replay has reached the result of a replica check that stops this replica. The stopped replica stays registered
             // on this node until it is removed.
             Some(_) => group.shutdown().await,
-            None => self.campaign_at_birth(&group).await,
+            None => self.campaign_after_split(&group).await,
         }
         {
             let mut open = self.open.write();
             if !self.stopping.is_cancelled() {
                 open.insert(partition, group.clone());
                 drop(open);
-                self.births.opened.send_replace(());
+                self.children.opened.send_replace(());
                 return Ok(group);
             }
         }

@@ -16,7 +16,7 @@ use openraft::EntryPayload;
 
 use super::{Offline, not_applied};
 use crate::base::codec;
-use crate::base::type_config::{Entry, Payload, birth_position};
+use crate::base::type_config::{Entry, Payload, child_start_position};
 
 /// What damage has cost a data directory.
 #[derive(Clone, Debug)]
@@ -117,7 +117,7 @@ fn copy_unapplied(
         let (range, from) = match Machine::open(engine.clone(), partition)? {
             Some(machine) => (machine.descriptor().range.clone(), not_applied(&machine)),
             // This is the child of a split that has yet to be replayed.
-            None => (KeyRange::all(), group.first.max(birth_position().index + 1)),
+            None => (KeyRange::all(), group.first.max(child_start_position().index + 1)),
         };
 
         // The entries after a lost one move up, so that the log has no hole.
@@ -154,7 +154,7 @@ fn redo(found: &SalvagedLog, engine: &Arc<dyn Engine>, node: NodeId) -> Result<V
     for partition in found.groups().filter(|partition| *partition != PartitionId::SYSTEM) {
         let group = found.group(partition);
         let from = salvage::applied_index(engine.as_ref(), partition)?.map_or(0, |applied| applied + 1).max(group.first);
-        is_complete &= group.is_complete_from(from.max(birth_position().index + 1));
+        is_complete &= group.is_complete_from(from.max(child_start_position().index + 1));
 
         let own = salvage::descriptor(engine.as_ref(), partition)?.filter(|descriptor| descriptor.is_pinned());
         let own = own.map(|descriptor| key::namespace_of(&descriptor.range.start));
@@ -173,7 +173,7 @@ fn redo(found: &SalvagedLog, engine: &Arc<dyn Engine>, node: NodeId) -> Result<V
     }
 
     let affected = redo.finish(engine.as_ref(), &mut namespaces)?;
-    salvage::adopt_records(engine, &namespaces, node, &codec::encode_log_id(&birth_position()))?;
+    salvage::adopt_records(engine, &namespaces, node, &codec::encode_log_id(&child_start_position()))?;
     Ok(if is_complete { affected } else { vec![KeyRange::all()] })
 }
 

@@ -45,9 +45,9 @@ impl Group {
 
     /// On the leader: returns whether a follower's lease clock agrees with its own. If not, the authoritative value is
     /// written to the log.
-    pub async fn compare_led_time(&self, applied_index: u64, led_ms: u64) -> Result<bool, CallError> {
+    pub async fn compare_led_time(&self, applied_index: u64, lease_clock_ms: u64) -> Result<bool, CallError> {
         self.shared().leads().await?;
-        let comparison = self.inner.lease_time.compare(applied_index, led_ms);
+        let comparison = self.inner.lease_time.compare(applied_index, lease_clock_ms);
         if comparison == Comparison::Record {
             self.end_step(self.descriptor().epoch, EndStep::Time).await?;
         }

@@ -23,11 +23,11 @@ impl Group {
         self.change_pinned_within(step, None).await
     }
 
-    /// Like [`Group::change_pinned`], but refuses the change with `Overloaded` if it waits longer than `patience` to be
+    /// Like [`Group::change_pinned`], but refuses the change with `Overloaded` if it waits longer than `queue_timeout` to be
     /// proposed.
-    pub async fn change_pinned_within(&self, step: PinnedStep, patience: Option<Duration>) -> Result<Answer, CallError> {
+    pub async fn change_pinned_within(&self, step: PinnedStep, queue_timeout: Option<Duration>) -> Result<Answer, CallError> {
         self.shared().leads().await?;
-        match self.propose_step(Step::Pinned(Box::new(step)), Version::ZERO, Duration::ZERO, patience).await? {
+        match self.propose_step(Step::Pinned(Box::new(step)), Version::ZERO, Duration::ZERO, queue_timeout).await? {
             StepReply::Pinned(answer) => Ok(Answer { term: self.term(), ..*answer }),
             other => Err(unexpected(Reply::Steps(vec![other]))),
         }
@@ -57,13 +57,13 @@ impl Group {
             }
             _ => false,
         };
-        let led_ms = if let Query::Lease { .. } = query { self.turn_led_time() } else { None };
-        let mut answer = match (is_in_memory || is_small).then(|| reader.query_cached(&query, led_ms)).flatten() {
+        let lease_clock_ms = if let Query::Lease { .. } = query { self.turn_led_time() } else { None };
+        let mut answer = match (is_in_memory || is_small).then(|| reader.query_cached(&query, lease_clock_ms)).flatten() {
             Some(answer) => answer?,
             None => {
                 let reader = reader.clone();
                 let kind = if matches!(&query, Query::Read(txn) if txn.is_small()) { ReadKind::OneKey } else { ReadKind::Other };
-                Box::pin(self.shared().disk.read(kind, move || reader.query(&query, led_ms))).await??
+                Box::pin(self.shared().disk.read(kind, move || reader.query(&query, lease_clock_ms))).await??
             }
         };
         if let Ok(Body::Status(status)) = &mut answer.body {

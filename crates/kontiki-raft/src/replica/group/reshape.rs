@@ -10,7 +10,7 @@ use tokio::time::{Duration, Instant};
 
 use super::{Group, unexpected};
 use crate::base::codec;
-use crate::base::type_config::{Membership, ReplicaNode, StoredMembership, birth_position};
+use crate::base::type_config::{Membership, ReplicaNode, StoredMembership, child_start_position};
 
 /// How many entries a voter may lag behind and still be expected to apply a split promptly.
 const LAG_ENTRIES_MAX: u64 = 256;
@@ -48,8 +48,8 @@ impl Group {
         }
         let nodes = parent.replicas.iter().map(|replica| (replica.id.0, ReplicaNode { node: replica.node.0 }));
         let founders = Membership::from(nodes.collect::<std::collections::BTreeMap<_, _>>());
-        let membership = codec::encode_stored_membership(&StoredMembership::new(Some(birth_position()), founders));
-        let command = command(split, codec::encode_log_id(&birth_position()), membership);
+        let membership = codec::encode_stored_membership(&StoredMembership::new(Some(child_start_position()), founders));
+        let command = command(split, codec::encode_log_id(&child_start_position()), membership);
         // Propose in a separate task, so that `splits_under_way` stays correct if the caller is cancelled.
         let this = self.clone();
         let proposed = tokio::spawn(async move {

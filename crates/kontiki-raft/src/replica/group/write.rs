@@ -63,7 +63,7 @@ impl Group {
             let _ = Box::pin(self.inner.lock_waits.wait(Instant::now() + BARRIER_WAIT, is_free)).await;
         }
 
-        let mut patience = None;
+        let mut queue_timeout = None;
         match &step {
             TxnStep::Prepare { txn, .. } | TxnStep::PrepareBranches { txn, .. } | TxnStep::PreparePage { txn, .. } => {
                 // Only a transaction's first attempt waits for blocked writers. Later attempts hold claims on their own keys, so
@@ -73,7 +73,7 @@ impl Group {
                 }
                 check_room(&self.reader().locks())?;
                 let allowance = Duration::from_secs((step.size_bytes() / limits::SLOW_LINK_BYTES_PER_SECOND) as u64);
-                patience = Some(PREPARE_QUEUE_TIMEOUT + allowance / 2);
+                queue_timeout = Some(PREPARE_QUEUE_TIMEOUT + allowance / 2);
             }
             TxnStep::Commit(commit) | TxnStep::CommitBranches { commit, .. } | TxnStep::CommitPage(commit) => {
                 self.check_not_far_ahead(commit.vote.version)?
@@ -81,25 +81,25 @@ impl Group {
             // These steps release locks, and are never refused.
             TxnStep::Abort { .. } | TxnStep::Resolve { .. } | TxnStep::Forget { .. } => {}
         }
-        self.propose_step(Step::Txn(epoch, Box::new(step)), Version::ZERO, wait, patience).await
+        self.propose_step(Step::Txn(epoch, Box::new(step)), Version::ZERO, wait, queue_timeout).await
     }
 
     /// Proposes a write or another operation (`Step`), and retries it after lock conflicts. Waits at most `wait` for locks, and
-    /// at most `patience` in the proposer's queue.
+    /// at most `queue_timeout` in the proposer's queue.
     pub(super) async fn propose_step(
         &self,
         mut step: Step<Bytes>,
         after: Version,
         wait: Duration,
-        patience: Option<Duration>,
+        queue_timeout: Option<Duration>,
     ) -> Result<StepReply, CallError> {
         if step.grants() {
             Box::pin(self.track_grants()).await;
         }
-        let mut patience = patience.filter(|_| self.partition() != PartitionId::SYSTEM);
+        let mut queue_timeout = queue_timeout.filter(|_| self.partition() != PartitionId::SYSTEM);
         let mut reserved = None;
         if let Some(survey) = Survey::of(&self.reader().descriptor(), &step) {
-            (patience, reserved) = Box::pin(self.inner.surveyor.survey(&step, survey, patience)).await?;
+            (queue_timeout, reserved) = Box::pin(self.inner.surveyor.survey(&step, survey, queue_timeout)).await?;
         }
         if !is_blind_put(&step) && self.reader().is_engine_damaged() {
             Box::pin(self.refuse_if_unreadable(&step)).await?;
@@ -110,7 +110,7 @@ impl Group {
                 self.inner.lock_waits.yield_to_expiry(step).await;
             }
             let timestamp = if step.needs_time() { Some(Box::pin(self.inner.lease_time.timestamp()).await?) } else { None };
-            let holder = match self.shared().proposer.step(step, after, timestamp, patience).await {
+            let holder = match self.shared().proposer.step(step, after, timestamp, queue_timeout).await {
                 Ok((StepReply::Locked(holder), Some(returned))) => {
                     step = *returned;
                     holder

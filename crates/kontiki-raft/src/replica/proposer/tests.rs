@@ -17,7 +17,7 @@ fn proposal(key: &'static str, queued: &AtomicUsize) -> (Proposal, oneshot::Rece
             timestamp: None,
             bytes,
             since: Instant::now(),
-            patience: None,
+            queue_timeout: None,
             answer,
         }),
         reply,
@@ -50,10 +50,12 @@ async fn a_sweep_refuses_only_impatient_writes_and_keeps_the_order() {
     let start = Instant::now();
     let mut waiting = Waiting { queue, load: load.clone(), held: VecDeque::new() };
     let mut replies = Vec::new();
-    for (key, patience_s) in [("a", None), ("b", Some(1)), ("c", Some(3))] {
+    for (key, queue_timeout_s) in [("a", None), ("b", Some(1)), ("c", Some(3))] {
         let (Proposal::Step(queued), reply) = proposal(key, &load.bytes) else { panic!("it is a step") };
-        let patience = patience_s.map(Duration::from_secs);
-        sender.try_send(Proposal::Step(Queued { since: start, patience, ..queued })).unwrap_or_else(|_| panic!("there is room"));
+        let queue_timeout = queue_timeout_s.map(Duration::from_secs);
+        sender
+            .try_send(Proposal::Step(Queued { since: start, queue_timeout, ..queued }))
+            .unwrap_or_else(|_| panic!("there is room"));
         replies.push(reply);
     }
     waiting.sweep(start + Duration::from_secs(2));

@@ -18,7 +18,7 @@ use kontiki_types::pinned::{Body, Change, PinnedStep};
 use kontiki_types::{CallError, Descriptor, KeyRange, Level, Reject};
 
 use crate::cluster::access::access_change::{change_namespace, former_pinned_names, release_reservation};
-use crate::cluster::reshape::Reshaper;
+use crate::cluster::reshape::Repartitioner;
 use crate::cluster::system::system_write::newest;
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
@@ -28,7 +28,7 @@ use crate::state::this_node::ThisNode;
 pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once: bool) -> Result<u64, CallError> {
     this.level().check(if only_once { Level::HARDENING } else { Level::PINNED })?;
     this.authorize(origin, "Namespaces/Change", Need::Admin)?;
-    let _one_at_a_time = this.reshaping().pinning.lock().await;
+    let _one_at_a_time = this.repartitioning().pinning.lock().await;
     let system = newest(this).await?;
     let change = async |change| change_namespace(this, origin, &change, this.access().version()).await;
     let known = || this.access().policy().namespaces().named(name).cloned();
@@ -41,7 +41,7 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once:
     let namespace = known().ok_or_else(|| CallError::unavailable("the namespace has changed meanwhile; ask again"))?;
     let keys = KeyRange::namespace(namespace.id);
     if namespace.is_reserved() {
-        if Reshaper::new(this, &system)?.pin(&keys).await? {
+        if Repartitioner::new(this, &system)?.pin(&keys).await? {
             return change(NamespaceChange::Open { name: name.to_owned() }).await;
         }
         release_reservation(this, origin, &namespace).await?;

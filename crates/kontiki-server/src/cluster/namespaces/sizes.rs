@@ -29,7 +29,7 @@ const HAND_OVER_TIME: Duration = Duration::from_millis(500);
 /// resolved after its response is sent.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// Without writes, a namespace shrinks only when keys expire. Size estimates reflect expired keys after this long.
-const ENDS_SHOW_AFTER: Duration = Duration::from_secs(10);
+const EXPIRY_SHOWS_AFTER: Duration = Duration::from_secs(10);
 
 /// The keys of one namespace in one partition that this node leads.
 pub(super) struct Piece {
@@ -63,7 +63,7 @@ impl Piece {
     pub(super) fn has_changed(&self, this: &ThisNode, since: Option<Estimate>) -> bool {
         since.is_none_or(|last| {
             let is_written = this.tenants().written_at(self.name.2).is_some_and(|at| at + APPLIED_WITHIN > last.at);
-            last.clock != self.group.reader().clock() && (is_written || last.at.elapsed() >= ENDS_SHOW_AFTER)
+            last.clock != self.group.reader().clock() && (is_written || last.at.elapsed() >= EXPIRY_SHOWS_AFTER)
         })
     }
 
@@ -162,8 +162,8 @@ pub(super) fn led(this: &ThisNode) -> Usages {
     let leaders = this.replicas().into_iter().filter(Group::is_leader);
     let led: BTreeSet<_> = leaders.map(|group| (group.partition(), group.descriptor().epoch.bounds)).collect();
     let mut sums = Usages::new();
-    for ((partition, bounds, namespace), estimate) in this.usage().estimates.lock().iter() {
-        if estimate.size.live_bytes > 0 && led.contains(&(*partition, *bounds)) {
+    for ((partition, range_epoch, namespace), estimate) in this.usage().estimates.lock().iter() {
+        if estimate.size.live_bytes > 0 && led.contains(&(*partition, *range_epoch)) {
             sums.entry(*namespace).or_default().bytes += estimate.size.live_bytes;
         }
     }

@@ -73,8 +73,8 @@ async fn recount(this: &ThisNode, group: &Group) -> Result<(), CallError> {
 }
 
 /// Returns a replica's size and its namespace's quota, or `None` if there is no quota or the first count is not finished. If the
-/// replica had reached the quota before a compaction, waits up to `patience` for the recount.
-pub(crate) async fn measure(this: &ThisNode, group: &Group, patience: Duration) -> Option<(u64, u64)> {
+/// replica had reached the quota before a compaction, waits up to `wait_max` for the recount.
+pub(crate) async fn measure(this: &ThisNode, group: &Group, wait_max: Duration) -> Option<(u64, u64)> {
     let quota = quota_of(this, group)?;
     let reader = group.reader();
     let is_in_doubt = || reader.needs_recount() && reader.total_bytes().is_some_and(|bytes| bytes >= quota);
@@ -90,7 +90,7 @@ pub(crate) async fn measure(this: &ThisNode, group: &Group, patience: Duration) 
             }
         };
         // If the count takes longer, the last known size decides.
-        let _ = Box::pin(timeout(patience, settled)).await;
+        let _ = Box::pin(timeout(wait_max, settled)).await;
     }
     Some((reader.total_bytes()?, quota))
 }

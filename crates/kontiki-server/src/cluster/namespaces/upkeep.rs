@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::usage;
 use crate::cluster::access::access_change::change_namespace;
-use crate::cluster::reshape::Reshaper;
+use crate::cluster::reshape::Repartitioner;
 use crate::cluster::system::system_write::{self, leading};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
@@ -89,7 +89,7 @@ async fn split_between_namespaces(
     let settings = held.partitioning.settings.unwrap_or_default();
     let at = next_cut(&held.map, this.access().policy().namespaces(), &settings, &usages, stays_busy);
     match at {
-        Some(at) => Reshaper::new(this, system)?.ensure_boundary(&at, BoundaryReason::Namespace).await.map(drop),
+        Some(at) => Repartitioner::new(this, system)?.ensure_boundary(&at, BoundaryReason::Namespace).await.map(drop),
         None => Ok(()),
     }
 }

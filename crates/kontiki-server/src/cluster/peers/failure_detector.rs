@@ -25,7 +25,7 @@ use crate::state::this_node::ThisNode;
 
 /// The capacity of the queue of notifications about closed connections. Each peer has two connections. Notifications that do not
 /// fit are either repeated later or unnecessary.
-pub(crate) const ENDS_WAITING_MAX: usize = 1024;
+pub(crate) const DISCONNECTS_WAITING_MAX: usize = 1024;
 /// How long to wait for "connection refused", beyond the round trip. A reachable machine refuses a connection immediately.
 const REFUSED_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of connection attempts. The kernel closes a dead process's sockets one by one, so its port may still be open

@@ -27,7 +27,7 @@ use crate::cluster::placement::failed_merges::FailedMerges;
 use crate::cluster::placement::lull::Lull;
 use crate::cluster::placement::slowness::Slowness;
 use crate::cluster::replicas::checks::last_copy::LastCopy;
-use crate::cluster::reshape::{Reshaper, map_update, reports};
+use crate::cluster::reshape::{Repartitioner, map_update, reports};
 use crate::cluster::system::survey::{Statuses, led, newest_descriptors, of_the_right_nodes, stopped, who_has};
 use crate::cluster::system::system_write;
 use crate::cluster::system::system_write::{node_is, put_node, write_if};
@@ -183,7 +183,7 @@ impl Driver {
         let lull = Lull::begin(&self.this);
         let Ok(held) = self.this.held(system).await else { return POLL_EVERY };
         let mut view = self.view(&held, &statuses);
-        self.add_bounds(&mut view, &held, &reports);
+        self.add_partitioning(&mut view, &held, &reports);
         self.this.note_view(Some(view.clone()));
         self.lift_seals(system, &view, &reports).await;
         if !moves || !all_known || !map_is_true {
@@ -248,7 +248,7 @@ impl Driver {
         let round = self.this.leader_placement().policy.lock().plan_round(view);
         for step in round {
             if let Step::ChangeReplicas { partition, .. } = step
-                && self.this.reshaping().is_merge_wanted(partition)
+                && self.this.repartitioning().is_merge_wanted(partition)
                 && view.dead.is_empty()
             {
                 break;
@@ -269,7 +269,7 @@ impl Driver {
     }
 
     /// Adds the inputs for split and merge decisions to the view of the cluster, and updates the leader policy.
-    fn add_bounds(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
+    fn add_partitioning(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
         // Older program versions did not record every split key that a user requested, so the old merge rules still apply to
         // split keys of unknown origin.
@@ -320,7 +320,7 @@ impl Driver {
     async fn lift_seals(&self, system: &Group, view: &View, reports: &[ReplicaReport]) {
         for report in reports.iter().filter(|report| is_of_leader(view, report)) {
             let Some(seal) = report.seal else { continue };
-            let lifted = async { Reshaper::new(&self.this, system)?.lift(&report.descriptor, seal).await };
+            let lifted = async { Repartitioner::new(&self.this, system)?.lift(&report.descriptor, seal).await };
             if let Err(error) = lifted.await {
                 tracing::info!(partition = %report.descriptor.id, %error, "an unfinished merge is not cleaned up yet");
             }
@@ -402,14 +402,14 @@ impl Driver {
             Step::Split { partition, epoch, at, child_is_left, first, reason } => {
                 let split = async {
                     let parent = planned(Route { partition, epoch })?;
-                    Reshaper::new(&self.this, system)?
+                    Repartitioner::new(&self.this, system)?
                         .split(parent, (at, child_is_left, first), reason.explain(view, partition))
                         .await
                 };
                 split.await.map(drop).map_err(Error::from)
             }
             Step::Merge { left, right } => {
-                let merge = async { Reshaper::new(&self.this, system)?.merge(planned(left)?, planned(right)?, true).await };
+                let merge = async { Repartitioner::new(&self.this, system)?.merge(planned(left)?, planned(right)?, true).await };
                 let merged = merge.await;
                 if let (Err(error), Some(right)) = (&merged, map.get(right.partition)) {
                     let is_refused = matches!(error, CallError::Reject(Reject::Invalid { .. }));

@@ -79,12 +79,12 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
         let mut before = std::mem::take(&mut loads);
         let mut has_new_meters = false;
         for group in this.replicas().iter().filter(|group| group.is_leader()) {
-            let bounds = group.descriptor().epoch.bounds;
-            let load = match before.remove(&group.partition()).filter(|load| load.meter.bounds == bounds) {
+            let range_epoch = group.descriptor().epoch.bounds;
+            let load = match before.remove(&group.partition()).filter(|load| load.meter.range_epoch == range_epoch) {
                 Some(load) => load.tick(this, group),
                 None => {
                     has_new_meters = true;
-                    Load::new(group, bounds, periods)
+                    Load::new(group, range_epoch, periods)
                 }
             };
             let figures = load.figures(group);
@@ -97,15 +97,15 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
             this.meters().set(loads.iter().map(|(partition, load)| (*partition, load.meter.clone())).collect());
         }
         if let Some(groups) = this.groups() {
-            this.metrics().partitions().births(&groups.take_birth_times(), groups.births_waiting());
+            this.metrics().partitions().child_starts(&groups.take_birth_times(), groups.births_waiting());
             this.metrics().partitions().write_window(groups.widest_window());
         }
     }
 }
 
 impl Load {
-    fn new(group: &Group, bounds: u64, periods: Periods) -> Self {
-        let meter = Arc::new(Meter::new(bounds));
+    fn new(group: &Group, range_epoch: u64, periods: Periods) -> Self {
+        let meter = Arc::new(Meter::new(range_epoch));
         let applied_index = group.reader().applied_index();
         let [gauge, calls, apply] = [periods; 3].map(Gauge::new);
         let settings = PartitionSettings::default();
@@ -272,7 +272,7 @@ async fn estimate(
     let descriptor = group.descriptor();
     let clock = group.reader().clock();
     let written_bytes = meter.written_bytes();
-    if descriptor.epoch.bounds != meter.bounds {
+    if descriptor.epoch.bounds != meter.range_epoch {
         return Ok(None);
     }
 
@@ -285,8 +285,8 @@ async fn estimate(
 
     let mut lease_split_key = None;
     if lease_percent(group) > LEASE_PERCENT_MAX {
-        let ends = group.reader().ends();
-        lease_split_key = this.blocking(move || ends.middle()).await?;
+        let expiry = group.reader().ends();
+        lease_split_key = this.blocking(move || expiry.middle()).await?;
     }
 
     *meter.size.lock() = Some(SizeFigures {

@@ -112,7 +112,7 @@ async fn carry_out(
         MemberStep::TransferLeader { to } => group.transfer_leader(*to).await,
         MemberStep::ChangeVoters { add, remove } => {
             let leaving = remove.intersection(&now.answers).filter_map(|id| now.nodes.get(id).copied()).collect();
-            check_have_borne(this, group, leaving).await?;
+            check_have_applied_splits(this, group, leaving).await?;
             group.change_voters(add, remove, now.seen).await
         }
         MemberStep::RemoveNodes(gone) => group.remove_nodes(gone, now.seen).await,
@@ -127,7 +127,7 @@ async fn carry_out(
 
 /// Checks that the voters about to leave have applied the partition's last split. Otherwise the child partition's data
 /// would be deleted with their replicas.
-async fn check_have_borne(this: &ThisNode, group: &Group, leaving: Vec<NodeId>) -> Result<(), CallError> {
+async fn check_have_applied_splits(this: &ThisNode, group: &Group, leaving: Vec<NodeId>) -> Result<(), CallError> {
     let own = group.descriptor();
     if own.epoch.bounds == 1 {
         return Ok(());

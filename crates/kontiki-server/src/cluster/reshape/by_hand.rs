@@ -9,7 +9,7 @@ use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, Reject, key, limits};
 use tokio::time::{Instant, sleep};
 
-use super::{Reshaper, appends, map_update, reports};
+use super::{Repartitioner, appends, map_update, reports};
 use crate::cluster::system::{audit, system_write};
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
@@ -28,17 +28,17 @@ pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Byt
     if bound == Bound::Add { limits::check_split_key(&at) } else { limits::check_key(&at) }?;
     this.level().check(Level::SPLITS)?;
     let node = this.clone();
-    let admitted = this.reshaping().admit()?;
-    let reshaping = tokio::spawn(this.stopping().clone().run_until_cancelled_owned(async move {
+    let admitted = this.repartitioning().admit()?;
+    let repartitioning = tokio::spawn(this.stopping().clone().run_until_cancelled_owned(async move {
         let _admitted = admitted;
         let system = system_write::newest(&node).await?;
-        let reshaper = Reshaper::new(&node, &system)?;
+        let repartitioner = Repartitioner::new(&node, &system)?;
         match bound {
-            Bound::Add => reshaper.split_at(&user, at).await,
-            Bound::Remove => reshaper.merge_at(&user, at).await,
+            Bound::Add => repartitioner.split_at(&user, at).await,
+            Bound::Remove => repartitioner.merge_at(&user, at).await,
         }
     }));
-    let ended = reshaping.await.ok().flatten();
+    let ended = repartitioning.await.ok().flatten();
     ended.unwrap_or_else(|| Err(CallError::unavailable(format!("{} was stopped meanwhile", this.node()))))
 }
 
@@ -82,7 +82,7 @@ impl Around {
     }
 }
 
-impl Reshaper<'_> {
+impl Repartitioner<'_> {
     /// Splits at a key, unless a partition already starts there.
     pub(crate) async fn ensure_boundary(&self, at: &Bytes, reason: BoundaryReason) -> Result<Reshaped, CallError> {
         let (around, reports) = self.settled(at, Bound::Add).await?;
@@ -175,7 +175,7 @@ impl Reshaper<'_> {
                 return Ok((around, reports));
             }
             if bound == Bound::Remove {
-                self.this.reshaping().note_merge_wanted(around.both().map(|half| half.id).collect());
+                self.this.repartitioning().note_merge_wanted(around.both().map(|half| half.id).collect());
             }
             if let Some(moving) = around.both().find(|half| half.is_changing()) {
                 return Err(CallError::unavailable(format!("{} is moving a replica; ask again in a moment", moving.id)));

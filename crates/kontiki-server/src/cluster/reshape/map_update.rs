@@ -28,8 +28,8 @@ pub(crate) async fn copy(this: &ThisNode, system: &Group, reported: &[&Descripto
     for Update { old, new } in updates {
         let has = |all: &[&Descriptor], id| all.iter().any(|descriptor| descriptor.id == id);
         let mut conditions: Vec<_> = old.iter().copied().map(descriptor_is).collect();
-        let born = new.iter().filter(|child| !has(&old, child.id));
-        conditions.extend(born.map(|child| Condition::Absent { key: system::map_key(child.id) }));
+        let children = new.iter().filter(|child| !has(&old, child.id));
+        conditions.extend(children.map(|child| Condition::Absent { key: system::map_key(child.id) }));
         let mut ops: Vec<_> = new.iter().copied().map(put_descriptor).collect();
         ops.extend(old.iter().filter(|gone| !has(&new, gone.id)).map(|gone| Op::Delete { key: system::map_key(gone.id) }));
         writes.push(write_if(system, conditions, ops));

@@ -74,9 +74,9 @@ impl Download {
 }
 
 impl Transfer for Download {
-    fn abort_if_stalled(&self, patience: Duration) {
+    fn abort_if_stalled(&self, stall_timeout: Duration) {
         if let Some(mut unsent) = self.0.try_lock() {
-            unsent.take_if(|unsent| unsent.waiting_since.is_some_and(|since| since.elapsed() >= patience));
+            unsent.take_if(|unsent| unsent.waiting_since.is_some_and(|since| since.elapsed() >= stall_timeout));
         }
     }
 }

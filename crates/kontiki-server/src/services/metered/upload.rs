@@ -79,9 +79,9 @@ impl Upload {
 }
 
 impl Transfer for Upload {
-    fn abort_if_stalled(&self, patience: Duration) {
+    fn abort_if_stalled(&self, stall_timeout: Duration) {
         let Some(mut state) = self.state.try_lock() else { return };
-        if let Some((_, waker)) = state.waiting.take_if(|(since, _)| since.elapsed() >= patience) {
+        if let Some((_, waker)) = state.waiting.take_if(|(since, _)| since.elapsed() >= stall_timeout) {
             state.hold = None;
             state.is_aborted = true;
             waker.wake();

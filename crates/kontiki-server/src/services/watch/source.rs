@@ -30,7 +30,7 @@ const SLOT_BYTES: usize = 16 * 1024;
 /// One update of one watch.
 pub(super) struct WatchUpdate {
     pub(super) events: Arc<Vec<Event>>,
-    pub(super) mark: Mark,
+    pub(super) resume_token: Mark,
     pub(super) complete_at: Option<Instant>,
     pub(super) restarts: bool,
     /// Whether the update comes from a replica. It then fits in one message, which identical watches may share.
@@ -71,7 +71,7 @@ impl Sources {
             stream::once(Box::pin(local.watch_queued(route, asked, self.history_queue.clone(), START_TIMEOUT))).try_flatten();
         let to_update = move |Delivery { events, reached, complete_at, .. }| WatchUpdate {
             events,
-            mark: Mark::new(cluster, reached, None),
+            resume_token: Mark::new(cluster, reached, None),
             complete_at,
             restarts: false,
             is_routed: true,
@@ -81,13 +81,14 @@ impl Sources {
 
     fn unrouted(&self, local: &Local, space: Space, create: &v1::CreateWatch) -> Result<Source, CallError> {
         let options = WatchOptions::from_request(create)?;
-        let mark_bytes = if let Some(v1::create_watch::From::Mark(mark)) = &create.from { mark.len() } else { 0 };
+        let token_bytes =
+            if let Some(v1::create_watch::From::Mark(resume_token)) = &create.from { resume_token.len() } else { 0 };
         let permit =
-            local.this().feeds().admit_unrouted(mark_bytes / SLOT_BYTES + if create.in_order { ORDERED_SLOTS } else { 1 })?;
-        let to_update = move |Update { events, mark, age, restarts, .. }| {
+            local.this().feeds().admit_unrouted(token_bytes / SLOT_BYTES + if create.in_order { ORDERED_SLOTS } else { 1 })?;
+        let to_update = move |Update { events, mark: resume_token, age, restarts, .. }| {
             let _held = &permit;
             let complete_at = age.and_then(|age| Instant::now().checked_sub(age));
-            WatchUpdate { events: Arc::new(events), mark, complete_at, restarts, is_routed: false }
+            WatchUpdate { events: Arc::new(events), resume_token, complete_at, restarts, is_routed: false }
         };
         Ok(forwarding(&self.client, local)
             .in_namespace(space.id())

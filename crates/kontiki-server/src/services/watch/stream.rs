@@ -152,7 +152,7 @@ impl Watches {
                     let index = index_of
                         .get(&grouping_key(&update))
                         .copied()
-                        .filter(|at: &usize| update.is_routed && messages[*at].0.mark == update.mark);
+                        .filter(|at: &usize| update.is_routed && messages[*at].0.resume_token == update.resume_token);
                     if let Some(at) = index {
                         messages[at].2.push((id, source));
                     } else {
@@ -167,9 +167,9 @@ impl Watches {
         }
         self.batch_until = (1..UPDATE_BYTES_MAX / 2).contains(&bytes).then(|| Instant::now() + BATCH_FOR);
         for (update, size, watches) in messages {
-            let mark = update.mark.to_bytes();
-            let cost = (size + mark.len()) as u64 + MESSAGE_COST;
-            self.send(update, mark, cost, watches.iter().map(|(id, _)| *id).collect());
+            let resume_token = update.resume_token.to_bytes();
+            let cost = (size + resume_token.len()) as u64 + MESSAGE_COST;
+            self.send(update, resume_token, cost, watches.iter().map(|(id, _)| *id).collect());
             for (id, source) in watches {
                 self.slots
                     .entry(id)
@@ -179,7 +179,7 @@ impl Watches {
         }
     }
 
-    fn send(&mut self, update: WatchUpdate, mark: Bytes, cost: u64, ids: Vec<u64>) {
+    fn send(&mut self, update: WatchUpdate, resume_token: Bytes, cost: u64, ids: Vec<u64>) {
         let mut events = Vec::with_capacity(update.events.len());
         let mut restarts = update.restarts;
         let mut bytes = 0;
@@ -202,13 +202,22 @@ impl Watches {
         let now = Instant::now();
         let age_ms = update.complete_at.map(|at| now.saturating_duration_since(at).as_micros().div_ceil(1000) as u64);
         let stamp_ms = self.stamp.0.saturating_add((now - self.stamp.1).as_millis() as u64);
-        self.ready.push_back(v1::WatchResponse { ids, events, mark, age_ms, restarts, cost, stamp_ms, ..Default::default() });
+        self.ready.push_back(v1::WatchResponse {
+            ids,
+            events,
+            mark: resume_token,
+            age_ms,
+            restarts,
+            cost,
+            stamp_ms,
+            ..Default::default()
+        });
     }
 }
 
 /// Returns the key by which updates are grouped. Updates with the same key and resume token can share a message.
 fn grouping_key(update: &WatchUpdate) -> (usize, Option<Instant>, Version, bool) {
-    (Arc::as_ptr(&update.events).addr(), update.complete_at, update.mark.version(), update.is_routed)
+    (Arc::as_ptr(&update.events).addr(), update.complete_at, update.resume_token.version(), update.is_routed)
 }
 
 fn signed(amount: u64) -> i64 {

@@ -58,7 +58,7 @@ impl LeaseMetrics {
         late.iter().for_each(|late| self.late.observe(late.as_secs_f64()));
     }
 
-    pub(crate) fn followed(&self, guests: u64) {
-        self.ended.get_or_create(&How { how: "followed" }).inc_by(guests);
+    pub(crate) fn followed(&self, remote_leases: u64) {
+        self.ended.get_or_create(&How { how: "followed" }).inc_by(remote_leases);
     }
 }

@@ -31,8 +31,8 @@ pub(crate) struct PartitionMetrics {
     hot_without_split_key: PartitionGauge,
     splits: Family<SplitLabels, Counter>,
     merges: Family<MergeLabels, Counter>,
-    births: Histogram,
-    births_waiting: NodeGauge,
+    child_starts: Histogram,
+    children_waiting: NodeGauge,
     write_window: NodeGauge,
 }
 
@@ -46,8 +46,8 @@ impl Default for PartitionMetrics {
             splits: Family::default(),
             merges: Family::default(),
             // The buckets span 0.5 ms to 16 s.
-            births: Histogram::new(exponential_buckets(0.000_5, 2.0, 16)),
-            births_waiting: Gauge::default(),
+            child_starts: Histogram::new(exponential_buckets(0.000_5, 2.0, 16)),
+            children_waiting: Gauge::default(),
             write_window: Gauge::default(),
         }
     }
@@ -66,11 +66,11 @@ impl PartitionMetrics {
         registry.register("partition_splits", "Splits that this node has ordered, by reason", self.splits.clone());
         registry.register("partition_merges", "Merges that this node has driven, by outcome", self.merges.clone());
         let help = "Time from applying a split until the new partition has a leader";
-        registry.register_with_unit("partition_birth", help, Unit::Seconds, self.births.clone());
+        registry.register_with_unit("partition_birth", help, Unit::Seconds, self.child_starts.clone());
         registry.register(
             "births_waiting",
             "Replicas that a split has made and that are not open yet",
-            self.births_waiting.clone(),
+            self.children_waiting.clone(),
         );
         let help = "Most batches of writes that a leader on this node allows in flight; above 2, disks or network are the limit";
         registry.register("write_window", help, self.write_window.clone());
@@ -88,9 +88,9 @@ impl PartitionMetrics {
 
     /// Records how long each new partition took to get a leader, for the splits since the last call. `waiting` is the number of
     /// new partitions that have yet to be opened.
-    pub(crate) fn births(&self, took: &[Duration], waiting: usize) {
-        took.iter().for_each(|took| self.births.observe(took.as_secs_f64()));
-        self.births_waiting.set(waiting as u64);
+    pub(crate) fn child_starts(&self, took: &[Duration], waiting: usize) {
+        took.iter().for_each(|took| self.child_starts.observe(took.as_secs_f64()));
+        self.children_waiting.set(waiting as u64);
     }
 
     /// Records the widest window of write batches among this node's leaders.

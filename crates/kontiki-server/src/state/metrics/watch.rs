@@ -23,7 +23,7 @@ pub(crate) struct WatchMetrics {
     pub(crate) pages: Counter,
     lag: Histogram,
     ended: Family<Reason, Counter>,
-    tail_bytes: Gauge,
+    event_buffer_bytes: Gauge,
     closed_behind: Gauge<f64, AtomicU64>,
 }
 
@@ -36,7 +36,7 @@ impl Default for WatchMetrics {
             pages: Default::default(),
             lag: Histogram::new(exponential_buckets(0.001, 4.0, 9)),
             ended: Default::default(),
-            tail_bytes: Default::default(),
+            event_buffer_bytes: Default::default(),
             closed_behind: Default::default(),
         }
     }
@@ -53,7 +53,7 @@ impl WatchMetrics {
         registry.register(
             "tail_bytes",
             "Bytes of the newest rows that are kept in the in-memory event buffer for watches",
-            self.tail_bytes.clone(),
+            self.event_buffer_bytes.clone(),
         );
         let help = "How far a transaction holds the events of a watched replica back, at most";
         registry.register_with_unit("closed_behind", help, Unit::Seconds, self.closed_behind.clone());
@@ -81,7 +81,7 @@ impl WatchMetrics {
             bytes += reader.tail_bytes();
             behind_ms = reader.clock().ms().saturating_sub(reader.closed().ms()).max(behind_ms);
         }
-        self.tail_bytes.set(bytes as i64);
+        self.event_buffer_bytes.set(bytes as i64);
         self.closed_behind.set(Duration::from_millis(behind_ms).as_secs_f64());
     }
 }

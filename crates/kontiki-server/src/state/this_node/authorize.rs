@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 
 use super::ThisNode;
 use crate::base::security::RULES_CURRENT_WITHIN;
-use crate::state::origin::{Link, Origin, is_etcd_guest};
+use crate::state::origin::{Link, Origin, is_etcd_anonymous};
 
 /// How long a forwarded call waits for this node to fetch access rules as new as the forwarding node's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -119,7 +119,7 @@ impl ThisNode {
     }
 
     fn identify<'p>(&self, policy: &'p Policy, caller: &Caller) -> Result<Subject<'p>, Denied> {
-        if policy.logins().enabled && is_etcd_guest(caller) {
+        if policy.logins().enabled && is_etcd_anonymous(caller) {
             return Err(Denial::Unauthenticated.because("etcd's authentication has been enabled; log in"));
         }
         policy.identify(caller, self)
@@ -213,8 +213,8 @@ impl ThisNode {
 
     /// The name of the caller, for an audit row.
     pub(crate) fn caller_name(&self, origin: &Origin) -> String {
-        let is_guest = origin.on_behalf.as_ref().and_then(|named| named.callers.last()).is_some_and(is_etcd_guest);
-        self.as_if_closed(origin, Need::Known).ok().filter(|_| !is_guest).unwrap_or_else(|| ANONYMOUS.to_owned())
+        let is_anonymous = origin.on_behalf.as_ref().and_then(|named| named.callers.last()).is_some_and(is_etcd_anonymous);
+        self.as_if_closed(origin, Need::Known).ok().filter(|_| !is_anonymous).unwrap_or_else(|| ANONYMOUS.to_owned())
     }
 
     /// Checks that a Raft message comes from the node that it claims to. Every message is checked, because rules and

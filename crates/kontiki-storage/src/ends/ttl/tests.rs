@@ -14,7 +14,7 @@ const MINUTE_MS: u64 = 60_000;
 /// A leader's expiry table, and the minute in which each key must expire.
 struct Leader {
     engine: Arc<MemoryEngine>,
-    ends: Ends,
+    expiry: Ends,
     minutes: BTreeMap<Bytes, u64>,
     padding: usize,
 }
@@ -22,20 +22,20 @@ struct Leader {
 impl Leader {
     fn new(padding: usize) -> Self {
         let table = Table { range: KeyRange::namespace(NamespaceId::DEFAULT), ..Table::default() };
-        Self { engine: MemoryEngine::new(), ends: Ends(Arc::new(Mutex::new(table))), minutes: BTreeMap::new(), padding }
+        Self { engine: MemoryEngine::new(), expiry: Ends(Arc::new(Mutex::new(table))), minutes: BTreeMap::new(), padding }
     }
 
     fn apply(&mut self, number: u64, minute: u64) -> Batch {
         let key = key::internal(NamespaceId::DEFAULT, format!("{number:08}{}", "-".repeat(self.padding)).as_bytes());
         let mut batch = Batch::new();
-        self.ends.lock().set_ttl(&key, Version(1), minute * MINUTE_MS, &mut batch);
+        self.expiry.lock().set_ttl(&key, Version(1), minute * MINUTE_MS, &mut batch);
         self.minutes.insert(key, minute);
         batch
     }
 
     fn write(&self, batch: &Batch) {
         self.engine.write(batch).expect("writes");
-        self.ends.lock().note_written();
+        self.expiry.lock().note_written();
     }
 
     fn put(&mut self, number: u64, minute: u64) {
@@ -46,14 +46,14 @@ impl Leader {
     /// Expires the keys of a minute, and returns the number of seeks and records that it took to find them.
     fn expire(&mut self, minute: u64) -> usize {
         let mut read = 0;
-        while self.ends.lock().needs_walk(minute * MINUTE_MS) {
-            self.ends.lock().keep_soon(minute * MINUTE_MS);
+        while self.expiry.lock().needs_walk(minute * MINUTE_MS) {
+            self.expiry.lock().keep_soon(minute * MINUTE_MS);
             let mut resume = Some(Bytes::new());
             while let Some(from) = resume {
-                resume = self.ends.load_chunk(&*self.engine, &from, &mut read).expect("reads");
+                resume = self.expiry.load_chunk(&*self.engine, &from, &mut read).expect("reads");
             }
 
-            self.ends.lock().soon.as_mut().expect("an index").prune();
+            self.expiry.lock().soon.as_mut().expect("an index").prune();
             self.delete_expired(minute);
         }
         assert!(self.minutes.values().all(|due| *due > minute), "a key was missed in minute {minute}");
@@ -61,7 +61,7 @@ impl Leader {
     }
 
     fn delete_expired(&mut self, minute: u64) {
-        let mut table = self.ends.lock();
+        let mut table = self.expiry.lock();
         let mut batch = Batch::new();
         for (_, key) in table.timed_over(minute * MINUTE_MS).cloned().collect::<Vec<_>>() {
             assert_eq!(self.minutes.remove(&key), Some(minute));
@@ -122,10 +122,10 @@ fn keys_that_earlier_deadlines_evict_from_memory_are_found_again() {
     leader.expire(1);
 
     // No deadline lies beyond the index, so only the evictions can make a chunk due.
-    leader.ends.lock().keep_soon(5 * MINUTE_MS);
+    leader.expiry.lock().keep_soon(5 * MINUTE_MS);
     (0..1000).for_each(|number| leader.put(number, 5));
     (1000..8500).for_each(|number| leader.put(number, 3));
-    assert!(leader.ends.lock().timed_over(5 * MINUTE_MS).count() < 8500, "none was evicted");
+    assert!(leader.expiry.lock().timed_over(5 * MINUTE_MS).count() < 8500, "none was evicted");
 
     leader.delete_expired(3);
     assert_eq!(leader.expire(5), 1001);
@@ -135,9 +135,9 @@ fn keys_that_earlier_deadlines_evict_from_memory_are_found_again() {
 fn chunks_that_are_joined_to_save_memory_keep_their_deadlines() {
     let mut leader = Leader::new(4000);
     (0..3000).for_each(|number| leader.put(number, 2 + number % 7));
-    leader.ends.lock().soon.get_or_insert_default().chunk_keys = 1;
+    leader.expiry.lock().soon.get_or_insert_default().chunk_keys = 1;
     for minute in 1..9 {
         leader.expire(minute);
     }
-    assert_eq!(leader.ends.lock().soon.as_ref().map(|soon| soon.chunk_keys), Some(2));
+    assert_eq!(leader.expiry.lock().soon.as_ref().map(|soon| soon.chunk_keys), Some(2));
 }

@@ -25,7 +25,7 @@ impl ApplyContext<'_, '_> {
             Import::Follow { changes } => return self.follow(changes),
             Import::Leases(leases) => leases.iter().for_each(|(lease, ttl_ms)| self.grant_stopped(*lease, *ttl_ms)),
             Import::Finish => {
-                self.state.ends.lock().start_all(&mut self.batch);
+                self.state.expiry.lock().start_all(&mut self.batch);
                 self.change_head(|head| head.importing = None);
             }
         }
@@ -33,7 +33,7 @@ impl ApplyContext<'_, '_> {
     }
 
     fn begin(&mut self, source: u64, revision: Revision) -> Result<(), Refusal> {
-        let is_new = self.revision() == FIRST_REVISION && self.state.ends.lock().lease_count() == 0;
+        let is_new = self.revision() == FIRST_REVISION && self.state.expiry.lock().lease_count() == 0;
         if !is_new && self.importing() != Some(source) {
             return Err(Refusal::NotEmpty);
         }
@@ -113,8 +113,8 @@ impl ApplyContext<'_, '_> {
     fn grant_stopped(&mut self, lease: i64, ttl_ms: u64) {
         if lease != NO_LEASE {
             let at = &self.state.descriptor.range.start;
-            self.state.ends.lock().grant_stopped(LeaseId(lease.cast_unsigned()), at, ttl_ms.max(1), &mut self.batch);
-            self.state.has_ends = true;
+            self.state.expiry.lock().grant_stopped(LeaseId(lease.cast_unsigned()), at, ttl_ms.max(1), &mut self.batch);
+            self.state.has_expiry = true;
         }
     }
 }

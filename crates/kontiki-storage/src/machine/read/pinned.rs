@@ -14,22 +14,22 @@ use crate::schema;
 type Found = Result<Result<Body, Refusal>, Fault>;
 
 impl MachineReader {
-    /// Answers a query from this replica's applied state. A leader passes its current lease clock timestamp as `led_ms`. The Raft
-    /// term in the answer is left at 0, and the answer to a status query contains only what the engine knows. Blocks.
-    pub fn query(&self, query: &Query, led_ms: Option<u64>) -> Result<Answer, CallError> {
-        self.query_in(self.open()?.as_ref(), query, led_ms)
+    /// Answers a query from this replica's applied state. A leader passes its current lease clock timestamp as `lease_clock_ms`.
+    /// The Raft term in the answer is left at 0, and the answer to a status query contains only what the engine knows. Blocks.
+    pub fn query(&self, query: &Query, lease_clock_ms: Option<u64>) -> Result<Answer, CallError> {
+        self.query_in(self.open()?.as_ref(), query, lease_clock_ms)
     }
 
     /// Like [`MachineReader::query`], for a thread that must not block. Returns `None` if the query needs the disk.
-    pub fn query_cached(&self, query: &Query, led_ms: Option<u64>) -> Option<Result<Answer, CallError>> {
+    pub fn query_cached(&self, query: &Query, lease_clock_ms: Option<u64>) -> Option<Result<Answer, CallError>> {
         match query {
-            Query::Members => Some(self.query(query, led_ms)),
+            Query::Members => Some(self.query(query, lease_clock_ms)),
             Query::Status => None,
-            _ => self.in_cache(|engine| self.query_in(engine, query, led_ms)),
+            _ => self.in_cache(|engine| self.query_in(engine, query, lease_clock_ms)),
         }
     }
 
-    fn query_in(&self, engine: &dyn Engine, query: &Query, led_ms: Option<u64>) -> Result<Answer, CallError> {
+    fn query_in(&self, engine: &dyn Engine, query: &Query, lease_clock_ms: Option<u64>) -> Result<Answer, CallError> {
         loop {
             let view = self.published.view();
             let Some(head) = &view.pinned else {
@@ -73,7 +73,9 @@ impl MachineReader {
                     }
                 }
                 Query::Hash(at) => (hash(&stage, *at)?, if *at > 0 { *at } else { revision }),
-                Query::Lease { lease, with_keys } => (Ok(Body::Lease(self.lease(*lease, *with_keys, led_ms))), Revision::MAX),
+                Query::Lease { lease, with_keys } => {
+                    (Ok(Body::Lease(self.lease(*lease, *with_keys, lease_clock_ms))), Revision::MAX)
+                }
                 Query::Leases => {
                     let all = self.ends().lock().statuses(LeaseId(0), 0).map(|lease| lease.id.0.cast_signed()).collect();
                     (Ok(Body::Leases(all)), Revision::MAX)
@@ -135,11 +137,11 @@ impl MachineReader {
         page.map(|(events, reached)| Body::Events(events, reached))
     }
 
-    fn lease(&self, lease: i64, with_keys: bool, led_ms: Option<u64>) -> Option<Lease> {
-        let ends = self.ends();
+    fn lease(&self, lease: i64, with_keys: bool, lease_clock_ms: Option<u64>) -> Option<Lease> {
+        let expiry = self.ends();
         let id = LeaseId(lease.cast_unsigned());
-        let table = ends.lock();
-        let found = table.statuses(id, led_ms.unwrap_or(table.led_ms())).next().filter(|found| found.id == id)?;
+        let table = expiry.lock();
+        let found = table.statuses(id, lease_clock_ms.unwrap_or(table.led_ms())).next().filter(|found| found.id == id)?;
         let keys = table.keys_of(id).take_while(|_| with_keys).map(|key| key.slice(key::NAMESPACE_PREFIX_BYTES..)).collect();
         Some(Lease { ttl_ms: found.ttl_ms, left_ms: found.left_ms, keys })
     }

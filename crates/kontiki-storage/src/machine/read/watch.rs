@@ -131,12 +131,12 @@ impl MachineReader {
     /// Returns one page of the keys that have a TTL or a lease at version `at`. The caller has already scanned the range at that
     /// version. Blocks.
     pub fn lifetimes(&self, range: &KeyRange, at: Version) -> Result<Lifetimes, CallError> {
-        let View { clock, has_ends, .. } = self.published.view();
+        let View { clock, has_expiry, .. } = self.published.view();
         if at > clock {
             return Err(Reject::VersionInFuture { version: at, newest: clock }.into());
         }
         self.read_kept(range, at, |engine| {
-            if has_ends && !range.is_empty() {
+            if has_expiry && !range.is_empty() {
                 mvcc::lifetimes_with(engine, Some(&self.published.hints), range, at)
             } else {
                 Ok((Vec::new(), None))
@@ -145,19 +145,19 @@ impl MachineReader {
     }
 
     /// Returns when a key expires, or `None` if the key is absent at version `at`. `at` is the clock returned by a read that has
-    /// just finished, and `led_ms` is the leader's lease clock timestamp. Blocks.
-    pub fn ttl(&self, key: &[u8], at: Version, led_ms: u64) -> Result<Option<Ttl>, CallError> {
+    /// just finished, and `lease_clock_ms` is the leader's lease clock timestamp. Blocks.
+    pub fn ttl(&self, key: &[u8], at: Version, lease_clock_ms: u64) -> Result<Option<Ttl>, CallError> {
         self.read_kept(&KeyRange::of_key(key), at, |engine| {
             Ok(match mvcc::value_and_flags(engine.newest(&Key::Data { key, version: at }.encode())?)? {
                 (None, _) => None,
                 (_, Flags::Ends(Lifetime::Leased(lease))) => Some(Ttl::Leased(lease)),
                 (_, Flags::Ends(Lifetime::Timed { .. })) => {
                     let record = Ends::deadline_record(engine, key)?;
-                    let ends = self.ends();
-                    let table = ends.lock();
+                    let expiry = self.ends();
+                    let table = expiry.lock();
                     // The deadline record is missing if the key has expired since the read.
                     let deadline = record.map_or(0, |record| table.deadline_of(key, record));
-                    Some(Ttl::Remaining(Duration::from_millis(deadline.saturating_sub(led_ms.max(table.led_ms())))))
+                    Some(Ttl::Remaining(Duration::from_millis(deadline.saturating_sub(lease_clock_ms.max(table.led_ms())))))
                 }
                 _ => Some(Ttl::Unlimited),
             })
@@ -166,12 +166,12 @@ impl MachineReader {
 
     /// Returns whether this partition has ever had a lease or a key with a TTL.
     pub fn has_ends(&self) -> bool {
-        self.published.view.read().has_ends
+        self.published.view.read().has_expiry
     }
 
     /// Returns the expiry table: the lease clock, the leases, and the keys with a TTL that expire soon.
     pub fn ends(&self) -> Ends {
-        self.published.ends.read().clone()
+        self.published.expiry.read().clone()
     }
 
     /// Reads one page of deadline records starting at `from`, and adds the keys that expire soon to

@@ -15,7 +15,7 @@ use super::{LOOK_EVERY, is_damaged, remove};
 use crate::state::this_node::ThisNode;
 
 /// How long the usual repair, which keeps two copies throughout, has to add a third replica.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) async fn run(this: &ThisNode) {
@@ -30,7 +30,7 @@ pub(super) async fn run(this: &ThisNode) {
             if has_two_to_repair(this) {
                 stuck_since.entry(group.partition()).or_insert_with(Instant::now);
             }
-            if stuck_since.get(&group.partition()).is_some_and(|since| since.elapsed() >= PATIENCE)
+            if stuck_since.get(&group.partition()).is_some_and(|since| since.elapsed() >= REPAIR_TIMEOUT)
                 && let Err(error) = remove_partner(this, &group).await
             {
                 tracing::warn!(partition = %group.partition(), %error, "the replica on the damaged node is not removed yet");

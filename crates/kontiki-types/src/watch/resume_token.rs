@@ -92,15 +92,16 @@ impl Mark {
 
     /// Decodes the output of [`Mark::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Reject> {
-        let mark: Self = encoding::decode(bytes).map_err(|error| no_mark(&error))?;
-        if !mark.frontier.is_in_order() || (mark.rows_from.is_some() && mark.frontier.as_even().is_none()) {
-            return Err(no_mark(&"its parts are inconsistent"));
+        let resume_token: Self = encoding::decode(bytes).map_err(|error| invalid_token(&error))?;
+        if !resume_token.frontier.is_in_order() || (resume_token.rows_from.is_some() && resume_token.frontier.as_even().is_none())
+        {
+            return Err(invalid_token(&"its parts are inconsistent"));
         }
-        Ok(mark)
+        Ok(resume_token)
     }
 }
 
-fn no_mark(why: &dyn fmt::Display) -> Reject {
+fn invalid_token(why: &dyn fmt::Display) -> Reject {
     Reject::invalid(format!("this is not a valid mark ({why}); give the whole mark of an update, unchanged"))
 }
 
@@ -118,7 +119,7 @@ impl FromStr for Mark {
         let digit = |digit: &u8| char::from(*digit).to_digit(16);
         let byte = |two: &[u8]| u8::try_from(digit(two.first()?)? << 4 | digit(two.get(1)?)?).ok();
         let bytes: Option<Vec<u8>> = text.trim().as_bytes().chunks(2).map(byte).collect();
-        Self::from_bytes(&bytes.ok_or_else(|| no_mark(&"it is not made of pairs of hexadecimal digits"))?)
+        Self::from_bytes(&bytes.ok_or_else(|| invalid_token(&"it is not made of pairs of hexadecimal digits"))?)
     }
 }
 
@@ -131,7 +132,7 @@ mod tests {
 
     const TEXT: &str = "01070707070707070707070707070707070501050000000166fb2c0100";
 
-    fn mark() -> Mark {
+    fn resume_token() -> Mark {
         let cut = key::internal(NamespaceId::DEFAULT, b"f");
         let pieces = [(KeyRange::new("", cut.clone()), Version(5)), (KeyRange::new(cut, ""), Version(300))];
         Mark::new(ClusterId([7; 16]), Frontier::of(pieces), None)
@@ -139,9 +140,12 @@ mod tests {
 
     #[test]
     fn golden_text() {
-        assert_eq!(mark().to_string(), TEXT);
-        assert_eq!(format!(" {}\r\n", TEXT.to_uppercase()).parse(), Ok(mark()));
-        assert_eq!([mark().version(), mark().version_of(b"e"), mark().version_of(b"f")], [5, 5, 300].map(Version));
+        assert_eq!(resume_token().to_string(), TEXT);
+        assert_eq!(format!(" {}\r\n", TEXT.to_uppercase()).parse(), Ok(resume_token()));
+        assert_eq!(
+            [resume_token().version(), resume_token().version_of(b"e"), resume_token().version_of(b"f")],
+            [5, 5, 300].map(Version)
+        );
     }
 
     #[test]
@@ -157,8 +161,8 @@ mod tests {
         // Older releases restrict the frontier to the watched keys, as this call of `within` does.
         assert_eq!(named.frontier.within(&KeyRange::namespace(own)), Frontier::even(Version(5)));
         assert_eq!(named.into_parts(), older.into_parts());
-        assert_eq!(mark().of_namespace(NamespaceId::DEFAULT), mark());
-        assert!(mark().check_namespace(other).is_err());
+        assert_eq!(resume_token().of_namespace(NamespaceId::DEFAULT), resume_token());
+        assert!(resume_token().check_namespace(other).is_err());
     }
 
     #[test]
@@ -171,7 +175,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_are_a_usable_mark_or_an_error(edits in prop::collection::vec((0..29_usize, any::<u8>()), 0..6), text in ".*") {
-            let mut bytes = mark().to_bytes().to_vec();
+            let mut bytes = resume_token().to_bytes().to_vec();
             edits.into_iter().for_each(|(at, byte)| bytes[at] = byte);
             for read in [Mark::from_bytes(&bytes), text.parse()].into_iter().flatten() {
                 prop_assert!(read.frontier.within(&KeyRange::all()).is_in_order());

@@ -1,5 +1,4 @@
-//! Starts the child replicas that splits create, and stops the replicas that merges absorb. The code calls the creation of
-//! a child its "birth".
+//! Starts the child replicas that splits create, and stops the replicas that merges absorb.
 //!
 //! ```text
 //!   parent applies the split ── one batch ──> the log records the commit ──> Born ──> child opens ──> all vote for its first replica
@@ -23,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Groups;
-use crate::adapter::state_machine::Reshaped;
-use crate::base::type_config::{LeaderId, Vote, VoteRequest, birth_position};
+use crate::adapter::state_machine::RangeChange;
+use crate::base::type_config::{LeaderId, Vote, VoteRequest, child_start_position};
 use crate::replica::group::Group;
 
 /// After a split, the i-th replica in the new partition's descriptor campaigns after i times this interval, if there is no leader
@@ -43,11 +42,11 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The state that a node uses to start the replicas that splits create.
-pub(super) struct Births {
+pub(super) struct Children {
     /// Reports applied splits and merges. The channel can be unbounded, because the number of partitions limits the number of
     /// pending messages.
-    pub(super) reshaped_sender: mpsc::UnboundedSender<Reshaped>,
-    reshaped_receiver: Mutex<Option<mpsc::UnboundedReceiver<Reshaped>>>,
+    pub(super) range_change_sender: mpsc::UnboundedSender<RangeChange>,
+    range_change_receiver: Mutex<Option<mpsc::UnboundedReceiver<RangeChange>>>,
     /// Notified whenever a replica has been opened.
     pub(super) opened: watch::Sender<()>,
     /// A counter in the form of an `Arc`: it has one extra reference for each replica created by a split that is not open yet.
@@ -56,14 +55,14 @@ pub(super) struct Births {
     times: Mutex<Vec<Duration>>,
 }
 
-impl Births {
+impl Children {
     pub(super) fn new() -> Self {
-        let (reshaped_sender, reshaped_receiver) = mpsc::unbounded_channel();
-        let reshaped_receiver = Mutex::new(Some(reshaped_receiver));
+        let (range_change_sender, range_change_receiver) = mpsc::unbounded_channel();
+        let range_change_receiver = Mutex::new(Some(range_change_receiver));
         let votes = Semaphore::new(VOTES_WAITING_MAX);
         Self {
-            reshaped_sender,
-            reshaped_receiver,
+            range_change_sender,
+            range_change_receiver,
             opened: watch::Sender::new(()),
             waiting: Arc::default(),
             votes,
@@ -74,24 +73,27 @@ impl Births {
 
 impl Groups {
     /// Handles splits and merges until the groups stop. Each gets its own task, so none waits for another's flush.
-    pub(crate) async fn follow_reshapes(groups: Weak<Self>, stopping: CancellationToken) {
-        let Some(mut reshaped_receiver) = groups.upgrade().and_then(|groups| groups.births.reshaped_receiver.lock().take())
+    pub(crate) async fn follow_range_changes(groups: Weak<Self>, stopping: CancellationToken) {
+        let Some(mut range_change_receiver) =
+            groups.upgrade().and_then(|groups| groups.children.range_change_receiver.lock().take())
         else {
             return;
         };
-        while let Some(Some(reshaped)) = stopping.run_until_cancelled(reshaped_receiver.recv()).await {
+        while let Some(Some(change)) = stopping.run_until_cancelled(range_change_receiver.recv()).await {
             let Some(groups) = groups.upgrade() else { return };
             tokio::spawn(async move {
-                match reshaped {
-                    Reshaped::Born { child, at, is_logged, unopened } => groups.start_child(child, at, is_logged, unopened).await,
-                    Reshaped::Absorbed(partition, replica) => groups.remove_absorbed(partition, replica).await,
+                match change {
+                    RangeChange::Split { child, at, is_logged, unopened } => {
+                        groups.start_child(child, at, is_logged, unopened).await
+                    }
+                    RangeChange::Absorbed(partition, replica) => groups.remove_absorbed(partition, replica).await,
                 }
             });
         }
     }
 
     async fn start_child(&self, child: PartitionId, since: Instant, is_logged: bool, unopened: Arc<()>) {
-        let waiting = self.births.waiting.clone();
+        let waiting = self.children.waiting.clone();
         let group = loop {
             match self.open_child(child, is_logged).await {
                 Ok(Some(group)) => break group,
@@ -105,7 +107,7 @@ impl Groups {
         drop((waiting, unopened));
         let campaigning = timeout(CAMPAIGN_FOR, campaign_until_leader_known(&group, self.has_quick_elections()));
         if let Some(Ok(())) = self.stopping.run_until_cancelled(campaigning).await {
-            let mut times = self.births.times.lock();
+            let mut times = self.children.times.lock();
             if times.len() < limits::PARTITIONS_MAX as usize {
                 times.push(since.elapsed());
             }
@@ -121,9 +123,9 @@ impl Groups {
 
     /// Starts an election if a split has just created this replica and it is the first in its descriptor. Must be called before
     /// the replica receives messages. Otherwise it could learn of a leader first, and would then campaign against it.
-    pub(super) async fn campaign_at_birth(&self, group: &Group) {
+    pub(super) async fn campaign_after_split(&self, group: &Group) {
         let is_first = group.descriptor().replicas.first().is_some_and(|first| first.id == group.replica());
-        if self.has_quick_elections() && is_first && is_newborn(group) {
+        if self.has_quick_elections() && is_first && is_new_child(group) {
             // An error means that the replica has stopped.
             let _ = group.raft().trigger().elect(false).await;
         }
@@ -177,15 +179,15 @@ impl Groups {
 
     /// Waits for a partition's replica to open and returns it. Returns `None` if it does not open in time.
     pub async fn await_open(&self, partition: PartitionId, within: Duration) -> Option<Group> {
-        let mut opened = self.births.opened.subscribe();
+        let mut opened = self.children.opened.subscribe();
         let _ = timeout(within, opened.wait_for(|()| self.get(partition).is_some())).await;
         self.get(partition)
     }
 
     /// Briefly delays a message for a replica that a split may be about to create on this node.
-    pub(crate) async fn await_birth(&self, partition: PartitionId) {
+    pub(crate) async fn await_child(&self, partition: PartitionId) {
         if self.get(partition).is_none()
-            && let Ok(_place) = self.births.votes.try_acquire()
+            && let Ok(_place) = self.children.votes.try_acquire()
         {
             self.await_open(partition, VOTE_WAITS).await;
         }
@@ -193,19 +195,19 @@ impl Groups {
 
     /// Returns how many replicas have been created on this node by splits but are not open yet.
     pub fn births_waiting(&self) -> usize {
-        Arc::strong_count(&self.births.waiting) - 1
+        Arc::strong_count(&self.children.waiting) - 1
     }
 
     /// Returns one duration for each replica that a split has created since the last call: the time from applying the split on
     /// this node until the new partition's leader was known.
     pub fn take_birth_times(&self) -> Vec<Duration> {
-        std::mem::take(&mut *self.births.times.lock())
+        std::mem::take(&mut *self.children.times.lock())
     }
 }
 
 /// Returns whether the replica was created by a split and has not voted yet.
-fn is_newborn(group: &Group) -> bool {
-    group.log().vote().is_some_and(|vote| vote.leader_id == birth_position().leader_id)
+fn is_new_child(group: &Group) -> bool {
+    group.log().vote().is_some_and(|vote| vote.leader_id == child_start_position().leader_id)
 }
 
 /// Votes for the replica `first` in the new partition's first election, without waiting for its request. Returns `false` if
@@ -213,13 +215,13 @@ fn is_newborn(group: &Group) -> bool {
 ///
 /// This builds and handles exactly the vote request that `first` sends, and stores the vote as usual. To Raft, that request
 /// merely arrives twice.
-async fn vote_at_birth(group: &Group, first: ReplicaId) -> bool {
-    let born = birth_position();
-    if !is_newborn(group) {
+async fn vote_after_split(group: &Group, first: ReplicaId) -> bool {
+    let start = child_start_position();
+    if !is_new_child(group) {
         return false;
     }
-    let vote = Vote { leader_id: LeaderId { term: born.leader_id.term + 1, node_id: first.0 }, committed: false };
-    group.elections().vote(VoteRequest::new(vote, Some(born)), false).await.is_ok()
+    let vote = Vote { leader_id: LeaderId { term: start.leader_id.term + 1, node_id: first.0 }, committed: false };
+    group.elections().vote(VoteRequest::new(vote, Some(start)), false).await.is_ok()
 }
 
 /// Campaigns until a leader is known, after a delay that depends on the replica's position in the descriptor.
@@ -230,7 +232,7 @@ async fn campaign_until_leader_known(group: &Group, has_quick_election: bool) {
     let interval = group.shared().latency.allow(CAMPAIGN_INTERVAL, 2);
     let campaigning = async {
         let has_voted = match replicas.first() {
-            Some(first) if has_quick_election => first.id == group.replica() || vote_at_birth(group, first.id).await,
+            Some(first) if has_quick_election => first.id == group.replica() || vote_after_split(group, first.id).await,
             _ => false,
         };
         for _ in 0..turn.max(has_voted.into()) {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kontiki_checker::ends::{Life, Mortal, Sight};
+use kontiki_checker::expiry::{Life, Mortal, Sight};
 use kontiki_client::{Client, Lease, ScanOptions, WriteBatch};
 use kontiki_types::lease::{self, LeaseId, LeaseRef};
 use kontiki_types::{Epoch, Error, ErrorKind, Op, Write, key, limits};

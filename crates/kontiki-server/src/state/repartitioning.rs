@@ -16,7 +16,7 @@ const WANTED_FOR: Duration = Duration::from_secs(3);
 const ASKED_MAX: usize = 64;
 
 /// The locks, settings and pending requests for the splits and merges that this node drives.
-pub(crate) struct Reshaping {
+pub(crate) struct Repartitioning {
     /// One slot for each manual split or merge.
     asked: Arc<Semaphore>,
     /// Held by the split or merge that this node drives.
@@ -29,7 +29,7 @@ pub(crate) struct Reshaping {
     wanted: Mutex<Option<(Vec<PartitionId>, Instant)>>,
 }
 
-impl Default for Reshaping {
+impl Default for Repartitioning {
     fn default() -> Self {
         Self {
             asked: Arc::new(Semaphore::new(ASKED_MAX)),
@@ -41,7 +41,7 @@ impl Default for Reshaping {
     }
 }
 
-impl Reshaping {
+impl Repartitioning {
     /// Admits a manual split or merge, which holds its slot until the permit is dropped.
     pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Retry> {
         self.asked.clone().try_acquire_owned().map_err(|_| {
@@ -68,10 +68,10 @@ mod tests {
 
     #[test]
     fn only_so_many_are_admitted_at_once() {
-        let reshaping = Reshaping::default();
-        let mut admitted: Vec<_> = (0..ASKED_MAX).map(|_| reshaping.admit().unwrap()).collect();
-        assert!(matches!(reshaping.admit(), Err(Retry::Overloaded { .. })));
+        let repartitioning = Repartitioning::default();
+        let mut admitted: Vec<_> = (0..ASKED_MAX).map(|_| repartitioning.admit().unwrap()).collect();
+        assert!(matches!(repartitioning.admit(), Err(Retry::Overloaded { .. })));
         admitted.pop();
-        assert!(reshaping.admit().is_ok());
+        assert!(repartitioning.admit().is_ok());
     }
 }

@@ -13,11 +13,11 @@ use crate::watch::Seen;
 /// Checks that a node that has a child partition's log also has that partition's state. `map` holds the newest partition
 /// descriptors seen.
 #[derive(Default)]
-pub(crate) struct Births {
+pub(crate) struct Children {
     map: PartitionMap,
 }
 
-impl Invariant for Births {
+impl Invariant for Children {
     fn name(&self) -> &'static str {
         "a child's log has its state"
     }
