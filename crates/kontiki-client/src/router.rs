@@ -296,11 +296,15 @@ impl Router {
         if applies {
             call.check_reserve()?;
         }
+
+        // A node that has timed out before gets longer, because it may be slow rather than dead.
         let since = Instant::now();
         let mut time = self.attempt_time_at(call, since)?;
         if call.attempts > 0 {
             time = time.saturating_mul(call.escalation_at(target.node)).min(call.left()).min(call.attempt_max);
         }
+
+        // Send the request. Where this node sees the partition's elections, it need not wait for a deposed leader to time out.
         call.attempts += 1;
         let answer = call.traced(self, target.partition, target.node, send(time));
         let result = if aim == Aim::Leader && self.sees_elections(target) {
@@ -313,6 +317,7 @@ impl Router {
         } else {
             limited(call, target.endpoint.as_ref(), time, answer, applies).await
         };
+
         match result {
             Ok(answer) => {
                 // Do not report the retries of a read that any replica may serve. Such a read may use up whole attempts on
@@ -356,9 +361,12 @@ impl Router {
         if matches!(&error, CallError::Reject(reject) if !matches!(reject, Reject::OtherCluster { .. })) {
             self.replaced.refuted();
         }
+
         if self.peers.interceptor.as_ref().is_some_and(|interceptor| interceptor.ends_call(&error)) {
             return Err(call.final_error(error));
         }
+
+        // First handle the errors that no other route would cure.
         let action = decide(&error);
         match (&action, &error) {
             (Action::GiveUp, _) => return Err(call.final_error(error)),
@@ -377,9 +385,12 @@ impl Router {
             }
             _ => {}
         }
+
+        // The first few redirects need no backoff, because they usually lead straight to the leader.
         let generation = target.view.generation;
         let free = call.redirects < REDIRECTS_MAX;
         call.redirects += 1;
+
         let learned = match &error {
             // After a split, many calls are rejected at once. Only the first updates the map; the others find that the map
             // already has the partition's new epoch.
@@ -396,6 +407,7 @@ impl Router {
             _ => false,
         };
         call.note_error(error);
+
         match action {
             Action::Relocate if learned && free => {}
             Action::Relocate => {
@@ -435,6 +447,7 @@ impl Router {
     async fn move_on(&self, call: &mut Call, target: &Target) -> Result<(), CallError> {
         self.map.forget_leader(target.partition, target.node);
         call.failures += 1;
+
         // A node that reports its own fault has been reached.
         if !matches!(call.last_error.as_deref(), Some(CallError::Fault(_)))
             && let Some(leader) = self.await_search(call, target).await
@@ -445,6 +458,7 @@ impl Router {
             call.turn = 0;
             return Ok(());
         }
+
         call.turn += 1;
         // If the nodes have moved to new addresses, nothing at the old addresses sends a redirect, so refresh the map
         // periodically.

@@ -110,14 +110,23 @@ impl Local {
         &self.this
     }
 
+    /// Returns the version of the access rules that apply to the caller, or `None` if the caller is exempt from them.
+    fn rules_in_force(&self) -> Option<u64> {
+        (!self.this.is_exempt(&self.origin)).then(|| self.this.access().version())
+    }
+
+    /// Authorizes and admits a read, and serves it from this node's replica.
     async fn read_now(&self, route: Route, level: &ReadLevel, read: &Read, wait: Duration) -> Result<ReadReply, CallError> {
+        // Validate and authorize first, so that a refused read uses no quota.
         limits::check_read(read)?;
         let follower_rules = self.follower_rules(route, *level == ReadLevel::Linearizable)?;
-        let authorized_by = (!self.this.is_exempt(&self.origin)).then(|| self.this.access().version());
+        let authorized_by = self.rules_in_force();
         self.authorize_read("read", route, read)?;
         if let ReadLevel::AtLeast(token) = level {
             self.this.check_cluster(token.cluster)?;
         }
+
+        // Admit the read to its namespace before it takes one of the node's slots, so that it holds none while it waits.
         let tenants = self.this.tenants();
         let namespace = namespace::namespace_of(read);
         let mut ticket = match namespace {
@@ -125,18 +134,24 @@ impl Local {
             _ => None,
         };
         let _admitted = self.this.admission().read(read)?;
+
         let group =
             if namespace.is_some() { self.group(route).await } else { Box::pin(self.group_in_reach("read", route)).await }?;
         // A read that waits for a later write is not counted as in flight. Otherwise the load meter would see the calls of a
         // single sequential writer as concurrent.
         let waits = matches!(level, ReadLevel::AtLeast(token) if token.at(route.partition) > group.reader().clock());
         let _in_flight = if waits { None } else { self.this.meters().begin_read(route.partition) };
+
+        // An idle partition's clock is old, and a scan at that version could lose its history before the last page. Only the
+        // leader can advance the clock.
         if let Some(version) = self.recent_version(&group, level, read) {
             if self.on_follower {
                 return Err(self.redirect(route.partition));
             }
             Box::pin(idle::move_clock(&group, version, wait)).await;
         }
+
+        // Read. If the route is stale, the rejection tells the caller which partitions hold the keys now.
         let reply = match follower_rules {
             Some(rules_version) => Box::pin(group.read_as_follower(read, rules_version, wait)).await,
             None if self.on_follower => Box::pin(group.read_if_ready(level, read)).await,
@@ -144,21 +159,20 @@ impl Local {
         };
         let reply =
             if *read == Read::Clock { self.of_whole(&group, route, reply) } else { self.with_successors(&group, route, reply) }?;
+
         // Authorize again if the rules changed. A read may wait for minutes, and must not return data written after a
         // revocation.
-        if !self.this.is_exempt(&self.origin) && authorized_by != Some(self.this.access().version()) {
+        if self.rules_in_force().is_some_and(|version| authorized_by != Some(version)) {
             self.authorize("read", Need::Read(route.partition, read))?;
         }
+
+        // Account for the read only now, because its cost depends on what it returned.
         self.this.meters().read(route.partition, read, &reply.data);
         if let Some(ticket) = &mut ticket {
             ticket.answered(&reply.data);
         }
-        if let ReadData::Values(rows) = &reply.data
-            && rows.len() > 1
-        {
-            // The replica has limited the rows' total size, but the message adds framing.
-            limits::check_batch_get_answer(rows.iter().map(|row| limits::batch_get_bytes(row.as_ref())).sum())?;
-        }
+
+        check_reply_size(&reply.data)?;
         Ok(reply)
     }
 
@@ -223,10 +237,12 @@ impl Local {
         if self.this.stopping().is_cancelled() {
             return Err(CallError::unavailable(format!("{} is stopping; ask another node", self.this.node())));
         }
+
         let since = Instant::now();
         if self.this.lags_behind(&self.origin) {
             Box::pin(self.this.catch_up(&self.origin)).await?;
         }
+
         let mut timed = Timed::start(self, operation, partition, since);
         let result = tokio::select! {
             biased;
@@ -237,6 +253,7 @@ impl Local {
             () = self.this.aborting().cancelled() => Err(late(format!("{} was stopped meanwhile", self.this.node()))),
         };
         let took = timed.end(result.as_ref().err());
+
         if self.on_follower && !self.is_unconfirmed {
             self.this.metrics().follower_read(result.is_ok());
         }
@@ -245,6 +262,16 @@ impl Local {
             self.this.metrics().operation(operation, took, &result);
         }
         result
+    }
+}
+
+/// Checks that the rows of a batch get fit in a message. The replica has limited their total size, but the message adds framing.
+fn check_reply_size(data: &ReadData) -> Result<(), Reject> {
+    match data {
+        ReadData::Values(rows) if rows.len() > 1 => {
+            limits::check_batch_get_answer(rows.iter().map(|row| limits::batch_get_bytes(row.as_ref())).sum())
+        }
+        _ => Ok(()),
     }
 }
 

@@ -230,11 +230,14 @@ impl Router {
         place: impl Fn(&PartitionMap) -> Location<Read>,
     ) -> Result<Served, Failure> {
         call.name("read");
+
         let mut aim = aim_of(level);
         let mut clock_moves = 0;
         let mut has_tried_follower = false;
         loop {
             let (target, read) = self.target(call, aim, &place).await?;
+
+            // A nearby follower gets one chance to serve a linearizable read. If it fails, the leader is asked.
             if aim == Aim::Leader
                 && !has_tried_follower
                 && let Some(follower) = self.follower_for(call, &target, Some(&read))
@@ -246,11 +249,14 @@ impl Router {
                 let Some(reply) = Box::pin(self.ask_follower(call, &target, follower, send)).await else { continue };
                 return Ok(self.served(call, level, &target, node, reply));
             }
+
             if aim == Aim::Near && call.skips_lagging && self.is_own_follower(&target) {
                 aim = Aim::LeaderFirst;
                 let Some(reply) = Box::pin(self.ask_own_replica(call, &target, level.clone(), read)).await else { continue };
                 return Ok(self.served(call, level, &target, target.node, reply));
             }
+
+            // After a split or merge, the token may say nothing about this partition. A linearizable read satisfies any token.
             if let ReadLevel::AtLeast(token) = level
                 && !suffices(token, &target.view, target.partition)
             {
@@ -260,6 +266,7 @@ impl Router {
                 }
                 continue;
             }
+
             let asked = level_at(call, level, &target, target.node);
             let send = |time| target.endpoint.read(target.route, asked, read, time);
             let error = match self.attempt(call, &target, aim, false, send).await {
@@ -267,6 +274,9 @@ impl Router {
                 Ok(Err(_)) => continue,
                 Err(error) => Failure::Call(error),
             };
+
+            // Only a snapshot read that is ahead of the replica can still succeed. The local replica may merely lag, so ask the
+            // leader first. If the partition itself is behind, advance its clock.
             let (
                 ReadLevel::Snapshot(version),
                 Failure::Call(CallError::Reject(Reject::VersionInFuture { .. })),

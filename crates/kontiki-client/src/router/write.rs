@@ -50,28 +50,35 @@ impl Router {
         limits::check_txn(txn).map_err(CallError::from)?;
         call.name("write");
         let allowance = limits::replication_allowance(txn.size_bytes());
+
+        // Older nodes cannot decode newer operations, so wait until all members support them.
         match txn.ops().map(Op::level).max().unwrap_or_default() {
             Level::LEASES => Box::pin(self.await_leases(call)).await?,
             Level::COUNTERS => Box::pin(self.await_level(Level::COUNTERS, "adds and puts that keep a TTL", call)).await?,
             _ => {}
         }
-        let request = txn.write.request;
+
+        // Order the write after everything that this client has seen, in any partition.
         let demanded = txn.after;
         txn.after = demanded.max(seen);
+
+        let request = txn.write.request;
         let mut ticket = None::<Ticket>;
         let namespace = txn.namespace();
         loop {
+            // Locate the leader anew for each attempt, because a failed one may have corrected the map.
             let (target, others) = match self.target(call, Aim::Leader, |map| place(map, txn, extent)).await {
                 Ok(found) => found,
                 Err(Failure::Across(reject)) if call.may_be_applied => return Err(call.final_error(reject.into()).into()),
                 Err(failure) => return Err(failure),
             };
-            if target.view.map.level < Level::TRANSACTIONS
-                && (!others.is_empty() || txn.otherwise.is_some() || txn.write.level() > Level::FIRST)
-            {
+            if target.view.map.level < Level::TRANSACTIONS && needs_transactions(txn, &others) {
                 Box::pin(self.await_transactions(call, crossing(&target.view.map, txn))).await?;
             }
             call.allowance = if others.is_empty() { allowance } else { allowance * COORDINATED_ALLOWANCES };
+
+            // Take a sequence number, and keep it across attempts, so that the partition recognises a retry. Usually a session is
+            // open and has room, and there is no need to wait.
             if request.is_none() && ticket.is_none() {
                 ticket = self.sessions.try_begin((target.partition, namespace));
             }
@@ -89,6 +96,8 @@ impl Router {
                     continue; // The gateway may have been replaced during the wait.
                 }
             }
+
+            // Send the write. If it spans partitions, the target coordinates a two-phase commit.
             txn.write.epoch = target.route.epoch;
             txn.write.request = request.or_else(|| ticket.as_ref().map(Ticket::request_id));
             let send = |time| match others.is_empty() {
@@ -96,23 +105,25 @@ impl Router {
                 false => target.endpoint.commit_among(target.route, txn.clone(), others.clone(), time),
             };
             let attempted = self.attempt(call, &target, Aim::Leader, true, send).await;
-            if txn.after > demanded && matches!(attempted, Err(CallError::Reject(Reject::VersionInFuture { .. }))) {
-                // Retry without requiring the write's version to be above `seen`. A clock that is far ahead in one partition, or
-                // a bad read token, must not block the client's writes to all other partitions.
-                txn.after = demanded;
-                continue;
-            }
-            if let Err(CallError::Reject(Reject::ConditionFailed { version: Some(version), .. })) = &attempted {
-                self.named(*version);
-            }
-            match attempted? {
-                Ok((branch, reply)) => {
+
+            // The inner error says how to retry. After an outer error, the same request is not sent again.
+            match attempted {
+                Ok(Ok((branch, reply))) => {
                     self.named(reply.version);
                     return Ok(Written { partition: target.partition, others, branch, reply });
                 }
-                Err(Next::Again) => {}
-                Err(Next::NewSession(session)) => {
+                Ok(Err(Next::Again)) => {}
+                Ok(Err(Next::NewSession(session))) => {
                     self.renew(call, (target.partition, namespace), session, request, ticket.take())?
+                }
+                // Retry without requiring the write's version to be above `seen`. A clock that is far ahead in one partition, or
+                // a bad read token, must not block the client's writes to all other partitions.
+                Err(CallError::Reject(Reject::VersionInFuture { .. })) if txn.after > demanded => txn.after = demanded,
+                Err(error) => {
+                    if let CallError::Reject(Reject::ConditionFailed { version: Some(version), .. }) = &error {
+                        self.named(*version);
+                    }
+                    return Err(error.into());
                 }
             }
         }
@@ -271,6 +282,11 @@ fn place(map: &PartitionMap, txn: &Txn, extent: Extent) -> Location<Vec<Partitio
     }
     let Some(parts) = txn.cut(map) else { return Location::Nowhere };
     Location::At(at, parts.into_keys().filter(|other| *other != at).map(|other| map.partitions[other].id).collect())
+}
+
+/// Returns whether a write needs a cluster that supports transactions. `others` lists its partitions except the coordinating one.
+fn needs_transactions(txn: &Txn, others: &[PartitionId]) -> bool {
+    !others.is_empty() || txn.otherwise.is_some() || txn.write.level() > Level::FIRST
 }
 
 /// Returns the rejection for a multi-partition write in a cluster that does not support transactions.

@@ -131,6 +131,7 @@ impl LogWriter {
         let durable = batch.last().map_or(0, |request| request.ticket);
         let result = written.and_then(|()| self.sync(since));
         drop(under_way);
+
         match &result {
             Ok(()) => self.progress.send_modify(|progress| progress.durable = durable),
             Err(fault) => self.progress.send_modify(|progress| {
@@ -142,6 +143,7 @@ impl LogWriter {
                 progress.has_ended = !self.log.is_alive();
             }),
         }
+
         for request in batch {
             match request.completion {
                 // Resuming here is safe: the other requests of this batch either came earlier or belong to replicas that have

@@ -39,12 +39,15 @@ impl Local {
         others: Vec<PartitionId>,
         within: Duration,
     ) -> Result<(Branch, WriteReply), CallError> {
+        // Authorize both branches, because the branch is chosen only when the write is applied.
         limits::check_txn(txn)?;
         self.this.check_namespace(txn.namespace())?;
         self.authorize("write", Need::Write(&txn.write))?;
         if let Some(ops) = &txn.otherwise {
             self.authorize("write", Need::Write(&Write { conditions: vec![], ops: ops.clone(), ..txn.write }))?;
         }
+
+        // A write that must follow a later version advances the partition's clock, which needs its own authorization.
         let group = self.group(route).await?;
         if !self.this.is_exempt(&self.origin) && txn.after > group.reader().clock() {
             // Return `VersionInFuture` even if an unreachable node might have reached the version, because that error lets the
@@ -52,6 +55,8 @@ impl Local {
             let unreached = |_| Reject::VersionInFuture { version: txn.after, newest: group.reader().clock() };
             Box::pin(self.authorize_advance(route.partition, txn.after)).await.map_err(unreached)?;
         }
+
+        // Decide whether one log entry of this partition is enough.
         txn.write.epoch = route.epoch;
         let (is_local, has_remote_lease) = {
             let own = group.descriptor();
@@ -63,17 +68,22 @@ impl Local {
         if is_local && !is_plain && txn.write.request.is_none() {
             return Box::pin(self.commit_in_own_session(&group, taken(txn), within)).await;
         }
+
+        // Check disk space and quotas before proposing. Applying must not depend on them, because they differ between nodes.
         if self.this.fitness().is_any_full() {
             Box::pin(self.check_disk_space(&group, txn, within)).await?;
         }
         let _ticket =
             if self.this.tenants().is_used() { Box::pin(self.admit_write(txn, within)).await?.map(Box::new) } else { None };
+
+        // After a split or merge, the request may belong to a session that another partition opened.
         if let Some(request) = txn.write.request
             && request.session.partition != route.partition
             && !group.reader().knows_session(request.session)
         {
             Box::pin(self.adopt_session(&group, route, request, within)).await?;
         }
+
         let committed = if is_plain {
             let bytes = txn.size_bytes();
             let _admitted = self.this.admission().write(bytes)?;
@@ -84,6 +94,8 @@ impl Local {
         } else {
             Box::pin(self.coordinate(&group, route, taken(txn), others, within)).await
         };
+
+        // A counter that has reached its bound also fails a condition, but that is no conflict.
         if let Err(CallError::Reject(failed @ Reject::ConditionFailed { .. })) = &committed
             && counter::refused(failed).is_none()
         {
@@ -150,11 +162,13 @@ impl Local {
         if own.epoch.bounds != route.epoch.bounds || !own.range.contains(txn.anchor()) {
             return Err(self.stale(group, route));
         }
+
         self.this.level().check(Level::TRANSACTIONS)?;
         // Refuse before any participant takes locks, or is sent an operation that it cannot decode.
         if txn.ops().any(|op| op.level() == Level::COUNTERS) {
             self.this.level().check(Level::COUNTERS)?;
         }
+
         group.leads().await?;
         let request = txn.write.request.ok_or_else(|| {
             Reject::invalid("a write with a route needs a request_id if it has keys of other partitions or an else branch; give one, or leave the route out")
@@ -195,6 +209,7 @@ impl Local {
         if matches!(&step, TxnStep::Abort { txn } if self.this.transactions().preparing.lock().contains(txn)) {
             return Err(CallError::unavailable("the transaction is not abandoned: its coordinator is still sending its parts"));
         }
+
         let _in_flight = self.this.meters().step(route.partition, &step);
         if let TxnStep::Prepare { part, .. } | TxnStep::PrepareBranches { part, .. } | TxnStep::PreparePage { part, .. } = &step
             && let Some(op) = part.ops().next().filter(|_| self.this.tenants().is_used())
@@ -203,6 +218,7 @@ impl Local {
             self.this.check_namespace(key::namespace_of(op.key()))?;
             self.this.tenants().note_written(key::namespace_of(op.key()));
         }
+
         let wait = if waits { self.this.allow(PREPARE_WAITS, 3).min(within / 2) } else { Duration::ZERO };
         let group = self.group(route).await?;
         self.with_successors(&group, route, group.step(route.epoch, step, wait).await)

@@ -51,6 +51,7 @@ pub(crate) async fn commit(
     within: Duration,
 ) -> CommitResult {
     this.client(within)?.learn(std::slice::from_ref(home));
+
     let within = within.min(TIMEOUT_MAX);
     let id = TxnId { session: request.session, sequence: request.sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 };
     let anchor = Bytes::copy_from_slice(txn.anchor());
@@ -70,6 +71,7 @@ pub(crate) async fn commit(
         within,
         started: Instant::now(),
     };
+
     if let Some(earlier) = coordinator.enter_queue() {
         return answer(this, earlier).await;
     }
@@ -245,6 +247,8 @@ impl Coordinator {
                         self.within = self.within.max(this.round_trip() * CONFLICT_ROUND_TRIPS);
                     }
 
+                    // Retry a conflict while the caller still waits and time remains. Release the locks before waiting, so that
+                    // the other transaction can finish.
                     if error.is_none() && self.is_awaited() && self.started.elapsed() < self.within / 2 {
                         self.phase.send_replace(Phase::Blocked(self.contended.unwrap_or(self.home)));
                         self.resolve(decision, &ranges).await;
@@ -267,6 +271,7 @@ impl Coordinator {
                 }
             };
 
+            // The decision is durable, so the caller need not wait until the participants have released their locks.
             this.metrics().txn().commits.inc_by(answer.is_ok().into());
             self.phase.send_replace(Phase::Answered(answer));
             drop((claim, contention));
@@ -328,6 +333,8 @@ impl Coordinator {
         let steps = Steps::of(&self.this, self.within + LOCK_TIMEOUT)?;
         let checks_leases = self.this.level().allows(Level::HARDENING);
         let is_page = self.txn.deletes_a_page() && self.this.level().allows(Level::CATCH_UP);
+
+        // Divide the transaction among the partitions. The anchor's part is not prepared: it travels with the commit.
         let (map, (home, mut parts, mut leases)) = steps
             .locate(|map| {
                 let leases = if checks_leases { self.txn.cut_leases(map)? } else { BTreeMap::new() };
@@ -337,12 +344,15 @@ impl Coordinator {
         let part = parts.remove(&home).unwrap_or_default();
         let own_leases = leases.remove(&home).unwrap_or_default();
         let unexpected = self.unexpected(parts.keys().map(|at| &map.partitions[*at]));
+
         // The partition that stores a lease takes part even if it has none of the written keys. The caller's read token does not
         // include that partition.
         for at in leases.keys() {
             parts.entry(*at).or_insert_with(|| Part { has_else: self.txn.otherwise.is_some(), ..Part::default() });
         }
         limits::at_most("partitions of one transaction", parts.len() + 1, limits::TXN_PARTITIONS_MAX)?;
+
+        // Phase one: the other partitions lock their keys and vote.
         let others: Vec<_> = parts.keys().map(|at| map.partitions[*at].range.clone()).collect();
         let prepare = |(at, part): (usize, Part)| {
             let txn = self.id;
@@ -359,12 +369,15 @@ impl Coordinator {
         };
         let parts: Vec<_> = parts.into_iter().map(prepare).collect();
         let votes = self.prepare(parts).await;
+
         // Reject the caller's list of participants only if all participants have voted. Only that proves that this node's map is
         // right and the caller's is stale.
         let unexpected = unexpected.filter(|_| !votes.is_incomplete());
         let is_incomplete = votes.is_incomplete() || unexpected.is_some();
         let Votes { merged: mut vote, refusals, holders, locked, mut error } = votes;
         self.contended = locked.or(self.contended);
+
+        // Phase two: one log entry in the anchor's partition decides the transaction.
         let mut verdict = None;
         if !is_incomplete {
             self.phase.send_replace(Phase::Deciding);
@@ -384,6 +397,8 @@ impl Coordinator {
                 Err(failed) => error = Some(failed),
             }
         }
+
+        // Without a verdict, ask the anchor's partition to abort. If the commit was applied after all, the reply says so.
         let is_in_doubt = !is_incomplete && verdict.is_none();
         let (decision, outcome) = match verdict {
             Some(verdict) => verdict,
@@ -393,6 +408,7 @@ impl Coordinator {
                 Err(failed) => return Err(CallError::ambiguous(failed.to_string())),
             },
         };
+
         // `StaleEpoch` is not final: the next attempt divides the transaction according to the client's updated map.
         let error = error.filter(|error| !matches!(error, CallError::Reject(Reject::StaleEpoch { .. }))).or(unexpected);
         Ok(Ended { decision, outcome, ranges: if decision.is_some() { others } else { holders }, error, is_in_doubt })

@@ -96,6 +96,7 @@ impl Group {
         if step.grants() {
             Box::pin(self.track_grants()).await;
         }
+
         let mut queue_timeout = queue_timeout.filter(|_| self.partition() != PartitionId::SYSTEM);
         let mut reserved = None;
         if let Some(survey) = Survey::of(&self.reader().descriptor(), &step) {
@@ -104,11 +105,15 @@ impl Group {
         if !is_blind_put(&step) && self.reader().is_engine_damaged() {
             Box::pin(self.refuse_if_unreadable(&step)).await?;
         }
+
+        // Locks are checked when the entry is applied. A step that meets one is handed back, and proposed again once it is
+        // released.
         let mut waiting = None;
         loop {
             if let Step::Txn(_, step) = &step {
                 self.inner.lock_waits.yield_to_expiry(step).await;
             }
+
             let timestamp = if step.needs_time() { Some(Box::pin(self.inner.lease_time.timestamp()).await?) } else { None };
             let holder = match self.shared().proposer.step(step, after, timestamp, queue_timeout).await {
                 Ok((StepReply::Locked(holder), Some(returned))) => {
@@ -122,6 +127,7 @@ impl Group {
                 }
                 Err(error) => return Err(self.shared().named(error).await),
             };
+
             // Release the reserved memory before waiting, because the lock's holder may need it in order to finish.
             drop(reserved.take());
             let claim = || match &step {

@@ -119,11 +119,14 @@ impl Load {
         let elapsed = ticked - self.ticked;
         let requests_ns = price_ns.wrapping_sub(self.price_ns);
         let apply_ns = self.meter.apply_ns();
+
         let told = this.partition_settings();
         let millicores = this.meters().capacity.lock().millicores;
         self.apply.tick(elapsed, apply_ns.wrapping_sub(self.apply_ns), Vec::new(), &told);
+
         let loads = (self.calls.load_us().unwrap_or(0), self.apply.load_us().unwrap_or(0));
         let adaptive = adaptive_settings(told, this.level().now(), millicores, loads);
+
         let samples = self.meter.take_samples();
         let calls_overlap = self.meter.take_overlap();
         let writes = self.meter.writes();
@@ -132,8 +135,10 @@ impl Load {
         let of_calls = if adaptive.is_some() && calls_overlap { samples.clone() } else { Vec::new() };
         let calls_ns = requests_ns + writes.wrapping_sub(self.writes) * price::REPLICATED_WRITE_NS;
         self.calls.tick(elapsed, calls_ns, of_calls, &adaptive.unwrap_or(told));
+
         let entries_ns = applied_index.saturating_sub(self.applied_index) * price::ENTRY_NS;
         self.gauge.tick(elapsed, requests_ns + entries_ns, samples, &told);
+
         let wants_samples = self.gauge.wants_samples() || (adaptive.is_some() && self.calls.wants_samples());
         self.meter.sample_for(wants_samples.then_some(requests_ns));
         Self { settings: told, ticked, price_ns, apply_ns, writes, applied_index, ..self }
