@@ -217,6 +217,7 @@ impl Connection {
                 values.extend(answer.into_inner().kvs.into_iter().map(|row| row.value));
             }
         }
+
         Ok((values.len(), values.iter().map(Bytes::len).sum()))
     }
 }

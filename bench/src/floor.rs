@@ -152,15 +152,19 @@ fn commit(
         if waiting.blocking_recv_many(&mut puts, FRAME_PUTS_MAX) == 0 {
             break;
         }
+
         frame.clear();
         frame.extend_from_slice(&[0; 8]);
         puts.iter().for_each(|put: &Waiting| frame.extend_from_slice(&put.value));
+
         let length = frame.len() as u64 - 8;
         frame[..8].copy_from_slice(&length.to_le_bytes());
         for follower in &mut followers {
             follower.write_all(&frame)?;
         }
+
         log.append(&frame)?;
+
         // One follower's acknowledgement makes a quorum. Skip the other follower's acknowledgements of older frames.
         while written.recv().map_err(std::io::Error::other)? < number {}
         for put in puts.drain(..) {
@@ -168,6 +172,7 @@ fn commit(
             let _ = put.done.send(());
         }
     }
+
     Ok(())
 }
 
@@ -205,10 +210,12 @@ mod tests {
             let log = path(node);
             std::thread::spawn(move || follow(&addr, &log));
         }
+
         let leader = addrs[0].clone();
         let followers = addrs[1..].to_vec();
         let log = path(1);
         let serving = tokio::spawn(async move { lead(&leader, &followers, &log, 5).await });
+
         let mut connection = loop {
             match Connection::etcd(&addrs[0]).await {
                 Ok(connection) => break connection,
@@ -216,6 +223,7 @@ mod tests {
             }
         };
         connection.put(Bytes::from("k"), Bytes::from("a value that is looked for")).await.expect("acknowledged");
+
         let holds = |node: u64| {
             let text = std::fs::read(path(node)).expect("its file");
             text.windows(26).take(100).any(|window| window == b"a value that is looked for")

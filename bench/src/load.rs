@@ -241,6 +241,7 @@ async fn call(mut work: impl Work, schedule: Option<Arc<Schedule>>, times: Times
             part.note_latency(due, times);
             continue;
         }
+
         match work.next().await {
             Ok(payload_bytes) => {
                 part.completed += 1;

@@ -55,6 +55,7 @@ async fn offer(client: Client, per_second: f64, time: Duration, seed: u64) -> Ou
     let mut source = Source::new(seed, &pool);
     let mut puts = JoinSet::new();
     let mut took = Vec::new();
+
     let start = Instant::now();
     let mut number = 0_u64;
     let measured = start + WARM_UP..start + WARM_UP + time;
@@ -63,23 +64,28 @@ async fn offer(client: Client, per_second: f64, time: Duration, seed: u64) -> Ou
         if due > Instant::now() {
             sleep_until(due).await;
         }
+
         number += 1;
         let Ok(place) = places.clone().try_acquire_owned() else {
             sleep(Duration::from_millis(1)).await;
             number = (start.elapsed().as_secs_f64() * per_second) as u64;
             continue;
         };
+
         let client = client.clone();
         let key = key(mix(seed << 40 | number));
         let value = source.bytes(VALUE_BYTES);
         puts.spawn(async move { client.put(key, value).await.map(|_| (due, Instant::now())).inspect(|_| drop(place)) });
+
         while let Some(put) = puts.try_join_next() {
             took.push(put??);
         }
     }
+
     while let Some(put) = puts.join_next().await {
         took.push(put??);
     }
+
     let answered = took.iter().filter(|(_, at)| measured.contains(at)).count();
     let mut ms: Vec<_> =
         took.iter().filter(|(due, _)| measured.contains(due)).map(|(due, at)| (*at - *due).as_secs_f64() * 1e3).collect();

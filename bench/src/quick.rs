@@ -109,13 +109,16 @@ impl Bench<'_> {
         processes::wait_until_served(&mut servers, &first, addrs.len()).await?;
         self.report.cold_start_ms = Some(start.elapsed().as_secs_f64() * 1000.0);
         self.report.grpc_leaders = leaders::wait_until_placed(&first, servers.settings()).await?;
+
         let mut clients = vec![first];
         while clients.len() < self.plan.connections {
             clients.push(processes::connect(&mut servers, &addrs, &self.client_options()).await?);
         }
+
         let pids = servers.pids();
         self.cells(CallerSite::Grpc, &clients, self.plan.partitions, &pids).await?;
         drop(clients);
+
         for kill in 0..self.plan.kills {
             (self.progress)(&format!("killing a leader with SIGKILL, {} of {}", kill + 1, self.plan.kills));
             let stall = stall::kill_a_leader(&mut servers, &addrs, addrs.len(), self.plan.seed).await?;
@@ -148,6 +151,7 @@ impl Bench<'_> {
         let clients: Vec<Connection> = clients.iter().cloned().map(Connection::Library).collect();
         let keyspace = Arc::new(Keyspace::new(workload::KEYS_LOADED, workload::VALUE_BYTES));
         load::fill(&clients, &keyspace, self.plan.seed).await?;
+
         for operation in [Operation::Put, Operation::Get] {
             for callers in self.plan.clients.clone() {
                 let used = &clients[..clients.len().min(callers)];
@@ -164,6 +168,7 @@ impl Bench<'_> {
                     device: None,
                     seed: self.plan.seed,
                 };
+
                 let tally = load.run().await?;
                 let connections = if place == CallerSite::Grpc { used.len() } else { 0 };
                 let cell = Cell::new(place, operation, callers, connections, partitions, &tally);
@@ -175,9 +180,11 @@ impl Bench<'_> {
                     cell.p50_us,
                     cell.p99_us
                 ));
+
                 self.report.cells.push(cell);
             }
         }
+
         Ok(())
     }
 }

@@ -254,6 +254,7 @@ mod tests {
             errors: 2,
             first_error: Some("no quorum".into()),
         };
+
         let stall = Stall {
             node: 3,
             partitions: vec![4],

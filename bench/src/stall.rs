@@ -60,22 +60,27 @@ struct Acknowledged {
 pub async fn kill_a_leader(servers: &mut Servers, addrs: &[String], nodes: usize, seed: u64) -> Result<Stall, Failure> {
     let client = processes::connect(servers, addrs, &ClientOptions { seed: Some(seed), ..ClientOptions::default() }).await?;
     processes::wait_until_served(servers, &client, nodes).await?;
+
     let (node, led) = busiest_leader(&client).await?;
     let noted = Arc::new(Mutex::new(Acknowledged::default()));
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = start_writers(&client, &noted, &stop, seed);
     sleep(STEADY).await;
+
     let killed = Instant::now();
     servers.kill(node)?;
     wait_until_back(&noted, &led, killed).await?;
     sleep(AFTER).await;
+
     let ended = Instant::now();
     stop.store(true, Ordering::Relaxed);
     while let Some(writer) = writers.join_next().await {
         writer.map_err(Failure::doing("a writer ended early"))?;
     }
+
     servers.start_node(node)?;
     processes::wait_until_served(servers, &client, nodes).await?;
+
     let noted = std::mem::take(&mut *lock(&noted));
     let (mine, others): (Vec<u64>, Vec<u64>) = noted.at.keys().partition(|partition| led.contains(partition));
     Ok(Stall {
@@ -124,6 +129,7 @@ fn start_writers(client: &Client, noted: &Arc<Mutex<Acknowledged>>, stop: &Arc<A
                     if stop.load(Ordering::Relaxed) {
                         return;
                     }
+
                     let result = client.put(workload::key(*n), source.value()).await;
                     let mut noted = lock(&noted);
                     match result {

@@ -47,6 +47,7 @@ impl Side {
             std::fs::write(&file, secret.expose()).map_err(Failure::doing("writing the secret"))?;
             flags = vec!["--secret-file".to_owned(), file.display().to_string()];
         }
+
         let name = if secret.is_some() { "closed" } else { "open" }.to_owned();
         let settings = ClusterSettings {
             binary: server.into(),
@@ -57,11 +58,13 @@ impl Side {
             http: None,
             flags,
         };
+
         let mut servers = Servers::start(settings, &[1, 2, 3])?;
         let root =
             processes::connect(&mut servers, &addrs, &ClientOptions { secret: secret.clone(), ..Default::default() }).await?;
         processes::wait_until_served(&mut servers, &root, addrs.len()).await?;
         leaders::lead(&root, 1, PartitionId(2)).await?;
+
         let token = if secret.is_some() { Some(add_user(&root).await.map_err(Failure::doing("adding a user"))?) } else { None };
         let client =
             processes::connect(&mut servers, &addrs, &ClientOptions { token: token.clone(), ..Default::default() }).await?;
@@ -125,6 +128,7 @@ fn unary(addr: &str, token: Option<UserToken>) -> Result<Connection, Failure> {
 pub async fn run(server: &Path, directory: &Path, rounds: u64, say: &dyn Fn(&str)) -> Result<(), Failure> {
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     raised.map_err(Failure::doing("raising the limit of open files"))?;
+
     let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(directory);
     let directory = directory.map_err(Failure::doing("making a directory"))?;
     let (first, second) = Members::on_loopback(6)?.halves();
@@ -135,6 +139,7 @@ pub async fn run(server: &Path, directory: &Path, rounds: u64, say: &dyn Fn(&str
     for side in [&open, &closed] {
         load::fill(&side.ways[..1], &keyspace, 1).await?;
     }
+
     for (operation, way) in [(Operation::Get, 0), (Operation::Get, 1), (Operation::Put, 0), (Operation::Put, 1)] {
         let mut rates = Vec::new();
         let mut tails = Vec::new();
@@ -150,6 +155,7 @@ pub async fn run(server: &Path, directory: &Path, rounds: u64, say: &dyn Fn(&str
             rates.push(tls.per_second() / plain.per_second());
             tails.push(tls.latency.value_at_quantile(0.99) as f64 / plain.latency.value_at_quantile(0.99) as f64);
         }
+
         let rate = Spread::of(&rates).median;
         let tail = Spread::of(&tails).median;
         say(&format!(
@@ -158,6 +164,7 @@ pub async fn run(server: &Path, directory: &Path, rounds: u64, say: &dyn Fn(&str
             WAYS[way]
         ));
     }
+
     let plain = open.crowd().await?;
     let tls = closed.crowd().await?;
     say(&format!("{CROWD} clients connect at once: all are served after {tls:.2?} (target 2 s); without TLS {plain:.2?}"));

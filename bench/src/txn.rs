@@ -118,12 +118,14 @@ impl Bank {
                     Response::ResponseRange(mut range) => range.kvs.pop(),
                     _ => None,
                 });
+
                 for (row, amount) in rows.zip([-1, 1]) {
                     let target = CompareTarget::Mod.into();
                     let target_union = Some(TargetUnion::ModRevision(row.mod_revision));
                     write.compare.push(Compare { target, key: row.key.clone(), target_union, ..Default::default() });
                     write.success.push(Request::RequestPut(PutRequest::new(row.key, plus(&row.value, amount))).into());
                 }
+
                 if etcd.txn(write).await?.into_inner().succeeded {
                     return Ok(());
                 }
@@ -209,6 +211,7 @@ pub(crate) async fn among_other_keys(
     if let Some(etcd) = etcd {
         theirs = Some(etcd_bank(etcd, directory).await?);
     }
+
     let mut rates = Vec::new();
     let mut ratios = Vec::new();
     for round in 0..rounds {
@@ -218,12 +221,14 @@ pub(crate) async fn among_other_keys(
             ratios.push(rate / theirs.transfers(round, ACCOUNTS, false).await?.per_second());
         }
     }
+
     let mut sum = 0;
     for keys in (0..ACCOUNTS).map(account_key).collect::<Vec<_>>().chunks(1000) {
         let rows = client.batch_get(keys.to_vec(), ReadLevel::Linearizable).await?;
         sum += rows.iter().flatten().map(|row| balance(&row.value)).sum::<i64>();
         client.write(keys.iter().cloned().fold(WriteBatch::new(), WriteBatch::delete)).await?;
     }
+
     check_total(sum)?;
     Ok((Spread::of(&rates).median, theirs.map(|_| Spread::of(&ratios).median)))
 }

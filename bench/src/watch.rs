@@ -200,6 +200,7 @@ impl Run<'_> {
                 Part::EtcdKeys => front::many_keys(plan, store).await,
             }
         };
+
         let what = format!("{}, {}", part.name(), if etcd.is_some() { "etcd" } else { "Kontiki" });
         let mut samples = measured.await.map_err(Failure::doing(&what))?;
         if part == Part::Memory && etcd.is_none() {

@@ -59,20 +59,24 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     for id in 1..=cluster.nodes().len() as u64 {
         cluster.node(id).run_by(&released());
     }
+
     cluster.start_all();
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     left::begin(&client).await;
+
     let level = progress::level_risen(&client, DEADLINE).await.expect("the level rises");
     let has_ends = level >= Level::LEASES;
     let has_namespaces = level >= Level::NAMESPACES;
     if has_namespaces {
         left::namespaces(&client).await;
     }
+
     let has_successor = level >= Level::CATCH_UP;
     if has_successor {
         left::successor(&client).await;
     }
+
     let has_pinned = level >= Level::PINNED;
     if has_pinned {
         pinned::begin(&client).await;
@@ -80,19 +84,23 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_ends {
         left::ends(&client, left::HALVES[0]).await;
     }
+
     let mut counted = Vec::new();
     if level >= Level::COUNTERS {
         counted.push(left::counters(&client, left::HALVES[0]).await);
     }
+
     let has_revoked = level >= Level::HARDENING && backups.is_some();
     if has_revoked {
         revoke(cluster.node(1), level).await;
     }
+
     let adopted = if level >= Level::HARDENING { Some(left::adopted(&client).await) } else { None };
     let is_checked = level >= Level::REPLICA_CHECKS;
     if is_checked {
         left::check(&client, cluster.nodes().len()).await;
     }
+
     restart(&mut cluster).await;
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("full"), None).await;
@@ -100,16 +108,19 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if has_ends {
         left::ends(&client, left::HALVES[1]).await;
     }
+
     if level >= Level::COUNTERS {
         counted.push(left::counters(&client, left::HALVES[1]).await);
     }
     if has_pinned {
         pinned::end(&client).await;
     }
+
     let has_logins = level >= Level::LOGINS;
     if has_logins {
         pinned::logins(&client).await;
     }
+
     let mut left = Left {
         has_logins,
         has_ends,
@@ -121,10 +132,12 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
         is_checked,
         ..left::end(&client, cluster.addrs(), now_ms()).await
     };
+
     left.requests.extend(adopted);
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
     }
+
     finish(&client, level, &mut left).await;
     cluster.kill_all().await;
     (cluster, left)
@@ -136,20 +149,24 @@ async fn finish(client: &Client, level: Level, left: &mut Left) {
         client.add_user("kept", Some(DEADLINE)).await.expect("added");
         client.grant("kept", [Right::Read.on_prefix("a/")]).await.expect("granted");
     }
+
     if level >= Level::FEW_PARTITIONS {
         left::reasons(client).await;
         left.has_reasons = true;
     }
+
     if client.map().level >= Level::SPLITS {
         left::reshape(client).await;
         left.is_reshaped = true;
     }
+
     if left.is_checked {
         left::check(client, left.addrs.len()).await;
     }
     if level >= Level::MEMBERSHIP {
         left.readmitted = Some(left::membership(client).await);
     }
+
     if client.map().level >= Level::TRANSACTIONS {
         // Leave a transaction lock, a commit decision and the outcome of an else branch in the store. None of them changes a row.
         kontiki_tests::abandoned::prepare(client, "a/last", "c/last", "never").await.expect("prepared");

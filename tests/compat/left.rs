@@ -145,6 +145,7 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
         }
         assert!(client.delete(format!("{place}/key/001")).await.expect("delete").existed);
         assert_eq!(client.delete_range(format!("{place}/key/010"), format!("{place}/key/020")).await.expect("delete"), 10);
+
         let session = client.open_session(place).await.expect("a session").value;
         for sequence in 1..=3 {
             let partition = session.partition.0;
@@ -154,11 +155,14 @@ pub(crate) async fn end(client: &Client, addrs: Vec<String>, made_ms: u64) -> Le
             assert_eq!(request.version.is_some(), sequence != 2, "only the second one is refused");
             requests.push(request);
         }
+
         // Overwrite the key, so that applying the last request again would be visible.
         client.put(format!("{place}/last"), "another").await.expect("put");
+
         // Delete the key, so that the second request's condition would now hold.
         client.delete(format!("{place}/claim")).await.expect("delete");
     }
+
     let cluster = client.cluster().expect("it is known").to_string();
     Left {
         cluster,
@@ -393,13 +397,16 @@ impl Left {
     pub(crate) async fn is_in(&self, client: &Client) {
         assert_eq!(client.cluster().map(|id| id.to_string()).as_ref(), Some(&self.cluster));
         assert_eq!(rows(client).await, self.rows);
+
         for request in &self.requests {
             assert_eq!(request.send(client).await, request.version, "{request:?}");
         }
+
         for (half, session) in HALVES.into_iter().zip(&self.counted) {
             count(client, half, *session).await;
         }
         assert_eq!(rows(client).await, self.rows, "a request was applied again");
+
         if self.is_reshaped {
             is_reshaped(client).await;
         }
@@ -409,6 +416,7 @@ impl Left {
         if self.is_checked {
             is_checked(client).await;
         }
+
         if let Some(readmitted) = &self.readmitted {
             has_membership(client, readmitted).await;
         }
@@ -418,12 +426,14 @@ impl Left {
         if self.has_namespaces {
             has_namespaces(client).await;
         }
+
         if self.has_successor {
             assert_eq!(successors(client).await, ["kept"]);
         }
         if self.has_pinned {
             super::pinned::is_in(client, false).await;
         }
+
         if self.has_logins {
             super::pinned::has_logins(client).await;
         }

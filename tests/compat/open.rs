@@ -97,6 +97,7 @@ async fn has_its_user(node: &Node, left: &Left) {
     let client = node.client().with_timeout(DEADLINE);
     let kept = client.users().await.expect("listed").users.remove("kept").expect("the user");
     assert_eq!((kept.keys.len(), kept.grants), (1, vec![Right::Read.on_prefix("a/")]));
+
     let before = 1 + 6 * u64::from(left.has_namespaces) + 2 * u64::from(left.has_pinned) + 3 * u64::from(left.has_successor);
     let before = before + 3 * u64::from(left.has_logins);
     let rows: Vec<_> = client.audit(before, false).map_ok(|row| row.change).try_collect().await.expect("read");
@@ -104,6 +105,7 @@ async fn has_its_user(node: &Node, left: &Left) {
     if left.has_reasons {
         expected.push("set the partitioning to split size 1048576 bytes, split load auto, merge off");
     }
+
     if left.is_reshaped {
         expected.extend([
             "set the partitioning to split size 1073741824 bytes, split load off, merge off",
@@ -111,6 +113,7 @@ async fn has_its_user(node: &Node, left: &Left) {
             "split at `a/d`",
         ]);
     }
+
     let at_address =
         left.readmitted.as_ref().map(|addr| [format!("add node n2 at {addr}"), format!("readmit node n2 at {addr}")]);
     if let Some([added, readmitted]) = &at_address {
@@ -180,16 +183,19 @@ async fn a_backup_is_restored() {
         holds_the_rows(Path::new(&data), &release.left["one"]).await;
         manifests += &std::fs::read_to_string(folder("incremental/MANIFEST")).expect("readable");
     }
+
     // Only a cluster that has its own name and uses no later feature writes format 2.
     let scratch = tempfile::tempdir().expect("a folder");
     left::unpack(&left::folder().join("named-backup.tar.gz"), scratch.path());
     manifests += &std::fs::read_to_string(scratch.path().join("incremental/MANIFEST")).expect("readable");
     let data = scratch.path().join("restored");
     kontiki_backup::Restore::new(scratch.path()).latest().into_directory(&data).run().await.expect("restored");
+
     let node = Node::open(data).await.expect("it opens");
     let values = node.client().get_many(["kept", "deleted", "added"]).await.expect("read");
     assert_eq!(values.into_iter().map(|row| Some(row?.value)).collect::<Vec<_>>(), [Some("1".into()), None, Some("3".into())]);
     assert_eq!(node.status().cluster_name, "orders");
+
     node.stop().await;
     for format in 1..=7 {
         assert!(manifests.contains(&format!("\"format\": {format},")), "no backup has format {format}");

@@ -200,6 +200,7 @@ async fn a_segment_that_is_gone_from_the_middle_of_the_log_is_named() {
     let mut server = Server::alone(folder.path());
     server.start();
     ready(&mut server).await;
+
     let client = connect(&server).await;
     let value = vec![b'v'; 1024 * 1024];
     let mut keys = 0;
@@ -208,22 +209,28 @@ async fn a_segment_that_is_gone_from_the_middle_of_the_log_is_named() {
         keys += 1;
         assert!(keys < 200, "200 MiB do not fill a segment of 64 MiB");
     }
+
     client.put("last", "one").await.expect("put");
     server.kill().await;
+
     let found = segments(server.data());
     let name = |path: &Path| path.file_name().expect("a name").to_string_lossy().into_owned();
     let gone = &found[found.len() - 2];
     let next = &found[found.len() - 1];
     let aside = folder.path().join("aside");
     fs::rename(gone, &aside).expect("it can be moved");
+
     let (code, said) = server.refuses().await;
     assert_eq!(code, STORAGE, "{said}");
+
     for word in [name(gone), name(next), "the file is missing".to_owned()] {
         assert!(said.contains(&word), "`{word}` is missing in:\n{said}");
     }
+
     fs::rename(&aside, gone).expect("it can be moved back");
     server.start();
     ready(&mut server).await;
+
     let client = connect(&server).await;
     let rows: Vec<Row> = client.scan(ScanOptions::all().keys_only()).try_collect().await.expect("scan");
     assert_eq!(rows.len(), keys + 1, "nothing is lost");
@@ -308,14 +315,17 @@ async fn a_taken_port_is_named() {
     let free = node.server.addr().to_owned();
     let taken = free_addr();
     let _holder = TcpListener::bind(&taken).expect("it is free");
+
     for option in ["--listen", "--http"] {
         let before = if option == "--listen" { free.clone() } else { free_addr() };
         node.server.set(option, &taken);
         node.refused(&[&taken, "another process uses that port"]).await;
         node.server.set(option, &before);
     }
+
     node.server.set("--listen", "192.0.2.1:7601");
     node.refused(&["listen is 192.0.2.1:7601", "no such address"]).await;
+
     // An address that is invalid on every machine is a usage error.
     for bad in ["nowhere:x", "127.0.0.1:99999"] {
         node.server.set("--listen", bad);
@@ -323,7 +333,9 @@ async fn a_taken_port_is_named() {
         assert_eq!(code, Some(2), "{said}");
         assert!(said.contains(bad) && said.contains("a port is a number up to 65535"), "{said}");
     }
+
     node.server.set("--listen", &free);
+
     // The harness probes readiness at the server's original HTTP port, which has changed, so check only that the server answers
     // calls.
     node.server.start();

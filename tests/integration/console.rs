@@ -184,6 +184,7 @@ async fn a_mounted_console_answers_only_gets_for_its_own_hosts() {
         (Method::POST, "localhost", 405),
         (Method::DELETE, "localhost", 405),
     ];
+
     for (method, host, status) in cases {
         let (head, body) = app.clone().oneshot(request(method.clone(), host, "/admin/store")).await.unwrap().into_parts();
         assert_eq!(head.status, status, "{method} {host}");

@@ -219,21 +219,26 @@ fn a_member_that_returns_with_the_disk_of_the_former_cluster_stays_out_of_the_ne
         let client = cluster.client().await?;
         client.put("old", "v").await?;
         until_registered(&client).await?;
+
         let former = cluster_id(&cluster)?;
         cluster.crash(3).await?;
         for node in [1, 2] {
             cluster.wipe(node).await?;
         }
+
         for node in [1, 2] {
             cluster.restart(node).await?;
         }
+
         until_written(&cluster).await;
         cluster.restart(3).await?;
         sleep(PATIENCE).await;
+
         let returned = cluster.status(3)?.ok_or("it runs")?;
         assert!(returned.cluster == former && !returned.ready && returned.fault.is_none(), "{returned:?}");
         // Node 3 keeps its data for `kontiki recover`.
         assert!(may_vote(&cluster, NodeId(3))?, "{}", cluster.situation().await);
+
         for node in [1, 2] {
             let old = cluster.on(node, |node| async move { node.client().get("old").await }).await??;
             assert_eq!(old, None, "{}", cluster.situation().await);

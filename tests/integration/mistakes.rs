@@ -260,17 +260,20 @@ impl Operator {
         if is_member && remedy.is_none() {
             return Ok(());
         }
+
         // The remedies for a node that is down, in another cluster or on a copy all begin with its current volume.
         if let Some(volume) = self.unmounted.remove(&node) {
             self.cluster.crash(node).await?;
             host.replace_disks(Some(&volume));
             return Ok(self.cluster.restart(node).await?);
         }
+
         let advice = status.and_then(|status| status.fault).or(host.refused()).or(remedy).unwrap_or_default();
         if advice.contains("empty directory") && !advice.contains("readmit") {
             self.cluster.wipe(node).await?;
             return Ok(self.cluster.restart(node).await?);
         }
+
         if let Err(refusal) = self.paste(&advice).await {
             // What is still refused is tried again in the next round.
             let _ = self.paste(&refusal.to_string()).await;
@@ -316,6 +319,7 @@ fn err_and_repair(seed: u64) -> bool {
             Volume::Snapshot(0),
             Volume::CloneOf(kept, None),
         ];
+
         let volumes = (1..=nodes).map(|node| if node == kept.0 { Volume::Own } else { *dice.pick(&choices) });
         let moments = operator.snapshots.len() as u64;
         let of_any_age = |volume| match volume {
@@ -325,10 +329,12 @@ fn err_and_repair(seed: u64) -> bool {
         };
         let volumes: Vec<_> = volumes.map(of_any_age).collect();
         operator.mount(&volumes)?;
+
         // A mistake does most harm while the machines that could reveal it are off.
         let lateness = |node: &u64| if volumes[*node as usize - 1] == Volume::Own { 3 } else { 1 };
         let (late, early): (Vec<_>, Vec<_>) = (1..=nodes).partition(|node| dice.chance(lateness(node), 5));
         operator.start(early, LATE).await?;
+
         let before = operator.written.len();
         if dice.chance(1, 2) {
             operator.write().await?;

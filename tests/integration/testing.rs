@@ -103,11 +103,13 @@ fn leadership_moves_to_a_slightly_slower_follower_while_many_sessions_open() {
         let leader = cluster.leader_of("key").await?;
         let slower = cluster.others(leader)[0];
         cluster.delay([leader], [slower], Duration::from_millis(15)).await?;
+
         let opener = async |_| -> Outcome {
             loop {
                 client.open_session("key").await?;
             }
         };
+
         let transfer = async {
             sleep(Duration::from_millis(200)).await;
             client.transfer_leader(partition, slower).await
@@ -222,19 +224,24 @@ fn a_blackout_loses_nothing_that_was_acknowledged() {
                     })
                 })
                 .into();
+
             while acknowledged.load(Ordering::Relaxed) < 60 {
                 sleep(Duration::from_millis(1)).await;
             }
+
             cluster.blackout().await;
             assert!(cluster.nodes().into_iter().all(|node| matches!(cluster.status(node), Ok(None))), "all are down");
+
             sleep(Duration::from_secs(15)).await;
             cluster.restart_all().await;
             cluster.ready().await?;
+
             for writer in writers {
                 for key in writer.await? {
                     assert_eq!(value(&client, &key).await?, "x");
                 }
             }
+
             cluster.converged().await?;
             Ok(())
         });
@@ -285,6 +292,7 @@ fn a_service_runs_beside_every_node_and_again_after_a_crash() {
             while node.client().write(batch.clone()).await.is_err() {}
         }
     };
+
     Cluster::builder().service(service).run(|cluster| async move {
         let client = cluster.client().await?;
         let count = async |expected| -> Outcome {
@@ -296,6 +304,7 @@ fn a_service_runs_beside_every_node_and_again_after_a_crash() {
                 sleep(Duration::from_millis(10)).await;
             }
         };
+
         count(3).await?;
         cluster.restart(2).await?;
         count(4).await?;

@@ -233,11 +233,13 @@ impl Manifest {
         if let Some(targets) = toml.get("target").and_then(toml::Value::as_table) {
             tables.extend(targets.values().filter_map(toml::Value::as_table));
         }
+
         for table in tables {
             for section in ["dependencies", "dev-dependencies", "build-dependencies"] {
                 sections.extend(table.get(section).and_then(toml::Value::as_table).map(|found| (section, found)));
             }
         }
+
         let mut dependencies = BTreeSet::new();
         let mut not_inherited = Vec::new();
         let mut always = BTreeSet::new();
@@ -253,10 +255,12 @@ impl Manifest {
                     always.insert(real.to_owned());
                 }
             }
+
             if value.get("workspace").and_then(toml::Value::as_bool) != Some(true) {
                 not_inherited.push(name.clone());
             }
         }
+
         let name = toml["package"]["name"].as_str().expect("a package has a name").to_owned();
         let features = toml.get("features").and_then(toml::Value::as_table).into_iter().flatten();
         let features = features.map(|(name, value)| (name.clone(), strings(Some(value)))).collect();
@@ -356,9 +360,11 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
             ));
         }
     }
+
     if manifest.folder.starts_with("crates/") && manifest.always.contains(kit) {
         violations.push(format!("{} always depends on {kit}, which is for tests: make it optional", manifest.name));
     }
+
     let on = |(dependency, feature): &&(String, String)| dependency == home && feature == testing;
     if manifest.switched_on.iter().any(|switched| on(&switched)) {
         violations.push(format!("{} switches {home}/{testing} on: only dev-dependencies may", manifest.name));

@@ -190,12 +190,14 @@ fn check_crate(root: &str, row: &[&str], sources: &[Source]) -> Vec<String> {
         .filter(|folder| !files.iter().any(|(file, _)| module(file)[0] == **folder))
         .map(|folder| format!("{root} has no {folder}, which its row names"))
         .collect();
+
     for (file, source) in files.iter().filter(|(file, source)| !is_root(file) && !only_in_tests(&source.path, sources)) {
         let module = module(file);
         let Some(own) = place(module[0]) else {
             violations.push(format!("{} has no place in the row of its crate: {row:?}", source.path));
             continue;
         };
+
         for (line, name) in from_root(&without_tests(tokens(&code(&source.text))), module.len()) {
             let folder = exported.get(&name).unwrap_or(&name);
             // What the crate root re-exports from other crates counts as the lowest layer. The root's own definitions, and glob
@@ -293,6 +295,7 @@ fn from_root(tokens: &[Token], depth: usize) -> Vec<Token> {
             _ => {}
         }
     }
+
     found
 }
 

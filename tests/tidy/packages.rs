@@ -259,6 +259,7 @@ mod tests {
                 .map(|(_, to, kind)| Wanted { name: (*to).to_owned(), optional: *kind == "optional" })
                 .collect(),
         };
+
         let node = |name: &str| Node {
             id: name.to_owned(),
             deps: edges

@@ -77,6 +77,7 @@ pub fn code(text: &str) -> String {
             ['\'', _, '\'', ..] => 3,
             _ => 0,
         };
+
         if length == 0 {
             out.push(chars[at]);
             at += 1;

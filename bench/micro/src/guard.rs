@@ -63,6 +63,7 @@ pub(crate) fn profile(profiles: &File, name: &str) -> PathBuf {
 
 fn cost(path: &Path, profile: &File) -> Result<Cost, Failure> {
     let doing = |what: &str| format!("{what} {}", path.name);
+
     // A profile from an earlier run must not be mistaken for this run's.
     let _ = std::fs::remove_file(profile);
     let own = std::env::current_exe().map_err(Failure::doing("finding this program's own path"))?;
@@ -70,16 +71,19 @@ fn cost(path: &Path, profile: &File) -> Result<Cost, Failure> {
     valgrind.args(["--tool=callgrind", "--quiet"]);
     valgrind.arg(format!("--callgrind-out-file={}", profile.with_extension("").display()));
     valgrind.args([format!("--zero-before={}", meter::BEGIN), format!("--dump-before={}", meter::END)]);
+
     let output = valgrind.arg(own).args(["count", path.name]).stderr(Stdio::inherit()).output();
     let output = output.map_err(Failure::doing("starting valgrind"))?;
     if !output.status.success() {
         return Err(Failure::new(format!("{} ended with {}; see above", doing("counting"), output.status)));
     }
+
     let said = String::from_utf8_lossy(&output.stdout);
     let numbers: Vec<f64> = said.split_whitespace().filter_map(|number| number.parse().ok()).collect();
     let [allocations, bytes] = numbers[..] else {
         return Err(Failure::new(format!("{} gave `{}`, not two numbers", doing("counting"), said.trim())));
     };
+
     let seen = std::fs::read_to_string(profile).map_err(Failure::doing(format!("reading {}", profile.display())))?;
     let totals = seen.lines().find_map(|line| line.strip_prefix("totals: ")?.trim().parse::<f64>().ok());
     let instructions = totals.ok_or_else(|| Failure::new(format!("{} names no totals", profile.display())))?;

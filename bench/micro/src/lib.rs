@@ -122,12 +122,14 @@ pub fn compare(recorded: &Figures, now: &Figures) -> Comparison {
             comparison.counted_otherwise.push(format!("{name} is {version}; the figures were recorded with {before}"));
         }
     }
+
     let _ = writeln!(comparison.table, "{PATH:<22}{:>20}{:>20}{:>20}", "instructions", "allocations", "bytes");
     for (path, cost) in &now.paths {
         let Some(before) = recorded.get(path) else {
             comparison.worse.push(format!("{path} has no recorded figure"));
             continue;
         };
+
         let _ = write!(comparison.table, "{path:<22}");
         let mut improved = false;
         let numbers = Cost::NAMES.into_iter().zip(cost.numbers()).zip(before.numbers()).zip(CHANCE);
@@ -142,11 +144,13 @@ pub fn compare(recorded: &Figures, now: &Figures) -> Comparison {
             }
             improved |= percent < -WORSE_PERCENT && before - now > chance;
         }
+
         comparison.table.push('\n');
         if improved {
             comparison.better.push(path.clone());
         }
     }
+
     comparison
 }
 

@@ -107,26 +107,32 @@ fn run(asked: &Guard) -> Result<bool, Failure> {
         println!("written to {file}");
         return Ok(true);
     }
+
     let recorded = std::fs::read_to_string(&asked.figures).map_err(Failure::doing(format!("reading {file}")))?;
     let recorded = Figures::parse(&recorded).map_err(Failure::doing(&file))?;
     let comparison = compare(&recorded, &now);
     print!("{}", comparison.table);
+
     for otherwise in &comparison.counted_otherwise {
         println!("note: {otherwise}: a change may come from that");
     }
+
     if !comparison.better.is_empty() {
         println!(
             "better: {}; record that (`make bench ARGS='micro guard --record'`), or it may be lost again unseen",
             comparison.better.join(", ")
         );
     }
+
     if comparison.worse.is_empty() {
         println!("no path costs over {} % more than recorded", kontiki_micro::WORSE_PERCENT);
         return Ok(true);
     }
+
     for worse in &comparison.worse {
         println!("TOO MUCH  {worse}");
     }
+
     println!(
         "Where it goes: callgrind_annotate --threshold=100 {}\nIf it is worth it, record it: make bench ARGS='micro guard --record'",
         profiles.join("PATH.callgrind.1").display()

@@ -17,6 +17,7 @@ pub(crate) fn run(only: &[String]) -> Result<(), Failure> {
         .sample_size(20)
         .warm_up_time(Duration::from_millis(500))
         .measurement_time(Duration::from_secs(2));
+
     for path in chosen(only)? {
         let Kind::Alone(prepare) = path.kind else { continue };
         let mut operation = prepare()?;
@@ -35,10 +36,12 @@ pub(crate) fn run(only: &[String]) -> Result<(), Failure> {
                 })
             });
         });
+
         if let Some(failure) = failed {
             return Err(Failure::new(format!("{}: {failure}", path.name)));
         }
     }
+
     criterion.final_summary();
     Ok(())
 }

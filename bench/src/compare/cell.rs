@@ -247,6 +247,7 @@ pub(super) mod tests {
             rate: None,
             is_sustained: false,
         };
+
         let rounds = (1..).zip(per_second).map(|(round, per_second)| Measurement {
             round,
             per_second: *per_second,

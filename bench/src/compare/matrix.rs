@@ -66,12 +66,14 @@ impl Choices {
             rate: None,
             is_sustained: false,
         };
+
         let cells = vary(vec![any], &self.ways, |cell, way| cell.way = way);
         let cells = vary(cells, &self.operations, |cell, operation| cell.operation = operation);
         let cells = vary(cells, &self.distributions, |cell, distribution| cell.distribution = distribution);
         let cells = vary(cells, &self.clients, |cell, clients| cell.clients = clients);
         let cells = vary(cells, &self.partitions, |cell, partitions| cell.partitions = partitions);
         let cells = vary(cells, &self.value_bytes, |cell, bytes| cell.value_bytes = bytes);
+
         let rates: Vec<Option<u32>> = self.rates.iter().copied().map(Some).collect();
         let rates = if rates.is_empty() { vec![None] } else { rates };
         let mut cells: Vec<Cell> =

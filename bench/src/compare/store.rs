@@ -261,5 +261,6 @@ async fn connect(running: &mut Running, way: Way, count: usize, seed: u64) -> Re
             }
         }
     }
+
     Ok(connections)
 }

@@ -242,6 +242,7 @@ fn embedded(report: &Report) -> Vec<Figure> {
         let asked = (Way::Embedded, operation, clients, None);
         report.rows.iter().find(|row| (row.cell.way, row.cell.operation, row.cell.clients, row.cell.rate) == asked)
     };
+
     let figure = |name: &str, value, limit, note: &str| Figure {
         experiment: Way::Embedded.name(),
         name: name.to_owned(),
@@ -250,10 +251,12 @@ fn embedded(report: &Report) -> Vec<Figure> {
         limit,
         note: note.to_owned(),
     };
+
     let get = find(Operation::Get, 64).and_then(|row| row.spread(|round| round.server_cpu_us)).map(|cpu| {
         let note = "CPU of all three nodes and of the callers";
         figure("get, 64 clients: CPU for one", cpu.median, Limit::None, note)
     });
+
     let put = find(Operation::Put, 1).and_then(|row| row.spread(|round| Some(round.p50_us))).map(|p50| {
         let machine = &report.machine;
         let most = (2 * machine.disk.fdatasync_p50_us) as f64 + machine.loopback_p50_us;

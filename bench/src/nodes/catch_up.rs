@@ -133,11 +133,13 @@ async fn under_load(bench: &mut Bench<'_>, servers: &mut Servers, client: &Clien
     let roles = roles(servers, client).await?;
     wipe(servers, roles).await?;
     bench.say("the wiped node starts again, the rate cap is the default");
+
     let mut writers = Writers::start(client, WRITERS, Duration::ZERO, bench.plan.seed);
     let mut turns = Turns::new(roles.victim);
     let seen = catch_up(bench, servers, client, roles, Some(&mut turns)).await?;
     let (began, ended) = seen.stream.ok_or_else(|| Failure::new("no snapshot was seen under way: use more --gigabytes"))?;
     let whole = writers.between(began, ended);
+
     let (flowing, held) = turns.rates(&writers)?;
     let first_error = writers.finish().await?;
     let note = format!(
@@ -151,8 +153,10 @@ async fn under_load(bench: &mut Bench<'_>, servers: &mut Servers, client: &Clien
         whole.failed,
         first_error.map(|error| format!(" ({error})")).unwrap_or_default()
     );
+
     let part = flowing.writes / held.writes;
     bench.note("the sender's writes while it streams, of those without", (part, ""), Limit::AtLeast(KEPT_MIN), note);
+
     let cap = kontiki::SnapshotOptions::default().bytes_per_second as f64 / 1e6;
     bench.note(
         "snapshot stream at the default cap",
@@ -169,14 +173,17 @@ async fn as_fast_as_it_goes(bench: &mut Bench<'_>, servers: &mut Servers, client
     servers.stop_node(roles.victim).await?;
     let directory = servers.settings().data_dir(roles.victim);
     bench.say("copying the tables of the stopped node over loopback");
+
     let copying = tokio::task::spawn_blocking(move || copy::over_loopback(&directory));
     let copied = copying.await.map_err(Failure::doing("the copy ended early"))??;
     remove(servers, roles.victim)?;
     bench.say("the wiped node starts again, without a rate cap");
+
     let seen = catch_up(bench, servers, client, roles, None).await?;
     let bytes = bench.plan.bytes as f64;
     let copy_mb = copied.rate() / 1e6;
     let whole_mb = bytes / seen.took.as_secs_f64() / 1e6;
+
     let note = format!(
         "{:.2} GB of rows, {:.1} s from the start of the process until every partition had its replicas; beside it: {:.2} GB of tables copied \
          over loopback with an fsync at the end in {:.1} s; the default cap of {} MiB/s was off",
@@ -187,11 +194,13 @@ async fn as_fast_as_it_goes(bench: &mut Bench<'_>, servers: &mut Servers, client
         kontiki::SnapshotOptions::default().bytes_per_second >> 20
     );
     bench.note("catch-up of a wiped replica", (whole_mb, "MB/s"), Limit::AtLeast(COPY_FRACTION_MIN * copy_mb), note);
+
     if let Some((began, ended)) = seen.stream {
         let rate = seen.streamed_bytes as f64 / (ended - began).as_secs_f64().max(0.001) / 1e6;
         bench.note("of that the stream alone", (rate, "MB/s"), Limit::Beside(copy_mb), "");
     }
     bench.note("memory of the sender, growth", (seen.sender.growth_mb(), "MB"), Limit::AtMost(GROWTH_MB_MAX), seen.sender.note());
+
     let note = format!("{}; before: when it had joined", seen.receiver.note());
     bench.note("memory of the receiver, growth", (seen.receiver.growth_mb(), "MB"), Limit::AtMost(GROWTH_MB_MAX), note);
     Ok(())
@@ -223,12 +232,14 @@ async fn catch_up(
         let without = map.partitions.iter().all(|partition| partition.replica_on(roles.was).is_none());
         without && watch::is_settled(map, NODES as usize)
     };
+
     let sender = servers.pid(roles.leader)?;
     let mut seen = CatchUp::default();
     let sent_before = watch::gauge(&http, "snapshots_sent_bytes").await?;
     seen.sender.see(usage::resident_bytes(sender)?);
     let start = Instant::now();
     servers.start_node(roles.victim)?;
+
     let receiver = servers.pid(roles.victim)?;
     let mut said = start;
     loop {
@@ -239,22 +250,27 @@ async fn catch_up(
             seen.stream = Some((seen.stream.map_or(now, |(began, _)| began), now));
             seen.streamed_bytes = sent;
         }
+
         if let (Some(turns), Some(_)) = (&mut turns, seen.stream) {
             turns.look(servers, now, sent)?;
         }
         seen.sender.see(usage::resident_bytes(sender)?);
+
         let map = client.refresh_map().await.ok();
         if map.as_ref().is_some_and(|map| watch::node_at(map, &addr).is_some_and(|node| node != roles.was)) {
             seen.receiver.see(usage::resident_bytes(receiver)?);
         }
+
         if map.as_ref().is_some_and(|map| is_back(map)) {
             seen.took = start.elapsed();
             return Ok(seen);
         }
+
         if said.elapsed() > Duration::from_secs(5) {
             said = now;
             bench.say(format!("{:.2} of {:.2} GB sent", sent as f64 / 1e9, bench.plan.bytes as f64 / 1e9));
         }
+
         if start.elapsed() > BACK_WITHIN {
             return Err(Failure::new(format!("redundancy was not back after {BACK_WITHIN:?}; the map: {map:?}")));
         }

@@ -59,6 +59,7 @@ pub(super) async fn rows(bench: &Bench<'_>, client: &Client, from: u64, to: u64)
             }
         });
     }
+
     let start = Instant::now();
     let mut say = interval(SAY_EVERY);
     say.set_missed_tick_behavior(MissedTickBehavior::Skip);

@@ -59,23 +59,28 @@ async fn join(
     bench.say("a fourth node joins by one address");
     let start = Instant::now();
     servers.join_node(NODES + 1, addr, one_member)?;
+
     let new = |map: &PartitionMap| watch::node_at(map, addr);
     let asked = (&mut *servers, client);
     let listed = watch::map_until(asked, ("the new node is listed", start, WITHIN), |map| new(map).is_some()).await?;
     bench.note("start of the process to listed as active", (ms(listed), "ms"), Limit::AtMost(LISTED_MS_MAX), "");
+
     let votes = |map: &PartitionMap| {
         let voter = |node| move |replica: &kontiki::Replica| replica.node == node && replica.role == Role::Voter;
         new(map).is_some_and(|node| map.partitions.iter().any(|partition| partition.replicas.iter().any(voter(node))))
     };
+
     let asked = (&mut *servers, client);
     let serves = watch::map_until(asked, ("the new node serves a replica", start, WITHIN), votes).await?;
     bench.note("start of the process to its first replica that votes", (ms(serves), "ms"), Limit::AtMost(SERVES_MS_MAX), "");
+
     let fair = |map: &PartitionMap| {
         let held: Vec<usize> = (1..=NODES).map(NodeId).chain(new(map)).map(|node| watch::holds(map, node)).collect();
         let least = held.iter().min().copied().unwrap_or(0);
         let most = held.iter().max().copied().unwrap_or(0);
         held.len() as u64 == NODES + 1 && most - least <= 1 && watch::is_settled(map, NODES as usize)
     };
+
     let asked = (&mut *servers, client);
     let spread = watch::map_until(asked, ("replicas are spread over four nodes", start, WITHIN), fair).await?;
     let map = client.map();

@@ -44,12 +44,14 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
     for round in 1..=bench.plan.rounds {
         one(bench, (&mut servers, &client), &writers, &mut rounds, round).await?;
     }
+
     let first_error = writers.finish().await?;
     let Spread { median: stop, most: stop_worst, .. } = Spread::of(&rounds.stop_ms);
     let Spread { median: stall, most: stall_worst, .. } = Spread::of(&rounds.stall_ms);
     let Spread { median: quiet, most: quiet_worst, .. } = Spread::of(&rounds.quiet_ms);
     let all = |values: &[f64]| values.iter().map(|value| format!("{value:.0}")).collect::<Vec<_>>().join(" ");
     let count = rounds.stop_ms.len();
+
     bench.note("SIGTERM to end of process, median", (stop, "ms"), Limit::AtMost(STOP_MS_MAX), "");
     bench.note(
         "the same, worst",
@@ -58,6 +60,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
         format!("of {count}: {}", all(&rounds.stop_ms)),
     );
     bench.note("longest call of any client, median", (stall, "ms"), Limit::AtMost(STALL_MS_MAX), "");
+
     let note = format!(
         "of {count}: {}; {WRITERS} clients over {PARTITIONS} partitions; in the second before the signal the longest call took {quiet:.0} ms \
          (median of the rounds), {quiet_worst:.0} ms (worst)",
@@ -78,9 +81,11 @@ async fn one(
     let (node, led) = busiest(servers, client).await?;
     let quiet_from = Instant::now();
     sleep(BEFORE).await;
+
     let asked = Instant::now();
     let took = servers.stop_node(node.0).await?;
     sleep(AFTER).await;
+
     let quiet = writers.between(quiet_from, asked);
     let seen = writers.between(asked, Instant::now());
     bench.say(format!(
@@ -93,6 +98,7 @@ async fn one(
         seen.acknowledged,
         seen.failed
     ));
+
     rounds.stop_ms.push(took.as_secs_f64() * 1000.0);
     rounds.stall_ms.push(seen.longest_ms);
     rounds.quiet_ms.push(quiet.longest_ms);

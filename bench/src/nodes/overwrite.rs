@@ -37,6 +37,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
     let mut prepared = bench.cluster(3, 0, 1)?;
     prepared.settings.flags = vec!["--retention".to_owned(), RETENTION.to_owned()];
+
     let (mut servers, client) = bench.start(&prepared).await?;
     let writes = bench.plan.overwrites.div_ceil(WRITE_KEYS);
     let (most, took) = overwrite(bench, &mut servers, &client, writes).await?;
@@ -53,6 +54,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
         ),
     );
     bench.note("most log on a node", (most.log as f64 / 1e6, "MB"), Limit::AtMost(LOG_BYTES_MAX as f64 / 1e6), "");
+
     let start = Instant::now();
     let settled = loop {
         servers.check()?;
@@ -62,6 +64,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
         }
         tokio::time::sleep(LOOK_EVERY).await;
     };
+
     bench.note(
         "data on a node when nobody writes any more",
         (settled.data as f64 / 1e6, "MB"),
@@ -72,6 +75,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
             KEYS as f64 * (VALUE_BYTES + 16) as f64 / 1e6
         ),
     );
+
     Ok(())
 }
 
@@ -95,11 +99,13 @@ async fn overwrite(bench: &Bench<'_>, servers: &mut Servers, client: &Client, wr
             }
         });
     }
+
     let start = Instant::now();
     let mut most = Used::default();
     let mut looks = 0_u32;
     let mut look = interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
     loop {
         tokio::select! {
             writer = writers.join_next() => match writer {

@@ -47,9 +47,11 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
     let mut medians = Vec::new();
     let mut stops = Vec::new();
     let mut from = 0;
+
     for (to, size) in [(few, "little"), (all, "much")] {
         fill::rows(bench, &client, from, to).await?;
         from = to;
+
         // Sync now. Otherwise the kernel writes back gigabytes half a minute later, every fsync waits for that, and the
         // measurement is distorted.
         tokio::task::spawn_blocking(nix::unistd::sync).await.map_err(Failure::doing("waiting for the disk"))?;
@@ -63,6 +65,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
                 note,
             );
         }
+
         watch::compacted(bench, &mut servers, &http).await?;
         for end in [End::Terminated, End::Killed] {
             stops.clear();
@@ -80,6 +83,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
             medians.push((end, size, took));
         }
     }
+
     let megabytes = |rows: u64| rows as f64 * fill::ROW_BYTES as f64 / 1e6;
     for (end, size, took) in &medians {
         let Spread { median, most: worst, .. } = Spread::of(took);
@@ -89,6 +93,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
             Some((_, _, little)) if *size == "much" => Limit::AtMostMeasured(TOLERANCE * Spread::of(little).median),
             _ => Limit::AtMost(READY_MS_MAX),
         };
+
         let name = format!("ready after {}, {bytes:.0} MB on disk, median", end.name());
         let times = took.iter().map(|ms| format!("{ms:.0}")).collect::<Vec<_>>().join(" ");
         let note = match limit {
@@ -101,6 +106,7 @@ pub(super) async fn run(bench: &mut Bench<'_>) -> Result<(), Failure> {
         };
         bench.note(name, (median, "ms"), limit, note);
     }
+
     Ok(())
 }
 

@@ -33,15 +33,18 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
     let cluster = run.filled(kept, &FLAGS).await?;
     let keyspace = run.large_rows();
     cluster.make_one_partition(run).await?;
+
     let library = cluster.library();
     let mut figures = Vec::new();
     for (what, is_wiped) in [("a node that was away", false), ("a wiped node", true)] {
         if !is_wiped && run.plan.away_for == 0 {
             continue;
         }
+
         let leaders = leaders::of_user_partitions(&cluster.client).await?;
         let node = (1..=NODES).find(|node| !leaders.contains(node)).ok_or_else(|| Failure::new("there is no follower"))?;
         (run.say)(&format!("{what}: node {node}"));
+
         let mut log = Tail::of(&cluster.log(node))?;
         let is_done = Cell::new(false);
         let absence = async {
@@ -53,6 +56,7 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
         let received_bytes = watch::gauge(&cluster.http(node), "snapshots_received_bytes").await?;
         let received = received_bytes as f64 / 1e9;
         let of = |name: &str, value, unit, limit| run.figure("catch-up", format!("{what}: {name}"), value, unit, limit);
+
         // A snapshot also holds old versions: those within the one-minute retention, and those that the garbage collection
         // horizon has not reached yet. Even older ones may fill a quarter of the table files before they are reclaimed.
         let one_transfer = run.plan.gigabytes * 1.05 / 0.75 + 90.0 * WRITTEN_BYTES_PER_SECOND / 1e9;
@@ -62,6 +66,7 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
             of("failed calls", writes.failed as f64, "calls", Limit::AtMost(0.0)),
             of("longest pause of writes", writes.longest_pause.as_secs_f64() * 1000.0, "ms", Limit::AtMost(250.0)),
         ]);
+
         for (name, bytes) in by_partition(&log.appended()?, received_bytes) {
             figures.push(of(&name, bytes as f64, "B", Limit::None));
         }

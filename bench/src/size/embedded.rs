@@ -42,6 +42,7 @@ async fn in_turns(run: &Run<'_>, node: &Node, directory: &Path) -> Result<Vec<Fi
     let library = [Connection::Library(node.client())];
     (run.say)(&format!("writing {keys} keys to an embedded node and to RocksDB"));
     fill(run, &library[0], &keyspace, 0).await?;
+
     let db = tokio::task::block_in_place(|| filled_database(&their_tables[0], keys, seed))
         .map_err(Failure::doing("filling RocksDB"))?;
     let mut rates = Vec::new();
@@ -54,6 +55,7 @@ async fn in_turns(run: &Run<'_>, node: &Node, directory: &Path) -> Result<Vec<Fi
         rates.push(ours);
         ratios.push(ours / theirs);
     }
+
     Ok(vec![
         run.figure("embedded", "get", Spread::of(&rates).median, "per second", Limit::None),
         run.figure("embedded", "get, times RocksDB", Spread::of(&ratios).median, "times", Limit::AtLeast(0.5)),

@@ -34,6 +34,7 @@ pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keys
     let (batch_rows, loaders) = if value_bytes <= SMALL_VALUE_BYTES { SMALL_BATCHES } else { LARGE_BATCHES };
     let start = Instant::now();
     let next = Cell::new(from);
+
     let failed_calls = Cell::new(0);
     let said = Cell::new(start);
     let load = async |loader: u64| {
@@ -52,14 +53,17 @@ pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keys
                 failed_calls.set(failed_calls.get() + 1);
                 attempts += 1;
             }
+
             if said.get().elapsed() > SAY_EVERY {
                 said.set(Instant::now());
                 (run.say)(&format!("{first} of {count} keys written"));
             }
         }
+
         Ok(())
     };
     try_join_all((0..loaders).map(&load)).await?;
+
     let megabytes = (count - from) as f64 * (workload::KEY_BYTES + value_bytes) as f64 / 1e6;
     Ok(Filled { megabytes_per_second: megabytes / start.elapsed().as_secs_f64(), failed_calls: failed_calls.get() })
 }

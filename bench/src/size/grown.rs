@@ -117,15 +117,18 @@ async fn settled(run: &Run<'_>, cluster: &mut Cluster) -> Result<(Duration, usiz
         };
         let user: Vec<_> = map.partitions.iter().filter(|partition| partition.id != PartitionId::SYSTEM).cloned().collect();
         let members = map.nodes.iter().filter(|node| node.state.is_member()).count() as u64;
+
         if user != before {
             let nodes: Vec<Vec<u64>> = user.iter().map(|of| of.replicas.iter().map(|replica| replica.node.0).collect()).collect();
             (run.say)(&format!("after {} s, the partitions are on the nodes {nodes:?}", start.elapsed().as_secs()));
         }
+
         if user != before || members < NODES_MAX || !watch::is_settled(&map, NODES as usize) {
             changed = Instant::now();
             before = user;
             continue;
         }
+
         let sizes: BTreeMap<PartitionId, u64> =
             reports.iter().filter_map(|report| Some((report.descriptor.id, report.figures.as_ref()?.size_bytes))).collect();
         if changed.elapsed().as_secs() >= run.plan.settled_after && user.iter().all(|partition| sizes.contains_key(&partition.id))
@@ -137,5 +140,6 @@ async fn settled(run: &Run<'_>, cluster: &mut Cluster) -> Result<(Duration, usiz
             return Ok((changed - start, user.len(), bytes.into_values().collect()));
         }
     }
+
     Err(Failure::new(format!("replicas were still being split or moved after {SETTLES_WITHIN:?}")))
 }

@@ -35,11 +35,13 @@ async fn import(run: &Run<'_>) -> Result<Vec<(&'static str, f64, &'static str, L
         nix::unistd::sync();
         device.as_ref().and_then(Device::written_bytes)
     };
+
     let at_start = written();
     let start = Instant::now();
     let filled = fill(run, &cluster.library()[0], &run.large_rows(), 0).await?;
     let at_end = written();
     cluster.await_compactions(run).await?;
+
     let pids = cluster.servers.pids();
     let peaks: Vec<u64> = pids.iter().copied().map(usage::peak_resident_bytes).collect::<Result<_, _>>()?;
     let mut results = vec![
@@ -48,6 +50,7 @@ async fn import(run: &Run<'_>) -> Result<Vec<(&'static str, f64, &'static str, L
         ("processor time of the nodes", usage::Usage::of(&pids)?.cpu.as_secs_f64(), "s", Limit::None),
         ("peak memory of a node", peaks.into_iter().max().unwrap_or(0) as f64 / 1e6, "MB", Limit::None),
     ];
+
     (run.say)(&format!("{} calls failed and were repeated", filled.failed_calls));
     for (name, bytes, target) in [
         ("written by a node during the import", at_end, Limit::None),

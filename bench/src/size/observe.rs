@@ -41,6 +41,7 @@ pub(super) async fn tracing(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     for cluster in &clusters {
         super::fill::fill(run, &cluster.library()[0], &keyspace, 0).await?;
     }
+
     for operation in OPERATIONS {
         let mut ratios = Vec::new();
         for round in 0..run.plan.rounds {
@@ -54,6 +55,7 @@ pub(super) async fn tracing(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
         let name = format!("{} with one call in a hundred traced", operation.name());
         figures.push(run.figure("tracing", name, Spread::of(&ratios).median, "times", Limit::AtLeast(0.97)));
     }
+
     let batches = batches.load(Ordering::Relaxed) as f64;
     figures.push(run.figure(
         "tracing",
@@ -96,6 +98,7 @@ pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
         span.finding.map_or(Ok(()), |finding| Err(Failure::new(format!("the check has failed: {}", finding.detail))))?;
         bytes += span.bytes;
     }
+
     figures.push(run.figure(
         "checks",
         "a check on request",
@@ -103,12 +106,15 @@ pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
         "MB/s",
         Limit::None,
     ));
+
     for operation in OPERATIONS {
         rates.push(LOAD_SHARE * rate(&run.turn(&library, &keyspace, operation, 0).run().await?)?);
     }
+
     // Choose a period of about half the time that one pass over the data takes. A much shorter period would also shrink the key
     // ranges (spans) that are checked in one step, and each step costs two log entries.
     let period = format!("{}s", (bytes / TWICE_THE_PACE).max(1));
+
     // For each operation, the 99th percentile latencies of all rounds without a check, and of those with one.
     let mut latencies: [[Vec<f64>; 2]; 2] = Default::default();
     for round in 1..=run.plan.rounds {
@@ -124,6 +130,7 @@ pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
             }
         }
     }
+
     for (operation, [without, with]) in OPERATIONS.into_iter().zip(&latencies) {
         let name = format!("{} during a check, 99th percentile", operation.name());
         figures.push(run.figure(
@@ -134,6 +141,7 @@ pub(super) async fn checks(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
             Limit::AtMost(1.1),
         ));
     }
+
     Ok(figures)
 }
 

@@ -115,6 +115,7 @@ async fn sample(cluster: &Cluster, puts: &Puts, is_done: &Cell<bool>) -> Result<
             [&puts.completed, &puts.worst_since_due_ms, &puts.worst_since_sent_ms].map(|count| count.swap(0, Relaxed));
         let mut cells = vec![("at s", format!("{:.1}", at.as_secs_f64())), ("puts", completed.to_string())];
         cells.extend([("worst ms", worst_ms.to_string()), ("since sent", sent_ms.to_string())]);
+
         // A missing reading is shown as `?`, and the increase in that second is included in the next reading.
         let mut column = |heading, is_increase: bool, values: Vec<Option<f64>>| {
             let shown = values.into_iter().enumerate().map(|(index, value)| match value {
@@ -124,27 +125,33 @@ async fn sample(cluster: &Cluster, puts: &Puts, is_done: &Cell<bool>) -> Result<
             });
             cells.push((heading, shown.collect::<Vec<_>>().join("/")));
         };
+
         let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
         for (heading, field) in [("idle ms", 4), ("iowait ms", 5), ("steal ms", 8)] {
             column(heading, true, vec![machine_ms(&stat, field)]);
         }
+
         let cpu_ms = |pid: u32| Usage::of(&[pid]).ok().map(|usage| usage.cpu.as_millis() as f64);
         column("callers ms", true, vec![cpu_ms(std::process::id())]);
         column("nodes ms", true, pids.iter().copied().map(cpu_ms).collect());
+
         for (heading, name) in [("compaction ms", "rocksdb:low"), ("flush ms", "rocksdb:high")] {
             column(heading, true, pids.iter().map(|pid| threads_ms(*pid, name)).collect());
         }
+
         let scrape = async |node| timeout(SCRAPE_WITHIN, watch::http(&cluster.http(node), "/metrics")).await.ok()?.ok();
         let scraped = join_all((1..=NODES).map(scrape)).await;
         for (heading, name, factor, is_increase) in METRICS {
             column(heading, is_increase, scraped.iter().map(|answer| Some(factor * sum(&answer.as_ref()?.1, name)?)).collect());
         }
+
         let mut logged = Vec::new();
         for (node, log) in &mut logs {
             let text = log.appended()?;
             let kept = text.lines().filter(|line| LOGGED.iter().any(|words| line.contains(words)));
             logged.extend(kept.map(|line| format!("at {:.1} s, n{node}: {line}", at.as_secs_f64())));
         }
+
         seconds.push(Second { worst_ms, cells, logged });
         if is_last {
             // Drop the first sample, which only sets the totals from which the increases are computed.

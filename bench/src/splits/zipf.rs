@@ -66,6 +66,7 @@ async fn watch(run: &Run<'_>, cluster: &mut Cluster) -> Outcome<Vec<Figure>> {
             leaders = now;
         }
     }
+
     let (priced, used) = window(cluster).await?;
     let unevenness = |loads: &[u64]| (loads.iter().max().unwrap_or(&0) * NODES) as f64 / loads.iter().sum::<u64>() as f64;
     let of = |name: &str, value, unit, limit| figure("zipf", name, value, unit, limit);

@@ -52,6 +52,7 @@ pub(super) async fn feeds(link: &Link, prefixes: Vec<String>) -> Outcome<Vec<Fee
             for _ in &prefixes {
                 answers.message().await?.filter(|answer| answer.created).ok_or("etcd has not begun a watch")?;
             }
+
             let stamps = answers.map(|answer| match answer? {
                 answer if answer.canceled => Err(format!("etcd has ended a watch: {}", answer.cancel_reason).into()),
                 answer => Ok(answer.events.iter().filter_map(|it| it.kv.as_ref()).map(|row| stamp_of(&row.value)).collect()),

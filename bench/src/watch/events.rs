@@ -54,16 +54,19 @@ async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, shares
         (_, 1) => format!("{links} watchers"),
         _ => format!("{} watchers on {links} connections", u64::from(links) * each),
     };
+
     let listening = store.links(links as usize, At::All).await?;
     let rows = Rows { letter, shares, value_bytes: VALUE_BYTES };
     let mut audience = Audience::gather(&listening, each, |number| rows.share(number), times_lag).await?;
     let mut writers = Writers::start(&store.for_callers().await?, rows, rate);
     sleep(plan.window() / 4).await;
     audience.take()?;
+
     let began = Instant::now();
     let puts = writers.done()?;
     let used = Usage::of(&store.pids())?;
     sleep(plan.window()).await;
+
     // On a busy machine, a short measurement window may see no put or event, so extend the window until they occur.
     let mut heard = audience.take()?;
     while writers.done()? == puts || (links > 0 && heard.events == 0) {
@@ -73,6 +76,7 @@ async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, shares
         sleep(LOOK_EVERY).await;
         heard.add(&audience.take()?)?;
     }
+
     let per_second = |count: u64| count as f64 / began.elapsed().as_secs_f64();
     let puts_per_second = per_second(writers.done()? - puts);
     let events_per_second = per_second(heard.events);
@@ -176,6 +180,7 @@ pub(super) async fn memory(plan: &Plan, store: &mut Store, is_watched: bool) -> 
     let (deaf, reading) = links.split_at_checked(deaf as usize).unwrap_or_default();
     let _unread =
         futures::future::try_join_all(deaf.iter().map(|link| feeds(link, vec![rows.letter.into(); SHARING as usize]))).await?;
+
     let mut audience = Audience::gather(reading, SHARING, |number| rows.share(number), false).await?;
     let mut writers = Writers::start(&store.for_callers().await?, rows, None);
     let until = Instant::now() + Duration::from_secs(plan.write_within);
@@ -189,11 +194,13 @@ pub(super) async fn memory(plan: &Plan, store: &mut Store, is_watched: bool) -> 
         most = most.max(now.iter().sum());
         growth = now.iter().zip(&idle).fold(growth, |growth, (now, idle)| growth.max(now.saturating_sub(*idle)));
     }
+
     audience.take()?;
     let sample = |name: &str, bytes: u64, target| Sample::new(name, bytes as f64 / 1e6, "MB", target);
     if !is_watched {
         return Ok(vec![sample("growth of a node without watchers", growth, Target::Own(Limit::None))]);
     }
+
     Ok(vec![
         sample("written", written, Target::Own(Limit::None)),
         sample("peak of three nodes", most, Target::TimesEtcd(AtMost(0.2))),

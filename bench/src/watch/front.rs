@@ -50,6 +50,7 @@ async fn per_second(plan: &Plan, links: &[Link], pool: &Bytes, keys: Keys, puts:
             let mut done = 0_u32;
             let own = key(number);
             connection.put(own.clone(), keys.value(&pool, 0)).await?;
+
             let mut dice = number;
             while Instant::now() < until || done == 0 {
                 dice = mix(dice);
@@ -107,6 +108,7 @@ pub(super) async fn list(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
     let mut client = KvClient::new(channel);
     let all = Bytes::from_static(&[0]);
     let mut asked = RangeRequest { key: all.clone(), range_end: all, limit: PAGE_KEYS, ..Default::default() };
+
     let began = Instant::now();
     let mut listed = 0;
     loop {
@@ -118,10 +120,12 @@ pub(super) async fn list(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
             asked.revision = page.header.as_ref().ok_or("a page has no header")?.revision;
         }
     }
+
     let rate = listed as f64 / began.elapsed().as_secs_f64();
     if listed != plan.listed {
         return Err(format!("{listed} of {} keys were listed", plan.listed).into());
     }
+
     Ok(vec![Sample::new(
         format!("keys listed of {listed}, in pages of {PAGE_KEYS}"),
         rate,

@@ -69,6 +69,7 @@ impl Store {
             nodes.leader().await?;
             return Ok(Self { nodes: Nodes::Etcd(nodes), _directory: directory });
         }
+
         let (members, fronts) = Members::on_loopback(6)?.halves();
         let settings = ClusterSettings {
             binary: server.to_owned(),
@@ -79,6 +80,7 @@ impl Store {
             http: None,
             flags: vec![],
         };
+
         let mut servers = Servers::start(settings, &[])?;
         for (node, front) in fronts.all() {
             if let Some(flags) = front_flags {
@@ -86,6 +88,7 @@ impl Store {
             }
             servers.start_node(*node)?;
         }
+
         let client = connect(&mut servers).await?;
         processes::wait_until_served(&mut servers, &client, 3).await?;
         let nodes = if front_flags.is_some() { Nodes::Front(servers, fronts) } else { Nodes::Kontiki(servers) };

@@ -18,6 +18,7 @@ async fn every_part_gives_its_figures() {
         listed: 1100,
         keys: 300,
     };
+
     let directory = tempfile::tempdir().expect("a directory");
     let run =
         Run { plan: &plan, server, directory: directory.path().into(), etcd: Etcd::find(None), say: &|line| println!("{line}") };
@@ -25,6 +26,7 @@ async fn every_part_gives_its_figures() {
     ended.expect("no part fails");
     let counts = Part::value_variants().iter().map(|part| figures.iter().filter(|it| it.experiment == part.name()).count());
     assert_eq!(counts.collect::<Vec<_>>(), [5, 6, 1, 1, 3, 4, 6, 1, 2]);
+
     // CPU time is counted in ticks and memory in pages, so such a short run may measure zero of either.
     let mut counted = figures.iter().filter(|it| !["processor time", "growth"].iter().any(|name| it.name.starts_with(name)));
     assert!(counted.all(|figure| figure.value > 0.0 && figure.value.is_finite()), "{figures:#?}");

@@ -148,6 +148,7 @@ async fn check(
         Some(dir) => Some(blocking(move || Stored::open(&dir.check().and_then(|()| dir.resolved())?)).await?),
         None => None,
     };
+
     // Refresh the partition map, because the backup's contents depend on the cluster level (feature version) in it. An embedded
     // client's map is empty before its first call.
     client.refresh_map().await?;
@@ -160,12 +161,14 @@ async fn check(
                 "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"
             )));
         }
+
         if checks_chain && !dir.shares_store(to) {
             return Err(usage(format!(
                 "the base {dir} is in another store than {to}, where a restore would not find it; keep a chain in one bucket or \
                  on local disks, or give --skip-chain-check"
             )));
         }
+
         if checks_chain {
             blocking(move || Chain::to_continue(&dir)).await.map_err(broken_chain)?;
         }

@@ -155,12 +155,14 @@ fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<S
         let is_withheld = is_refusal(error) && !error.message().contains(ARCHIVED) && files.items.contains_key(WRITER);
         is_withheld || error.message().contains(TOO_NEW)
     });
+
     let differs = files.items.contains_key(DIFFERS);
     let (backup, mut problem) = match opened {
         Some(Ok(backup)) => (Some(backup), differs.then(|| difference(&dir))),
         Some(Err(error)) => (None, Some(problem_of(error, &dir)?)),
         None => (None, Some("it is unfinished".to_owned())),
     };
+
     let mut is_modified = false;
     for part in backup.iter().flat_map(|backup| &backup.manifest.parts) {
         match files.part(&part.file) {
@@ -170,6 +172,7 @@ fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<S
             _ => problem = Some(format!("the part {} is missing, or has another length than it was written with", part.file)),
         }
     }
+
     Ok(Found {
         name: name.to_owned(),
         dir,

@@ -39,6 +39,7 @@ pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Repor
         let first = first_revision(&client, revision).await?;
         imports.insert(id, Target::begin(client, 0, first).await?);
     }
+
     let mut open = None::<(NamespaceId, Batch)>;
     let mut under_way = FuturesUnordered::<Writing>::new();
     let mut copied = Copied::default();
@@ -53,6 +54,7 @@ pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Repor
             import.push(row.into_pair().ok_or_else(|| bad_file("a row of a pinned namespace is truncated"))?).await?;
             continue;
         }
+
         let batch = match open.take() {
             Some((of, batch)) if of == namespace && batch.takes(&row) => batch,
             full => {
@@ -61,20 +63,24 @@ pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Repor
             }
         };
         open = Some((namespace, batch.with(row)));
+
         while under_way.len() > WRITES_AT_ONCE {
             copied += under_way.next().await.transpose()?.unwrap_or_default();
             reporter.progress(copied);
         }
     }
+
     under_way.extend(open.map(|(_, batch)| batch.write()));
     while let Some(written) = under_way.next().await {
         copied += written?;
         reporter.progress(copied);
     }
+
     for mut import in imports.into_values() {
         import.flush().await?;
         import.finish().await?;
     }
+
     reporter.progress(copied);
     Ok(copied.rows)
 }

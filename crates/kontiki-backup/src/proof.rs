@@ -107,6 +107,7 @@ pub(crate) async fn compare(
     let mut namespaces = manifest.namespaces();
     let pinned = manifest.pinned();
     namespaces.retain(|namespace| depth == Depth::Values || !pinned.contains_key(&namespace.id));
+
     let (sender, pages) = mpsc::channel(PAGES_WAITING_MAX);
     let abandoned = CancellationToken::new();
     let _until_dropped = abandoned.clone().drop_guard();
@@ -114,6 +115,7 @@ pub(crate) async fn compare(
     let scratch = scratch.map(PathBuf::from);
     let ids = namespaces.iter().map(|namespace| namespace.id).collect();
     let counting = blocking(move || tally(&own, ids, scratch.as_deref(), pages, depth, &|| !abandoned.is_cancelled()));
+
     let reading = async move {
         for namespace in namespaces {
             let reader = Reader { client: client.namespace_of(&namespace), pages: sender.clone(), pace };
@@ -149,6 +151,7 @@ fn tally(
             }
             tally.count(same.as_ref(), Some(live), &page, depth);
         }
+
         while let Some(row) = saved.take_if(|row| page.ends == Some(key::namespace_of(&row.key))) {
             tally.count(Some(&row), None, &page, depth);
             saved = rows.next().transpose()?;

@@ -111,16 +111,19 @@ impl Restore {
         let dir = &chain.newest().dir;
         let manifest = &chain.newest().manifest;
         client.refresh_map().await?;
+
         if let Some(other) = client.cluster().filter(|cluster| *cluster != manifest.cluster) {
             let own = manifest.cluster;
             return Err(usage(format!(
                 "{dir} is a backup of the cluster {own}, and this is {other}; give the --endpoints of {own}"
             )));
         }
+
         let tally = compare(client, &chain, Depth::Values, Pace::default(), None).await.map_err(|error| match error.kind() {
             ErrorKind::Version => error.with_advice("compare a backup that is younger than the servers' --retention"),
             _ => error,
         })?;
+
         if let Some(first) = &tally.first {
             let namespace = manifest.namespaces().into_iter().find(|namespace| namespace.id == key::namespace_of(first));
             return Err(bad_file(format!(
@@ -130,6 +133,7 @@ impl Restore {
                 namespace.map(|namespace| namespace.name).unwrap_or_default()
             )));
         }
+
         if tally.equal == 0 && tally.skipped > 0 {
             return Err(usage(format!("the cluster has deleted or compacted all rows of {dir}; compare a newer backup")));
         }

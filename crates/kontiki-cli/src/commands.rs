@@ -61,6 +61,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
     let connect = async || connect(&endpoints, timeout, credentials()?).await;
     let namespace = namespace.as_deref();
     let with_keys = async || Ok::<_, Stop>(connect().await?.namespace(namespace.unwrap_or(DEFAULT_NAME)).await?);
+
     match task {
         Task::Server(settings) => server::run(*settings).await,
         Task::Local(asked) => local::run(asked, timeout, output).await,

@@ -202,6 +202,7 @@ impl ServerSettings {
         let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
             Failure::config("no data directory is given: use --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file")
         })?;
+
         let node_id = from.one("node_id", args.node_id, file.node_id);
         let members = from.several("members", args.members, file.members);
         let (members, join) = one_of(members, from.several("join", args.join, file.join))?;
@@ -213,6 +214,7 @@ impl ServerSettings {
                 "{node_id} is given with {join}: a node that joins is given its number; leave it out"
             )));
         }
+
         let partitions = from.one("partitions", args.partitions, file.partitions);
         let (partitions, boundaries) = one_of(partitions, from.several("boundaries", args.boundaries, file.boundaries))?;
         let partitioning = match (partitions, boundaries) {
@@ -222,11 +224,13 @@ impl ServerSettings {
             (Some(partitions), None) => Some(InitialPartitioning::Even(partitions.parse(amounts::count)?)),
             (None, None) => None,
         };
+
         let listen = from.one("listen", args.listen, file.listen);
         let advertise = from.one("advertise", args.advertise, file.advertise);
         let is_tls_only = [&listen, &advertise, &members, &join].into_iter().any(is_https);
         let listen = read(listen, |typed| addresses::listened(typed, Some(PORT)))?;
         let listen = listen.unwrap_or_else(|| format!("127.0.0.1:{PORT}"));
+
         // If the advertised address has no port, it gets the port of the listen address.
         let port = addresses::port_of(&listen).filter(|port| *port > 0);
         let http = from.one("http", args.http, file.http);
@@ -236,6 +240,7 @@ impl ServerSettings {
         let spread_leaders = from.one("spread_leaders", args.spread_leaders, file.spread_leaders);
         let cluster_name = from.one("cluster_name", args.cluster_name, file.cluster_name);
         let log_format = from.one("log_format", None, file.log_format);
+
         let word = |typed: &str| LogFormat::from_str(bare(typed), true).map_err(|_| "give text or json".to_owned());
         let raft = read(from.one("heartbeat", args.heartbeat, file.heartbeat), raft_timers)?.unwrap_or_default();
         let rules_max_age = from.one("rules_max_age", args.rules_max_age, file.rules_max_age);

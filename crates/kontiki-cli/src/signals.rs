@@ -116,6 +116,7 @@ pub fn raise_default(signal: Signal) {
 pub fn start(is_lock_supervisor: bool) -> io::Result<()> {
     let handled = SigSet::from_iter(HANDLED);
     handled.thread_block()?;
+
     let source = Source::open(&handled)?;
     let ignored = ignored();
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
@@ -128,6 +129,7 @@ pub fn start(is_lock_supervisor: bool) -> io::Result<()> {
                 Some(received) => received,
                 None => continue,
             };
+
             // A script starts its background commands with SIGINT ignored, to protect them from Ctrl-C. An explicit `kill -INT`
             // must still work, so only a SIGINT from the terminal is ignored.
             let is_ignored = ignored.contains(signal) && (signal != SIGINT || is_typed);
@@ -138,6 +140,7 @@ pub fn start(is_lock_supervisor: bool) -> io::Result<()> {
             }
         }
     })?;
+
     Ok(())
 }
 

@@ -201,19 +201,23 @@ mod tests {
     #[test]
     fn levels_and_tokens_read_back() {
         assert_eq!(level("linearizable"), Ok(ReadLevel::Linearizable));
+
         for typed in ["stale:250", "stale:250ms", "stale:0.25s", "Stale: 250", "bounded-stale:250"] {
             assert_eq!(level(typed), Ok(ReadLevel::BoundedStale { age_ms_max: 250 }), "{typed}");
         }
         assert_eq!(level("stale:0"), Ok(ReadLevel::BoundedStale { age_ms_max: 0 }));
         assert_eq!(level("snapshot:7"), Ok(ReadLevel::Snapshot(Version(7))));
+
         let mut expected = Token::default();
         expected.observe(PartitionId(2), Version(9));
         expected.observe(PartitionId(10), Version(11));
         assert_eq!(level("at-least:2@9,p10@11"), Ok(ReadLevel::AtLeast(expected.clone())));
         assert_eq!(token(&show_token(&expected)), Ok(expected.clone()));
+
         expected.cluster = Some(ClusterId([7; 16]));
         assert_eq!(show_token(&expected), "07070707-0707-0707-0707-070707070707/2@9,10@11");
         assert_eq!(token(&show_token(&expected)), Ok(expected));
+
         for bad in [
             "",
             "stale",

@@ -149,12 +149,14 @@ impl Client {
                 "no address is given; give the client at least one, such as 127.0.0.1:7601",
             ));
         }
+
         let dial = secured(dial, &options)?;
         for addr in &seeds {
             // An invalid address fails immediately instead of after the timeout.
             Remote::over(addr, Arc::clone(&dial), &options)
                 .map_err(|error| Error::with_source(ErrorKind::Config, error.to_string(), error))?;
         }
+
         let shared = Arc::new_cyclic(|client| {
             let known = KnownCluster::default();
             let known = move || known.clone();

@@ -233,9 +233,11 @@ impl Remote {
                 Reject::invalid(format!("address `{addr}` has no port; give it as host:port, such as 10.0.0.7:7601")).into()
             );
         }
+
         let activity = Arc::<Activity>::default();
         let greeting = Greeting::default();
         activity.enable_reports();
+
         let keep_alive = KeepAlive::new(options.keep_alive_interval, options.keep_alive_timeout);
         let connector = service_fn({
             let connector = Connector::new(dial, addr, options.connect_timeout);
@@ -251,6 +253,7 @@ impl Remote {
                 }
             }
         });
+
         let channel = Http2::CLIENT.channel(Channel::builder(uri), keep_alive).connect_with_connector_lazy(connector);
         let silence = Silence::new(activity, options.keep_alive_interval + options.keep_alive_timeout);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
@@ -403,6 +406,7 @@ impl Remote {
                 )),
             });
         }
+
         let mut probe = Probe { node: &self.node, since, heard: silence.activity.reads(), outcome: Outcome::Unknown };
         let last_transfer = || self.deadline.and(silence.activity.last_transfer());
         match unless_stalled(timeout, self.deadline, last_transfer, call).await {

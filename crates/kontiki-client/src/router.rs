@@ -245,11 +245,13 @@ impl Router {
                     continue;
                 }
             };
+
             if view.map.level < Level::ACCESS && call.on_behalf.as_ref().is_some_and(|callers| callers.is_limited()) {
                 // A node that predates access control would ignore the restriction to the user's permissions.
                 Box::pin(self.refresh_and_pause(call, view.generation, "acting as a user needs cluster level 3")).await?;
                 continue;
             }
+
             let descriptor = &view.map.partitions[at];
             let Some((node, endpoint, is_relayed)) = self.choose(&view.map, descriptor, aim, call) else {
                 Box::pin(self.refresh_and_pause(
@@ -260,6 +262,7 @@ impl Router {
                 .await?;
                 continue;
             };
+
             let endpoint = call.through(endpoint)?;
             let route = descriptor.route();
             return Ok((Target { at, partition: descriptor.id, route, node, endpoint, is_relayed, view }, asked));

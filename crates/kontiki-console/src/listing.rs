@@ -47,10 +47,12 @@ impl Listing {
             if listing.entries.len() == ENTRIES_MAX || started.elapsed() > budget {
                 break;
             }
+
             let mut scans = FuturesOrdered::new();
             for piece in pieces(client, start, &end, width) {
                 scans.push_back(scan(client, piece, level));
             }
+
             // Scan more partitions concurrently in the next round, as long as each yields only a few entries.
             width = (width * 4).min(WIDTH_MAX);
             while let Some((piece, page)) = scans.next().await {
@@ -63,6 +65,7 @@ impl Listing {
                 }
             }
         }
+
         Ok(listing)
     }
 

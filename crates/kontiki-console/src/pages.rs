@@ -49,6 +49,7 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
         "lease" => "leases",
         page => page,
     };
+
     let framed = |status, content: Markup| {
         let page = layout::frame(&query, section, shows_keys, &content);
         response(status, "text/html; charset=utf-8", page.into_string().into())
@@ -56,11 +57,13 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
     if !SECTIONS.iter().any(|(page, _, has_keys)| *page == section && (shows_keys || !has_keys)) {
         return framed(StatusCode::NOT_FOUND, layout::notice(Tone::Note, "There is no such page at this address", ""));
     }
+
     let late = |_| Err(Error::new(ErrorKind::Unavailable, format!("no answer within {} s", PAGE_MAX.as_secs())));
     let answer = match refused {
         Some(why) => Err(Error::new(ErrorKind::Invalid, why)),
         None => timeout(PAGE_MAX, answer(client, shows_keys, &query)).await.unwrap_or_else(late),
     };
+
     match answer {
         Ok(PageContent::Page(content)) => framed(StatusCode::OK, content),
         Ok(PageContent::Missing(content)) => framed(StatusCode::NOT_FOUND, content),

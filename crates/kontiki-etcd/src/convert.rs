@@ -49,6 +49,7 @@ pub(crate) fn range(wire: pb::RangeRequest) -> Result<Range, Status> {
         SortOrder::Ascend => Order::Ascending,
         SortOrder::Descend => Order::Descending,
     };
+
     let field = match target {
         SortTarget::Key => Field::Key,
         SortTarget::Version => Field::Version,
@@ -97,12 +98,14 @@ fn compare(wire: pb::Compare) -> Result<Compare, Status> {
             format!("kontiki: a compare has the result {} and the target {}; give 0 to 3, and 0 to 4", wire.result, wire.target);
         return Err(Status::invalid_argument(why));
     };
+
     let relation = match result {
         CompareResult::Equal => Relation::Equal,
         CompareResult::NotEqual => Relation::NotEqual,
         CompareResult::Less => Relation::Less,
         CompareResult::Greater => Relation::Greater,
     };
+
     let target = match (target, wire.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(number))) => Target::Version(number),
         (CompareTarget::Version, _) => Target::Version(0),

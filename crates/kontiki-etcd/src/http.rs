@@ -54,6 +54,7 @@ async fn answer(
         Box::pin(gateway::discard(Body::new(request.into_body()))).await;
         return Ok(response::refusal(status, &why));
     }
+
     Ok(response::for_any_origin(match target {
         Target::Grpc => return Ok(grpc::answer(connection, request).await),
         _ if request.method() == Method::OPTIONS => Response::new(Body::empty()),

@@ -131,6 +131,7 @@ pub async fn import(
             run.copy(count.cast_unsigned()).await?;
             run.follow(finish).await
         };
+
         match followed.await {
             Ok(()) => {
                 let source_revision = run.source_revision().await.ok();
@@ -167,17 +168,21 @@ impl Run<'_> {
                 Code::OutOfRange => Break::Again(format!("etcd has compacted revision {} during its copy", self.revision)),
                 _ => self.source.failed(&status).into(),
             })?;
+
             let next = kvs.last().filter(|_| more).map(|last| key::successor(&last.key));
             let count = kvs.len();
             let bytes: usize = kvs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
             keys += count as u64;
             limit = (PAGE_BYTES * count / bytes.max(1)).min(4 * limit).clamp(1, *PAGE_PAIRS.end());
+
             for pair in kvs {
                 self.target.push(pair.into()).await?;
             }
+
             let Some(next) = next else { break };
             key = next;
         }
+
         (self.report)(Progress::Copying { keys, total });
         Ok(self.target.flush().await?)
     }
@@ -255,9 +260,11 @@ impl Run<'_> {
             } else if canceled {
                 return Err(Error::new(ErrorKind::Denied, format!("etcd refuses a watch on all keys: {cancel_reason}")).into());
             }
+
             changes.extend(
                 events.into_iter().filter_map(|event| event.kv).map(Pair::from).inspect(|pair| bytes += pair.size_bytes()),
             );
+
             match watch
                 .as_mut()
                 .filter(|_| bytes < STEP_BYTES)
@@ -268,6 +275,7 @@ impl Run<'_> {
                 None => {}
             }
         }
+
         let mut step = Vec::new();
         let mut bytes = 0;
         for of_one in changes.chunk_by(|one, next| one.modified == next.modified) {
@@ -279,6 +287,7 @@ impl Run<'_> {
                     of_one.len()
                 )));
             }
+
             if bytes + size > STEP_BYTES {
                 self.write(std::mem::take(&mut step)).await?;
                 bytes = 0;

@@ -65,6 +65,7 @@ impl Classifier {
         self.capacities.retain(|node, _| view.state(*node).is_member());
         let mut before = std::mem::take(&mut self.known);
         let is_first_look = before.is_empty();
+
         let stored_bytes = |descriptor: &Descriptor| {
             let class =
                 || before.get(&descriptor.id).filter(|known| known.range_epoch == descriptor.epoch.bounds)?.class.as_ref();
@@ -73,6 +74,7 @@ impl Classifier {
         };
         let total_bytes = view.map.partitions.iter().try_fold(0_u64, |sum, one| Some(sum.saturating_add(stored_bytes(one)?)));
         let scale = Scale::new(view, &self.capacities, total_bytes);
+
         let mut has_new_load = false;
         let mut warm_us = 0;
         for descriptor in &view.map.partitions {
@@ -83,6 +85,7 @@ impl Classifier {
                 let class = (!is_first_look).then(|| awaited(view, descriptor, &before));
                 Known { range_epoch, range: descriptor.range.clone(), class, ..Known::default() }
             });
+
             let limits = scale.limits(descriptor);
             warm_us = limits.warm_us();
             match figures.get(&descriptor.id) {
@@ -93,8 +96,10 @@ impl Classifier {
                 }
                 None => known.miss(),
             }
+
             self.known.insert(descriptor.id, known);
         }
+
         if has_new_load {
             self.follow_the_sum(view, figures, warm_us);
         }
@@ -123,11 +128,13 @@ impl Known {
     fn hear(&mut self, figures: &Figures, limits: Limits, view: &View) {
         let load = Load::of(figures, view);
         self.silent = 0;
+
         let before = self.class.take();
         let peak_before = before.as_ref().and_then(|class| class.peak_load_us);
         let with_entries_before = before.as_ref().and_then(|class| class.peak_with_entries_us);
         let peak_apply_before = before.as_ref().map(|class| class.peak_apply_us);
         let before = before.as_ref().filter(|class| !class.is_awaited);
+
         // A new leader has not measured a peak load yet, so the former leader's peak still counts. Otherwise, moving the leader's
         // replica to prepare a merge would cancel that merge.
         let peak = load.peak_us.or(peak_before.map(|peak| peak.max(load.now_us)));
@@ -138,6 +145,7 @@ impl Known {
         } else {
             (figures.size_bytes, &figures.size_cut, 0)
         };
+
         let too_large = limits.split_bytes.filter(|(limit, _)| counted_bytes > *limit).map(|(_, reason)| reason);
         let too_full = (lease_percent > LEASE_PERCENT_MAX).then_some(BoundaryReason::Leases);
         let (size_cut, size_reason) = middle.clone().zip(too_large).or(figures.lease_cut.clone().zip(too_full)).unzip();

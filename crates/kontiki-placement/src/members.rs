@@ -105,6 +105,7 @@ fn change_voters(
     if !add.is_subset(&progress.caught_up) {
         return None;
     }
+
     if remove.contains(&progress.leader) {
         let stays = |(id, _): &(&ReplicaId, &NodeId)| voters.contains(*id) && progress.caught_up.contains(*id);
         if let Some((_, to)) = wanted.iter().find(stays) {
@@ -118,6 +119,7 @@ fn change_voters(
         // takes over.
         remove.remove(&progress.leader);
     }
+
     let next: BTreeSet<_> = voters.union(&add).filter(|id| !remove.contains(*id)).copied().collect();
     let complete = next.intersection(&progress.caught_up).count();
     (complete > next.len() / 2).then_some(MemberStep::ChangeVoters { add, remove })

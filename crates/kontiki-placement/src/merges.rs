@@ -55,6 +55,7 @@ fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us:
     } else {
         joint(peak_us) <= hot_us / 20
     };
+
     let is_below_fixed_limits = joint(|class| class.size_bytes) <= least_split_bytes(&view.settings) / 8
         && joint(|class| class.peak_with_entries_us.unwrap_or(u64::MAX)) <= hot_load_us(&view.settings) / 20;
     left.range.end == right.range.start

@@ -37,12 +37,14 @@ pub fn next_cut(
     if map.level >= Level::FEW_PARTITIONS || map.partitions.len() >= AUTOMATIC_PARTITIONS_MAX {
         return None;
     }
+
     let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
     let split_inside: BTreeSet<_> = starts.filter(|(_, user)| !user.is_empty()).map(|(id, _)| id).collect();
     let stands_alone = |id: &NamespaceId| {
         let is_large = settings.split_size != SplitLimit::Off && usages.get(id).is_some_and(|usage| usage.bytes >= LARGE_BYTES);
         is_large || split_inside.contains(id) || (settings.split_load != SplitLimit::Off && stays_busy(*id))
     };
+
     let is_shared = |bound: &Bytes| {
         map.lookup(bound).is_some_and(|around| {
             let sides = [(&around.range.start, bound), (bound, &around.range.end)];

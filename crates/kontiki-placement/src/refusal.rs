@@ -143,15 +143,18 @@ pub fn can_decommission(view: &View, node: NodeId) -> Result<(), Refusal> {
     if !state.is_member() {
         return Err(Refusal::NoMember { node, state });
     }
+
     let takers: Vec<_> = view.map.nodes.iter().map(|info| info.id).filter(|id| *id != node && view.may_take(*id)).collect();
     if takers.is_empty() {
         return Err(Refusal::OnlyNode { node });
     }
+
     for descriptor in view.by_id() {
         let holds = descriptor.replica_on(node).is_some();
         if !holds && !view.may_take(node) {
             continue;
         }
+
         let staying = || descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving && replica.node != node);
         let good = staying().filter(|replica| view.may_keep(replica.node)).count();
         let free = takers.iter().filter(|taker| staying().all(|replica| replica.node != **taker)).count();
@@ -162,6 +165,7 @@ pub fn can_decommission(view: &View, node: NodeId) -> Result<(), Refusal> {
             return Err(Refusal::NowhereToGo { node, partition: descriptor.id, replicas, left: takers.len() });
         }
     }
+
     Ok(())
 }
 
@@ -171,13 +175,16 @@ pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal>
     if !known(view, node)?.is_member() {
         return Ok(());
     }
+
     if view.alive.contains(&node) && !force {
         return Err(Refusal::Alive { node });
     }
+
     for descriptor in view.by_id() {
         let named: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
         do_without(view, descriptor.id, &named, node)?;
     }
+
     // A replica change may be further along than the descriptor shows, and may involve a node that the descriptor does not list.
     // Only the leader knows the current voters. The change may also advance while this check runs.
     for descriptor in view.by_id() {
@@ -188,6 +195,7 @@ pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal>
             }
             return Err(Refusal::NoLeader { node, partition });
         }
+
         let now = view.voters.get(&partition).map_or(&[][..], Vec::as_slice);
         let then: Vec<_> =
             descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving).map(|replica| replica.node).collect();
@@ -195,6 +203,7 @@ pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal>
             do_without(view, partition, voters, node).map_err(|_| Refusal::Changing { node, partition })?;
         }
     }
+
     Ok(())
 }
 

@@ -173,12 +173,14 @@ pub(crate) fn balance(view: &View) -> Option<Step> {
     if !is_calm(view) || view.awaits_figures() {
         return None;
     }
+
     let holds = view.weights();
     let takers = takers_by_zone(view, &holds);
     let mut best: Option<(Gain, Step)> = None;
     let complete = |descriptor: &&Descriptor| (1..=descriptor.replicas.len()).contains(&view.most(descriptor));
     let merging: BTreeSet<_> = merges::pairs(view).into_iter().flat_map(|(left, right)| [left.id, right.id]).collect();
     let is_free = |descriptor: &&Descriptor| !merging.contains(&descriptor.id) && !view.unsettled.contains(&descriptor.id);
+
     let with_stopped: BTreeSet<_> = view.stopped.iter().map(|(partition, _)| *partition).collect();
     let all_run = |descriptor: &&Descriptor| !with_stopped.contains(&descriptor.id);
     for descriptor in settled_partitions(view).into_iter().filter(complete).filter(is_free).filter(all_run) {
@@ -197,6 +199,7 @@ pub(crate) fn balance(view: &View) -> Option<Step> {
             }
         }
     }
+
     best.map(|(_, step)| step)
 }
 

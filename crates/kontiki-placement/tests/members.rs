@@ -62,21 +62,25 @@ impl Runner for Story {
             while let Some(id) = args.next_pos() {
                 all.push((id.to_owned(), Role::Voter));
             }
+
             while let Some((id, role)) = args.next_key() {
                 let roles = [("joining", Role::Joining), ("leaving", Role::Leaving)];
                 let role = roles.into_iter().find(|(name, _)| *name == role).ok_or("joining or leaving")?.1;
                 all.push((id.to_owned(), role));
             }
+
             for (id, role) in all {
                 let id: u64 = id.parse()?;
                 self.descriptor.replicas.push(Replica { id: ReplicaId(id), node: NodeId(id), role });
             }
             return Ok(String::new());
         }
+
         let mut ids = BTreeSet::new();
         while let Some(id) = args.next_pos() {
             ids.insert(ReplicaId(id.parse()?));
         }
+
         match command.name.as_str() {
             "voters" => {
                 self.voters = ids;
@@ -89,6 +93,7 @@ impl Runner for Story {
             "step" => return Ok(self.step().map_or_else(|| "wait, or nothing to do".to_owned(), show)),
             other => return Err(format!("unknown command {other}").into()),
         }
+
         args.reject_next()?;
         Ok(String::new())
     }

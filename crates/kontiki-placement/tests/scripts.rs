@@ -218,6 +218,7 @@ impl Runner for Story {
             }
             _ => return self.reports.run(command, &mut self.view).map(|()| String::new()),
         }
+
         args.reject_next()?;
         Ok(String::new())
     }

@@ -55,6 +55,7 @@ fn view(nodes: &[Node], layouts: &[Layout], factor: usize) -> View {
         factor,
         ..View::default()
     };
+
     for (id, layout) in (1..).map(PartitionId).zip(layouts) {
         let mut held: Vec<NodeId> = Vec::new();
         for (at, _) in layout {
@@ -63,10 +64,12 @@ fn view(nodes: &[Node], layouts: &[Layout], factor: usize) -> View {
                 held.push(node);
             }
         }
+
         let mut descriptor = Descriptor::new(id, KeyRange::new(format!("{}", id.0), format!("{}", id.0 + 1)), &held);
         for (replica, (_, role)) in descriptor.replicas.iter_mut().skip(1).zip(layout) {
             replica.role = [Role::Joining, Role::Leaving].get(usize::from(*role)).copied().unwrap_or(Role::Voter);
         }
+
         let voters: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
         let alive: Vec<_> = voters.iter().filter(|node| view.alive.contains(node)).collect();
         if alive.len() > voters.len() / 2 {
@@ -135,6 +138,7 @@ fn faults(view: &View) -> Vec<String> {
         faults
             .push(format!("leaders could be spread more evenly: squares of {found}, and {even} is possible: {:?}", view.leads()));
     }
+
     let most = odd(view.factor);
     let wanted = odd(view.factor.min(good.len()));
     for descriptor in view.map.partitions.iter().filter(|descriptor| view.leaders.contains_key(&descriptor.id)) {
@@ -144,7 +148,9 @@ fn faults(view: &View) -> Vec<String> {
             // declared dead.
             continue;
         }
+
         let free = takers.iter().any(|node| !held.contains(node));
+
         // A surplus replica on a bad node is kept while the remaining replicas might lack a quorum.
         let surplus = held.iter().filter(|node| is_good(view, **node)).count() >= most;
         if free && (calm || !surplus) && held.iter().any(|node| !is_good(view, *node)) {
@@ -156,11 +162,13 @@ fn faults(view: &View) -> Vec<String> {
         if calm && held.len() > most {
             faults.push(format!("{} has {} replicas, at most {most} are wanted", descriptor.id, held.len()));
         }
+
         let all_good = held.iter().all(|node| is_good(view, *node));
         if calm && all_good && held.len() == most && conflicts(view, descriptor) > fewest_conflicts(view, held.len()) {
             faults.push(format!("{} could stand in more zones: {descriptor:?}", descriptor.id));
         }
     }
+
     faults
 }
 

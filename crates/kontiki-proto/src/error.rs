@@ -111,17 +111,20 @@ fn status(error: &CallError, keys: Keys) -> Status {
             _ => detail::shorten(&mut detail),
         }
     }
+
     let mut info = pb::ErrorInfo { reason: reason.to_owned(), domain: DOMAIN.to_owned(), metadata: Default::default() };
     if let CallError::Reject(Reject::ConditionFailed { index: Reject::LEASE_INDEX, .. }) = error {
         // Clients of earlier releases expect `reason` to be that of a failed condition, so use the metadata to say that a lease
         // has expired or been revoked.
         info.metadata.insert("cause".to_owned(), "LEASE_ENDED".to_owned());
     }
+
     let mut details = vec![packed(STATUS_INFO_URL, &info), packed(DETAIL_URL, &detail)];
     if let CallError::Retry(Retry::Overloaded { retry_after_ms, .. }) = error {
         let retry_delay = prost_types::Duration::try_from(Duration::from_millis(*retry_after_ms)).ok();
         details.push(packed(RETRY_INFO_URL, &pb::RetryInfo { retry_delay }));
     }
+
     let rpc = pb::Status { code: code.into(), message: message.clone(), details };
     Status::with_details(code, message, rpc.encode_to_vec().into())
 }

@@ -50,6 +50,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Live<T> {
                         Err(error) => break error,
                     },
                 };
+
                 if has_changed {
                     let old = sender.borrow().clone();
                     if let Some(new) = derive(&mirror.rows, Some(&old)).ok().filter(|new| *new != old) {
@@ -61,6 +62,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Live<T> {
             tracing::error!(%error, "a watched value is not kept up to date any more");
             health.lock().ended = Some(error);
         });
+
         Ok(live)
     }
 

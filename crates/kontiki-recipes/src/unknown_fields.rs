@@ -33,12 +33,14 @@ pub(crate) fn keep(stored: &[u8], new: &[u8], recode: Recode) -> Result<Vec<u8>,
     if known == stored {
         return Ok(new.to_vec());
     }
+
     let splice = |wanted: Option<&BTreeSet<Path>>, is_probe, new: &[u8]| {
         let mut merge = Merge { wanted, is_probe, ..Merge::default() };
         (merge.value(stored, &known, new), merge.found, merge.lost)
     };
     let are_ignored =
         |paths: &BTreeSet<Path>| [&known[..], new].iter().all(|into| recode(&splice(Some(paths), true, into).0).is_some());
+
     let (_, mut unknown, _) = splice(None, false, &known);
     if unknown.is_empty() {
         return Ok(new.to_vec());
@@ -46,6 +48,7 @@ pub(crate) fn keep(stored: &[u8], new: &[u8], recode: Recode) -> Result<Vec<u8>,
     if !are_ignored(&unknown) {
         unknown.retain(|path| are_ignored(&BTreeSet::from([path.clone()])));
     }
+
     match splice(Some(&unknown), false, new) {
         (_, _, Some(list)) => Err(format!(
             "has fields that this program does not know in an element of the list `.{}`, and the write would lose them; change \

@@ -129,6 +129,7 @@ impl Ends {
         let mut table = expiry.lock();
         table.read_at_index = index;
         table.may_have_older_keys = true;
+
         let mut take = |key: Key<Bytes>, on_disk: &[u8], record: &[u8]| {
             match key {
                 Key::Led { .. } => {
@@ -149,8 +150,10 @@ impl Ends {
                 }
                 _ => return Err(Fault::corrupt(schema::place(on_disk), "it is stored among the expiry records, but is not one")),
             }
+
             Ok(true)
         };
+
         walk(engine, schema::ends(of.id), &mut take)?;
         walk(engine, schema::leased(&of.range), &mut take)?;
         drop(table);

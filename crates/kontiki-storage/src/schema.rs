@@ -257,6 +257,7 @@ impl Key<Bytes> {
                         _ => parse_txn(partition, opened),
                     };
                 }
+
                 let session = SessionId { partition: PartitionId(number(opener)?), opened: Version(number(opened)?) };
                 Some(Self::Session { partition: PartitionId(number(keeper)?), session })
             }

@@ -153,21 +153,25 @@ fn rocks_that_flushes_by_itself_keeps_whole_entries() {
         let write = kontiki_types::Write { epoch, request: None, conditions: vec![], ops };
         encoding::encode(&Command::Writes { stamp_ms: number, writes: vec![write] })
     };
+
     let mut survivors = Vec::new();
     for entries in [40u64, 70, 100] {
         let dir = tempfile::tempdir().expect("a directory");
         let engine = RocksEngine::open(dir.path(), options(256 * 1024)).expect("opens");
         let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
         engine.flush().expect("flushes");
+
         for index in 1..=entries {
             let command = write(index);
             machine.apply(&[Entry { index, position: b"p", membership: None, command: Some(&command) }]).expect("applies");
         }
         drop((machine, engine));
+
         let engine = RocksEngine::open(dir.path(), options(256 * 1024)).expect("opens");
         let machine = Machine::open(engine, descriptor().id).expect("opens").expect("is there");
         let survived = machine.applied_index();
         let clock = machine.reader().clock();
+
         // Entry n wrote 8 keys at millisecond n. So the newest 8 rows are those of the last entry that survived, and no row is
         // newer.
         let newest = rows(&machine).iter().filter(|row| row.version == clock).count();

@@ -78,6 +78,7 @@ fn walk(engine: &dyn Engine, view: &Map, from: &[u8], to: &[u8], moves: &[Move])
             (Move::Prev, Some(at)) => range((Bound::Unbounded, Bound::Excluded(at))).next_back(),
             (_, None) => None,
         };
+
         match step {
             Move::Seek(key) => cursor.seek(key),
             Move::SeekForPrev(key) => cursor.seek_for_prev(key),
@@ -86,6 +87,7 @@ fn walk(engine: &dyn Engine, view: &Map, from: &[u8], to: &[u8], moves: &[Move])
         }
         .expect("moves");
         assert_eq!(cursor.valid(), at.is_some(), "{step:?}");
+
         if let Some(key) = &at {
             assert_eq!((cursor.key(), cursor.value()), (key.as_slice(), view[key].as_slice()), "{step:?}");
         } else {
@@ -167,6 +169,7 @@ fn happen(engine: &dyn Engine, map: &mut Map, clock: &mut u64, event: &Event) {
         *clock += 1;
         (record(&[number], *clock), clock.to_be_bytes().to_vec())
     };
+
     match event {
         Event::Write(numbers) => {
             let rows: Vec<_> = numbers.iter().map(|number| next(*number)).collect();

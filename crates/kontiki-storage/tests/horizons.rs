@@ -85,11 +85,13 @@ fn a_view_keeps_what_it_may_be_asked_for() {
         for ms in 1..=10 {
             put(&mut machine, ms, 3, 10);
         }
+
         horizon(&mut machine, 4);
         engine.flush().expect("flushes");
         let export = Machine::export(engine.view(), machine.partition()).expect("exports").expect("is there");
         horizon(&mut machine, 10);
         engine.compact(b"", b"").expect("compacts");
+
         // The export's engine snapshot has pinned the older GC horizon, so versions 4 to 10 of the three keys are kept.
         let seen = |export: &kontiki_storage::machine::Export| {
             let mut from = Bytes::new();
@@ -102,6 +104,7 @@ fn a_view_keeps_what_it_may_be_asked_for() {
         };
         assert!(seen(&export) >= 21, "on {on:?}: {}", seen(&export));
         assert_eq!(export.header().horizon, Version::from_ms(4));
+
         drop(export);
         engine.compact(b"", b"").expect("compacts");
         assert_eq!(records(&*engine), 3, "on {on:?}");
@@ -120,14 +123,17 @@ fn no_older_version_reappears_when_marks_go() {
             let ms = 10 * round + 1;
             put(&mut machine, ms, 40, 300);
             engine.flush().expect("flushes");
+
             let odd = (0..40).filter(|number| number % 2 == 1);
             write(&mut machine, ms + 1, odd.map(|number| Op::Delete { key: user(number) }).collect());
             engine.flush().expect("flushes");
             horizon(&mut machine, ms + 2 - round % 3);
+
             // Compact sub-ranges, so that tombstones and the records that they hide are not always in the same compaction.
             let from = [&b"\x10\0\0\0\x01"[..], format!("c{:04}", (round * 7) % 30).as_bytes()].concat();
             let to = [&b"\x10\0\0\0\x01"[..], format!("c{:04}", (round * 7) % 30 + 10).as_bytes()].concat();
             engine.compact(&from, &to).expect("compacts");
+
             let live = |number| {
                 let read = kontiki_types::Read::Get { keys: vec![user(number)] };
                 match machine.reader().read(&read, None).expect("reads").data {
@@ -137,6 +143,7 @@ fn no_older_version_reappears_when_marks_go() {
             };
             assert!((0..40).all(|number| live(number) == (number % 2 == 0)), "on {on:?}, round {round}");
         }
+
         write(&mut machine, 500, vec![]);
         horizon(&mut machine, 500);
         engine.compact(b"", b"").expect("compacts");
@@ -154,9 +161,11 @@ fn replicas_hash_alike_wherever_compaction_has_come() {
         let export = Machine::export(fixture.engine().view(), machine.partition()).expect("exports").expect("is there");
         export.content_hash().expect("hashes")
     };
+
     let mut machines =
         [&memory, &rocks].map(|fixture| Machine::create(fixture.engine(), descriptor(), ReplicaId(1)).expect("creates"));
     let mut hashes = std::collections::BTreeSet::new();
+
     for ms in 1..=20 {
         for machine in &mut machines {
             put(machine, ms, 4, 10);
@@ -171,6 +180,7 @@ fn replicas_hash_alike_wherever_compaction_has_come() {
         hashes.insert(both[0]);
     }
     assert_eq!(hashes.len(), 20, "each state has its own");
+
     let before = hash(&rocks, &machines[1]);
     let lost = key_of(3, Version(Version::from_ms(20).0));
     let mut batch = kontiki_storage::engine::Batch::new();
@@ -197,15 +207,18 @@ fn a_snapshot_brings_its_own_horizon() {
         let mut from = fill(source.engine(), 1);
         horizon(&mut from, 3);
         horizon(&mut from, 3);
+
         let mut to = fill(target.engine(), 2);
         horizon(&mut to, 8);
         target.engine().flush().expect("flushes");
+
         let export = Machine::export(source.engine().view(), from.partition()).expect("exports").expect("is there");
         let mut import = kontiki_storage::machine::Import::begin(&*target.engine(), export.header().clone()).expect("begins");
         while let Some(start) = import.next() {
             let chunk = export.chunk(start, 100).expect("reads").expect("there is more");
             import.add(&chunk).expect("adds");
         }
+
         to.install(import).expect("installs");
         assert_eq!(to.reader().horizon(), Version::from_ms(3));
         target.engine().compact(b"", b"").expect("compacts");
@@ -228,6 +241,7 @@ fn compactions_in_the_background_do_not_run_ahead_of_a_crash() {
         }
     }
     drop((machine, engine));
+
     let engine = kontiki_storage::engine::RocksEngine::open(dir.path(), options()).expect("opens");
     let machine = Machine::open(engine.clone(), descriptor().id).expect("opens").expect("is there");
     let reader = machine.reader();

@@ -117,12 +117,14 @@ const STEPS: u64 = 60;
 fn cut_everywhere(seed: u64) -> u64 {
     let mut complete = Run::new(seed);
     complete.whole(STEPS).expect("nothing fails without faults");
+
     let calls = complete.disk.operations();
     for at in 0..calls {
         let context = format!("seed {seed}, power cut at call {at} of {calls}");
         let mut run = Run::new(seed);
         run.disk.cut_power_after(at);
         assert!(run.whole(STEPS).is_err(), "{context}: the cut is noticed");
+
         // Either the power fails, or only the process dies and the page cache survives until the next power failure.
         let killed = run.random.below(3) == 0;
         let again = run.random.below(16);
@@ -131,6 +133,7 @@ fn cut_everywhere(seed: u64) -> u64 {
         } else {
             run.disk.crash();
         }
+
         // Cut the power again during or just after recovery. If the log opened, the state that it recovered must survive from now
         // on.
         run.disk.cut_power_after(again);
@@ -139,6 +142,7 @@ fn cut_everywhere(seed: u64) -> u64 {
         }
         run.disk.crash();
         let mut log = run.reopen(&format!("{context}, then {again} in the recovery"));
+
         // Continue. Whatever is synced now must survive the loss of all unsynced data.
         run.steps(&mut log, 30).unwrap_or_else(|fault| panic!("{context}, going on: {fault}"));
         run.sync(&mut log).unwrap_or_else(|fault| panic!("{context}, going on: {fault}"));
@@ -203,6 +207,7 @@ fn a_full_disk_ends_nothing_that_it_refused_whole() {
         let mut run = Run::new(seed);
         let mut log = run.whole(20).expect("nothing fails without faults");
         run.disk.full(Some(run.disk.used_bytes() + seed % 20 * 512));
+
         for _ in 0..30 {
             let before = (run.prefixes.clone(), run.options.frame_bytes_max);
             match run.write(&mut log) {
@@ -214,6 +219,7 @@ fn a_full_disk_ends_nothing_that_it_refused_whole() {
                         ended += 1;
                         break;
                     }
+
                     refused += 1;
                     run.prefixes = before.0;
                     run.newest().check_entries(&log.reader(), &context);
@@ -223,6 +229,7 @@ fn a_full_disk_ends_nothing_that_it_refused_whole() {
                 }
             }
         }
+
         run.disk.full(None);
         if run.sync(&mut log).is_ok() {
             run.newest().check_entries(&log.reader(), &context);
@@ -250,6 +257,7 @@ fn a_flipped_bit_is_found_or_harms_nothing() {
             run.synced = run.prefixes.len() - 2;
             run
         };
+
         let names = build().disk.list().expect("lists");
         let mut found = 0;
         for name in names.iter().filter(|name| name.ends_with(".segment")) {
@@ -377,6 +385,7 @@ fn readers_and_the_preparing_thread_do_not_disturb_the_writer() {
                 }
             });
         }
+
         let spares = log.preallocation();
         let done = &done;
         scope.spawn(move || {
@@ -385,6 +394,7 @@ fn readers_and_the_preparing_thread_do_not_disturb_the_writer() {
                 std::thread::yield_now();
             }
         });
+
         for index in 1..3000 {
             let entry = Record::Entry { group, index, head: Bytes::new(), body: value(index) };
             log.write(&[entry]).expect("writes");

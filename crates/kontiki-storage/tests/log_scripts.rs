@@ -109,6 +109,7 @@ impl Runner {
             "roomy" => self.disk.full(None),
             other => return Err(format!("no command {other}").into()),
         }
+
         Ok(String::new())
     }
 

@@ -48,9 +48,11 @@ fn check_reads(reader: &MachineReader, model: &Model, at: Version) {
         assert!(matches!(refused, CallError::Reject(reject) if reject == expected));
         return;
     }
+
     let mut expected = model.rows(at);
     assert_eq!(scan(reader, at, false, 100, false), expected);
     assert_eq!(scan(reader, at, false, 2, false), expected);
+
     // Add a key that never exists, because a get needs at least one key.
     let never = key::internal(NamespaceId::DEFAULT, b"never written");
     let keys = model.rows(Version::MAX).into_iter().map(|row| row.key).chain([never]).collect::<Vec<_>>();
@@ -60,8 +62,10 @@ fn check_reads(reader: &MachineReader, model: &Model, at: Version) {
     for (key, value) in keys.iter().zip(values) {
         assert_eq!(value.as_ref(), expected.iter().find(|row| row.key == key));
     }
+
     expected.reverse();
     assert_eq!(scan(reader, at, true, 3, false), expected);
+
     for row in &mut expected {
         row.value = Bytes::new();
     }
@@ -82,6 +86,7 @@ fn check(plans: &[Plan], cuts: &[usize], flush: bool, compact: &[bool]) {
         while !rest.is_empty() {
             let (batch, tail) = rest.split_at((*cuts.next().expect("endless")).min(rest.len()));
             rest = tail;
+
             let mut commands = Vec::new();
             let mut expected = Vec::new();
             for plan in batch {
@@ -90,20 +95,25 @@ fn check(plans: &[Plan], cuts: &[usize], flush: bool, compact: &[bool]) {
                 commands.push(command);
             }
             assert_eq!(apply(&mut machine, index, &commands), expected, "on {on:?}, entries from {index}: {commands:#?}");
+
             index += batch.len() as u64;
             assert_eq!((reader.clock(), reader.applied_index()), (model.clock, index - 1));
+
             clocks.push(model.clock);
             if flush {
                 fixture.engine().flush().expect("flushes");
             }
+
             if *compact.next().expect("endless") {
                 fixture.engine().compact(b"", b"").expect("compacts");
                 clocks.iter().for_each(|at| check_reads(&reader, &model, *at));
             }
         }
+
         for at in &clocks {
             check_reads(&reader, &model, *at);
         }
+
         let reopened = Machine::open(fixture.engine(), descriptor().id).expect("opens").expect("is there");
         assert_eq!(reopened.sessions(), machine.sessions());
         assert_eq!(reopened.descriptor(), machine.descriptor());

@@ -210,25 +210,32 @@ fn chunks_that_do_not_fit_are_refused_and_the_right_one_is_taken() {
     let sessions = export.chunk(b"", 1 << 20).expect("reads").expect("sessions");
     let data = export.chunk(&sessions.to, 1 << 20).expect("reads").expect("data");
     assert_eq!((sessions.rows.len(), data.rows.len()), (1, 4));
+
     let refused = |import: &mut Import, chunk: &Chunk| match import.add(chunk).expect_err("refused") {
         Fault::Corrupt { detail, .. } => detail,
         other => panic!("{other}"),
     };
     assert!(refused(&mut import, &data).contains("the next one begins at"));
+
     import.add(&sessions).expect("the right one");
     assert!(refused(&mut import, &sessions).contains("the next one begins at"), "repeated");
     assert!(refused(&mut import, &Chunk { to: data.from.clone(), ..data.clone() }).contains("it ends at"));
+
     let too_far = Chunk { to: Bytes::from_static(b"\xff"), ..data.clone() };
     assert!(refused(&mut import, &too_far).contains("it ends at"));
+
     let mut rows: Vec<_> = data.rows.iter().collect();
     rows.reverse();
     let reversed = Rows::new(raw(&rows)).expect("whole rows");
     assert!(refused(&mut import, &Chunk { rows: reversed, ..data.clone() }).contains("out of order"));
+
     let foreign = Rows::new(raw(&[(b"\x01", b"")])).expect("whole rows");
     assert!(refused(&mut import, &Chunk { rows: foreign, ..data.clone() }).contains("outside"));
+
     import.add(&data).expect("the right one, at last");
     assert_eq!(import.next(), None);
     assert!(refused(&mut import, &data).contains("nothing was missing"));
+
     for cut in 1..data.rows.bytes().len() {
         let rows = Rows::new(data.rows.bytes().slice(..cut));
         assert!(rows.is_err() || rows.is_ok_and(|rows| rows.len() < data.rows.len()), "cut at {cut}");
@@ -251,16 +258,19 @@ fn a_state_that_does_not_belong_here_is_refused_and_changes_nothing() {
         let mut to = stale(&target.engine());
         let mut other = neighbour(&target.engine());
         let before = dump(&*target.engine());
+
         let refused = |machine: &mut Machine, import: Import| match machine.install(import).expect_err("refused") {
             Fault::Invariant(why) => why,
             other => panic!("{other}"),
         };
         let whole = || import(&export(&from, &*source.engine()), &*target.engine(), 60);
         assert!(refused(&mut other, whole()).contains("another partition"));
+
         let begun = Import::begin(&*target.engine(), from_header(&from, &source)).expect("begins");
         assert!(refused(&mut to, begun).contains("not complete"));
         let header = Header { applied_index: 0, ..from_header(&from, &source) };
         assert!(refused(&mut to, empty(&*target.engine(), header)).contains("entry 0, and 1 was applied here"));
+
         let mut header = from_header(&from, &source);
         header.descriptor.range = KeyRange::in_namespace(NamespaceId::DEFAULT, b"b", b"zz");
         assert!(refused(&mut to, empty(&*target.engine(), header)).contains("overlaps that of p3"));
@@ -285,6 +295,7 @@ fn a_destroyed_replica_is_gone_and_never_comes_back() {
         let mut fixture = EngineFixture::new(on);
         let other = neighbour(&fixture.engine());
         fixture.engine().flush().expect("flushes");
+
         let without = dump(&*fixture.engine());
         drop(stale(&fixture.engine()));
         fixture.engine().flush().expect("flushes");
@@ -292,26 +303,31 @@ fn a_destroyed_replica_is_gone_and_never_comes_back() {
             Machine::destroy(&*fixture.engine(), PartitionId(2)).expect("destroys").map(|was| was.id),
             Some(PartitionId(2))
         );
+
         drop(other);
         for crash in [false, true] {
             if crash {
                 fixture.crash();
             }
+
             let engine = fixture.engine();
             let left: Vec<_> = dump(&*engine).into_iter().filter(|row| !without.contains(row)).map(|(key, _)| key).collect();
             assert_eq!(left, [Key::<&[u8]>::Tombstone { partition: PartitionId(2) }.encode()], "on {on:?}");
             assert_eq!(Machine::list(&*engine).expect("lists"), [PartitionId(3)]);
             assert_eq!(Machine::tombstone(&*engine, PartitionId(2)).expect("reads"), Some(ReplicaId(5)));
+
             for old in [1, 5] {
                 let error = Machine::create(engine.clone(), descriptor(), ReplicaId(old)).expect_err("refused").to_string();
                 assert!(error.contains("p2 had replica r5 here, which was removed"), "{error}");
             }
             assert!(Machine::destroy(&*engine, PartitionId(2)).expect("nothing to do").is_none());
         }
+
         let engine = fixture.engine();
         let wide = Descriptor { range: KeyRange::in_namespace(NamespaceId::DEFAULT, b"b", b"zz"), ..descriptor() };
         let error = Machine::create(engine.clone(), wide, ReplicaId(6)).expect_err("refused").to_string();
         assert!(error.contains("overlaps that of p3"), "{error}");
+
         // A newer replica starts empty. When it is destroyed too, its id is recorded as the newest removed replica.
         let machine = Machine::create(engine.clone(), descriptor(), ReplicaId(6)).expect("creates");
         assert_eq!((rows_at(&machine, None), machine.floor(), machine.sessions().len()), (vec![], None, 0));
@@ -375,6 +391,7 @@ fn check(plans: &[Plan], on: On, bytes_max: usize, flush: bool) {
         from.apply(&[entry]).expect("applies");
         clocks.push(model.clock);
     }
+
     let mut to = stale(&target.engine());
     if to.applied_index() > from.applied_index() {
         return;
@@ -382,6 +399,7 @@ fn check(plans: &[Plan], on: On, bytes_max: usize, flush: bool) {
     if flush {
         target.engine().flush().expect("flushes");
     }
+
     let import = import(&export(&from, &*source.engine()), &*target.engine(), bytes_max);
     to.install(import).expect("installs");
     for at in clocks {
@@ -390,6 +408,7 @@ fn check(plans: &[Plan], on: On, bytes_max: usize, flush: bool) {
         }
     }
     assert_eq!(to.sessions(), from.sessions());
+
     let data = |engine: Arc<dyn Engine>| {
         dump(&*engine).into_iter().filter(|(key, _)| matches!(key[0], 2 | 3 | 0x10)).collect::<Vec<_>>()
     };

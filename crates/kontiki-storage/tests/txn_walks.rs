@@ -65,6 +65,7 @@ impl Judge {
     fn apply(&mut self, txn: &Txn, branch: Branch, reply: &WriteReply) {
         let conditions = &txn.write.conditions;
         assert_eq!(conditions.iter().all(|condition| self.holds(condition)), branch == Branch::Then, "{txn:?}");
+
         let ops = if branch == Branch::Then { &txn.write.ops } else { txn.otherwise.as_ref().expect("an else branch") };
         let mut results = Vec::new();
         for op in ops {
@@ -75,6 +76,7 @@ impl Judge {
                 assert!(reply.version > self.fixed[*key], "a commit changes what was read: {txn:?}");
                 self.rows[*key].insert(reply.version, value.clone());
             }
+
             results.push(match op {
                 Op::Put { .. } => OpResult::Put,
                 Op::Delete { .. } => OpResult::Deleted { existed: !written.is_empty() },
@@ -88,6 +90,7 @@ impl Judge {
             });
         }
         assert_eq!(reply.results, results, "{txn:?}");
+
         for key in conditions.iter().map(Condition::span).chain(ops.iter().map(Op::span)).flat_map(keys_in) {
             self.fixed[key] = self.fixed[key].max(reply.version);
         }
@@ -274,6 +277,7 @@ impl Walk {
                 let told = self.map().partitions.iter().enumerate().filter(is_told);
                 let resolves: Vec<_> = told.flat_map(|(_, it)| self.resolves(txn, decision, &it.range)).collect();
                 self.flying.extend(resolves);
+
                 let is_led = from.and_then(|from| self.coordinators[from].take()).is_some();
                 match outcome {
                     Outcome::Aborted(attempt) if is_led && attempt < 2 => self.coordinate(TxnId { attempt: attempt + 1, ..txn }),
@@ -419,6 +423,7 @@ impl Walk {
         let pick = self.below(256);
         let home = self.node.holder(&key_at(key)).descriptor();
         let recent = |count: usize, among: usize| count - 1 - pick % count.min(among);
+
         match self.below(64) {
             0 if pick < 64 => self.node.move_by_snapshots(),
             0 => self.node.reopen(home.id),

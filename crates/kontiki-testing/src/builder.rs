@@ -236,13 +236,16 @@ impl Builder {
             test: test_name.clone(),
             number,
         };
+
         match std::env::var(SEED_VARIABLE).map(|seed| seed.trim().parse()) {
             Ok(Ok(seed)) => self.seed = seed,
             Ok(Err(_)) => return Err(failed(self.seed, format!("{SEED_VARIABLE} is no seed; give a number below 2^64"))),
             Err(_) => {}
         }
+
         let seed = self.seed;
         let named = failed(self.seed, String::new());
+
         // Use a new thread, so that thread-local random state and counters are the same at the start of every run.
         let thread =
             std::thread::Builder::new().name(test_name.clone().unwrap_or_else(|| "run".to_owned())).stack_size(STACK_BYTES);
@@ -260,6 +263,7 @@ impl Builder {
     {
         failure.deterministic = interpose::begin(Some(self.seed));
         panics::note();
+
         let story = Arc::new(Story::new(false));
         let ended = self.stage(&story, failure.deterministic).and_then(|(mut stage, shared)| {
             stage.start()?;
@@ -276,6 +280,7 @@ impl Builder {
             });
             stage.until(within, || ended.borrow_mut().take())?
         });
+
         ended.map_err(|why| {
             failure.why = why;
             failure.story = story.text();
@@ -314,6 +319,7 @@ impl Builder {
         let log = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() };
         let mut options = NodeOptions { log, ..NodeOptions::default() };
         self.tune.iter().for_each(|tune| tune(&mut options));
+
         let options = NodeOptions {
             data_dir: format!("/{}", name(number)).into(),
             node_id: NodeId(number),
@@ -326,10 +332,12 @@ impl Builder {
             join: Vec::new(),
             ..options
         };
+
         let mut host = Host::new(self.seed, name(number), options, self.pace, Arc::clone(story));
         if let Some(host) = Arc::get_mut(&mut host) {
             host.node = NodeId(machine);
         }
+
         self.prepare.iter().for_each(|prepare| prepare(&host));
         if let Some(service) = &self.service {
             host.serve(Arc::clone(service));

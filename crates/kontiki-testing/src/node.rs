@@ -50,6 +50,7 @@ pub async fn node() -> Node {
         exec: Arc::new(Tasks),
         ..real
     };
+
     // Large or preallocated log segments would only cost time and memory.
     let log = LogOptions { segment_bytes: 64 * 1024, spare_segments: 0, ..LogOptions::default() };
     let options = NodeOptions { data_dir: PATH.into(), network: false, log, ..NodeOptions::default() };
@@ -58,6 +59,7 @@ pub async fn node() -> Node {
         let status = node.status();
         status.ready && status.cluster_level == Level::NEWEST
     };
+
     let ready = async {
         while !is_ready() {
             sleep(Duration::from_millis(1)).await;

@@ -62,16 +62,19 @@ impl<'a> Search<'a> {
             self.found.push(path);
             return Ok(());
         }
+
         if issuers.is_empty() {
             issuers = self.issuers(&path, self.sent, &mut obstacle)?;
             first_listed += 1;
         }
+
         if issuers.is_empty() && self.refusal.is_none() {
             // If the peer sent an untrusted root, the error is reported for the certificate below it, and names the root as its
             // issuer.
             let depth = if obstacle.is_none() && last.is_issued_by(last) { depth.saturating_sub(1) } else { depth };
             self.refusal = Some(about(depth, path.certificates[depth], &obstacle.unwrap_or_else(|| untrusted(last))));
         }
+
         for issuer in issuers {
             self.extend(Path { certificates: [path.certificates.as_slice(), &[issuer]].concat(), first_listed })?;
         }
@@ -92,10 +95,12 @@ impl<'a> Search<'a> {
         if is_listed && last.claims_self_signature() {
             return Ok(issuers);
         }
+
         for issuer in candidates.iter().filter(|issuer| last.is_issued_by(issuer)) {
             if path.certificates.iter().chain(&issuers).any(|known| known.certificate == issuer.certificate) {
                 continue;
             }
+
             self.signatures += 1;
             if self.signatures > CHAIN_SIGNATURES_MAX {
                 return Err(format!(
@@ -103,6 +108,7 @@ impl<'a> Search<'a> {
                      depend on from its file"
                 ));
             }
+
             // A certificate in the trusted list is accepted regardless of its signature algorithm. The certificate is trusted on
             // its own, and its issuer is needed only for the constraints that the issuer adds.
             match is_signed_by(last, issuer, self.algorithms).or_else(|why| if is_listed { Ok(true) } else { Err(why) }) {
@@ -128,6 +134,7 @@ impl<'a> Search<'a> {
                 Err(why) => *obstacle = Some(why),
             }
         }
+
         Ok(issuers)
     }
 }

@@ -133,6 +133,7 @@ impl<'a> Path<'a> {
         if self.first_listed > 0 && extensions.basic_constraints.as_ref().is_some_and(|basic| basic.ca) {
             return Err("is a CA certificate; issue one with basicConstraints CA:FALSE".to_owned());
         }
+
         let (role, remedy, key_usage, netscape_type) = match usage {
             Usage::Server => (
                 "server",
@@ -150,6 +151,7 @@ impl<'a> Path<'a> {
         if !is_for(extensions, usage) {
             return Err(format!("is not for a {role}; {remedy}"));
         }
+
         if extensions.key_usage.is_some_and(|bits| bits & key_usage == 0) {
             return Err(format!("has a keyUsage that does not allow a TLS {role}; issue it with digitalSignature"));
         }
@@ -162,6 +164,7 @@ impl<'a> Path<'a> {
     fn check_authority(&self, depth: usize, extensions: &Extensions, usage: Usage) -> Result<(), String> {
         let authority = self.certificates[depth];
         let is_version_1_root = authority.certificate.tbs_certificate.version == Version::V1 && authority.claims_self_signature();
+
         // OpenSSL accepts a root without `basicConstraints` as an authority if it has `keyUsage` or an authority bit in
         // `nsCertType`. That is safe if a certificate below the root is in the trusted list, because that certificate is trusted
         // on its own.
@@ -171,13 +174,16 @@ impl<'a> Path<'a> {
         if !extensions.basic_constraints.as_ref().map_or(is_version_1_root || is_old_root, |basic| basic.ca) {
             return Err("may not sign certificates, as it lacks basicConstraints CA:TRUE; use another authority".to_owned());
         }
+
         if extensions.key_usage.is_some_and(|bits| bits & KEY_CERT_SIGN == 0) {
             return Err("may not sign certificates, as its keyUsage lacks keyCertSign; use another authority".to_owned());
         }
+
         if !is_for(extensions, usage) {
             let (whom, needed) = if usage == Usage::Server { ("servers", "serverAuth") } else { ("clients", "clientAuth") };
             return Err(format!("may not certify {whom}, as its extendedKeyUsage lacks {needed}; use another authority"));
         }
+
         // Self-issued certificates, which an authority uses for key rollover, do not count towards the path length (RFC 5280,
         // 6.1.4).
         let below = self.certificates[1..depth].iter().filter(|one| !one.is_issued_by(one)).count();

@@ -82,6 +82,7 @@ pub(crate) fn is_signed_by(certificate: &Parsed, issuer: &Parsed, algorithms: Al
     else {
         return Err("has a malformed signature; issue it again".to_owned());
     };
+
     let key = value(&issuer.certificate.tbs_certificate.subject_public_key_info.algorithm);
     let method = value(&whole.signature_algorithm);
     let mut fitting = algorithms.iter().filter(|one| one.signature_alg_id().as_ref() == method).peekable();
@@ -97,9 +98,11 @@ pub(crate) fn is_signed_by(certificate: &Parsed, issuer: &Parsed, algorithms: Al
         };
         return Err(format!("is signed with {name}; issue it again with SHA-256, SHA-384 or SHA-512"));
     }
+
     if !fits_key_type(certificate, issuer) {
         return Ok(false);
     }
+
     check_key(issuer, algorithms).map_err(|why| format!("is signed by {}, which {why}", issuer.shown()))?;
     Ok(fitting.any(|one| {
         one.public_key_alg_id().as_ref() == key && one.verify_signature(issuer.raw_key(), &certificate.signed, signature).is_ok()

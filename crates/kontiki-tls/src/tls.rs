@@ -193,15 +193,18 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
     let leaf = chain.first().and_then(|der| Parsed::from_der(der).ok());
     let key = leaf.as_ref().map(Parsed::fingerprint);
     let is_from_file = files.is_some_and(|files| files.identity.is_some());
+
     let mut node_names = credentials.node_names.clone();
     if credentials.secret.is_some() && !node_names.is_empty() {
         // While a cluster migrates from a secret to certificate files, some nodes still present certificates generated from the
         // secret, so accept their host name too.
         node_names.push(NODE_HOST.to_owned());
     }
+
     let authorities = trusted(credentials, files)?;
     let common_name = leaf.as_ref().and_then(|leaf| leaf.common_name.clone());
     let asks_clients = !is_separate || !authorities.is_empty();
+
     // A port that asks for no certificates verifies none. It lists its own chain only to learn when that expires.
     let listed = if asks_clients { &authorities[..] } else { chain };
     let mut trust = Trust::new(listed, &node_names, key.filter(|_| credentials.node.is_some()))?;
@@ -209,6 +212,7 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
         trust.own_hosts = leaf.filter(|_| is_from_file).map(|leaf| leaf.hosts).unwrap_or_default();
         trust.check_node(chain, &[], now_ms).map_err(|why| config(format!("the certificate of this node {why}")))?;
     }
+
     let hosts: Vec<_> = credentials.node.iter().flat_map(|node| &node.addrs).map(|addr| host_of(addr)).collect();
     let is_named = credentials.node.is_some() && trust.is_named_for(chain, &hosts);
     let usage = if credentials.node.is_some() { Usage::Server } else { Usage::Client };
@@ -221,10 +225,12 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
         authority: trust.secret_authority().unwrap_or_default().to_vec(),
         warning: None,
     };
+
     let due_ms = match credentials.token {
         Some(_) => own.expires_ms.map(|end| end.saturating_sub(EXPIRY_WARNING_MS)),
         None => trust.earliest(chain, usage, due_ms),
     };
+
     let verifier = Arc::new(Verifier { trust, wall_ms: wall_ms.clone(), asks_clients });
     let shown = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)));
     let configs = |versions: &[&'static SupportedProtocolVersion]| {
@@ -362,6 +368,7 @@ fn explain(addr: &str, oldest: &str, error: io::Error) -> io::Error {
 fn explain_to_node(oldest: &str, error: io::Error) -> io::Error {
     use AlertDescription::{BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA, UnsupportedCertificate};
     use rustls::PeerIncompatible::{SupportedVersionsExtensionRequired, Tls12NotOffered, Tls12NotOfferedOrEnabled};
+
     let why = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => format!("the caller's certificate {why}"),
         Some(rustls::Error::AlertReceived(UnknownCA)) => {

@@ -114,17 +114,20 @@ impl Trust {
         if leaf.common_name.as_deref() == Some(TOKEN_NAME) {
             return (Proof::of(Caller::Key(key)), None);
         }
+
         let as_node = |path: &Path<'_>| {
             self.check_node_path(path, hosts, now_ms)?;
             let store = leaf.uris.iter().find_map(|uri| ClusterId::parse(uri.strip_prefix(STORE_URI)?)).map(|id| StoreId(id.0));
             let flaw = path.check_dates(now_ms, 0).err().map(|why| format!("the certificate {why}"));
             Ok(Proof { flaw, until_ms: Some(path.expires_ms() + GRACE_MS), ..Proof::of(Caller::Node { key, store }) })
         };
+
         let as_user = |path: &Path<'_>| {
             path.check_dates(now_ms, 0)?;
             path.check(Usage::Client)?;
             Ok(Proof { until_ms: Some(path.expires_ms()), ..Proof::of(Caller::Certified(self.user_names(path)?)) })
         };
+
         let is_meant_as_node = (self.is_own(leaf) || self.names_of_node(leaf, hosts).next().is_some())
             && leaf.extensions.as_ref().is_ok_and(|extensions| is_for(extensions, Usage::Server));
         let flawed = |why: String, until_ms: Option<u64>| Proof {
@@ -132,10 +135,12 @@ impl Trust {
             until_ms,
             ..Proof::of(Caller::Key(key))
         };
+
         let paths = match self.paths(&presented) {
             Ok(paths) => paths,
             Err(why) => return (flawed(why, None), None),
         };
+
         // A valid client certificate that names no user still gets an expiry in its proof. That expiry shows that an authority
         // vouches for the certificate.
         let expiry =
@@ -146,6 +151,7 @@ impl Trust {
             Some(Err(why)) if as_client.flaw.is_some() => flawed(why, as_client.until_ms),
             _ => as_client.clone(),
         };
+
         let is_allowed = |name: &String| {
             let mut used = paths.iter().filter(|path| expiry(path).is_ok() == as_client.until_ms.is_some());
             name.len() <= LOGIN_NAME_BYTES_MAX && used.any(|path| self.check_role_name(path, name, name == ROOT).is_ok())
@@ -248,6 +254,7 @@ impl Trust {
                 verdict => verdict,
             };
             check_verdict(verdict, &name, authority)?;
+
             let of_host = |host: &String| constraints.judge(&Name::by_appearance(host));
             if gives_all_rights
                 && verdict == Verdict::Unconstrained
@@ -263,6 +270,7 @@ impl Trust {
                 ));
             }
         }
+
         Ok(())
     }
 }

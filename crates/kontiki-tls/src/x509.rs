@@ -117,6 +117,7 @@ impl Parsed {
                 _ => {}
             }
         }
+
         let ms = |time: Time| time.to_unix_duration().as_secs().saturating_mul(1000);
         Ok(Self {
             signed: SliceReader::new(AnyRef::from_der(bytes)?.value())?.tlv_bytes()?.to_vec(),

@@ -88,6 +88,7 @@ impl Cluster {
                 (0..=cluster.shape.client_machines).map(|number| cluster.client_address(number)).collect();
             plug_in(wire, &addresses)?;
         }
+
         let places: Vec<NodeResources> =
             (1..=cluster.shape.nodes).map(|number| cluster.place(number)).collect::<Result<_, _>>()?;
         let members =
@@ -101,6 +102,7 @@ impl Cluster {
             args.extend(cluster.shape.args.clone());
             cluster.nodes.insert(number, Node::new(place, args, &cluster.common)?);
         }
+
         cluster.nodes.values_mut().try_for_each(Node::start)?;
         Ok(cluster)
     }
@@ -111,6 +113,7 @@ impl Cluster {
             Some(mib) => Disk::create(folder, mib)?,
             None => Disk::plain(folder)?,
         };
+
         let address = self.address_of(number);
         let host = address.to_string();
         let Some(wire) = &self.wire else {
@@ -132,6 +135,7 @@ impl Cluster {
                 disk,
             });
         };
+
         let machine = Machine::on_wire(wire, address)?;
         let etcd_port = self.shape.serves_etcd.then_some(ETCD_PORT);
         Ok(NodeResources {

@@ -249,6 +249,7 @@ fn linearizable(history: &[Operation]) -> Check {
     let budget = Budget::default();
     let report = linear::check(history, budget);
     let mut findings: Vec<Finding> = Vec::new();
+
     // Report the objects with the fewest calls first, because their explanations are short.
     let mut violations: Vec<_> = report.violations.iter().collect();
     violations.sort_by_cached_key(|violation| history.iter().filter(|operation| operation.key == violation.key).count());
@@ -257,6 +258,7 @@ fn linearizable(history: &[Operation]) -> Check {
             findings.push(Finding::plain(format!("`{}`: {}", violation.key, violation.why)));
             continue;
         }
+
         let explained = explain::explain(history, violation, budget);
         let calls = explained.operations.len();
         let of = explained.of;
@@ -268,6 +270,7 @@ fn linearizable(history: &[Operation]) -> Check {
             operations: explained.operations,
         });
     }
+
     findings.sort_by_key(|finding| if finding.operations.is_empty() { usize::MAX } else { finding.operations.len() });
     let judged = format!("{} objects, {} calls, {} configurations", report.objects, report.calls, report.configurations);
     let mut check = Check::of("Every object is linearizable", judged, findings);

@@ -102,6 +102,7 @@ impl Node {
         let told = Told::create(disk.folder().with_extension("told")).map_err(|error| error.to_string())?;
         let etcd = etcd_port.map(|port| format!("{serves_at}:{port}"));
         let args = own.into_iter().chain(etcd.iter().flat_map(|addr| ["--etcd".to_owned(), addr.clone()])).collect();
+
         let common = common.clone();
         let suffering = Suffering::default();
         Ok(Self {
@@ -267,6 +268,7 @@ mod tests {
     #[test]
     fn an_end_that_nobody_has_asked_for_is_told_and_others_are_not() {
         let folder = tempfile::tempdir().expect("a folder");
+
         // This program exits immediately, whatever its arguments.
         let program = PathBuf::from("false");
         let common = Common {
@@ -275,6 +277,7 @@ mod tests {
             logs: folder.path().to_owned(),
             secret: None,
         };
+
         let machine = Machine::on_loopback().expect("a thread");
         let disk = Disk::plain(folder.path().join("disk")).expect("a folder");
         let host = "127.0.0.1".to_owned();
@@ -288,9 +291,11 @@ mod tests {
             }
             node.ended_by_itself()
         };
+
         node.start().expect("started");
         let told = ends(&mut node);
         assert!(told.len() == 1 && told[0].contains("node 7 has ended by itself: exit status: 1"), "{told:?}");
+
         node.try_to_start().expect("started");
         assert_eq!(ends(&mut node), Vec::<String>::new());
     }

@@ -82,18 +82,21 @@ async fn accept(listener: TcpListener, links: Links, address: Ipv4Addr, behind: 
 /// Forwards one connection from `ends.0` to the node behind `ends.1`, until it closes.
 async fn carry(links: Links, ends: (Ipv4Addr, Ipv4Addr), mut near: TcpStream, behind: SocketAddr) {
     let (from, to) = ends;
+
     // The TCP handshake needs both directions. The dialer is already connected to the proxy, but receives nothing while either
     // direction is cut.
     while links.is_cut(from, to) || links.is_cut(to, from) {
         links.opens(from, to).await;
         links.opens(to, from).await;
     }
+
     sleep(links.greeting(from, to)).await;
     let Ok(mut far) = connect(behind).await else {
         let _ = near.set_zero_linger();
         return;
     };
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
+
     let broken = {
         let (near_read, near_write) = near.split();
         let (far_read, far_write) = far.split();
@@ -143,6 +146,7 @@ async fn pump(
             }
         }
     };
+
     let arrive = async move {
         while let Some((at, piece)) = arriving.recv().await {
             if at > Instant::now() {

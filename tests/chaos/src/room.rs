@@ -36,9 +36,11 @@ pub fn run_inside() -> io::Result<Result<ExitStatus, String>> {
     if let Err(why) = leave() {
         return Ok(Err(why));
     }
+
     let mut command = Command::new(std::env::current_exe()?);
     // Use a separate process group, so that Ctrl-C reaches the child only once, through this process.
     command.args(std::env::args_os().skip(1)).arg(INSIDE).process_group(0);
+
     let mut child = command.spawn()?;
     let pid = Pid::from_raw(child.id() as i32);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -50,15 +52,18 @@ pub fn run_inside() -> io::Result<Result<ExitStatus, String>> {
             if let Some(status) = child.try_wait()? {
                 return Ok(Ok(status));
             }
+
             if ends_at.is_some_and(|at| tokio::time::Instant::now() > at) {
                 // The child is process 1 of the sandbox, so killing it kills everything inside.
                 child.kill()?;
             }
+
             tokio::select! {
                 _ = interrupt.recv() => {}
                 _ = terminate.recv() => {}
                 () = tokio::time::sleep(Duration::from_millis(20)) => continue,
             }
+
             if ends_at.is_some() {
                 child.kill()?;
             } else {

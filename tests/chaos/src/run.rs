@@ -187,10 +187,12 @@ pub async fn run(
     let text = |error: std::io::Error| error.to_string();
     let logs = report.join("logs");
     std::fs::create_dir_all(&logs).map_err(text)?;
+
     // Half of all runs use TLS.
     let secret = (order.seed % 2 == 1).then(Secret::generate).transpose().map_err(|error| error.to_string())?;
     let common =
         Common { program: order.program.clone(), library: preload::install(folder).map_err(text)?, logs: logs.clone(), secret };
+
     let shape = Shape {
         nodes: order.nodes,
         client_machines: order.client_machines,
@@ -204,6 +206,7 @@ pub async fn run(
         args: if order.seed % 4 >= 2 { vec!["--spread-leaders=true".to_owned()] } else { Vec::new() },
     };
     let cluster = Cluster::start(shape, common)?;
+
     // The long timeout lets the operator's calls reach every node, even one that is just recovering from a fault.
     let options = ClientOptions { timeout: HEALED_WITHIN, seed: Some(order.seed), ..ClientOptions::default() };
     let client = cluster.client(0, options).await?;
@@ -211,11 +214,13 @@ pub async fn run(
     for number in operator.numbers().await {
         operator.ready(number).await?;
     }
+
     let record = Record::begin_now();
     let clients = Clients::start(&operator, &order.load, order.seed, &record).await?;
     let witnesses = Witnesses::start(&operator, &order.load, order.seed, &record).await?;
     tell(format!("{} nodes serve; {} callers begin", order.nodes, order.load.callers));
     sleep(WARM_UP).await;
+
     let probe = Probe::start(&record, order.load.rate);
     let running = Running {
         operator: operator.clone(),
@@ -227,6 +232,7 @@ pub async fn run(
         over: Instant::now() + if order.measure.is_some() { MEASURED_WITHIN } else { Duration::from_secs(order.time_s) },
         tell,
     };
+
     let mut reshaper =
         order.nemeses.contains(&Kind::Reshape).then(|| Reshaper::new(operator.client(), &order.load, &record, order.seed));
     if let Some(times) = order.measure {
@@ -241,11 +247,13 @@ pub async fn run(
                 sleep_until(running.over).await;
             }
         };
+
         tokio::select! {
             () = faults => {}
             Some(never) = OptionFuture::from(reshaper.as_mut().map(Reshaper::run)) => match never {},
         }
     }
+
     let mut injected = running.injected.lock().clone();
     injected.extend(reshaper.as_ref().map(|reshaper| (Kind::Reshape, reshaper.changes())).filter(|(_, count)| *count > 0));
     let mut notes = running.heal().await;
@@ -254,6 +262,7 @@ pub async fn run(
         notes.push(running.reshapes_again(reshaper).await);
     }
     running.serves(&order.load, healed_us).await;
+
     let follower_reads = clients.follower_reads(&operator).await;
     let stopped_us = record.now_us();
     let lateness = Some(probe.finish());
@@ -261,14 +270,17 @@ pub async fn run(
     testimonies.extend(follower_reads);
     running.troubles.lock().extend(stopped.err());
     tell(format!("{:6.1} s  clients have stopped; everything is read", seconds(record.now_us())));
+
     if let Err(why) = read_everything(operator.client(), &order.load, &record, READ_WITHIN).await {
         running.troubles.lock().push(why);
     }
+
     let ended = ended_by_themselves(&mut *operator.cluster().await, &logs, &mut notes);
     let mut windows = std::mem::take(&mut *running.windows.lock());
     windows.sort_by_key(|window| window.from_us);
     let mut troubles = std::mem::take(&mut *running.troubles.lock());
     troubles.extend(not_recovered(&record.operations(), &windows, stopped_us));
+
     let outcome = Outcome {
         order: order.clone(),
         means: means.clone(),
@@ -328,10 +340,12 @@ impl Running {
             if Instant::now() + rest >= self.over {
                 return;
             }
+
             sleep(rest).await;
             if !self.is_sound() {
                 return;
             }
+
             let name = planned.fault.to_string();
             let from_us = self.record.now_us();
             let mut detail = String::new();
@@ -341,6 +355,7 @@ impl Running {
                 detail.clone_from(&going.detail);
                 self.broken_disks.lock().extend(going.broken_disks());
                 self.tell(&format!("{name} ({detail})"));
+
                 if act::lasts(planned.fault) {
                     sleep(Duration::from_millis(planned.lasts_ms)).await;
                 }
@@ -349,10 +364,12 @@ impl Running {
                 }
                 Ok::<_, String>(())
             };
+
             if let Err(why) = result.await {
                 self.tell(&format!("TROUBLE {name}: {why}"));
                 self.troubles.lock().push(format!("{name} ({detail}): {why}"));
             }
+
             let to_us = self.record.now_us();
             self.windows.lock().push(Window { name, detail, from_us, to_us, is_around });
         }
@@ -368,10 +385,12 @@ impl Running {
             node.suffer(Suffering::default())?;
             node.disk.empty()
         };
+
         self.operator.cluster().await.links.mend();
         if let Err(why) = self.operator.each(&numbers, undo).await {
             self.troubles.lock().push(format!("repairing: {why}"));
         }
+
         for number in numbers {
             match self.operator.mend(number).await {
                 Ok(false) => {}
@@ -386,6 +405,7 @@ impl Running {
                 Err(why) => self.troubles.lock().push(format!("node {number} does not come back: {why}")),
             }
         }
+
         notes
     }
 
@@ -414,8 +434,10 @@ impl Running {
         };
         let all = futures::future::join_all((0..load.partitions).map(probe)).await;
         self.troubles.lock().extend(all.into_iter().filter_map(Result::err));
+
         // Include a fault-free period in the history.
         sleep(WARM_UP).await;
+
         // Do not wait if the run has already failed.
         let until = Instant::now() + if self.is_sound() { HEALED_WITHIN } else { Duration::ZERO };
         loop {
@@ -425,6 +447,7 @@ impl Running {
             if served.len() as u64 >= load.partitions {
                 return;
             }
+
             if Instant::now() > until {
                 let why = format!(
                     "after everything was repaired, clients could write to {} of {} partitions within {HEALED_WITHIN:?}: {served:?}",
@@ -433,6 +456,7 @@ impl Running {
                 );
                 return self.troubles.lock().push(why);
             }
+
             sleep(LOOK_EVERY).await;
         }
     }

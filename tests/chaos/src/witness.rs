@@ -128,6 +128,7 @@ impl Witnesses {
             if groups.iter().any(|group: &Group| group.promise == promise) {
                 continue;
             }
+
             let (stopping, counts, wrongs) = Default::default();
             let case = Arc::new(Case { record: record.clone(), letters: load.letters(), stopping, counts, wrongs });
             let mut running = JoinSet::new();

@@ -174,10 +174,12 @@ impl Clients {
             next_process: AtomicU64::new(1),
             tally: followers::Tally::default(),
         };
+
         let scene = Arc::new(scene);
         let cluster = operator.cluster().await;
         let machines = cluster.client_addresses().len() as u64;
         let mut running = JoinSet::new();
+
         // Witnesses are not callers. If only witnesses are selected, run the register workload so that they have writes to
         // observe.
         let mut kinds: Vec<_> = load.kinds.iter().copied().filter(|kind| !kind.is_witness()).collect();
@@ -200,6 +202,7 @@ impl Clients {
                 Kind::Watch | Kind::Lease | Kind::Lock | Kind::Namespace | Kind::Etcd | Kind::Backup => continue,
             };
         }
+
         if kinds.contains(&Kind::Register) {
             for machine in 1..=machines {
                 // `Caller` requires a client, but these readers use plain gRPC and make no calls through it.

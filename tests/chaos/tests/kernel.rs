@@ -59,22 +59,27 @@ fn a_wire_carries_cuts_delays_and_loses() {
             let _ = stream.and_then(|mut stream| stream.read_exact(&mut byte).and_then(|()| stream.write_all(&byte)));
         }
     });
+
     let up = is_ready.recv().expect("the thread answers").and_then(|()| move_to(&wire, HERE));
     if !possible("a wire between two network namespaces", up) {
         return;
     }
     assert!(echo().expect("a whole wire carries") < Duration::from_millis(100));
+
     let cut = Rule { cut: true, ..Rule::default() };
     links.set(HERE, THERE, cut);
     assert!(echo().is_err(), "nothing gets there");
+
     links.mend();
     links.set(THERE, HERE, cut);
     assert!(echo().is_err(), "nothing comes back");
+
     links.mend();
     echo().expect("it is whole again");
     let slow = Rule { delay_ms: 40, ..Rule::default() };
     links.set(HERE, THERE, slow);
     links.set(THERE, HERE, slow);
+
     let took = echo().expect("slow, but whole");
     assert!(took >= Duration::from_millis(160), "two round trips of 80 ms took {took:?}");
 }

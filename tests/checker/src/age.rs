@@ -17,6 +17,7 @@ pub fn check(operations: &[Operation], bound_us: u64) -> Report {
             acknowledged.entry(&write.key).or_default().push((end_us, version, write));
         }
     }
+
     let bounded = |read: &&Operation| read.call == Call::Get && read.stale && read.session.is_none();
     for read in operations.iter().filter(bounded) {
         let found = match &read.outcome {
@@ -24,6 +25,7 @@ pub fn check(operations: &[Operation], bound_us: u64) -> Report {
             Outcome::Ok { version: Some(version), .. } => Some(*version),
             _ => continue,
         };
+
         report.checked += 1;
         let bound_us = read.age_us.unwrap_or(bound_us);
         let of_key = acknowledged.get(read.key.as_str()).into_iter().flatten();
@@ -37,5 +39,6 @@ pub fn check(operations: &[Operation], bound_us: u64) -> Report {
             report.violations.push(Violation::new(what, [write, read]));
         }
     }
+
     report
 }

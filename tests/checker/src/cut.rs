@@ -51,6 +51,7 @@ pub fn check(operations: &[Operation]) -> Report {
     for operation in operations {
         learn(operation, &mut keys, &mut report.violations);
     }
+
     keys.values_mut().for_each(Known::sort);
     for operation in operations {
         let Outcome::Ok { reply: Reply::Rows(rows), version } = &operation.outcome else { continue };
@@ -58,6 +59,7 @@ pub fn check(operations: &[Operation]) -> Report {
             report.violations.push(format!("`{operation}` has no version: nothing says of what it is a snapshot"));
             continue;
         };
+
         report.snapshots += 1;
         report.rows += rows.len() as u64;
         let of_prefix = keys.range::<str, _>((Bound::Included(operation.key.as_str()), Bound::Unbounded));
@@ -67,9 +69,11 @@ pub fn check(operations: &[Operation]) -> Report {
                 report.violations.push(format!("`{key}` in `{operation}` (process {}): {why}", operation.process));
             }
         }
+
         let foreign = rows.keys().filter(|key| !key.starts_with(&operation.key));
         report.violations.extend(foreign.map(|key| format!("`{key}` in `{operation}`: it does not belong there")));
     }
+
     report
 }
 
@@ -81,6 +85,7 @@ fn learn<'a>(operation: &'a Operation, keys: &mut BTreeMap<&'a str, Known<'a>>, 
             violations.push(format!("version {version} of `{key}` was seen as {} and as {}", text(other), text(value)));
         }
     };
+
     match &operation.outcome {
         Outcome::Ok { reply: Reply::Value(Some(value)), version: Some(version) } => name(&operation.key, *version, Some(value)),
         Outcome::Ok { reply: Reply::Rows(rows), .. } => {
@@ -93,6 +98,7 @@ fn learn<'a>(operation: &'a Operation, keys: &mut BTreeMap<&'a str, Known<'a>>, 
         }
         _ => {}
     }
+
     if let (Some(value), true) = (operation.written(), operation.may_have_applied()) {
         let known = keys.entry(&operation.key).or_default();
         known.writes.entry(value).or_default().push(operation);

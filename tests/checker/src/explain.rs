@@ -168,6 +168,7 @@ impl<'a> Seen<'a> {
                     _ => {}
                 }
             }
+
             let Outcome::Ok { reply, .. } = &operation.outcome else { continue };
             match reply {
                 Reply::Value(Some(value)) => drop(seen.values.insert(value)),
@@ -181,6 +182,7 @@ impl<'a> Seen<'a> {
                 Reply::Done | Reply::Rows(_) => {}
             }
         }
+
         let named: HashSet<u64> = operations.iter().filter_map(|operation| operation.version()).collect();
         seen.version_from_elsewhere = !seen.versions.is_subset(&named);
         seen

@@ -151,6 +151,7 @@ pub fn check(operations: &[Operation], budget: Budget) -> Report {
         report.undecided.push(Undecided { key: "(the record)".to_owned(), why });
         return report;
     }
+
     let mut objects: BTreeMap<&str, (Kind, Vec<Placed<'_>>)> = BTreeMap::new();
     for placed in operations.iter().enumerate() {
         let kind = Kind::of(&placed.1.call);
@@ -164,6 +165,7 @@ pub fn check(operations: &[Operation], budget: Budget) -> Report {
         }
         calls.push(placed);
     }
+
     for (key, (kind, calls)) in &objects {
         report.objects += 1;
         match kind {
@@ -173,6 +175,7 @@ pub fn check(operations: &[Operation], budget: Budget) -> Report {
             Kind::Lists => judge(key, Lists::read(key, calls), operations, budget, &mut report),
         }
     }
+
     report
 }
 
@@ -190,6 +193,7 @@ fn judge<M: Model>(
         Err(Conflict::Contradiction { operations, why }) => return report.violations.push(Violation { key, operations, why }),
     };
     report.calls += object.entries.len();
+
     let (end, configurations) = search::search(&object, budget);
     report.configurations += configurations;
     match end {

@@ -78,6 +78,7 @@ fn dependencies(history: &[Transaction]) -> Result<Graph, String> {
     let lists = lists(history)?;
     let observed = lists.values().flat_map(|list| list.order.iter().filter_map(|element| list.writers.get(element).copied()));
     let applied: BTreeSet<usize> = observed.chain((0..history.len()).filter(|at| history[*at].fate == Fate::Committed)).collect();
+
     for (key, mut list) in lists {
         let mut edge = |from: usize, to: usize, why| graph[to].extend((from != to).then_some((from, why)));
         let mut order = Vec::new();
@@ -88,6 +89,7 @@ fn dependencies(history: &[Transaction]) -> Result<Graph, String> {
                     .ok_or_else(|| format!("`{key}` holds `{element}` twice, or from no transaction that may have committed"))?,
             );
         }
+
         order.windows(2).for_each(|pair| edge(pair[0], pair[1], "appends before"));
         let unread: Vec<_> = list.writers.into_values().filter(|writer| applied.contains(writer)).collect();
         order.last().into_iter().for_each(|last| unread.iter().for_each(|writer| edge(*last, *writer, "appends before")));
@@ -96,6 +98,7 @@ fn dependencies(history: &[Transaction]) -> Result<Graph, String> {
             order.get(seen..=seen).unwrap_or(&unread).iter().for_each(|writer| edge(reader, *writer, "does not see"));
         }
     }
+
     Ok(graph)
 }
 
@@ -126,6 +129,7 @@ fn lists(history: &[Transaction]) -> Result<BTreeMap<&String, List<'_>>, String>
             }
         }
     }
+
     Ok(lists)
 }
 

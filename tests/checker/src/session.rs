@@ -87,6 +87,7 @@ fn check_session(session: u64, calls: &mut [&Operation], writes: &Writes<'_>, re
     calls.sort_by_key(|operation| operation.start_us);
     let mut ended: Vec<&Operation> = calls.iter().copied().filter(|operation| operation.is_ok()).collect();
     ended.sort_by_key(|operation| operation.end_us);
+
     let mut ended = ended.into_iter().peekable();
     let mut floors: BTreeMap<&str, Floor<'_>> = BTreeMap::new();
     let mut groups: HashMap<u64, Known<'_>> = HashMap::new();
@@ -95,6 +96,7 @@ fn check_session(session: u64, calls: &mut [&Operation], writes: &Writes<'_>, re
         while let Some(before) = ended.next_if(|before| before.end_us < Some(operation.start_us)) {
             remember(before, &mut floors, &mut groups);
         }
+
         for (key, version) in reads(operation, &floors) {
             let floor = floors.get(key).copied().unwrap_or_default();
             report.checked += 1;
@@ -109,6 +111,7 @@ fn check_session(session: u64, calls: &mut [&Operation], writes: &Writes<'_>, re
                 }
             }
         }
+
         if let (Some(version), true) = (operation.version(), operation.written().is_some()) {
             report.checked += 1;
             let of_key = floors.get(operation.key.as_str()).map(|floor| floor.written);

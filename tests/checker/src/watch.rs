@@ -158,6 +158,7 @@ impl Watched {
         if self.in_order && !are_rows && !update.events.is_sorted_by_key(|(change, _)| change.version) {
             return Err("the versions of an update do not rise".to_owned());
         }
+
         for (Change { key, version, value }, previous) in &update.events {
             let told = stretch.told.entry(key).or_default();
             let before = stretch.last.at(key);
@@ -175,6 +176,7 @@ impl Watched {
             }
             told.push((*version, value.is_some()));
         }
+
         stretch.last = &update.mark;
         Ok(())
     }

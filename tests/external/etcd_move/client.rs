@@ -31,6 +31,7 @@ async fn round(client: &mut Client, value: &str) -> Result<String> {
 async fn main() -> Result<()> {
     let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(fs::read("ca.crt")?));
     let options = ConnectOptions::new().with_tls(tls).with_user("rust", env::var("PASSWORD")?).with_auto_token_refresh(true);
+
     // Given several endpoints, the client library keeps sending calls to a dead one. This program therefore connects to one
     // endpoint at a time, and switches to the next after each failure.
     let urls: Vec<String> = env::args().skip(1).collect();
@@ -43,6 +44,7 @@ async fn main() -> Result<()> {
                 continue;
             }
         };
+
         loop {
             let Some(value) = tokio::task::spawn_blocking(|| io::stdin().lines().next()).await? else { return Ok(()) };
             match round(&mut client, &value?).await {
@@ -51,5 +53,6 @@ async fn main() -> Result<()> {
             }
         }
     }
+
     Ok(())
 }

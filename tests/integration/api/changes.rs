@@ -56,9 +56,11 @@ async fn on_top_of_a_snapshot(case: &Case) {
         let part = ["a", "k", "q"][at % 3];
         case.put(&format!("{part}/top/{at:02}"), format!("first {at}")).await;
     }
+
     let before = case.client.snapshot_version().await.expect("a version");
     let rows = case.rows(case.starting("").level(ReadLevel::Snapshot(before))).await;
     let mut state: BTreeMap<Bytes, (Bytes, Version)> = rows.into_iter().map(|row| (row.key, (row.value, row.version))).collect();
+
     for at in (0..80).step_by(3) {
         let name = format!("{}/top/{at:02}", ["a", "k", "q"][at % 3]);
         match at % 2 {
@@ -66,6 +68,7 @@ async fn on_top_of_a_snapshot(case: &Case) {
             _ => drop(case.put(&name, format!("second {at}")).await),
         }
     }
+
     for page in pages(case, ChangesOptions::after(before).page(5, 300)).await {
         for change in page.changes {
             match change.value {
@@ -74,6 +77,7 @@ async fn on_top_of_a_snapshot(case: &Case) {
             }
         }
     }
+
     let now = case.rows(case.starting("")).await;
     assert_eq!(state, now.into_iter().map(|row| (row.key, (row.value, row.version))).collect());
 }

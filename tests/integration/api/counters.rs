@@ -31,6 +31,7 @@ fn numbers(reply: &WriteReply) -> Vec<i64> {
 async fn count_under_faults(cluster: Cluster) -> Outcome {
     let client = cluster.client().await?.with_timeout(120 * SECOND);
     client.add("ready", 1).await?;
+
     let is_over = Cell::new(false);
     let returned = RefCell::new(Vec::new());
     let caller = async |keys: &[&'static str]| {
@@ -41,6 +42,7 @@ async fn count_under_faults(cluster: Cluster) -> Outcome {
         }
         Outcome::Ok(())
     };
+
     let count = |key| returned.borrow().iter().filter(|(own, _)| *own == key).count();
     let faults = async {
         let mut unanswered = 0;
@@ -48,14 +50,17 @@ async fn count_under_faults(cluster: Cluster) -> Outcome {
             if round == 1 {
                 assert!(client.split_at("m").await?.changed);
             }
+
             let before = count(key);
             while count(key) < before + 20 {
                 sleep(SECOND / 10).await;
             }
+
             // Requests still arrive and are applied, but their replies are dropped.
             let leader = cluster.leader_of(key).await?;
             cluster.partition_one_way(cluster.nodes(), [Machine::Test]).await?;
             sleep(SECOND / 2).await;
+
             let row = cluster.on(leader, move |node| async move { node.client().get(key).await }).await??.ok_or("no row")?;
             unanswered += str::from_utf8(&row.value)?.parse::<usize>()? - count(key);
             cluster.crash(leader).await?;
@@ -64,10 +69,12 @@ async fn count_under_faults(cluster: Cluster) -> Outcome {
             cluster.restart(leader).await?;
             cluster.ready().await?;
         }
+
         is_over.set(true);
         assert!(unanswered > 0, "no reply was lost");
         Outcome::Ok(())
     };
+
     let callers: [&[&str]; 4] = [&["a"], &["z"], &["a", "z"], &["z", "a"]];
     tokio::try_join!(try_join_all(callers.into_iter().map(&caller)), faults)?;
     for key in ["a", "z"] {

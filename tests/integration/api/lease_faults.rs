@@ -66,20 +66,25 @@ fn leases_and_timed_keys_outlive_splits_and_merges() {
         cluster.run(move |cluster| async move {
             let client = cluster.client().await?.with_timeout(PATIENCE);
             let operator = cluster.client().await?.with_timeout(PATIENCE);
+
             // Make the partitions' lease clocks, which measure TTLs, differ from each other.
             client.write(WriteBatch::new().put_for(TTL * 3, "c", "v")).await?;
             sleep(TTL * 4).await;
+
             let lease = held(&client).await?;
             let right = client.new_lease("x", TTL * 2);
             let sent = Instant::now();
             let timed = WriteBatch::new().put_for(TTL * 2, "c", "v").put_for(TTL * 2, "y", "v");
             client.write(timed.put_with(&right, "d", "v").put_with(&right, "x", "v")).await?;
             drop(right);
+
             for is_split in steps {
                 assert!(if *is_split { operator.split_at("m").await } else { operator.merge_at("m").await }?.changed);
             }
+
             sleep_until(sent + TTL * 2 - Duration::from_millis(100)).await;
             assert_eq!(keys(&client).await?, "a c d x y z", "{steps:?}");
+
             sleep(LATE * 2).await;
             assert_eq!(keys(&client).await?, "a z", "{steps:?}");
             stays_and_ends(&client, lease).await
@@ -139,6 +144,7 @@ fn leases_and_timed_keys_outlive_the_replacement_of_all_nodes() {
         while client.refresh_map().await?.nodes.iter().any(|node| node.store.is_none()) {
             sleep(Duration::from_millis(10)).await;
         }
+
         let sent = Instant::now();
         let ttl = Duration::from_secs(90);
         client.write(WriteBatch::new().put_for(ttl, "timed", "v")).await?;
@@ -155,8 +161,10 @@ fn leases_and_timed_keys_outlive_the_replacement_of_all_nodes() {
                 sleep(Duration::from_millis(100)).await;
             }
         }
+
         sleep_until(sent + ttl - Duration::from_millis(100)).await;
         assert_eq!(keys(&client).await?, "a timed z");
+
         // The Raft log records the lease clock, which measures TTLs, once a minute. A new node continues from the last recorded
         // value.
         sleep(Duration::from_secs(60) + LATE).await;

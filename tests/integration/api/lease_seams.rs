@@ -127,12 +127,14 @@ fn writers_neither_keep_a_lease_alive_nor_write_after_its_end() {
             let lease = (7, at);
             let mut watch = it.0.watch(WatchOptions::key(at).without_puts());
             watch.try_next().await?;
+
             it.write(vec![
                 it.grant(lease, if is_revoked { HOUR_MS } else { 2000 }),
                 it.put_with(lease, at),
                 it.put_with(lease, far),
             ])
             .await?;
+
             let granted = Instant::now();
             let writer = async |number: usize| {
                 let mut newest = Version::ZERO;
@@ -144,16 +146,19 @@ fn writers_neither_keep_a_lease_alive_nor_write_after_its_end() {
                 }
                 newest
             };
+
             let end = async {
                 if is_revoked {
                     sleep(2 * SECOND).await;
                     it.0.end_lease(LeaseId(7), at).await?;
                 }
+
                 let mut events = Vec::new();
                 while events.is_empty() {
                     events = watch.try_next().await?.ok_or("the watch has ended")?.events;
                 }
                 assert!(granted.elapsed() < SECOND * 5 / 2, "it has ended after {:?}", granted.elapsed());
+
                 sleep(SECOND * 3 / 2).await;
                 assert_eq!(it.keys().await?, "");
                 Outcome::Ok(events[0].version)
@@ -179,6 +184,7 @@ fn overlapping_transactions_do_not_keep_the_key_of_an_expired_lease() {
             it.write(vec![it.grant(lease, 3000), Op::PutFor { key: it.key("z"), value: "0".into(), life }]).await?;
             let mut watch = it.0.watch(WatchOptions::key("z").without_puts());
             watch.try_next().await?;
+
             let writer = async |number: usize| {
                 loop {
                     if let Err(error) = it.0.write(batch(format!("b/{number}"))).await {
@@ -186,6 +192,7 @@ fn overlapping_transactions_do_not_keep_the_key_of_an_expired_lease() {
                     }
                 }
             };
+
             let deleted = async {
                 while watch.try_next().await?.ok_or("the watch has ended")?.events.is_empty() {}
                 Outcome::Ok(())
@@ -206,6 +213,7 @@ fn a_routed_write_without_a_request_id_checks_a_remote_lease_atomically() {
         let lease = (7, "z");
         it.write(vec![it.grant(lease, HOUR_MS), it.put_with(lease, "z")]).await?;
         sleep(5 * SECOND).await;
+
         let leader = cluster.leader_of("a").await?;
         let route = it.0.map().lookup(&it.key("a")).ok_or("no partition")?.route();
         let write = async |conditions, key: &str| {
@@ -213,6 +221,7 @@ fn a_routed_write_without_a_request_id_checks_a_remote_lease_atomically() {
             let written = cluster.on(leader, move |node| node.endpoint().commit(route, write.into(), PATIENCE));
             written.await.expect("the node runs").map(|(_, reply)| reply.version)
         };
+
         let ended = Reject::lease_ended(it.key("z"));
         let writer = async |number: usize| {
             let mut newest = Version::ZERO;
@@ -223,6 +232,7 @@ fn a_routed_write_without_a_request_id_checks_a_remote_lease_atomically() {
                 }
             }
         };
+
         let end = async {
             sleep(SECOND / 2).await;
             it.write(vec![Op::End { lease: LeaseId(7), at: it.key("z") }]).await
@@ -233,6 +243,7 @@ fn a_routed_write_without_a_request_id_checks_a_remote_lease_atomically() {
             assert!(Version::ZERO < newest && newest < ended_at, "written at {newest}, and ended at {ended_at}");
             assert!(matches!(&error, CallError::Reject(reject) if *reject == ended), "{error}");
         }
+
         // As in a single-partition write, a failed condition is reported before an ended lease.
         let unmet = write(vec![Condition::Exists { key: it.key("b") }], "a").await;
         assert!(matches!(unmet, Err(CallError::Reject(Reject::ConditionFailed { index: 0, .. }))), "{unmet:?}");
@@ -272,7 +283,9 @@ fn a_number_that_is_used_again_inherits_no_keys() {
 #[test]
 fn a_large_range_delete_in_a_batch_says_where_to_resume_wherever_the_cuts_are() {
     const PAGE: usize = limits::DELETE_RANGE_KEYS_MAX;
+
     let name = |at: usize| format!("k/{at:04}");
+
     // For each split key: how many keys the first write deletes, and the index of the first key that remains.
     let cases = [
         (None, PAGE, PAGE),
@@ -281,6 +294,7 @@ fn a_large_range_delete_in_a_batch_says_where_to_resume_wherever_the_cuts_are() 
         (Some("k/0002"), PAGE + 2, PAGE + 2),
         (Some("k/4100"), PAGE + 4, PAGE),
     ];
+
     for (cut, count, resume) in cases {
         Cluster::builder().nodes(1).boundaries(cut).run(move |cluster| async move {
             let it = plain(&cluster).await?;
@@ -288,11 +302,13 @@ fn a_large_range_delete_in_a_batch_says_where_to_resume_wherever_the_cuts_are() 
             for keys in [1..PAGE, PAGE..PAGE + 8] {
                 it.0.write(keys.fold(WriteBatch::new().put("k/0001x", "v"), |batch, at| batch.put(name(at), "v"))).await?;
             }
+
             // The range delete sees the earlier operations of its batch.
             let first =
                 WriteBatch::new().put("a", "v").put(name(0), "v").delete("k/0001x").delete_range("k/", "k0").put("z", "v");
             let deleted = it.0.write(first).await?.results.remove(3);
             assert_eq!(deleted, OpResult::DeletedRange { count: count as u64, resume: Some(name(resume).into()) }, "{cut:?}");
+
             let rest = it.0.write(WriteBatch::new().delete_range(name(resume), "k0").delete("a")).await?.results.remove(0);
             assert_eq!(rest, OpResult::DeletedRange { count: (PAGE + 8 - count) as u64, resume: None }, "{cut:?}");
             assert_eq!(it.keys().await?, "z");
@@ -406,6 +422,7 @@ fn a_lease_gets_no_time_back_while_one_replica_has_kept_counting() {
             it.write(vec![it.grant((9, "a"), HOUR_MS)]).await?;
             let granted = Instant::now();
             sleep(20 * SECOND).await;
+
             let leader = cluster.leader_of("a").await?;
             let followers = cluster.others(leader);
             match succession {
@@ -427,6 +444,7 @@ fn a_lease_gets_no_time_back_while_one_replica_has_kept_counting() {
                         }
                         sleep(4 * SECOND).await;
                     }
+
                     cluster.crash(cluster.leader_of("a").await?).await?;
                 }
                 Succession::OldLeader => {
@@ -438,6 +456,7 @@ fn a_lease_gets_no_time_back_while_one_replica_has_kept_counting() {
                     cluster.restart(leader).await?;
                 }
             }
+
             it.0.put("b", "v").await?;
             sleep(2 * SECOND).await;
             let counted_ms = HOUR_MS - it.left_ms(9).await?;

@@ -48,6 +48,7 @@ async fn at_least(case: &Case) {
 async fn bounded_stale(case: &Case) {
     let first = case.put("q/stale", "1").await;
     let level = || ReadLevel::BoundedStale { age_ms_max: 30_000 };
+
     // Every replica soon has the write. A read with the read token waits until its replica has the write.
     case.client.get_with(case.key("q/stale"), ReadLevel::AtLeast(case.client.token())).await.expect("get");
     for _ in 0..20 {
@@ -57,8 +58,10 @@ async fn bounded_stale(case: &Case) {
             assert_eq!((row.value.as_ref(), row.version), (&b"1"[..], first));
         }
     }
+
     let names = case.names(case.starting("q/stale").level(level())).await;
     assert!(names.len() <= 1, "{names:?}");
+
     let bound = Duration::from_millis(250);
     for number in 0..12 {
         let written = case.put("q/bound", number.to_string()).await;

@@ -100,6 +100,7 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
             }
             Outcome::Ok(())
         };
+
         let observer = async {
             // The load may look balanced in one measurement window by chance before rebalancing has finished, so require three
             // balanced windows in a row with the same partitions.
@@ -108,6 +109,7 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
             loop {
                 counts.take();
                 sleep(2 * SECOND).await;
+
                 let map = client.refresh_map().await?;
                 let reports = client.replica_reports().await?;
                 let mut led = BTreeMap::<Option<NodeId>, u64>::new();
@@ -116,6 +118,7 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
                     let leader = reports.iter().find(|report| Some(report.descriptor.id) == id && report.figures.is_some());
                     *led.entry(leader.map(|report| report.node)).or_default() += count;
                 }
+
                 cluster.tell(format!("{} partitions, and these puts by leader: {led:?}", map.partitions.len() - 1));
                 let all: u64 = led.values().sum();
                 let is_even = !led.contains_key(&None) && led.values().all(|count| (*count as f64) < 1.5 * all as f64 / 3.0);
@@ -129,6 +132,7 @@ fn zipfian_load_that_saturates_a_leader_is_spread_and_merged_again_when_it_ends(
             }
         };
         tokio::try_join!(try_join_all((0..20).map(|_| caller())), observer)?;
+
         let made = boundaries(&client).await?;
         assert!((2..8).contains(&made.len()) && made.iter().all(|(_, reason)| *reason == BoundaryReason::Load), "{made:?}");
         until_boundaries(&client, 0).await.map(drop)
@@ -146,6 +150,7 @@ fn one_caller_never_causes_a_split_and_an_initial_split_key_stays() {
             sleep(PERIODS.tick).await;
         }
     });
+
     waiting.boundaries(["z"]).run(|cluster| async move {
         let client = client_of(&cluster).await?;
         let busy = client.create_namespace("busy", QuotaChange::default()).await?;
@@ -155,12 +160,14 @@ fn one_caller_never_causes_a_split_and_an_initial_split_key_stays() {
             busy.put(format!("{:.3}", scattered(calls)), vec![0; 14_500]).await?;
             calls += 1;
         }
+
         let reports = client.replica_reports().await?;
         let load_us = reports.iter().filter_map(|report| Some(report.figures.as_ref()?.calls_us)).max().unwrap_or(0);
         let calls_us = calls * 300 / PLANNED_WITHIN.as_secs();
         assert!(load_us > u64::from(MILLICORES / 2) * 1000, "{load_us} us/s do not saturate the leader");
         assert!(load_us < calls_us * 5 / 4, "{load_us} us/s include log entries, because the calls cost {calls_us}");
         assert_eq!(boundaries(&client).await?, [("z".to_owned(), BoundaryReason::Manual)]);
+
         sleep(PLANNED_WITHIN).await;
         assert!(client.partition_settings().await?.merge);
         assert_eq!(boundaries(&client).await?, [("z".to_owned(), BoundaryReason::Manual)], "both sides are small and idle");

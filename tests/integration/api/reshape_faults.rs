@@ -99,6 +99,7 @@ fn a_replica_that_has_missed_the_split_does_not_answer_a_token_of_the_child() {
         let client = cluster.client().await?.with_timeout(PATIENCE);
         client.write(WriteBatch::new().put("a", "old").put("z", "old")).await?;
         cluster.converged().await?;
+
         let read = |key: &'static str, token| {
             cluster.on(NodeId(3), move |node| async move {
                 let seen = node.client().with_timeout(Duration::from_secs(5)).get_with(key, ReadLevel::AtLeast(token)).await;
@@ -106,6 +107,7 @@ fn a_replica_that_has_missed_the_split_does_not_answer_a_token_of_the_child() {
             })
         };
         assert_eq!(read("z", client.token()).await??, Some("old".into()));
+
         cluster.isolate(NodeId(3)).await?;
         client.split_at("m").await?;
         let mut tokens = Vec::new();
@@ -114,6 +116,7 @@ fn a_replica_that_has_missed_the_split_does_not_answer_a_token_of_the_child() {
             refused(read(key, token.clone()).await?, ErrorKind::Unavailable, "*");
             tokens.push((key, token));
         }
+
         cluster.heal().await;
         cluster.converged().await?;
         for (key, token) in tokens {
@@ -158,6 +161,7 @@ async fn one_older_node_holds_splits_back_until_it_is_upgraded() -> Outcome {
 #[test]
 fn a_scan_of_an_idle_partition_keeps_its_version_over_a_split_or_a_restart() {
     const RETENTION: Duration = Duration::from_secs(16);
+
     for (partitions, restarts) in [(1, false), (2, true)] {
         let builder = Cluster::builder().partitions(partitions);
         builder.options(|options| options.history.retention_ms = RETENTION.as_millis() as u64).run(move |cluster| async move {
@@ -165,10 +169,12 @@ fn a_scan_of_an_idle_partition_keeps_its_version_over_a_split_or_a_restart() {
             for key in ["a", "b", "c", "d", "e"] {
                 client.put(key, "old").await?;
             }
+
             sleep(RETENTION * 5 / 4).await;
             let mut scan = client.scan(kontiki::ScanOptions::all().page(1, 1024));
             scan.try_next().await?.ok_or("the first row")?;
             client.put("e", "new").await?;
+
             if restarts {
                 cluster.blackout().await;
                 cluster.restart_all().await;
@@ -176,6 +182,7 @@ fn a_scan_of_an_idle_partition_keeps_its_version_over_a_split_or_a_restart() {
             } else {
                 client.split_at("c").await?;
             }
+
             sleep(RETENTION / 4).await;
             let rest: Vec<_> = scan.map_ok(|row| row.value).try_collect().await?;
             assert_eq!(rest, ["old"; 4]);
@@ -300,6 +307,7 @@ async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Durat
             }
             Outcome::Ok(())
         };
+
         let split = async {
             let halves = client.split_at(format!("{round:02}/m")).await?.partitions;
             assert!(halves[1].id > halves[0].id, "the child is on the right");
@@ -311,6 +319,7 @@ async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Durat
         tokio::try_join!(try_join_all(sides.iter().map(&caller)), split)?;
         stalls.push(longest.get());
     }
+
     stalls.sort_unstable();
     Ok(stalls)
 }

@@ -105,11 +105,13 @@ async fn resume(case: &Case) {
             Some(version) => options.level(ReadLevel::Snapshot(version)),
             None => options,
         };
+
         // Only the first page of each stream is used.
         let page: Page = case.client.scan_pages(options).next().await.expect("a page").expect("no error");
         let name = |row: &Row| String::from_utf8_lossy(&row.key)[case.prefix.len()..].to_owned();
         found.extend(page.rows.iter().map(name).filter(|name| name.contains("/resume/")));
         version = Some(page.version);
+
         // This key is in the part that the scan has not read yet, but is newer than the scan's snapshot.
         case.put("q/resume/0000a", "between the pages").await;
         match page.resume {
@@ -139,6 +141,7 @@ async fn one_version(case: &Case) {
     for name in ["g/first", "g/second", "v/last"] {
         case.put(name, "0").await;
     }
+
     let (stop, stopped) = tokio::sync::oneshot::channel();
     let writer = tokio::spawn(count_up(case.clone(), "g/first", "v/last", stopped));
     let mut sums = Vec::new();
@@ -150,12 +153,15 @@ async fn one_version(case: &Case) {
         while let Some(row) = scan.try_next().await.expect("scan") {
             rows.push(row);
         }
+
         if round % 2 != 0 {
             rows.reverse();
         }
+
         let version = scan.version().expect("a version");
         assert!(rows.is_sorted_by(|row, next| row.key < next.key), "not strictly ascending: {rows:?}");
         assert!(rows.iter().all(|row| row.version <= version), "a row is above the snapshot {version:?}: {rows:?}");
+
         let number = |name: &str| -> u64 {
             let row = rows.iter().find(|row| row.key.as_ref() == case.key(name).as_bytes()).expect("it was put");
             String::from_utf8_lossy(&row.value).parse().expect("a number")
@@ -165,6 +171,7 @@ async fn one_version(case: &Case) {
         assert!(last <= first && first <= last + 1, "round {round}: first is {first}, last is {last}: not one version");
         sums.push(first + last);
     }
+
     stop.send(()).expect("the writer listens");
     writer.await.expect("the writer ends");
     assert!(sums.windows(2).all(|pair| pair[0] <= pair[1]), "a later scan sees no less: {sums:?}");

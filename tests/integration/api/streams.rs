@@ -107,25 +107,30 @@ async fn every_call(door: &Door, case: &Case) {
     let other = Bytes::from(case.key("q/stream"));
     let Answer::Put(written) = talk.answer(Question::Put(put(&key, "1"))).await else { panic!("a put") };
     assert_eq!(written.header.expect("a header").node_id, door.node);
+
     let op = v1::Op { op: Some(v1::op::Op::Put(v1::PutOp { key: other.clone(), value: "2".into() })) };
     let Answer::Write(second) = talk.answer(Question::Write(v1::WriteRequest { ops: vec![op], ..Default::default() })).await
     else {
         panic!("a write")
     };
+
     let keys = vec![key.clone(), other.clone(), Bytes::from(case.key("a/none"))];
     talk.send([
         (7, Question::Get(get(&key))),
         (3, Question::BatchGet(v1::BatchGetRequest { keys, ..Default::default() })),
         (u64::MAX, Question::Clock(v1::ClockRequest { key: other.clone(), ..Default::default() })),
     ]);
+
     let answers = talk.answers(3).await;
     let Answer::Get(one) = &answers[&7] else { panic!("a get") };
     assert_eq!(one.row.as_ref().map(|row| (row.value.as_ref(), row.version)), Some((&b"1"[..], written.version)));
+
     let Answer::BatchGet(three) = &answers[&3] else { panic!("a batch get") };
     let found: Vec<_> = three.lookups.iter().map(|lookup| lookup.row.as_ref().map(|row| row.version)).collect();
     assert_eq!(found, [Some(written.version), Some(second.version), None]);
     let Answer::Clock(clock) = &answers[&u64::MAX] else { panic!("a clock") };
     assert!(clock.header.as_ref().expect("a header").clock >= second.version);
+
     for key in [&key, &other] {
         let request = v1::DeleteRequest { key: key.clone(), ..Default::default() };
         let Answer::Delete(deleted) = talk.answer(Question::Delete(request)).await else { panic!("a delete") };
@@ -142,26 +147,31 @@ async fn same_errors(door: &Door, case: &Case) {
     let home = case.client.map().get(case.partition("a/stream")).cloned().expect("on the map");
     let mut stale = Route { partition: home.id, epoch: home.epoch };
     stale.epoch.bounds += 1;
+
     let wrong_puts = [
         put(&Bytes::new(), "x"),
         put(&key, vec![0; 1_048_577]),
         v1::PutRequest { route: Some(convert::route_to(stale)), ..put(&key, "x") },
         v1::PutRequest { route: Some(v1::Route { partition_id: 999, epoch: None }), ..put(&key, "x") },
     ];
+
     let mut pairs: Vec<(Status, Answer)> = Vec::new();
     for wrong in wrong_puts {
         let status = kv.put(wrong.clone()).await.expect_err("wrong");
         pairs.push((status, talk.answer(Question::Put(wrong)).await));
     }
+
     let condition = v1::Condition { key: key.clone(), test: Some(v1::condition::Test::Exists(true)) };
     let failing = v1::WriteRequest { conditions: vec![condition], ..Default::default() };
     let status = kv.write(failing.clone()).await.expect_err("it is absent");
     pairs.push((status, talk.answer(Question::Write(failing)).await));
+
     if !door.leads {
         let route = Some(convert::route_to(Route { partition: home.id, epoch: home.epoch }));
         let status = kv.get(v1::GetRequest { route, ..get(&key) }).await.expect_err("it does not lead");
         pairs.push((status, talk.answer(Question::Get(v1::GetRequest { route, ..get(&key) })).await));
     }
+
     for (status, answer) in pairs {
         let Answer::Failure(failure) = answer else { panic!("this must be refused: {answer:?}") };
         let streamed = error::from_failure(failure);
@@ -242,21 +252,25 @@ async fn many_and_large(door: &Door, case: &Case) {
     let key = |n: u64| Bytes::from(case.key(&format!("a/stream/{n}")));
     talk.send((1..=3000).map(|n| (n, Question::Put(put(&key(n), n.to_string())))));
     assert!(talk.answers(3000).await.values().all(|answer| matches!(answer, Answer::Put(_))));
+
     talk.send((1..=3000).map(|n| (n, Question::Get(get(&key(n))))));
     for (n, answer) in talk.answers(3000).await {
         let Answer::Get(response) = answer else { panic!("{n}: {answer:?}") };
         assert_eq!(response.row.expect("it was put").value, n.to_string());
     }
+
     let large = Bytes::from(vec![7; 1024 * 1024]);
     for n in 1..=12 {
         talk.send([(n, Question::Put(put(&key(n), large.clone())))]);
     }
     assert!(talk.answers(12).await.values().all(|answer| matches!(answer, Answer::Put(_))));
+
     talk.send((1..=12).map(|n| (n, Question::Get(get(&key(n))))));
     for (n, answer) in talk.answers(12).await {
         let Answer::Get(response) = answer else { panic!("{n}: {answer:?}") };
         assert_eq!(response.row.expect("it was put").value.len(), large.len());
     }
+
     let range =
         v1::DeleteRangeRequest { start: case.key("a/stream").into(), end: case.key("a/stream0").into(), ..Default::default() };
     kv(connect(&door.addr).await).delete_range(range).await.expect("cleared up");

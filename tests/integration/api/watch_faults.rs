@@ -31,6 +31,7 @@ async fn tells_all_during(client: &Client, faults: impl Future<Output = Outcome>
         }
         written
     };
+
     let reading = join_all(readers.iter_mut().map(async |reader| {
         while !is_over.get() {
             reader.update().await.expect("the watch goes on");
@@ -39,6 +40,7 @@ async fn tells_all_during(client: &Client, faults: impl Future<Output = Outcome>
     let (mut written, _, done) = tokio::join!(writing, reading, async { (faults.await, is_over.set(true)).0 });
     done?;
     written.sort();
+
     for (reader, is_ordered) in readers.iter_mut().zip([false, true]) {
         let mut seen: Vec<_> = reader.caught_up().await.into_iter().map(|event| (event.version, event.key)).collect();
         assert!(!is_ordered || seen.is_sorted_by_key(|(version, _)| *version));

@@ -119,6 +119,7 @@ async fn shared_cancelled_and_half_closed(case: &Case, channel: &Channel, create
     for id in 1..=3 {
         stream.create(id, create.clone()).await;
     }
+
     // Identical watches of one partition eventually share their response messages, even if they started separately.
     let until = Instant::now() + DEADLINE;
     loop {
@@ -129,10 +130,13 @@ async fn shared_cancelled_and_half_closed(case: &Case, channel: &Channel, create
         }
         assert!(Instant::now() < until, "equal watches share no message");
     }
+
     stream.send(2, Asked::Cancel(v1::CancelWatch {}));
+
     // Requests are processed in order.
     stream.create(4, v1::CreateWatch { prefix: case.key("k/other").into(), ..create }).await;
     stream.requests.close_channel();
+
     let version = case.put("k/2", "after the half-close").await;
     let mut responses = stream.told(&[1, 3], version).await;
     let last = responses.last().expect("one").clone();
@@ -141,6 +145,7 @@ async fn shared_cancelled_and_half_closed(case: &Case, channel: &Channel, create
         (case.key("k/2").as_bytes(), Some(&b"after the half-close"[..]))
     );
     assert!(Mark::from_bytes(&last.mark).expect("a mark").version_of(&last.events[0].key) >= version);
+
     responses.extend(stream.until(|next| next.ids.contains(&4)).await);
     assert_eq!([2, 4].map(|id| events_of(&responses, id)), [0; 2]);
 }
@@ -171,6 +176,7 @@ async fn refusals() {
     let mut stream = WatchStream::open(channel).await;
     let good = v1::CreateWatch { prefix: case.key("k/").into(), ..Default::default() };
     stream.create(100, good.clone()).await;
+
     let from = Some(create_watch::From::AfterVersion(case.client.snapshot_version().await.expect("a version").0));
     let routed = v1::CreateWatch { route: Some(route(case, "k")), from, ..good.clone() };
     let bad = [
@@ -185,6 +191,7 @@ async fn refusals() {
             "invalid*",
         ),
     ];
+
     for (id, (create, sentence)) in (1..).zip(bad) {
         stream.send(id, Asked::Create(create));
         let failure = stream.until(|next| next.ids == [id]).await.pop().and_then(|last| last.failure).expect(sentence);
@@ -193,11 +200,13 @@ async fn refusals() {
             "{sentence}: {failure:?}"
         );
     }
+
     stream.send(50, Asked::Create(v1::CreateWatch { prefix: case.key("q").into(), ..routed }));
     assert!(
         stream.until(|next| next.ids == [50]).await.pop().is_some_and(|last| last.failure.is_some()),
         "keys of another partition"
     );
+
     stream.send(77, Asked::Credit(u64::MAX));
     stream.send(100, Asked::Credit(u64::MAX));
     stream.send(78, Asked::Cancel(v1::CancelWatch {}));

@@ -230,6 +230,7 @@ async fn in_order(case: &Case) {
         }
         written
     };
+
     let read = async |reader: &mut Reader| {
         let mut seen: Vec<(Version, Bytes)> = Vec::new();
         let until = Instant::now() + DEADLINE;
@@ -242,11 +243,13 @@ async fn in_order(case: &Case) {
         seen.sort();
         seen
     };
+
     let (three, two, one, seen) = tokio::join!(writer(&["a", "k", "q"]), writer(&["b", "r"]), writer(&["l"]), read(&mut live));
     let mut written = [three, two, one].concat();
     written.sort();
     assert_eq!(seen, written);
     assert_eq!(read(&mut Reader::begin(&case.client, case.everything().in_order().after(began)).await).await, written);
+
     live.caught_up().await;
     case.put("a", "beside idle partitions").await;
     assert_eq!(told(case.prefix, live.take(1).await), ["a=beside idle partitions"]);

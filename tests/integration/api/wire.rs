@@ -130,6 +130,7 @@ impl Door {
             let epoch = Epoch { conf: home.epoch.conf, bounds };
             Some(convert::route_to(Route { partition: PartitionId(partition), epoch }))
         };
+
         let id = home.id.0;
         let bounds = home.epoch.bounds;
         let put = |route| v1::PutRequest { key: key.clone(), value: "r".into(), route, request_id: None, ..Default::default() };
@@ -144,8 +145,10 @@ impl Door {
             let get = v1::GetRequest { key: key.clone(), level: None, route: route(id, bounds), ..Default::default() };
             refused(kv.get(get).await, Code::Unavailable, "NOT_LEADER", &sentence);
         }
+
         let unknown = "this node holds no replica of partition p999; refresh the map";
         refused(kv.put(put(route(999, bounds))).await, Code::Unavailable, "UNKNOWN_PARTITION", unknown);
+
         let stale = format!(
             "the map used for partition p{id} is out of date: it is now p{id} * at epoch {}; refresh the map",
             home.epoch
@@ -155,11 +158,13 @@ impl Door {
             CallError::Reject(Reject::StaleEpoch { descriptors, .. }) => assert_eq!(descriptors, std::slice::from_ref(&home)),
             other => panic!("the typed cause is {other:?}"),
         }
+
         if self.leads {
             // The route has the right epoch, but the key belongs to another partition.
             let foreign = v1::PutRequest { key: Bytes::from(case.key("q/wire")), ..put(route(id, bounds)) };
             refused(kv.put(foreign).await, Code::Aborted, "STALE_EPOCH", "the map used for partition *");
         }
+
         let mut cluster = ClusterClient::new(connect(&self.addr).await);
         let transfer = |partition_id, to_node_id| v1::TransferLeaderRequest { partition_id, to_node_id, local_only: false };
         let sentence = "invalid request: partition p999 is not on the map; `partitions` lists those that are";

@@ -215,5 +215,6 @@ async fn no_command_takes_a_url_for_a_path() {
         let line = line.replace("URL", "s3://bucket/monday").replace("ETCD", &cluster.addrs()[0]);
         run(&cluster, &line).await.expect_failure(2, &["only local paths are supported"]);
     }
+
     assert_eq!(fs::read_dir(cluster.folder()).expect("listed").count(), 0);
 }

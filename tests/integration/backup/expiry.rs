@@ -86,6 +86,7 @@ async fn a_stale_export_knows_the_ends_without_a_majority() {
     kontiki_tests::progress::caught_up(&client, 3, DEADLINE).await.expect("it has the write");
     let left = cluster.addrs().split_off(2);
     let export = ["export", "--level", "stale:600000"];
+
     // A replica rejects stale reads until it has learned its staleness from a leader. A read that names its partition (a route)
     // makes this replica ask the leader.
     let route =
@@ -99,6 +100,7 @@ async fn a_stale_export_knows_the_ends_without_a_majority() {
         }
     };
     timeout(DEADLINE, knows_its_age).await.expect("the replica learns its age");
+
     cluster.kill_together(&[1]).await;
     program::run_at(&left, &export).await.expect_ok();
     cluster.kill_together(&[2]).await;

@@ -298,10 +298,12 @@ async fn a_base_that_is_older_than_what_the_cluster_keeps_is_refused() {
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     client.put("key", "value").await.expect("put");
+
     let full = cluster.folder().join("full");
     let next = cluster.folder().join("next");
     let addrs = cluster.addrs();
     let made = json(program::run_at(&addrs, &["-o", "json", "backup", "--to", &text(&full)]).await);
+
     // Make the backup look two hours old.
     let now = version(&made);
     let then = Version::from_ms(now.ms() - 2 * 3_600_000);
@@ -309,12 +311,14 @@ async fn a_base_that_is_older_than_what_the_cluster_keeps_is_refused() {
     let (body, _) = manifest.split_at(manifest.rfind("crc32 ").expect("a checksum"));
     let body = body.replace(&now.to_string(), &then.to_string());
     fs::write(full.join("MANIFEST"), format!("{body}crc32 {:08x}\n", crc32(body.as_bytes()))).expect("writable");
+
     // A new cluster starts to garbage-collect old versions one retention period after its first write.
     let until = Instant::now() + DEADLINE;
     while client.changes(ChangesOptions::after(then)).try_collect::<Vec<_>>().await.is_ok() {
         assert!(Instant::now() < until, "{then} is still kept");
         sleep(Duration::from_millis(20)).await;
     }
+
     let said = program::run_at(&addrs, &["backup", "--to", &text(&next), "--base", &text(&full)]).await;
     said.expect_failure(2, &["is older than the oldest one kept", "begin a full backup in a new directory"]);
     assert!(!said.err.contains("the same command resumes"), "it would only end in the same way: {}", said.err);

@@ -189,6 +189,7 @@ fn check(operations: &[Operation], rows: &Rows, looks: &BTreeMap<u64, Vec<Look>>
         let of = partitions.iter().find(|partition| partition["partition"] == id).unwrap_or_else(|| panic!("no p{id} in {said}"));
         of["last"]["index"].as_u64().expect("an index")
     };
+
     for (id, (operations, rows)) in by_partition(operations, rows) {
         let looks = looks.get(&id).unwrap_or_else(|| panic!("nobody looked at p{id}"));
         violations.extend(prefix(&operations, &rows));
@@ -201,6 +202,7 @@ fn check(operations: &[Operation], rows: &Rows, looks: &BTreeMap<u64, Vec<Look>>
         println!("p{id}: {} looks, the log ends with entry {}: {} kept, {} lost", looks.len(), last(id), kept.len(), lost.len());
         share = Share { kept: share.kept + kept.len(), lost: share.lost + lost.len() };
     }
+
     let foreign = rows.keys().filter(|key| !groups().iter().any(|group| key.starts_with(&group.prefix)));
     violations.extend(foreign.map(|key| format!("{key}: nobody wrote it")));
     none(&violations);

@@ -44,6 +44,7 @@ impl Hosts {
                 node
             })
         });
+
         let nodes = block_on(futures::future::try_join_all(starts)).expect("no panic");
         let hosts = Self { nodes, runtimes, _folder: folder };
         hosts.on(0, async |client| {

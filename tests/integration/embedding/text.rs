@@ -27,6 +27,7 @@ fn a_malformed_token_gets_a_short_error() {
 #[test]
 fn errors_are_classified_as_documented() {
     use ErrorKind::*;
+
     let manual = include_str!("../../../docs/reference/errors.md");
     for kind in [
         ConditionFailed,

@@ -47,6 +47,7 @@ fn reads_and_commits_agree_with_a_map() {
     fn pairs_of(model: &BTreeMap<Bytes, i64>) -> Vec<(Bytes, Bytes)> {
         model.iter().map(|(key, number)| (key.clone(), number.to_string().into())).collect()
     }
+
     simulate(|client| async move {
         let mut stored = BTreeMap::<Bytes, i64>::new();
         for seed in 0..60 {
@@ -59,6 +60,7 @@ fn reads_and_commits_agree_with_a_map() {
                     let batch = WriteBatch::new();
                     let text = number.to_string();
                     let old = model.insert(key.clone(), number);
+
                     // With even seeds, transactions have only plain operations, which take a different commit path.
                     match random.random_range(0..if seed % 2 == 0 { 5 } else { 10 }) {
                         0 if step % 2 == 0 => {
@@ -79,9 +81,11 @@ fn reads_and_commits_agree_with_a_map() {
                             tx.also(batch.add(key, number));
                         }
                     }
+
                     let expected = model.get(&other).map(|number| Bytes::from(number.to_string()));
                     assert_eq!(tx.get(other).await?.map(|row| row.value), expected, "seed {seed}");
                 }
+
                 let last: Vec<_> = model.keys().rev().take(2).map(|key| (key.clone(), Bytes::new())).collect();
                 assert_eq!(pairs(tx.scan(ScanOptions::all().reverse().keys_only().limit(2)).await?), last, "seed {seed}");
                 assert_eq!(pairs(tx.scan(ScanOptions::all()).await?), pairs_of(&model), "seed {seed}");
@@ -90,6 +94,7 @@ fn reads_and_commits_agree_with_a_map() {
             stored = run.await?;
             assert_eq!(pairs(client.scan(ScanOptions::all()).try_collect().await?), pairs_of(&stored), "seed {seed}");
         }
+
         Ok(())
     });
 }
@@ -203,6 +208,7 @@ fn appends_and_jobs_commit_in_order() {
         });
         let version = run.await?.1.unwrap();
         assert_eq!(value(&client, WriteBatch::appended("events/", version, 1)).await?.unwrap(), "event");
+
         let (sender, mut bodies) = mpsc::unbounded_channel();
         let work = queue.work(1, async |job| {
             sender.send(job.body).unwrap();

@@ -205,6 +205,7 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
     for watch in [&mut with_rows, &mut without] {
         until("the watch has caught up", async || watch.next().await.unwrap().unwrap().age.is_some()).await;
     }
+
     // One write of the import has room for only one key-value pair of this size, so `a` is written when `b` is added to the
     // import.
     let large = |key: &'static str| Pair {
@@ -215,6 +216,7 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
         version: 1,
         lease: 0,
     };
+
     let mut import = Target::begin(own.clone(), 1, 10).await.unwrap();
     import.push(large("a")).await.unwrap();
     import.push(large("b")).await.unwrap();
@@ -222,14 +224,17 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
         without.next().await.unwrap().inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Version)).is_err()
     })
     .await;
+
     // Half of the import is written. Updates arrive every second, even while the watch waits for the rest.
     for _ in 0..3 {
         let update = with_rows.next().await.unwrap().unwrap();
         assert!(!update.restarts && update.events.is_empty(), "rows from an unfinished copy");
     }
+
     import.flush().await.unwrap();
     let mut copy = BTreeSet::new();
     assert_eq!(keys_until(&mut with_rows, &mut copy, "b").await, ["a", "b"], "a finished copy is readable");
+
     import.finish().await.unwrap();
     fronts.at[0].put("later", "").await;
     assert_eq!(keys_until(&mut with_rows, &mut copy, "later").await, ["a", "b", "later"]);
@@ -244,8 +249,10 @@ async fn no_restore_repeats_a_revision_of_an_earlier_restore() {
     let at = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
     etcd.put("a", "monday").await;
     program::run_at(&addrs, &["backup", "--to", &at("monday")]).await.expect_ok();
+
     let mut seen = etcd.put("b", "tuesday").await;
     program::run_at(&addrs, &["backup", "--to", &at("tuesday")]).await.expect_ok();
+
     for (backup, keys) in [("tuesday", 2), ("monday", 1)] {
         let grant = async || etcd.ok("Lease.LeaseGrant", json!({ "TTL": 100 })).await["ID"].clone();
         let old_lease = grant().await;
@@ -253,6 +260,7 @@ async fn no_restore_repeats_a_revision_of_an_earlier_restore() {
         program::run_at(&addrs, &["-n", "etcd", "restore", "--from", &at(backup), "--into", "etcd", "--replace"])
             .await
             .expect_ok();
+
         until("the copy is served", async || {
             let Ok(found) = etcd.call("KV.Range", json!({ "key": "a" })).await else { return false };
             assert_eq!(found["count"], "1", "an empty store is served: {found}");
@@ -261,11 +269,13 @@ async fn no_restore_repeats_a_revision_of_an_earlier_restore() {
         .await;
         assert_eq!(contents(&etcd).await.len(), keys);
         assert!(watch.next().await.is_err(), "a watch of the replaced namespace ends");
+
         let mut resumed = etcd.watch(json!({ "key": "a", "start_revision": seen + 1 })).await;
         assert_eq!(resumed.next().await.unwrap()["canceled"], true);
         assert_ne!(grant().await, old_lease, "the old holder could renew and revoke the new lease");
         seen = etcd.put("c", "").await;
     }
+
     fronts.cluster.kill_all().await;
     for backup in ["tuesday", "monday"] {
         let data = at(&format!("from-{backup}"));

@@ -107,11 +107,13 @@ async fn replay(etcd: &Etcd, file: &str, is_gateway: bool, skipped: &[&str]) -> 
                 answer.map_or_else(|error| ("error", error), |reply| ("reply", reply))
             }
         };
+
         let mut loose: Vec<_> = case["loose"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         loose.extend(LOOSE.into_iter().filter(|_| name.starts_with("Maintenance")));
         if let Some((name, token)) = case["keep"].as_str().zip(got["token"].as_str()) {
             tokens.insert(name.to_owned(), token.to_owned());
         }
+
         loose.push("token");
         loosen(&mut got, &loose);
         assert!(field.is_empty() || case[field] == got, "{line}\n{field}: {got}");

@@ -55,17 +55,20 @@ async fn many_large_lists_at_once_are_all_answered_within_the_budget() {
 async fn a_write_whose_ranges_exceed_half_of_the_budget_is_rejected_and_succeeds_in_parts() {
     let fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
     let etcd = &fronts.at[0];
+
     // Use long keys, so that few requests reach the limit of 64 MiB (half of the memory budget).
     for first in (0..2000).step_by(100) {
         let put = |at| json!({ "request_put": { "key": format!("k{at:04}{}", "-".repeat(10_000)), "value": "v" } });
         etcd.ok("KV.Txn", json!({ "success": (first..first + 100).map(put).collect::<Vec<_>>() })).await;
     }
+
     let all = json!({ "key": "k", "range_end": "l" });
     let put = json!({ "request_put": { "key": "other", "value": "v" } });
     let delete_if_version = |version: &str| {
         let compare = json!({ "key": "absent", "target": "VERSION", "version": version });
         json!({ "compare": [compare], "success": [{ "request_txn": { "success": [{ "request_delete_range": all }] } }] })
     };
+
     for (method, request) in [
         ("KV.DeleteRange", all.clone()),
         ("KV.Txn", delete_if_version("0")),
@@ -75,9 +78,11 @@ async fn a_write_whose_ranges_exceed_half_of_the_budget_is_rejected_and_succeeds
         let message = error["message"].as_str().unwrap();
         assert!(error["code"] == 3 && message.contains("64 MiB") && message.contains("divide the range"), "{error}");
     }
+
     etcd.ok("KV.Txn", delete_if_version("1")).await;
     let first = json!({ "request_range": { "key": "k", "range_end": "l", "limit": "1" } });
     etcd.ok("KV.Txn", json!({ "success": [put, first] })).await;
+
     for (key, range_end) in [("k0", "k1"), ("k1", "k2")] {
         assert_eq!(number(&etcd.ok("KV.DeleteRange", json!({ "key": key, "range_end": range_end })).await["deleted"]), 1000);
     }

@@ -30,6 +30,7 @@ async fn writers_at_all_nodes_get_revisions_without_a_gap_and_a_list_with_its_wa
         }
         revisions
     };
+
     let copy = async |etcd: &Etcd| {
         until("some is written", async || revision(&etcd.all().await) > 100).await;
         let listed = etcd.all().await;
@@ -43,6 +44,7 @@ async fn writers_at_all_nodes_get_revisions_without_a_gap_and_a_list_with_its_wa
     revisions.sort_unstable();
     assert_eq!(revisions, (2..=1001).collect::<Vec<_>>());
     assert_eq!(copies, vec![fronts.at[0].all().await["kvs"].clone(); 3]);
+
     let hashes = join_all(
         fronts.at.iter().map(async |etcd| etcd.ok("Maintenance.HashKV", json!({ "revision": 1001 })).await["hash"].clone()),
     )
@@ -298,6 +300,7 @@ async fn a_call_is_answered_whatever_its_authority_is() {
         [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
     };
     let plain = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
+
     // `https://www.example.com` in HPACK's Huffman code, from RFC 7541.
     let coded = b"\x91\x9d\x29\xad\x17\x18\x63\xc7\x8f\x0b\x97\xc8\xe9\xae\x82\xae\x43\xd3".to_vec();
     for authority in [coded, plain("#initially=[127.0.0.1:2379]"), plain("10.0.0.1:2379,10.0.0.2:2379")] {
@@ -307,6 +310,7 @@ async fn a_call_is_answered_whatever_its_authority_is() {
         let second = [&get[..], &[0xbe]].concat();
         let sent =
             [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[]), frame(1, 5, 1, &first), frame(1, 5, 3, &second)];
+
         let mut connection = TcpStream::connect(&fronts.at[0].addr).await.unwrap();
         let mut got = Vec::new();
         connection.write_all(&sent.concat()).await.unwrap();

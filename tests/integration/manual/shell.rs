@@ -43,10 +43,12 @@ impl Shell {
         if !nix::unistd::geteuid().is_root() {
             command.arg("--map-root-user");
         }
+
         command.args(["--fork", "--pid", "--kill-child", "--mount-proc", "--net", "bash"]);
         for (name, _) in std::env::vars_os().filter(|(name, _)| is_setting(&name.to_string_lossy())) {
             command.env_remove(name);
         }
+
         command.current_dir(folder.path()).env("PATH", path).kill_on_drop(true);
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn();
         let mut shell = spawned.expect("unshare (util-linux) can be started");

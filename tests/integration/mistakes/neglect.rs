@@ -84,6 +84,7 @@ pub(super) fn neglect_and_repair(seed: u64) {
         let client = cluster.client().await?.with_timeout(3 * SECOND);
         let mut operator = Operator::new(cluster, 3).await?;
         operator.write_once_healthy().await?;
+
         let mut harmed = BTreeSet::new();
         let mut may_have_one_copy = false;
         for _ in 0..dice.between(2, 6) {
@@ -111,12 +112,14 @@ pub(super) fn neglect_and_repair(seed: u64) {
                     cluster.tell(format!("the replicas are set to {replicas}: {result:?}"));
                 }
             }
+
             if dice.chance(2, 3) {
                 operator.scan().await?;
                 operator.write().await?;
             }
             operator.supervise(dice.below(3) as u32).await?;
         }
+
         operator.supervise(NOTICED_WITHIN).await?;
         operator.check_that_nothing_is_hidden().await?;
         operator.repair_and_check().await
@@ -136,22 +139,28 @@ fn two_damaged_nodes_that_each_have_given_up_a_replica_do_not_wait_for_each_othe
         let client = cluster.client().await?;
         let mut operator = Operator::new(cluster, 3).await?;
         operator.write_once_healthy().await?;
+
         let damaged = [NodeId(2), NodeId(3)];
         for (one, node) in client.refresh_map().await?.partitions[1..].iter().zip(damaged) {
             client.change_replicas(one.id, one.epoch.conf, vec![], vec![one.replica_on(node).ok_or("it has one")?.id]).await?;
         }
+
         while client.refresh_map().await?.partitions[1..].iter().any(|one| one.replicas.len() > 2) {
             sleep(SECOND).await;
         }
+
         for node in damaged {
             assert!(operator.rot(node)? > 0);
         }
         assert!(!operator.check().await?);
+
         operator.supervise(1).await?;
         assert!(operator.lists(1, "data-damaged").await);
+
         while operator.lists(1, "data-damaged").await {
             sleep(SECOND).await;
         }
+
         let rows: Vec<_> = client.scan(ScanOptions::default()).try_collect().await?;
         assert_eq!(rows.len(), operator.written.len());
         Ok(())

@@ -52,6 +52,7 @@ pub(crate) async fn is_refused(cluster: &Cluster, client: &Client) {
         format: FORMAT,
         ..v1::Envelope::default()
     };
+
     let junk = Bytes::from(vec![0xA5; VALUE_BYTES as usize]);
     let cases = [
         (v1::Envelope::default(), "cluster_id has 0 bytes, it must have 16"),
@@ -63,6 +64,7 @@ pub(crate) async fn is_refused(cluster: &Cluster, client: &Client) {
         (v1::Envelope { payload: junk.clone(), attachments: vec![junk.clone()], ..good.clone() }, "does not parse"),
         (good, "does not parse"),
     ];
+
     for (message, words) in cases {
         let until = Instant::now() + DEADLINE;
         loop {
@@ -75,6 +77,7 @@ pub(crate) async fn is_refused(cluster: &Cluster, client: &Client) {
             sleep(ASK_EVERY).await;
         }
     }
+
     let (code, body) = to.http_get("/livez").await.expect("it lives");
     assert_eq!(code, 200, "{body}");
 }

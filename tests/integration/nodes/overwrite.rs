@@ -20,12 +20,14 @@ async fn what_was_overwritten_goes_from_all_disks_while_clients_write() {
     cluster.each_with("--retention", "1s");
     cluster.start_all();
     cluster.all_ready().await;
+
     let load = Load::start(&cluster).await;
     let from_us = load.history().now_us();
     let mut bulk = Bulk::put(&load.client, VALUES).await;
     for _ in 1..ROUNDS {
         bulk = Bulk::put(&load.client, VALUES).await;
     }
+
     load.went_on("overwritten", from_us);
     let until = Instant::now() + DEADLINE;
     for node in cluster.nodes() {
@@ -43,6 +45,7 @@ async fn what_was_overwritten_goes_from_all_disks_while_clients_write() {
             sleep(ASK_EVERY).await;
         }
     }
+
     load.went_on("old versions are gone", from_us);
     bulk.check_and_remove(&load.client).await;
     load.end().await;

@@ -175,20 +175,24 @@ async fn a_disk_that_a_partition_needs_is_not_taken_for_lost() {
     cluster.all_ready().await;
     let client = cluster.client().await;
     until("all are registered", &cluster, &client, |map| map.nodes.iter().all(|info| info.store.is_some())).await;
+
     let load = Load::start(&cluster).await;
     let only = ("c/key".to_owned(), "nowhere else".to_owned());
     client.put(only.0.clone(), only.1.clone()).await.expect("put");
     cluster.node(3).kill().await;
     let addrs = [cluster.addrs()[0].clone()];
     program::run_at(&addrs, &["node", "remove", "3"]).await.expect_failure(2, &["n3 cannot be removed", "the only replica of"]);
+
     let data = cluster.node(3).data().to_owned();
     let aside = cluster.folder().join("not-mounted");
     std::fs::rename(&data, &aside).expect("moved");
     cluster.node(3).start();
     cluster.node(3).says("would take the place of n3, but n3 cannot be removed", "has joined").await;
+
     let map = client.refresh_map().await.expect("the system partition is elsewhere");
     assert_eq!(map.node(3.into()).map(|info| info.state), Some(NodeState::Active), "it is not given up");
     cluster.node(3).kill().await;
+
     // Simulate mounting the disk again.
     std::fs::remove_dir_all(&data).expect("the attempt has left nothing of use");
     std::fs::rename(&aside, &data).expect("moved");

@@ -121,6 +121,7 @@ fn harmed(
         let is_large = message.attachments.first().is_some_and(|rows| rows.len() as u64 >= VALUE_BYTES);
         let harm = if is_large && !is_done { harms.lock().expect("no panic").pop_front() } else { None };
         is_done |= harm.is_some();
+
         let passed = match harm {
             None => [Some(message), held.take()].into_iter().flatten().map(Some).collect(),
             Some(Harm::Changed) => {

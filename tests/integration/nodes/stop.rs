@@ -30,13 +30,16 @@ async fn a_node_that_is_stopped_hands_over_first() {
         assert!(cluster.node(id).stop().await.success());
         let took = since.elapsed();
         load.serves().await;
+
         let stalled = load.tell(&format!("node {id}, leading {:?}, stopped within {took:?}", leaders), from_us);
         stalls.push(stalled);
         assert!(took < STOP_WITHIN, "the stop took {took:?}");
+
         cluster.node(id).start();
         cluster.node(id).ready().await.unwrap_or_else(|why| panic!("{why}"));
         progress::caught_up(&load.client, id, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     }
+
     stalls.sort_unstable();
     assert!(stalls[2] < STALL_MS_MAX, "writes stalled while nodes were stopped: {stalls:?} ms");
     load.end().await;

@@ -32,10 +32,12 @@ async fn memory_is_flat_and_no_write_fails() -> Outcome {
     let client = kontiki::Client::connect(cluster.addrs()).await?;
     let users = Table::<u64, User>::new(&client, "users")?.version(2);
     users.unique_index("mail", |user| user.mail.clone())?;
+
     for first in (0..count).step_by(4000) {
         let add = |batch: WriteBatch, id| batch.put(users.stored_key(&id), format!(r#"{{"mail":"{id}@EXAMPLE.COM","age":1}}"#));
         client.write((first..count.min(first + 4000)).fold(WriteBatch::new(), add)).await?;
     }
+
     let began = Instant::now();
     let done = Cell::new(false);
     let writes = Cell::new(0);
@@ -51,6 +53,7 @@ async fn memory_is_flat_and_no_write_fails() -> Outcome {
         }
         Ok::<_, Error>(())
     };
+
     let sample = async {
         let mut samples = Vec::new();
         while !done.get() {
@@ -59,6 +62,7 @@ async fn memory_is_flat_and_no_write_fails() -> Outcome {
         }
         Ok(samples)
     };
+
     let upgrade = async { users.upgrade(|_, old| Ok(user(&old.mail.to_lowercase(), old.age))).await.inspect(|_| done.set(true)) };
     let (rewritten, samples, _) =
         futures::try_join!(upgrade, sample, try_join_all((0..WRITERS).map(|writer| write(writer + 1))))?;
@@ -68,6 +72,7 @@ async fn memory_is_flat_and_no_write_fails() -> Outcome {
     println!("{} writes beside it, none failed, and the slowest took {:.0?}", writes.get(), slowest.get());
     println!("memory: {early} KiB after a tenth of the time, and at most {peak} KiB");
     assert!(peak - early < GROWTH_KIB_MAX && rewritten + writes.get() >= count);
+
     let entries = client.scan(ScanOptions::prefix("users/.index/").keys_only());
     assert_eq!(entries.try_fold(0, |seen, _| async move { Ok(seen + 1) }).await?, count);
     Ok(())

@@ -56,6 +56,7 @@ fn paused_holder(cluster: Builder) {
             let late = client.write(WriteBatch::new().guard(&lock).put("total", "late")).await;
             Ok::<_, Error>((late, timeout(Duration::ZERO, lock.lost()).await.is_ok()))
         });
+
         let second = async {
             let number = held.await.expect("the first holds");
             let take_over = async {
@@ -91,6 +92,7 @@ fn a_waiter_whose_lease_has_ended_never_gets_the_lock() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
         let node = cluster.others(cluster.leader_of(LINE).await?)[0];
+
         // A waiter that was paused knows that its lease may have expired. A waiter whose lease an operator has revoked does not
         // know that yet.
         for stands_still in [true, false] {
@@ -106,6 +108,7 @@ fn a_waiter_whose_lease_has_ended_never_gets_the_lock() {
                     client.end_lease(lease.id, lease.at).await?;
                     return Outcome::Ok(holder.release().await?);
                 }
+
                 let release = async {
                     until_rows(&client, LINE, 1).await?;
                     Ok(holder.release().await?)
@@ -118,6 +121,7 @@ fn a_waiter_whose_lease_has_ended_never_gets_the_lock() {
             ended?;
             assert_eq!(waited?.expect_err("its place is gone").kind(), ErrorKind::LeaseEnded);
         }
+
         Ok(())
     });
 }

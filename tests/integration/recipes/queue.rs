@@ -96,6 +96,7 @@ fn the_result_of_a_worker_whose_claim_has_ended_is_refused() {
         let attempts = AtomicUsize::new(0);
         let ended = Notify::new();
         mail.push("key", "body").await?;
+
         let work = mail.work(1, async |_| {
             let attempt = attempts.fetch_add(1, Relaxed);
             if attempt == 0 {
@@ -104,6 +105,7 @@ fn the_result_of_a_worker_whose_claim_has_ended_is_refused() {
             }
             Ok(WriteBatch::new().append("sent/", attempt.to_string()))
         });
+
         // The network delays the job's result until the worker's lease has been revoked.
         let overtake = async {
             ended.notified().await;
@@ -130,9 +132,11 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
         let bad = mail.push("key", "bad").await?;
         mail.push("key", "behind").await?;
         mail.push("other", "refused").await?;
+
         // Use so many order keys that some map to the same lane (a shard of the queue) as the failing job's.
         let beside = (0..300).map(|key| mail.pushing(key.to_string(), "beside"));
         client.write(beside.collect::<Result<Vec<_>, _>>()?.into_iter().fold(WriteBatch::new(), WriteBatch::and)).await?;
+
         let began = Instant::now();
         let work = mail.work(32, async |job| {
             ran.borrow_mut().push((text(&job.body), job.failures, began.elapsed().as_secs()));
@@ -143,10 +147,12 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
             }
         });
         tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, JOBS, 0) => done? };
+
         let ran = ran.take();
         let of = |body: &str| ran.iter().filter(|run| run.0 == body).map(|run| (run.1, run.2)).collect::<Vec<_>>();
         assert_eq!((of("bad"), of("behind"), of("beside")), (vec![(0, 0), (1, 1), (2, 3)], vec![(0, 3)], vec![(0, 0); 300]));
         assert_eq!(rows(&client, "sent/").await?.len(), 301, "numbers differ, and a refused batch writes nothing");
+
         let dead = mail.dead_letters(10).await?;
         assert_eq!((dead.len(), dead[0].job.number, dead[0].job.failures, &*dead[0].error), (2, bad, 3, "no such mailbox"));
         assert!(dead[1].error.contains("`absent`"), "{dead:?}");

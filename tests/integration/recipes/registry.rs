@@ -112,10 +112,12 @@ fn the_channel_prefers_its_zone_and_calls_no_instance_that_has_never_answered() 
             });
         });
         listen.await?;
+
         let _silent = registry.register("search", Instance::at("node-1:9001").zone("b")).await?;
         let channel = registry.channel("search").await?;
         sleep(SECOND / 5).await;
         assert_eq!(shares(&channel).await?, [(3, 30)]);
+
         let meanwhile = async {
             sleep(SECOND + SECOND / 10).await;
             shares(&channel).await
@@ -123,6 +125,7 @@ fn the_channel_prefers_its_zone_and_calls_no_instance_that_has_never_answered() 
         let (frozen, meanwhile) = tokio::join!(cluster.freeze(3, 5 * SECOND), meanwhile);
         frozen?;
         assert_eq!(meanwhile?, [(1, 15), (2, 15)]);
+
         sleep(4 * SECOND).await;
         assert_eq!(shares(&channel).await?, [(3, 30)]);
         Ok(())

@@ -101,6 +101,7 @@ async fn program(node: Arc<Node>, deployment: Arc<Deployment>, seed: u64) {
                 2 => second(&client, Some((id, name))).await,
                 _ => Ok(()),
             };
+
             match result.map_err(|error| (SchemaError::of(&error), error)) {
                 Err((Some(SchemaError::Outdated), _)) if version == 1 => deployment.outdated.store(true, Relaxed),
                 Err((Some(SchemaError::UnfinishedIndex), _)) => deployment.unfinished.store(true, Relaxed),
@@ -110,6 +111,7 @@ async fn program(node: Arc<Node>, deployment: Arc<Deployment>, seed: u64) {
             sleep(SECOND / 10).await;
         }
     };
+
     let upgrade = async {
         while !deployment.upgrades.load(Relaxed) || deployed.load(Relaxed) != 2 {
             sleep(SECOND / 10).await;

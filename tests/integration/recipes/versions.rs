@@ -108,20 +108,25 @@ fn an_upgrade_stops_at_a_bad_row_and_resumes_there() {
         for (id, value) in (1..).zip(["1", "2", "{", "2", "0"]) {
             client.put(table.stored_key(&id), value).await?;
         }
+
         assert_eq!(cause(by_n.get(&1).await), Some(SchemaError::UnfinishedIndex));
         let upgrade = || table.upgrade(|_, n| if n == 0 { Err("zero".into()) } else { Ok(n * 10) });
         assert_invalid(upgrade().await, "the row 3 of the table `t` cannot be decoded");
+
         let golden: [&[u8]; 2] = [
             br#"{"min_version":2,"version":2,"indexes":{"n":{"unique":true,"finished":false}}}"#,
             b"\x01t/.rows/\x15\x03\x00\x01t/.rows/\x15\x03\x00",
         ];
+
         let stored = client.get_many(["t/.schema", "t/.upgrade"]).await?;
         assert_eq!(stored.into_iter().flatten().map(|row| row.value).collect::<Vec<_>>(), golden);
         table.delete(&3).await?;
         assert!(UniqueViolation::of(&upgrade().await.unwrap_err()).is_some());
+
         table.put(&4, &4).await?;
         assert_invalid(upgrade().await, "the row 5 of the table `t` cannot be upgraded: zero");
         table.put(&5, &5).await?;
+
         // A writer without the index changes a row that is already done.
         numbers(&client, 3)?.put(&1, &11).await?;
         assert_eq!((upgrade().await?, upgrade().await?), (1, 0));
@@ -152,12 +157,14 @@ fn an_upgrade_passes_a_row_that_is_written_without_pause() {
         let busy = open().await?;
         let done = Cell::new(false);
         table.put(&1, &1).await?;
+
         let write = async || {
             while !done.get() {
                 busy.put(&1, &1).await?;
             }
             Ok::<_, Error>(())
         };
+
         let upgrade = async {
             let began = Instant::now();
             table.upgrade(|_, n| Ok(n + 1)).await?;

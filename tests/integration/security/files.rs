@@ -226,6 +226,7 @@ async fn strangers_that_hold_all_connections_keep_no_user_out() {
 async fn wrong_credentials_are_named_and_never_repeated() {
     let cluster = Cluster::prepare(1, Cuts::Even(1));
     shell(&cluster, "kontiki secret > secret; kontiki --secret-file secret cert node n").await.expect_ok();
+
     let secret = std::fs::read_to_string(cluster.folder().join("secret")).unwrap();
     let server = format!("kontiki server --data d --listen {}", cluster.addrs()[0]);
     for (script, words) in [

@@ -168,6 +168,7 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
         Call::Renew(at) => client.renew_leases(&[LeaseRef { id: LeaseId(4), at: internal(at) }], false).await.map(drop),
         Call::SlowCalls => client.slow_calls().await.and_then(|all| all.into_iter().try_for_each(|(_, calls)| calls.map(drop))),
     };
+
     let Some(error) = done.err().filter(|error| !matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::LeaseEnded))
     else {
         return '.';
@@ -297,6 +298,7 @@ impl Wire {
                     .map(drop);
             }
         };
+
         match question {
             Question::Validate(_) | Question::Step(_) => unreachable!("see `transactions`"),
             Question::Pinned(_) => unreachable!("see `etcd`"),
@@ -356,11 +358,13 @@ async fn caller(cluster: &Closed, name: &str) -> (Credentials, Option<Client>) {
 async fn each_caller_gets_the_same_answer_on_every_way() {
     let cluster = Closed::start(2, |node| node.replicas(1)).await;
     cluster.root.put("a", "").await.unwrap();
+
     let map = cluster.root.map();
     let at = cluster.root.snapshot_version().await.unwrap();
     for (column, name) in CALLERS.into_iter().enumerate() {
         let (credentials, client) = caller(&cluster, name).await;
         let channels: Vec<_> = cluster.nodes.iter().map(|node| channel(node, &credentials)).collect();
+
         // `acting_as` needs no credential, so it cannot represent the caller whose credential has expired.
         let embedded = cluster.nodes.iter().map(|node| node.client()).chain([cluster.root.clone()]).filter(|_| name != "expired");
         let clients: Vec<_> = embedded.map(|client| client.acting_as(name)).chain(client).collect();
@@ -371,6 +375,7 @@ async fn each_caller_gets_the_same_answer_on_every_way() {
                 let answers = futures::future::join_all((0..3).map(|_| by_client(client, *call, at))).await;
                 assert_eq!(answers, [expected; 3], "{name}, {call:?}, client {number}");
             }
+
             let home = match call {
                 Call::Put(key) | Call::Scan(key, _) | Call::Changes(key, _) | Call::DeleteRange(key, _) => key,
                 Call::Watch(key, _) | Call::Lifetimes(key, _) => key,
@@ -379,6 +384,7 @@ async fn each_caller_gets_the_same_answer_on_every_way() {
             let home = map.lookup(&internal(home)).unwrap();
             let node = home.replicas[0].node.0;
             let route = convert::route_to(Route { partition: home.id, epoch: home.epoch });
+
             for (way, in_stream) in
                 [Way::Routed, Way::Unrouted, Way::Forwarded, Way::Relayed].map(|way| [(way, false), (way, true)]).concat()
             {

@@ -38,6 +38,7 @@ async fn an_import_leaves_time_for_others() {
     let file = folder.path().join("lines.jsonl");
     let mib = std::env::var(VARIABLE).map_or(IMPORT_MIB, |mib| mib.parse().expect("a number of MiB"));
     write_lines(&file, mib);
+
     let server = Server::alone(folder.path());
     let alone = Alone::start(folder, server).await;
     let args = ["--endpoints", alone.server.addr(), "import", "--concurrency", "32", &file.to_string_lossy()];
@@ -55,6 +56,7 @@ async fn an_import_leaves_time_for_others() {
         sleep(ASK_EVERY).await;
     };
     assert!(status.success(), "{status}");
+
     answers.sort();
     let late = answers[answers.len() * 99 / 100];
     let last = answers[answers.len() - 1];

@@ -162,6 +162,7 @@ impl Cluster {
             let inside: Vec<&str> = (0..names.len()).filter(|at| has(set, *at)).map(|at| names[at].as_str()).collect();
             inside.join(", ")
         };
+
         let name = |at: usize| names[at].as_str();
         let for_ms = fault.for_ms;
         match &fault.what {
@@ -259,10 +260,12 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         },
         ..NodeOptions::default()
     };
+
     if plan.extras.contains(&Extra::Etcd) {
         options.etcd.listen = Some(format!("0.0.0.0:{}", workload::etcd::PORT));
         options.etcd.progress_every = Duration::from_millis(300);
     }
+
     let host = Host::new(plan.seed, name, options, plan.pace, Arc::clone(&shared.story));
     if plan.kinds.contains(&Kind::Automatic) {
         host.measure_over(PERIODS);
@@ -272,6 +275,7 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     }
     host.set_spread_leaders(plan.spreads_leaders);
     host.set_check_period(plan.check_period_ms.map_or(Duration::MAX, Duration::from_millis));
+
     let reading = Arc::clone(shared);
     let watches = plan.extras.contains(&Extra::Watchers);
     let flushes = plan.extras.contains(&Extra::Flushes);
@@ -291,5 +295,6 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         tokio::spawn(workload::followers::run(Arc::clone(&reading), node.client()));
         workload::stale::run(Arc::clone(&reading), node.client()).boxed()
     }));
+
     host
 }

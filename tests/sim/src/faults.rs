@@ -181,10 +181,12 @@ impl Faults {
         for (_, number, fault) in over {
             self.end(cluster, number, &fault);
         }
+
         while let Some((number, fault)) = self.next.take_if(|(_, fault)| self.begun_us + fault.at_ms * 1000 <= now) {
             self.next = self.waiting.next();
             changed |= !self.healed && self.launch(cluster, number, fault);
         }
+
         for (number, for_ms, mut waiting) in std::mem::take(&mut self.ambushes) {
             match waiting.look(cluster) {
                 Some(due) => {
@@ -196,9 +198,11 @@ impl Faults {
                 None => self.ambushes.push((number, for_ms, waiting)),
             }
         }
+
         if changed {
             self.settle_links(cluster);
         }
+
         // The operator waits a second before it repairs a node, so checking in every 1 ms step would only waste CPU time.
         if cluster.steps().is_multiple_of(operator::LOOK_EVERY_STEPS) {
             self.operator.look(cluster, self.healed);
@@ -305,6 +309,7 @@ impl Faults {
             What::Cut { .. } | What::OneWay { .. } | What::Bridge { .. } | What::Apart { .. } => {}
             What::Hold { .. } | What::Delay { .. } | What::Loss { .. } => {}
         }
+
         Ok(())
     }
 
@@ -341,6 +346,7 @@ impl Faults {
             What::Rot { node } => {
                 may_lose(cluster, node, false)?;
                 let ends = ends(cluster);
+
                 // Cut the power first, so that no unsynced writes remain. A later power cut could otherwise undo the bit flip, or
                 // lose the log frames from which the node detects the damage.
                 cluster.kill(node, Death::PowerCut, false);
@@ -354,6 +360,7 @@ impl Faults {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -381,6 +388,7 @@ impl Faults {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -411,6 +419,7 @@ impl Faults {
             What::Error { .. } | What::Jump { .. } | What::Transfer { .. } | What::Join { .. } | What::Leave { .. } => return,
             _ => {}
         }
+
         cluster.story().tell(format!("fault {number} is over"));
     }
 

@@ -30,6 +30,7 @@ pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
     let budget = Budget::default();
     let report = linear::check(history, budget);
     judgement.judged.push(report.to_string().lines().next().unwrap_or_default().to_owned());
+
     match report.verdict() {
         Verdict::Linearizable => {}
         Verdict::Undecided => {
@@ -47,16 +48,20 @@ pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
             }
         }
     }
+
     match serial::check(transactions) {
         Ok(committed) => judgement.judged.push(format!("{committed} of {} transactions on lists committed", transactions.len())),
         Err(anomaly) => judgement.violations.push(anomaly),
     }
+
     let cuts = cut::check(history);
     judgement.judged.push(format!("{} scans at one version, {} rows", cuts.snapshots, cuts.rows));
     judgement.violations.extend(cuts.violations);
+
     let sessions = session::check(history);
     judgement.judged.push(format!("{} answers to sessions", sessions.checked));
     judgement.violations.extend(sessions.violations.iter().map(ToString::to_string));
+
     let ages = age::check(history, STALE_MS_MAX * 1000);
     judgement.judged.push(format!("{} answers that may be old", ages.checked));
     judgement.violations.extend(ages.violations.iter().map(ToString::to_string));

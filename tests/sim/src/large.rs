@@ -155,6 +155,7 @@ impl Scenario {
             log: LogOptions { segment_bytes: 256 * 1024, ..LogOptions::default() },
             ..NodeOptions::default()
         };
+
         if index < self.founders {
             options.node_id = NodeId(index as u64 + 1);
             options.members = (1..).map(NodeId).zip((0..self.founders).map(address)).collect();
@@ -163,6 +164,7 @@ impl Scenario {
             options.join = (0..ZONES).map(address).collect();
         }
         let host = Host::new(self.seed, name, options, Pace { sync_ms_max: 2, work_ms_max: 4 }, Arc::default());
+
         // The default policy balances leaders only if no node holds most partitions.
         host.set_spread_leaders(self.founders < 3 * ZONES);
         let traffic = Traffic::default();

@@ -221,6 +221,7 @@ impl Plan {
         plan.partitions = cuts.partitions.unwrap_or(plan.partitions).clamp(1, 26);
         plan.clients = cuts.clients.unwrap_or(plan.clients).max(1);
         plan.client_hosts = plan.client_hosts.min(plan.clients);
+
         // Each seed enables only some kinds of fault, because a run with every kind seldom has two of the same kind in a row
         // (Groce et al., "Swarm testing", ISSTA 2012).
         let mut dice = Dice::of(seed, "kinds");
@@ -229,6 +230,7 @@ impl Plan {
         own.retain(|kind| {
             !kind.reshapes() && !kind.aims_at_leases() && !matches!(kind, Kind::Replicas | Kind::MoveAmbush | Kind::CommitAmbush)
         });
+
         let mut dice = Dice::of(seed, "splits and merges");
         if dice.chance(5, 6) {
             let chances = [(Kind::Split, 3), (Kind::Merge, 3), (Kind::Ambush, 4), (Kind::Automatic, 1)];
@@ -238,19 +240,23 @@ impl Plan {
                 plan.retention.entries_per_group = 16;
                 plan.retention.every_ms = 100;
             }
+
             if dice.chance(1, 2) {
                 // Drop most other faults. A merge needs all replicas and a split needs the system partition, so few succeed
                 // amid many faults.
                 own.retain(|kind| kind.reshapes() || *kind == Kind::Stall || dice.chance(1, 4));
             }
         }
+
         if plan.draw_millicores().is_some() {
             // Drop manual splits, which would spread the load before an automatic split does. Drop other faults too, because
             // automatic splits wait for a stable cluster.
             own.retain(|kind| !kind.reshapes() && dice.chance(1, 2));
         }
+
         plan.draw_extras(cuts, &mut own);
         own.extend(plan.draw_millicores().map(|_| Kind::Automatic));
+
         // Few seeds change the replication factor, because copying whole partitions makes a run slow.
         own.extend((seed % 5 == 3).then_some(Kind::Replicas));
         plan.draw_ambushes(&mut own);
@@ -259,30 +265,36 @@ impl Plan {
             // applies only to such runs, because other faults could delay the writes further.
             own = Kind::all().filter(|kind| kind.hangs()).collect();
         }
+
         plan.kinds = cuts.only.clone().unwrap_or(own);
         plan.kinds.retain(|kind| !cuts.without.contains(kind));
         if plan.kinds.contains(&Kind::CommitAmbush) {
             plan.transactors = plan.transactors.max(2);
         }
         plan.draw_budgets(cuts);
+
         let mut dice = Dice::of(seed, "members");
         if plan.kinds.iter().any(|kind| kind.needs_spares()) {
             plan.spares = dice.between(1, 2) as usize;
             plan.dead_after_ms = *dice.pick(&[2_000, 4_000, 600_000]);
         }
+
         let mut dice = Dice::of(seed, "rest");
         if dice.chance(1, 3) {
             // Make client calls rare, so that Raft groups constantly quiesce and wake up.
             plan.raft.rest_after_ms = *dice.pick(&[0, 100, 500]);
             plan.think_ms_max = *dice.pick(&[1_000, 3_000]);
         }
+
         if plan.millicores().is_some() {
             // A load-based split needs one busy node while the others are idle.
             plan.partitions = cuts.partitions.map_or(1, |_| plan.partitions);
             plan.think_ms_max = 60;
             plan.safety_ms = plan.safety_ms.max(BUSY_MS + QUIET_MS);
         }
+
         plan.outage = (seed >= OUTAGES_FROM).then(|| Outage::draw(seed, plan.machines()));
+
         // Draw the faults before overriding the duration, so that a shortened run has the same faults until it ends.
         plan.faults = draw::faults(&plan).into_iter().enumerate().collect();
         plan.safety_ms = cuts.safety_ms.unwrap_or(plan.safety_ms);
@@ -304,17 +316,20 @@ impl Plan {
         let own = own.chain(Dice::of(self.seed, "namespaces").chance(1, 3).then_some(Extra::Namespaces));
         let own = own.chain(Dice::of(self.seed, "backups").chance(1, 4).then_some(Extra::Backups));
         let own = own.chain(Dice::of(self.seed, "deletes").chance(1, 3).then_some(Extra::Deletes));
+
         let own = own.chain(Dice::of(self.seed, "thresholds").chance(1, 2).then_some(Extra::SmallThresholds));
         let own = own.chain(Dice::of(self.seed, "flushes").chance(1, 5).then_some(Extra::Flushes));
         let is_small = self.seed >= SMALL_BUDGETS_FROM && Dice::of(self.seed, "small budgets").chance(1, 5);
         let own = own.chain(is_small.then_some(Extra::SmallBudgets));
         let own = own.chain(Dice::of(self.seed, "etcd").chance(1, 5).then_some(Extra::Etcd)).collect();
         self.extras = cuts.extras.clone().unwrap_or(own);
+
         if self.extras.contains(&Extra::SmallBudgets) {
             // Stalled replicas build up a backlog of unapplied entries, and a killed node makes the others keep their logs for
             // it.
             kinds.extend([Kind::Stall, Kind::Kill]);
         }
+
         let mut dice = Dice::of(self.seed, "leases");
         self.ttl_ms = *dice.pick(&[1_500, 3_000]);
         if self.extras.iter().any(|extra| matches!(extra, Extra::Ends | Extra::Recipes)) {
@@ -325,6 +340,7 @@ impl Plan {
                     matches!(kind, Kind::Split | Kind::Merge | Kind::Transfer | Kind::ClockJump | Kind::ClockDrift)
                 });
             }
+
             kinds.extend(
                 [(Kind::LeaderKills, 2), (Kind::Standstill, 3)]
                     .iter()
@@ -534,6 +550,7 @@ impl fmt::Display for Plan {
             f,
             "seed {seed}: {nodes} nodes, {spares} spare machines, {partitions} partitions, {clients} clients on {client_hosts} machines, {safety_ms} ms of faults"
         )?;
+
         writeln!(
             f,
             "messages take up to {latency_ms_max} ms, an fsync up to {} ms, other disk work up to {} ms; segments of {} KiB, logs of {} entries",
@@ -542,18 +559,21 @@ impl fmt::Display for Plan {
             self.log.segment_bytes / 1024,
             self.retention.entries_per_group
         )?;
+
         if self.is_closed {
             writeln!(f, "the cluster is closed: nodes have a secret, clients have tokens")?;
         }
         if self.spreads_leaders {
             writeln!(f, "leaders are always spread")?;
         }
+
         if let Some(period_ms) = self.check_period_ms {
             writeln!(f, "replicas are checked every {period_ms} ms")?;
         }
         if let Some(millicores) = self.millicores() {
             writeln!(f, "small machines of {millicores} millicores: partitions split and merge with the default settings")?;
         }
+
         if !self.extras.is_empty() {
             let extras: Vec<&str> = self.extras.iter().map(|extra| extra.name()).collect();
             writeln!(
@@ -564,6 +584,7 @@ impl fmt::Display for Plan {
                 self.history.retention_ms
             )?;
         }
+
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(
             f,

@@ -222,6 +222,7 @@ impl Run {
         if plan.has_only_hangs() {
             judgement.add_resumption(&history);
         }
+
         let mut failures: Vec<String> = self.broken.take().into_iter().collect();
         failures.extend(judgement.violations);
         Report {

@@ -322,6 +322,7 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
     let own = |number: &usize| number % shared.plan.client_hosts == at;
     let numbers: Vec<usize> = (0..shared.plan.clients).filter(own).collect();
     shared.phase(Phase::Working).await;
+
     let first = shared.next_process();
     let client = shared.connect(shared.plan.seed ^ first << 32).await;
     let mut running = JoinSet::new();
@@ -339,9 +340,11 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
             _ => running.spawn(loops::counter_alone(caller)),
         };
     }
+
     for _ in (0..shared.plan.transactors).filter(own) {
         running.spawn(txn::run(Caller::new(&shared, client.clone())));
     }
+
     for (number, extra) in
         (0..EXTRA_CALLERS).filter(own).flat_map(|number| shared.plan.extras.iter().map(move |extra| (number, extra)))
     {
@@ -360,13 +363,16 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
             Extra::Recipes => drop((running.spawn(recipes::contend(caller())), running.spawn_local(recipes::queue(caller())))),
         }
     }
+
     if at == 0 && shared.plan.has_tenants() {
         running.spawn_local(tenants::run(Caller::new(&shared, client.clone())));
     }
+
     if at == 0 && shared.plan.reshapes() {
         running.spawn(heirs::run(Arc::clone(&shared)));
         running.spawn(retries::run(Caller::new(&shared, client.clone())));
     }
+
     while let Some(ended) = running.join_next().await {
         ended?;
     }

@@ -30,6 +30,7 @@ fn plan(kinds: &[Kind], safety_ms: u64) -> Plan {
         extras: Some([].into()),
         ..Cuts::default()
     };
+
     Plan {
         seed: std::env::var(SEED_VARIABLE).map_or(1, |seed| seed.parse().expect("a seed")),
         is_closed: false,

@@ -72,6 +72,7 @@ fn leaders_spread_while_their_node_would_be_busy() {
             }
             Outcome::Ok(())
         };
+
         let spread = async {
             until_led_by(&cluster, 3).await?;
             sleep(4 * SECOND).await;

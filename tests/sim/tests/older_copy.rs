@@ -61,11 +61,13 @@ fn restart_a_copy_at(level_max: Level) {
         let mut cluster = Cluster::new(&plan, &Shared::new(&plan, Arc::new(Story::new(false))));
         until(&mut cluster, "all are ready", settled);
         cluster.kill(0, Death::Killed, false);
+
         let copy = cluster.hosts()[0].disks();
         cluster.revive(0);
         until(&mut cluster, "the start after the copy is known", settled);
         cluster.kill(0, Death::Killed, false);
         cluster.hosts()[0].replace_disks(Some(&copy));
+
         // The time that the node needs to durably record that it is a copy, once it has detected that. The time allows for the
         // node being busy with a check of its directory.
         let written_after_ms = 2 * (plan.pace.work_ms_max + plan.pace.sync_ms_max) + 10;

@@ -116,6 +116,7 @@ async fn time(client: &Client, operation: Operation, number: u64) -> Result<Dura
             table.put(&1, &number).await?;
         }
     }
+
     Ok(since.elapsed())
 }
 

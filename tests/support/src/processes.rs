@@ -60,6 +60,7 @@ impl Server {
             Cuts::Even(count) => ["--partitions".to_owned(), count.to_string()],
             Cuts::At(keys) => ["--boundaries".to_owned(), keys.join(",")],
         };
+
         let fixed =
             ["server", "--data", &data.to_string_lossy(), "--node-id", &id.to_string(), "--listen", &addr, "--http", &http]
                 .map(str::to_owned);

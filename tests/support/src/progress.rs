@@ -80,6 +80,7 @@ pub async fn caught_up(client: &Client, node: u64, within: Duration) -> Result<B
             *committed = partition.committed_index.max(*committed);
         }
     }
+
     loop {
         let statuses = statuses(client).await?;
         let applied: BTreeMap<u64, u64> = statuses
@@ -90,6 +91,7 @@ pub async fn caught_up(client: &Client, node: u64, within: Duration) -> Result<B
         if !goal.is_empty() && goal.iter().all(|(partition, committed)| at(partition) >= *committed) {
             return Ok(goal.iter().map(|(partition, committed)| (*partition, (at(partition), *committed))).collect());
         }
+
         if Instant::now() > until {
             let behind: Vec<_> = goal.iter().filter(|(partition, goal)| at(partition) < **goal).collect();
             return Err(format!(

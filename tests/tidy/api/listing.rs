@@ -146,6 +146,7 @@ impl Collector<'_> {
                     self.fields(&member, &variant.attrs, &variant.fields);
                     self.protobuf_tag(&member, &variant.attrs);
                 }
+
                 self.facts.exhaustive = !has_attribute(&item.attrs, "non_exhaustive");
                 let names: BTreeSet<_> = item.variants.iter().map(|variant| variant.ident.to_string()).collect();
                 self.facts
@@ -236,6 +237,7 @@ fn collect_facts(tree: &Tree, paths: &BTreeMap<Target, Vec<String>>) -> Vec<Fact
             Collector { tree, module, facts: &mut all[at] }.definition(&defined.item);
             continue;
         };
+
         let of_type = &block.self_ty;
         let implemented = block.trait_.as_ref().map(|(_, path, _)| path);
         let named = tree.named_by(module, &quote!(#of_type #implemented));

@@ -103,6 +103,7 @@ impl Tree {
                 Item::Type(item) => Some((&item.ident, &item.vis, &item.attrs)),
                 _ => None,
             };
+
             match (&item, named) {
                 (_, Some((name, visibility, attributes))) if !has_attribute(attributes, "cfg(test)") => {
                     self.bind(
@@ -118,6 +119,7 @@ impl Tree {
                     continue;
                 }
             }
+
             self.items.push(Defined { module: at.module.clone(), generated: at.generated, item });
         }
     }
@@ -134,6 +136,7 @@ impl Tree {
                     is_public(&child.vis),
                     Meaning::Defined(Target::Module(module.clone())),
                 );
+
                 let files = [format!("{folder}.rs"), format!("{folder}/mod.rs")];
                 let inside = Location { module, folder, ..at.clone() };
                 match child.content {

@@ -42,9 +42,11 @@ async fn calls(client: &Client, callers: u64, call: Call, count: u64) -> Result<
                     }
                 }
             }
+
             Ok::<_, Failure>(())
         })
     };
+
     let callers: Vec<_> = (0..callers).map(caller).collect();
     for caller in callers {
         caller.await.map_err(Failure::doing("a caller"))??;

@@ -273,6 +273,7 @@ fn main() -> ExitCode {
         eprintln!("bench: {failure}");
         return ExitCode::FAILURE;
     }
+
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -280,6 +281,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let result = runtime.block_on(async {
         match &command {
             Command::Compare(asked) => bounded(asked.give_up_after, compare::run(asked)).await,
@@ -301,6 +303,7 @@ fn main() -> ExitCode {
             Command::Nodes(nodes) => bounded(nodes.give_up_after, run_nodes(nodes)).await,
         }
     });
+
     // If the run was interrupted, an embedded node may still be running and must not delay the exit.
     runtime.shutdown_timeout(END_WITHIN);
     match result {
@@ -431,6 +434,7 @@ async fn run_nodes(asked: &Nodes) -> Result<(), Failure> {
     if !(1e6..=1e12).contains(&bytes) {
         return Err(Failure::new(format!("--gigabytes is {}; give it 0.001 to 1000", asked.gigabytes)));
     }
+
     let beside = beside_this_program()?;
     let only: Vec<Experiment> = asked.only.iter().map(|typed| Experiment::from(*typed)).collect();
     let plan = nodes::Plan {
@@ -443,6 +447,7 @@ async fn run_nodes(asked: &Nodes) -> Result<(), Failure> {
         overwrites: asked.overwrites,
         seed: asked.seed,
     };
+
     let report = nodes::run(&plan, &|line| eprintln!("{line}")).await?;
     let out = asked.out.clone().unwrap_or_else(|| beside.join("bench-nodes.json"));
     report.write_json(&out)?;

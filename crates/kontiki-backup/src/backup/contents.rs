@@ -39,11 +39,13 @@ pub(super) async fn manifest(
         Some(_) => (String::new(), mode_of(client).await?),
         None => (name_of(client).await?, users_of(client, reporter).await?),
     };
+
     let namespaces = namespaces(client, only, reporter).await?;
     for Namespace { name, quotas, .. } in namespaces.iter().filter(|namespace| namespace.quotas.reads != Quotas::UNLIMITED) {
         let most = show_bytes(quotas.reads.saturating_mul(4096));
         reporter.note(format!("the read quota of {name} limits the backup to {most} a second; raise it during the backup"));
     }
+
     // The new version must not be below the base backup's, which may come from a write to a namespace that has since been
     // deleted.
     let after = base.as_ref().map_or(Version::ZERO, |base| base.version);
@@ -60,15 +62,18 @@ pub(super) async fn manifest(
             others.push(own);
         }
     }
+
     let mut version = after;
     for group in others.chunks(ASKED_AT_ONCE) {
         let asked: Vec<_> = group.iter().map(|own| version_from(own.clone(), least, reporter.clone())).collect();
         version = try_join_all(asked).await?.into_iter().fold(version, Version::max);
     }
+
     let revoked = if only.is_none() { revoked_keys(client, reporter).await? } else { BTreeMap::new() };
     if only.is_none() {
         mention_settings(client, reporter).await;
     }
+
     let logins =
         if only.is_none() || !pinned.is_empty() { logins_of(client, &mut users, reporter).await? } else { Logins::default() };
     let map = client.map();

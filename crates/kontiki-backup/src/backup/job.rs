@@ -173,6 +173,7 @@ impl Job {
         manifest.base = self.recorded_base().await?;
         let new = Arc::new(Stored { dir: self.target.dir.clone(), manifest, manifest_crc32: 0, is_one_file: false });
         new.verify(self.pace).await?;
+
         let mut manifest = new.manifest.clone();
         let base = self.base.as_ref().map(|base| base.dir.clone());
         let is_compared = match (&base, &self.lineage) {
@@ -180,6 +181,7 @@ impl Job {
             (Some(_), Some(lineage)) => !lineage.is_unbroken(&self.client).await,
             (Some(_), None) => self.checks_chain,
         };
+
         if is_compared {
             let chain = blocking(move || Chain::ending_in(new, base.as_ref())).await.map_err(broken_chain)?;
             let checked = lineage::check(&self.client, chain, is_resumed, self.pace).await;
@@ -190,6 +192,7 @@ impl Job {
             self.reporter
                 .note("the chain is not compared with the cluster; if a disk was reverted since the base, make a full backup");
         }
+
         if let Some(lineage) = &self.lineage {
             let position = Some(lineage.advance(&self.client).await?);
             manifest.set_origin(Origin { position, replaces: lineage.replaces, is_fork: lineage.is_fork, ..manifest.origin() });
@@ -271,6 +274,7 @@ fn write(
     mut pages: mpsc::Receiver<Page>,
 ) -> Result<Manifest, Error> {
     let mut part: Option<PartWriter> = None;
+
     // In an increment, a pinned namespace begins with a new part, so that later increments can read its changes alone.
     let pinned = progress.manifest.pinned().into_keys().filter(|_| progress.manifest.base.is_some());
     let split_keys: Vec<Bytes> = pinned.map(|id| kontiki_types::key::internal(id, b"")).collect();
@@ -283,6 +287,7 @@ fn write(
         for change in &page.changes {
             writer.push(change)?;
         }
+
         page.deleted.into_iter().for_each(|id| progress.manifest.leave_out(id));
         page.continues.into_iter().for_each(|(id, after)| progress.continue_pinned(id, after));
         let is_boundary = writer.has_entries() && split_keys.contains(&page.next);
@@ -290,8 +295,10 @@ fn write(
             part = Some(writer);
             continue;
         }
+
         progress.done(writer.finish()?, page.next);
         destination.record(&progress)?;
     }
+
     Ok(progress.manifest)
 }

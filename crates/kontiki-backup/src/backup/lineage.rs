@@ -66,6 +66,7 @@ impl Lineage {
             // The first id is not random, so that two overlapping leaders agree on it.
             ends.push((crc32fast::hash(format!("{cluster}{to}").as_bytes()), 0));
         }
+
         let sequence_max = ends.iter().map(|(_, end)| *end).max().unwrap_or(0);
         let at = |history, sequence, version| Self {
             reached: Position { history, sequence },
@@ -75,6 +76,7 @@ impl Lineage {
             replaces: None,
             is_fork: false,
         };
+
         let keys: Vec<String> = ends.iter().map(|(history, _)| counter_key(*history)).collect();
         let counters = match client.namespace(ELECTIONS).await {
             Err(error) if error.kind() == ErrorKind::NoNamespace => vec![None; keys.len()],

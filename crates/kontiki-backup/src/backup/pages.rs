@@ -39,6 +39,7 @@ pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stor
     let is_of_all = manifest.only().is_none();
     let first = key::namespace_of(&from);
     let all = manifest.namespaces();
+
     let pinned = manifest.pinned();
     let following = all.iter().skip(1).map(|next| key::internal(next.id, b"")).chain([Bytes::new()]);
     let left = all.iter().zip(following).filter(|(namespace, _)| namespace.id >= first);
@@ -56,6 +57,7 @@ pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stor
         (client.namespace_of(namespace), start, following, compared)
     };
     let each: Vec<_> = left.map(plan).collect();
+
     let of_one = move |(client, start, following, compared): (Client, Bytes, Bytes, Option<Continued>)| {
         let id = client.namespace_id();
         let stored = move |user: Bytes| if is_internal { key::internal(id, &user) } else { user };
@@ -70,6 +72,7 @@ pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stor
             }
             Err(error) => Err(error),
         };
+
         let until_error = |has_failed: &mut bool, read: Result<Page, Error>| {
             std::future::ready((!std::mem::replace(has_failed, read.is_err())).then_some(read))
         };
@@ -81,6 +84,7 @@ pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stor
         };
         read.scan(false, until_error).map(page)
     };
+
     let client = client.clone();
     let checked = move |page: Page| {
         let vanished = page.deleted.and_then(|id| all.iter().find(|namespace| namespace.id == id).cloned());
@@ -121,6 +125,7 @@ fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
                 _ => break answer,
             }
         };
+
         let remedy = "back it up alone with --namespace, or have its clients compact less often";
         let compacted = |_| {
             let what = format!("revision {} of a pinned namespace was compacted during the backup", asked.revision);
@@ -128,6 +133,7 @@ fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
         };
         let found = answer.into_page().map_err(compacted)?;
         let next = asked.next_page(&found);
+
         let entry = |SavedRow { key, value, ttl_ms }| Entry { key, value: Some(value), version: Version::ZERO, ttl_ms };
         let changes = found.pairs.into_iter().filter_map(SavedRow::of_pair).map(entry).collect();
         let page = Page {
@@ -169,6 +175,7 @@ fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Ve
         let pages = client.scan_pages(ScanOptions::range(from, "").level(ReadLevel::Snapshot(version)));
         pages.map_ok(move |page| (page.rows.into_iter().map(put).collect(), page.resume)).boxed()
     };
+
     let pages = read.map_ok(move |(changes, resume): (Vec<Change>, Option<Bytes>)| {
         let client = client.clone();
         async move {
@@ -180,6 +187,7 @@ fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Ve
                 // does not bring back an older value from the base backup.
                 Some(Lifetime::Leased(_)) => after.map(|_| Entry { key, value: None, version, ttl_ms: None }),
             };
+
             Ok(Page {
                 changes: changes.into_iter().filter_map(entry).collect(),
                 next: resume.unwrap_or_default(),
@@ -188,6 +196,7 @@ fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Ve
             })
         }
     });
+
     // Prefetch the next page.
     pages.try_buffered(2).boxed()
 }

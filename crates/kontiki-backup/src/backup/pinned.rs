@@ -122,6 +122,7 @@ impl Comparison {
                 None => return Ok(None),
             },
         };
+
         let mut changes = Vec::new();
         let mut removed_bytes = 0;
         while let Some(old) = self.old.take_if(|old| next.is_empty() || old.key < next) {
@@ -131,6 +132,7 @@ impl Comparison {
                 self.old = Some(old);
                 break;
             }
+
             if rows.front().is_some_and(|row| row.key == old.key) {
                 changes.extend(rows.pop_front().filter(|row| row.value.as_ref() != Some(&old.value)));
             } else {
@@ -140,6 +142,7 @@ impl Comparison {
             }
             self.old = self.older.next().await.map_err(unreadable)?.map(|(_, row)| row);
         }
+
         changes.extend(rows);
         Ok(Some((Page { changes, next, deleted: None, continues: Some(self.continues) }, self)))
     }

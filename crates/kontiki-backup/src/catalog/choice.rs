@@ -75,6 +75,7 @@ impl Choice {
             }
             all.retain(is_meant);
         }
+
         if let Some(name) = &wanted.name {
             let is_named = |one: &&Found| one.has_files && is_called(&one.dir, name);
             let is_allowed = |one: &&Found| {
@@ -90,14 +91,17 @@ impl Choice {
                 )));
             }
         }
+
         all.iter_mut().for_each(|history| history.members.retain(|member| member.manifest.version > Version::ZERO));
         let history = self.history(&all)?;
         let chosen = self.backup(history)?;
         self.check_others(found, &chosen, wanted.history.is_some())?;
+
         let [at, now, time] = [self.moment.at_ms, self.moment.now_ms, chosen.time_ms].map(show_time);
         if self.moment.is_future() {
             self.notes.push(format!("{at} is in the future, because it is now {now}; check the date and the time zone"));
         }
+
         let limit = if self.moment.at_ms == LATEST { String::new() } else { format!(" at or before {at}") };
         self.notes.push(format!("the newest backup{limit} is {}, from {time}", chosen.found.dir));
         Ok(chosen.found.dir.clone())
@@ -119,6 +123,7 @@ impl Choice {
                     chosen.found.dir
                 )));
             }
+
             if other.has_manifest && other.backup.is_none() {
                 // The name of a scheduled backup shows its cluster.
                 let is_rival = !has_history && other.name.contains("Z-full-") && !other.name.contains(&of_cluster);
@@ -128,10 +133,12 @@ impl Choice {
                 }
                 self.notes.push(format!("{dir} is skipped: {why}"));
             }
+
             if time.strip_suffix("T00:00:00.000Z") == Some(other.name.as_str()) {
                 self.notes.push(format!("a date means the start of that day; for the backup {dir}, give --at {}/", other.name));
             }
         }
+
         Ok(())
     }
 
@@ -170,6 +177,7 @@ impl Choice {
         let at =
             members.iter().rposition(|member| self.fits(member)).ok_or_else(|| self.none_in(std::slice::from_ref(history)))?;
         let chosen = members[at];
+
         // Compare the namespace's id rather than its name, because a namespace may be renamed between the backups of a chain.
         let subject = |member: &Member<'_>| member.manifest.only().map(|only| only.id);
         if let Some(other) = members.iter().find(|other| self.fits(other) && subject(other) != subject(&chosen)) {
@@ -179,6 +187,7 @@ impl Choice {
                 other.found.dir, chosen.found.dir
             )));
         }
+
         if let Some(other) = self.moment.contradiction(&members[..at], &chosen) {
             let before = members[..at].iter().rfind(|one| self.fits(one) && one.time_ms > chosen.time_ms);
             let before = before
@@ -194,6 +203,7 @@ impl Choice {
                 name_of(&chosen)
             )));
         }
+
         if self.moment.is_backdated(&chosen) {
             return Err(usage(format!(
                 "a clock was wrong: {} is dated {}, but may hold writes up to {}; give an earlier time, or --at {} to restore it",
@@ -203,10 +213,12 @@ impl Choice {
                 name_of(&chosen)
             )));
         }
+
         let later = &members[at + 1..];
         for Member { found, .. } in later.iter().filter(|member| member.time_ms <= self.moment.at_ms) {
             self.notes.push(format!("{} is skipped: {}", found.dir, found.problem.as_deref().unwrap_or_default()));
         }
+
         if let Some(next) = later.first().filter(|next| self.moment.is_ahead(next)) {
             self.notes.push(format!("a wrong clock has dated the next backup; to restore that one, give --at {}", name_of(next)));
         }

@@ -60,6 +60,7 @@ pub(crate) fn histories(found: &[Found]) -> Vec<History<'_>> {
         let member = Member { at, found, manifest, time_ms: manifest.time_ms(), sequence };
         clusters.entry(manifest.cluster.0).or_default().push((history, member));
     }
+
     let mut all = Vec::new();
     for (cluster, mut members) in clusters {
         members.sort_by_key(|(_, member)| member.time_ms);
@@ -77,10 +78,12 @@ pub(crate) fn histories(found: &[Found]) -> Vec<History<'_>> {
             by_id.entry(id).or_default().push(member);
             current = Some(id);
         }
+
         by_id.entry(current.unwrap_or(apart(None))).or_default().append(&mut pending);
         by_id.retain(|_, members| !members.is_empty());
         all.extend(by_id.into_iter().map(|(id, members)| History::new(id, ClusterId(cluster), members)));
     }
+
     all.sort_by_key(|history| history.members.first().map(|member| member.time_ms));
     all
 }

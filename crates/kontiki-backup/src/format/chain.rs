@@ -203,6 +203,7 @@ impl Chain {
             if links.len() > LINKS_MAX {
                 return Err(bad_file(format!("{dir} depends on more than {LINKS_MAX} backups")));
             }
+
             let wanted =
                 |why: String| bad_file(format!("{} continues a backup of version {}, {why}{advice}", newest.dir, base.version));
             let place = given.iter().find(|given| given.manifest_crc32 == base.manifest_crc32).map(|given| given.dir.clone());
@@ -212,12 +213,14 @@ impl Chain {
             if !Manifest::is_in(&place)? {
                 return Err(wanted(format!("which is not in {place}")));
             }
+
             let found = Stored::open(&place)?;
             if found.manifest_crc32 != base.manifest_crc32 || found.manifest.cluster != newest.manifest.cluster {
                 return Err(wanted(format!("but {place} holds a different backup")));
             }
             links.push(found);
         }
+
         links.reverse();
         Ok(Self { links })
     }

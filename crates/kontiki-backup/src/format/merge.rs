@@ -60,8 +60,10 @@ pub(crate) fn merged<'a>(
             }
             Err(error) => Some(Err(error)),
         })));
+
         namespaces = &namespaces - &manifest.pinned().into_keys().filter(|id| !manifest.continues_pinned(*id)).collect();
     }
+
     sources.reverse();
     let mut increments = sources.split_off(1);
     let is_long = increments.len() > SOURCES_MAX;
@@ -71,6 +73,7 @@ pub(crate) fn merged<'a>(
         Merged::of(group)?.try_for_each(|entry| spool.push(entry?))?;
         sources.push(spool.into_entries()?);
     }
+
     sources.append(&mut increments);
     Merged::of(sources)
 }

@@ -250,19 +250,23 @@ impl PartReader {
             removed: 0,
             done: false,
         };
+
         if length != expected.bytes {
             let what = if length < expected.bytes { "it is truncated" } else { "something was added to it" };
             return Err(reader.damaged(&format!("it has {length} bytes, the manifest says {}: {what}", expected.bytes)));
         }
+
         let found: [u8; HEADER_BYTES] = reader.read()?;
         if &found[..8] != MAGIC {
             return Err(reader.damaged("it is not a part of a Kontiki backup"));
         }
+
         let crc = crc32fast::hash(&found[..HEADER_BYTES - 4]).to_le_bytes();
         if found[HEADER_BYTES - 4..] == crc && found[8] > FORMAT {
             let path = &reader.path;
             return Err(bad_file(format!("{path} has format {}, this program knows {FORMAT}; use a newer one", found[8])));
         }
+
         if found != header.encode() {
             return Err(reader.damaged("its header does not match the manifest"));
         }

@@ -101,13 +101,16 @@ pub(super) fn load(file: &Location, length: u64) -> Result<(Manifest, u32), Erro
             "{file} is a snapshot of etcd itself; restore it with `etcdutl`, start that etcd, and run `kontiki etcd import`"
         )));
     }
+
     if head != MAGIC {
         return Err(bad_file(format!("{file} is not a backup: it is neither a directory nor a snapshot from Kontiki")));
     }
+
     let damaged = |why: &str| bad_file(format!("{file} is damaged: {why}; use another copy of this snapshot, or another backup"));
     if length < SECTOR_BYTES || length % SECTOR_BYTES != CHECKSUM_BYTES {
         return Err(damaged("it is truncated, or something was added to it"));
     }
+
     let checksum_at = length - CHECKSUM_BYTES;
     let mut checksum = Sha256::new();
     let hashed = local::open_range(&file.path, 0, checksum_at).and_then(|mut range| io::copy(&mut range, &mut checksum));
@@ -115,9 +118,11 @@ pub(super) fn load(file: &Location, length: u64) -> Result<(Manifest, u32), Erro
     if checksum.finalize().to_vec() != read(file, checksum_at, CHECKSUM_BYTES)? {
         return Err(damaged("its checksum does not match"));
     }
+
     let length_at = checksum_at - LENGTH_BYTES;
     let manifest_bytes = <[u8; 8]>::try_from(read(file, length_at, LENGTH_BYTES)?).map_or(u64::MAX, u64::from_le_bytes);
     let Some(latest_start) = length_at.checked_sub(manifest_bytes) else { return Err(damaged("it has no manifest")) };
+
     // A manifest neither begins nor ends with a zero byte, so the zero bytes before the manifest's length are the padding.
     let padded = read(file, length_at.saturating_sub(SECTOR_BYTES), length_at.min(SECTOR_BYTES))?;
     let zeros = padded.iter().rev().take_while(|byte| **byte == 0).count() as u64;

@@ -107,6 +107,7 @@ fn every_flipped_bit_of_every_file_is_found() {
     let folder = tempfile::tempdir().expect("a folder");
     made(folder.path(), 9, None, &[&[put("a", "one", 7), put("b", "", 8)], &[put("c", "three", 9)]]);
     assert_eq!(rows(folder.path(), &[]).expect("whole"), ["a=one@7", "b=@8", "c=three@9"]);
+
     for name in ["MANIFEST", "parts/000001", "parts/000002"] {
         let path = folder.path().join(name);
         let good = std::fs::read(&path).expect("readable");
@@ -120,12 +121,14 @@ fn every_flipped_bit_of_every_file_is_found() {
                 "{name}, bit {bit}: {failure}"
             );
         }
+
         for length in 0..good.len() {
             std::fs::write(&path, &good[..length]).expect("writable");
             rows(folder.path(), &[]).expect_err("cut");
         }
         std::fs::write(&path, good).expect("writable");
     }
+
     std::fs::remove_file(folder.path().join("parts/000002")).expect("removed");
     assert!(rows(folder.path(), &[]).expect_err("missing").message().contains("is missing"));
 }

@@ -106,6 +106,7 @@ impl DirectoryRestore {
                 "level_max is {level}, but the new cluster needs level {needed} to reject the sessions of the old one; give at least that"
             )));
         }
+
         let chain = self.restore.open().await?;
         let newest = chain.newest();
         let backup = Summary::of(&newest.dir, &newest.manifest);
@@ -115,6 +116,7 @@ impl DirectoryRestore {
         let is_closed = plan.rules.head.mode == Mode::Closed;
         let advice = format!("nothing is restored: {} is not complete, and the same command starts over", self.data.display());
         let sources: Vec<PathBuf> = chain.links().iter().filter_map(|backup| backup.dir.local().map(PathBuf::from)).collect();
+
         let data = self.data;
         let place = blocking(move || TargetDir::claim(&data, &sources)).await?;
         let scratch = place.scratch();

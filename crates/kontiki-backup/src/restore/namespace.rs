@@ -103,6 +103,7 @@ impl NamespaceRestore {
     pub async fn run(self) -> Result<RestoredNamespace, Error> {
         let Self { restore, client, name, source, replace, cancel } = self;
         check_name(&name)?;
+
         let chain = restore.open().await?;
         let client = &client;
         let newest = chain.newest();
@@ -110,9 +111,11 @@ impl NamespaceRestore {
         let mut pinned = newest.manifest.pinned();
         let source = choose(newest.manifest.namespaces(), source.as_deref())?;
         pinned.retain(|id, _| *id == source.id);
+
         if !pinned.is_empty() && newest.manifest.logins().enabled {
             check_protected(client).await?;
         }
+
         let (draft, replaced) = prepare(client, &name, replace, &mut pinned).await?;
         let target = match create(client, &draft, !pinned.is_empty()).await {
             Ok(target) => target,
@@ -123,10 +126,12 @@ impl NamespaceRestore {
                 // The backup may come from a cluster whose clocks were ahead of this cluster's.
                 raise_clocks(&target, backup.version).await?;
             }
+
             let namespaces = BTreeSet::from([source.id]);
             let mut targets = Targets::one(source.id, &target, pinned);
             let rows = Rows::read(move |feed| send(&chain, namespaces, feed));
             let rows = load(rows, &mut targets, &restore.reporter).await?;
+
             if let Some(replaced) = &replaced {
                 replaced.raise_successor(&target).await?;
             } else {
@@ -134,6 +139,7 @@ impl NamespaceRestore {
             }
             Ok::<_, Error>(rows)
         };
+
         let filled = tokio::select! {
             biased;
             () = cancel => Err(cancelled()),
@@ -143,6 +149,7 @@ impl NamespaceRestore {
             Ok(rows) => rows,
             Err(failure) => return Err(abandon(client, &draft, failure, false).await),
         };
+
         let change = match replaced {
             Some(_) => NamespaceChange::Replace { name, with: draft.clone() },
             None => NamespaceChange::Rename { name: draft.clone(), to: name, keep: false },
@@ -172,11 +179,13 @@ async fn prepare(client: &Client, name: &str, replace: bool, pinned: &mut Pinned
         }
         None => None,
     };
+
     if let Some(replaced) = &replaced
         && let Some(reached) = replaced.revision().await?
     {
         pinned.values_mut().for_each(|copied| *copied = reached.max(*copied));
     }
+
     // A later run for the same name deletes this run's temporary namespace, which makes this run fail.
     let drafts = format!("restoring-{:08x}-", crc32fast::hash(name.as_bytes()));
     for left in &existing {

@@ -34,11 +34,13 @@ impl Replaced {
                  import FILE`; or restore the whole cluster with --data"
             )));
         }
+
         if own.is_pinned().await? != is_pinned {
             let (pinned, other) =
                 if is_pinned { ("the backup's namespace", &name[..]) } else { (&name[..], "the backup's namespace") };
             return Err(usage(format!("{pinned} is pinned, and {other} is not; choose another backup, or another name")));
         }
+
         let level = own.map().level;
         let needed = Level::HARDENING;
         if level < needed {
@@ -46,6 +48,7 @@ impl Replaced {
                 "--replace needs cluster level {needed}, and the cluster is at {level}; upgrade all nodes, or restore into another name"
             )));
         }
+
         let kept_as = replaced_name(old.id);
         if all.iter().any(|other| other.is_called(&kept_as)) {
             return Err(usage(format!(

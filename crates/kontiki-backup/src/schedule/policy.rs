@@ -74,6 +74,7 @@ impl Policy {
                 format!("set --retention {twice} for incremental backups, or --backup-full-every {every} if full ones are meant"),
             ));
         }
+
         if self.full_every.is_some_and(|full_every| full_every < self.every) {
             doubts.push((
                 format!(
@@ -82,6 +83,7 @@ impl Policy {
                 format!("give it a time of at least {every}, such as 7d"),
             ));
         }
+
         if self.is_period_doubtful() {
             doubts.push((
                 format!("--backup-keep is only {kept}, less than the time between two full backups"),

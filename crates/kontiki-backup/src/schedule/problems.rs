@@ -79,23 +79,27 @@ impl Status {
         let differed = shelf.newest_with(|found| found.differs).map(|(found, ms)| (found.dir.clone(), ms));
         self.differed = differed.or(self.differed.take()).filter(|(_, ms)| shelf.now_ms.abs_diff(*ms) < millis(DAY));
         self.listed.clear();
+
         if let Some((dir, ms)) = &self.differed {
             let summary =
                 format!("the backup of {} differed from the cluster, as {} describes", show_time(*ms), dir.join(DIFFERS));
             let remedy = "a full backup replaces its chain; check the storage of the backups, and run `kontiki check`";
             self.listed.push(Problem::new(code::BACKUP_DIFFERS, Warning, summary, remedy));
         }
+
         if shelf.has_other_histories {
             let summary = format!("{to} also holds backups of another cluster, or of this one before it was reverted");
             let remedy = "if this cluster lacks data, restore them; otherwise remove them once you no longer need them";
             self.listed.push(Problem::new(code::BACKUP_LEFTOVERS, Note, summary, remedy));
         }
+
         if shelf.surplus_at(self.schedule.policy.kept(), shelf.now_ms) > SURPLUS_MAX {
             let summary = format!("{to} holds more chains than --backup-keep asks for");
             let remedy =
                 "each full backup removes a quarter of the surplus; if you need those chains, correct the setting or the clock";
             self.listed.push(Problem::new(code::BACKUP_LEFTOVERS, Note, summary, remedy));
         }
+
         self.errors.remove(&Step::Listing);
         self.set_newest(shelf.newest().map(|(backup, _)| backup));
     }

@@ -76,6 +76,7 @@ impl Worker {
                 elected = election::campaign(client.clone(), to.clone(), policy.every) => elected,
                 never = self.follow() => match never {},
             };
+
             match elected {
                 Ok(term) => {
                     tracing::info!("this node now takes the scheduled backups to {to}");
@@ -85,6 +86,7 @@ impl Worker {
                         () = term.lost() => {}
                         () = self.lead() => {}
                     }
+
                     tracing::info!("this node no longer takes the scheduled backups to {to}");
                     self.proof = JoinSet::new();
                     self.status.record(Step::Proof, None);
@@ -100,6 +102,7 @@ impl Worker {
                     }
                 }
             }
+
             stopping.run_until_cancelled(sleep(self.backoff())).await;
         }
     }

@@ -93,6 +93,7 @@ fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) ->
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && levels < LEVELS => return Ok(ControlFlow::Continue(())),
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
+
     for entry in entries {
         let path = entry.path();
         let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
@@ -112,6 +113,7 @@ fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) ->
             return Ok(ControlFlow::Break(()));
         }
     }
+
     Ok(ControlFlow::Continue(()))
 }
 

@@ -231,6 +231,7 @@ impl Store for Objects {
                 }
                 Ok((page, listing))
             });
+
             let (page, rest) = asking?.wait()?;
             for object in &page {
                 let key = object.location.to_string();
@@ -241,6 +242,7 @@ impl Store for Objects {
                     return Ok(());
                 }
             }
+
             if page.len() < LISTED_AT_ONCE {
                 return Ok(());
             }

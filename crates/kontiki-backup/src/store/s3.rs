@@ -222,9 +222,11 @@ impl S3 {
         if self.secrets().iter().any(|text| text.is_empty() || text.chars().any(|c| c.is_ascii_control() || !c.is_ascii())) {
             return Err(config("a key or token for S3 is empty, or has a character that is not printable ASCII"));
         }
+
         if self.region.as_ref().is_some_and(|region| !is_name(region)) {
             return Err(config("the S3 region is malformed; give a name such as eu-north-1"));
         }
+
         for (what, endpoint) in
             [("the S3 endpoint", &self.endpoint), ("the endpoint for credentials", &self.credentials_endpoint)]
         {
@@ -234,6 +236,7 @@ impl S3 {
                 )));
             }
         }
+
         if let Some(Credentials::Container { url }) = &self.credentials
             && !http_url(url).is_some_and(|url| container::is_allowed(&url))
         {
@@ -241,6 +244,7 @@ impl S3 {
                 "the URL of the container's credentials is malformed or unsafe; give one with https:// or on loopback",
             ));
         }
+
         if self.timeout.is_some_and(|timeout| timeout.is_zero()) {
             return Err(config("the timeout of S3 requests is 0; give a time above 0"));
         }

@@ -67,6 +67,7 @@ async fn a_failure_at_any_request_leaves_a_whole_backup_or_none() {
     let (_folder, node) = node().await;
     let bucket = Bucket::default();
     prepare(&node.client(), &bucket).await;
+
     // Failing all requests from one point on leaves the bucket as a killed process or an outage would.
     for (fate, is_lasting) in [(Fate::Fails, false), (Fate::LosesResponse, false), (Fate::Fails, true)] {
         for step in 0.. {
@@ -77,11 +78,13 @@ async fn a_failure_at_any_request_leaves_a_whole_backup_or_none() {
             let dir = bucket.sound().join(&name);
             let log = requests.log();
             assert!(is_whole(&dir).await || made.is_err(), "{log:?}");
+
             if !is_lasting {
                 assert_eq!(requests.open_uploads.load(SeqCst), 0, "{log:?}");
                 let has_committed = log.contains(&format!("put {name}/MANIFEST"));
                 assert!(has_committed || files(&dir).await.is_empty(), "the same backup can start over: {log:?}");
             }
+
             if log.len() <= step {
                 assert!(made.is_ok() && log.iter().any(|request| request.starts_with("chunk ")), "{made:?}: {log:?}");
                 break;
@@ -179,6 +182,7 @@ async fn a_paused_writer_and_the_remover_of_its_backup_agree_in_any_order() {
             if paused_or_ended(&mut writer, &writes).await.is_some() {
                 break 'writer;
             }
+
             // A schedule removes only what it has listed.
             let is_listed = !files(&dir).await.is_empty();
             let (remover, removes) = bucket.with(removing, Fate::Pauses);
@@ -186,12 +190,14 @@ async fn a_paused_writer_and_the_remover_of_its_backup_agree_in_any_order() {
                 tokio::spawn(blocking(move || if is_listed { remove_unfinished(&remover.join("b")) } else { Ok(false) }));
             let has_ended = paused_or_ended(&mut remover, &removes).await.is_some();
             writes.resumed.cancel();
+
             let made = writer.await.expect("no panic");
             removes.resumed.cancel();
             if !has_ended {
                 remover.await.expect("no panic").expect("no request fails");
             }
             assert!(is_whole(&dir).await || made.is_err(), "{:?} {:?}", writes.log(), removes.log());
+
             *(if made.is_ok() { &mut survived } else { &mut removed }) += 1;
             if has_ended {
                 break;

@@ -105,6 +105,7 @@ impl World {
         let root = root.to_owned();
         let model = Model::default();
         fs::create_dir(root.join("scheduled")).expect("made");
+
         let wall_ms = Arc::new(AtomicU64::new(true_ms));
         let mut world = Self {
             root,
@@ -117,12 +118,14 @@ impl World {
             taken: Vec::new(),
             manual: None,
         };
+
         for event in events {
             world.true_ms += STEP_MS;
             world.wall_ms.fetch_add(STEP_MS, SeqCst);
             world.play(*event).await;
             world.was_clock_wrong |= world.wall_ms.load(SeqCst) != world.true_ms;
         }
+
         world.stop().await;
         world
     }

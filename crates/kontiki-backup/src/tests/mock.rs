@@ -74,6 +74,7 @@ impl Mock {
                     let Ok((secured, _)) = tls.accept(stream, Vec::new()).await else { continue };
                     stream = secured;
                 }
+
                 let Ok(request) = receive(&mut stream).await else { continue };
                 let act = rule(&request, &shared.lock());
                 let (status, range, body) = match act {
@@ -81,6 +82,7 @@ impl Mock {
                     Act::Says(body) => ok(body),
                     Act::Serves | Act::BreaksOff => serve(&request, &mut shared.lock(), &mut uploads),
                 };
+
                 let head = format!(
                     "HTTP/1.1 {status} \r\nconnection: close\r\netag: 1\r\n{range}content-length: {}\r\n\r\n",
                     body.len()
@@ -158,5 +160,6 @@ fn serve(request: &Request, objects: &mut Objects, uploads: &mut BTreeMap<String
             return (206, format!("content-range: bytes {first}-{last}/{}\r\n", bytes.len()), bytes[first..=last].to_vec());
         }
     }
+
     ok("<Result><UploadId>1</UploadId><ETag>1</ETag></Result>")
 }

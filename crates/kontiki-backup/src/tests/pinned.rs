@@ -73,12 +73,14 @@ async fn each_increment_of_a_seeded_history_holds_exactly_its_changes() {
         change(&own, Change::Grant { lease: 1, ttl_ms: 3_600_000 }).await;
         spaces.push((own, Contents::new()));
     }
+
     for number in 0..24_u32 {
         let mut rows = u64::from(number % 3 == 0);
         let mut removed = 0;
         if rows > 0 {
             client.put("first", number.to_string()).await.expect("put");
         }
+
         for (own, before) in &mut spaces {
             for step in 0..(number + 7) % 8 {
                 let random = crc32fast::hash(format!("{number} {step} {}", own.namespace_id()).as_bytes());
@@ -89,17 +91,21 @@ async fn each_increment_of_a_seeded_history_holds_exactly_its_changes() {
                     kind => change(own, put(key, i64::from(kind == 2))).await,
                 };
             }
+
             let now = served(own).await;
             rows += now.iter().filter(|(key, value)| before.get(*key) != Some(value)).count() as u64;
             removed += before.keys().filter(|key| !now.contains_key(*key)).count() as u64;
             *before = now;
         }
+
         let made = link(&client, &root, number).part_bytes(if number % 2 == 0 { 1 } else { 1 << 20 }).run().await.expect("made");
         assert_eq!((made.rows, made.removed), (rows, removed), "backup {number}");
+
         for (own, now) in &spaces {
             assert_eq!(saved(made.location.clone(), own).await, *now, "backup {number}");
         }
     }
+
     Restore::new(root.join("23")).into_namespace(&client, "copy").source("two").run().await.expect("restored");
     assert_eq!(served(&client.namespace("copy").await.expect("there")).await, spaces[1].1);
     node.stop().await;
@@ -116,14 +122,17 @@ async fn an_increment_follows_an_import_and_resumes_among_many_removals() {
     change(&own, Change::Import(Import::Begin { source: 1, revision: 9 })).await;
     change(&own, copy((0..200).map(pair).collect())).await;
     link(&own, &root, 0).namespace("etcd").run().await.expect("made");
+
     // The revision stays the same.
     change(&own, copy([0, 199, 200].map(pair).into())).await;
+
     // Once the backup runs, a folder takes the name of its second part.
     let obstacle = root.path.join("1/parts/000002");
     let increment = || link(&own, &root, 1).namespace("etcd").part_bytes(1);
     let path = obstacle.clone();
     increment().on_progress(move |_| std::fs::create_dir_all(&path).expect("made")).run().await.expect_err("interrupted");
     std::fs::remove_dir(obstacle).expect("removed");
+
     let (made, notes) = noted(increment()).await;
     let manifest = std::fs::read_to_string(root.path.join("1/MANIFEST")).expect("read");
     assert!(manifest.contains(r#""format": 8"#), "older programs must refuse it: {manifest}");

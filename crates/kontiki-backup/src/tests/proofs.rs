@@ -102,6 +102,7 @@ async fn a_difference_is_listed_is_not_restored_and_is_followed_by_a_proven_full
     for name in ["other", ELECTIONS] {
         client.create_namespace(name, QuotaChange::default()).await.expect("created");
     }
+
     let schedule = Schedule::new(&client, &root).prove_every(Duration::ZERO).metrics_of(&node);
     let mut worker = Worker::new(schedule, watch::channel(None).0);
     let mut next = async || {
@@ -110,17 +111,22 @@ async fn a_difference_is_listed_is_not_restored_and_is_followed_by_a_proven_full
         list(&root).await.expect("listed").pop().expect("a backup")
     };
     falsify(&next().await.location, |rows| rows[0].value = Some("wrong".into())).await;
+
     let bad = next().await;
     assert!(bad.problem.is_some(), "{bad:?}");
     assert!(Restore::new(&bad.location).verify().await.expect_err("it differs").message().contains("remove that file"));
+
     // Without its own proof, the base of a backup that differs is in doubt too.
     remove(list(&root).await.expect("listed")[0].location.join("PROVEN")).await;
     assert!(Restore::new(&root).latest().verify().await.expect_err("in doubt").message().contains("may be wrong"));
+
     let good = next().await;
     assert!(has(&node, "backup-differs", "DIFFERS").await);
     assert!(good.is_proven && good.summary.is_some_and(|summary| summary.base.is_none()));
+
     let health = Health::survey(&client, true).await.expect("surveyed");
     assert!(health.nodes[0].own.as_ref().is_some_and(|own| own.backup_proven_ms > 0));
+
     remove(bad.location.join("DIFFERS")).await;
     Restore::new(&bad.location).verify().await.expect("the operator insists");
     node.stop().await;
@@ -133,6 +139,7 @@ async fn the_chain_of_an_older_release_is_continued_only_if_it_matches_and_is_ot
     for name in ["other", ELECTIONS] {
         client.create_namespace(name, QuotaChange::default()).await.expect("created");
     }
+
     for is_reverted in [false, true] {
         let root = Bucket::default().sound();
         let now_ms = client.put("now", "1").await.expect("put").ms();
@@ -141,16 +148,19 @@ async fn the_chain_of_an_older_release_is_continued_only_if_it_matches_and_is_ot
         if is_reverted {
             falsify(&old, append).await;
         }
+
         let mut worker = Worker::new(Schedule::new(&client, &root).keep(1), watch::channel(None).0);
         for _ in 0..2 {
             worker.turn(true).await.expect("a backup");
             worker.settle().await;
         }
+
         let listed = list(&root).await.expect("listed");
         let chain = Restore::new(&listed[2].location).compare(&client).await.expect("equal").chain;
         assert_eq!(chain.len(), if is_reverted { 2 } else { 3 });
         assert_eq!(Restore::new(&root).latest().verify().await.is_err(), is_reverted);
     }
+
     node.stop().await;
 }
 

@@ -51,8 +51,10 @@ async fn a_refusal_that_repeats_the_request_shows_its_code_and_no_credential() {
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(stream.read_u8().await.expect("a request"));
             }
+
             let request = String::from_utf8(request).expect("text");
             assert!(request.contains("token-hidden") && !request.contains("secret-hidden"), "{request}");
+
             let (status, body) = if request.starts_with("HEAD ") {
                 ("404 Not Found", String::new())
             } else {
@@ -65,6 +67,7 @@ async fn a_refusal_that_repeats_the_request_shows_its_code_and_no_credential() {
             stream.write_all(response.as_bytes()).await.expect("sent");
         }
     });
+
     let error = format!("{:?}", list(s3.location("s3://bucket/a").expect("valid")).await.expect_err("refused"));
     assert!(error.contains("InvalidToken") && !error.contains("hidden"), "{error}");
     serving.abort();

@@ -209,13 +209,16 @@ async fn a_wrong_setting_or_an_expired_token_fails_the_whole_listing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_to_the_cluster_do_not_time_out_while_the_store_is_away() {
     const TIMEOUT: Duration = Duration::from_secs(4);
+
     let (_folder, node) = node().await;
     let bucket = Bucket::for_large_files();
     for at in 0..40 {
         node.client().put(format!("k{at}"), vec![0; 300_000]).await.expect("put");
     }
+
     let client = node.client().with_timeout(TIMEOUT);
     Backup::new(&node.client(), bucket.sound().join("old")).part_bytes(1).run().await.expect("made");
+
     let is_away = |request: &str| request.ends_with("new/parts/000001") || request.ends_with("old/parts/000008");
     let (root, requests) = bucket.client(move |_, request| if is_away(request) { Fate::Pauses } else { Fate::Succeeds });
     let outage = async {
@@ -226,6 +229,7 @@ async fn calls_to_the_cluster_do_not_time_out_while_the_store_is_away() {
         requests.resumed.cancel();
         Ok(())
     };
+
     let restoring = Restore::new(root.join("old")).into_namespace(&client, "copy").run();
     let backing_up = Backup::new(&client, root.join("new")).namespace("default").run();
     let (made, restored, ()) = tokio::try_join!(backing_up, restoring, outage).expect("both wait");

@@ -325,6 +325,7 @@ impl HighArgs {
         if endpoints.is_empty() {
             return Err(Failure::usage("--endpoints has no address; give HOST:PORT, or several separated by commas"));
         }
+
         let is_single_call =
             matches!(command, Command::Get(_) | Command::Put(_) | Command::Add(_) | Command::Delete(_) | Command::Scan(_));
         if global.explain && !is_single_call {
@@ -333,16 +334,19 @@ impl HighArgs {
                  that were slow",
             ));
         }
+
         let task = task(command, global.namespace.as_deref(), encoding)?;
         if matches!(task, Task::Access(AccessCommand::Open)) && global.typed.options.iter().any(|name| name == "namespace") {
             return Err(Failure::usage(
                 "`access open` opens all namespaces; leave --namespace out if you mean that, or else use `kontiki user grant`",
             ));
         }
+
         let (log, log_format, default) = match &task {
             Task::Server(settings) => (settings.log.clone(), settings.log_format, SERVER_LOG),
             _ => (None, None, CLIENT_LOG),
         };
+
         let is_given = |filter: &String| !filter.trim().is_empty();
         Ok(Self {
             endpoints,

@@ -85,8 +85,10 @@ impl PartitionCommand {
                     let checked = limits::check_split_key(&key::internal(NamespaceId::DEFAULT, key));
                     checked.map_err(|reject| Failure::usage(reject.to_string()))?;
                 }
+
                 keys.sort();
                 keys.dedup();
+
                 let count = keys.len();
                 let most = limits::PARTITIONS_MAX as usize - 2;
                 if count > most {

@@ -131,6 +131,7 @@ fn every_key_and_value_may_start_with_a_dash() {
         let parsed = format!("{:?}", parse(line).expect(line).command);
         assert!(parsed.contains("\"-5"), "{line}: {parsed}");
     }
+
     with_dashed_values(LowArgs::command(), true).debug_assert();
 }
 

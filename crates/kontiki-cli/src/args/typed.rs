@@ -27,6 +27,7 @@ impl LowArgs {
             }
             matches => matches,
         };
+
         let matches = matches.map_err(|error| with_tips(error, &command, &typed))?;
         let server = matches.subcommand_matches("server");
         let is_typed = |name: &&str| server.is_some_and(|server| server.value_source(name) == Some(ValueSource::CommandLine));
@@ -38,6 +39,7 @@ impl LowArgs {
             );
             return Err(Self::command().error(ErrorKind::ArgumentConflict, message));
         }
+
         let mut low = Self::from_arg_matches(&matches)?;
         let was_typed = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
         low.credentials.ignores_token = (was_typed("secret_file") || was_typed("tls_cert")) && !was_typed("token_file");
@@ -47,10 +49,12 @@ impl LowArgs {
         if let Task::Status(args) = &mut low.command {
             args.has_endpoints = was_typed("endpoints");
         }
+
         if let (Task::Local(args), Some(local)) = (&mut low.command, matches.subcommand_matches("local")) {
             let is_typed = |name| local.value_source(name) == Some(ValueSource::CommandLine);
             args.has_early_options = ["nodes", "partitions", "base_port", "program", "write"].into_iter().any(is_typed);
         }
+
         if let (Task::Server(args), Some(server)) = (&mut low.command, server) {
             let own = command.find_subcommand("server").into_iter().flat_map(Command::get_arguments);
             let names = own.map(|arg| arg.get_id().as_str());
@@ -141,13 +145,16 @@ fn with_tips(mut error: clap::Error, command: &Command, typed: &[OsString]) -> c
     if !error.use_stderr() {
         return error;
     }
+
     let words: Vec<&str> = typed.iter().skip(1).filter_map(|word| word.to_str()).take_while(|word| *word != "--").collect();
     let mut tips = Vec::new();
     if let Some((option, next)) = forgotten_value(command, typed).filter(|(option, _)| *option != "--range") {
         tips.push(format!("if `{next}` is meant as the value, write {option}={next}"));
     }
+
     let mut command = command.clone();
     command.build();
+
     let options = options(&command);
     let wrong = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     if let Some(arg) = options.iter().find(|arg| arg.to_string() == wrong)
@@ -156,12 +163,14 @@ fn with_tips(mut error: clap::Error, command: &Command, typed: &[OsString]) -> c
     {
         tips.push(format!("the value is that of the variable {}", variable.display()));
     }
+
     for word in words {
         let name = word.strip_prefix('-').and_then(|word| word.split('=').next()).unwrap_or_default();
         if name.len() > 1 && options.iter().any(|arg| arg.get_long() == Some(name)) {
             tips.push(format!("long options have two dashes: -{word}"));
         }
     }
+
     if !tips.is_empty() {
         let mut all = match error.remove(ContextKind::Suggested) {
             Some(ContextValue::StyledStrs(known)) => known,
@@ -170,6 +179,7 @@ fn with_tips(mut error: clap::Error, command: &Command, typed: &[OsString]) -> c
         all.extend(tips.into_iter().map(StyledStr::from));
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(all));
     }
+
     error
 }
 

@@ -84,6 +84,7 @@ async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let now_ms = now_ms();
     let mut rows = Vec::new();
     let mut nodes = Vec::new();
+
     for Member { info: node, status, own, .. } in &health.nodes {
         let (cells, mut json) = match status.as_ref().map(|status| &status.access) {
             Err(error) => (vec!["unreachable".to_owned()], json!({ "error": error.to_string() })),
@@ -97,10 +98,12 @@ async fn status(client: &Client, output: Output) -> Result<(), Stop> {
                 )
             }
         };
+
         json["node"] = node.id.0.into();
         nodes.push(json);
         rows.push([vec![node.id.to_string()], cells].concat());
     }
+
     // List the hosts that have called without credentials. Older nodes do not report them, and callers with only the `observe`
     // permission may not see them.
     let reports = client.refusals().await?.into_iter().filter_map(|(node, report)| Some((node, report.ok()?.keyless)));
@@ -113,6 +116,7 @@ async fn status(client: &Client, output: Output) -> Result<(), Stop> {
         let hosts = output::table(Some(&["HOST WITHOUT A KEY", "AT", "OPEN CONNECTIONS", "LAST CONNECTED"]), hosts);
         if keyless.is_empty() { nodes } else { format!("{nodes}\n\n{hosts}") }
     };
+
     let hosts = keyless
         .iter()
         .map(|(node, one)| json!({ "node": node.0, "host": one.host, "connections": one.connections, "last_ms": one.last_ms }));
@@ -127,11 +131,13 @@ async fn refusals(client: &Client, output: Output) -> Result<(), Stop> {
             Err(error) => say(&format!("kontiki: the refusals of {node} are missing: {error}")),
         }
     }
+
     let now_ms = now_ms();
     let rows = all.iter().cloned().map(|(node, call)| {
         let last = relative_time(call.last_ms.min(now_ms), now_ms);
         vec![node.to_string(), call.user, call.host, call.method, call.count.to_string(), last, call.message]
     });
+
     let objects = all.iter().map(|(node, call)| {
         json!({
             "node": node.0,

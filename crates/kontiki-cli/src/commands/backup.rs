@@ -96,10 +96,12 @@ pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
             cell(&|backup| Some(show_bytes(backup.bytes))),
             cell(&|backup| Some(backup.cluster.to_string())),
         ];
+
         cells.extend(has_histories.then(|| cell(&|_| history.clone())));
         cells.push(problem.clone().unwrap_or_else(|| "whole".to_owned()));
         cells
     };
+
     let object = |Listed { location, summary, problem, history, is_proven, .. }: &Listed| {
         let mut object = summary.as_ref().map_or_else(|| json!({ "directory": location.to_string() }), described);
         object["time"] = json!(summary.as_ref().and_then(time));
@@ -109,6 +111,7 @@ pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
         object["proven"] = json!(is_proven);
         object
     };
+
     let mut header = vec!["BACKUP", "KIND", "TIME", "ROWS", "REMOVED", "BYTES", "CLUSTER", "HISTORY", "STATE"];
     header.retain(|title| has_histories || *title != "HISTORY");
     output.print(

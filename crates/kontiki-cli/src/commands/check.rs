@@ -28,6 +28,7 @@ pub async fn run(client: &Client, output: Output, only: Option<PartitionId>) -> 
         Some(partition) => check.partition(partition).await.map(drop),
         None => check.all().await,
     };
+
     let Check { bar, outcomes, printed, .. } = check;
     bar.finish_and_clear();
     ended?;
@@ -40,6 +41,7 @@ pub async fn run(client: &Client, output: Output, only: Option<PartitionId>) -> 
         let seconds = took.as_secs_f64();
         format!("{passed} of {all} passed; checked {bytes} in {seconds:.1} s")
     };
+
     let json = || {
         let partitions: Value = outcomes.iter().map(Outcome::to_json).collect();
         json!({ "partitions": partitions, "bytes": bytes, "took_ms": took.as_millis() as u64 })
@@ -98,9 +100,11 @@ impl Check<'_> {
         let mut outcome = Outcome { partition, ..Outcome::default() };
         let mut end = range_end();
         outcome.error = self.missing_voters(partition);
+
         if outcome.error.is_none() {
             let compared = async {
                 let mut check = client.check_partition(partition).await?;
+
                 // Read the range's end again, because `check_partition` has refreshed the partition map.
                 end = range_end().or(end.take());
                 while let Some(span) = check.next().await? {
@@ -112,8 +116,10 @@ impl Check<'_> {
                     self.bar.inc(span.bytes);
                     outcome.add(span);
                 }
+
                 Ok::<_, Error>(())
             };
+
             if let Err(error) = compared.await {
                 if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid) || client.map().level < Level::REPLICA_CHECKS {
                     return Err(error);
@@ -122,6 +128,7 @@ impl Check<'_> {
                 outcome.error = self.missing_voters(partition).or_else(|| Some(error.to_string()));
             }
         }
+
         self.record(outcome);
         Ok(end.unwrap_or_default())
     }

@@ -65,10 +65,12 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let health = Health::survey(client, true).await?;
     let problems = health.problems();
     let (backup_line, backups) = backup::status(&health).unzip();
+
     if health.nodes.iter().all(|node| node.own.is_none()) {
         // Older releases report no clock, so only this machine's can show that their certificates expire.
         health.statuses().for_each(|status| access::warn(status.node.id, &status.access, None));
     }
+
     let statuses: Statuses = health.nodes.into_iter().map(|node| (node.info, node.status)).collect();
     let rows = statuses.iter().map(|(node, status)| {
         let mut cells = vec![node.id.to_string(), node.addr.clone(), state(status).to_owned()];
@@ -85,6 +87,7 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
         }
         cells
     });
+
     let header = ["NODE", "ADDRESS", "STATE", "LEADS", "LOG", "DATA", "UPTIME", "VERSION", "LEVEL"];
     let printed = output.print(
         || output::table(Some(&header), rows),
@@ -93,8 +96,10 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
             json!({ "nodes": nodes, "problems": doctor::to_json(&problems), "backups": backups })
         },
     );
+
     backup_line.iter().for_each(|line| backup::note(line));
     problems.iter().for_each(|problem| say(&doctor::line(problem)));
+
     // A closed pipe (`| head -1`) must not hide an unhealthy cluster.
     all_serve(&statuses, &health.partitions).and(none_is_critical(&problems)).and(printed)
 }
@@ -326,6 +331,7 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     let reports = async { if map.level >= Level::SPLITS { client.replica_reports().await } else { Ok(Vec::new()) } };
     let (statuses, reports) = tokio::join!(client.status(), reports);
     let statuses = access::unless_denied(statuses?)?;
+
     // The rest of the table is useful even without sizes and loads.
     let reports = reports.inspect_err(|error| tracing::debug!(%error, "no sizes and loads")).unwrap_or_default();
     let reasons: BTreeMap<_, _> = reports.iter().flat_map(|report| &report.boundaries).collect();
@@ -334,6 +340,7 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     let views: Vec<_> = views.map(|view| (view.figures(&reports), view)).collect();
     let mut header = vec!["PARTITION", "KEYS", "LEADER", "TERM", "SIZE", "STORED", "LOAD", "BOUNDARY", "REPLICAS (APPLIED)"];
     header.extend(views.iter().any(|(figures, _)| hot_key(*figures).is_some()).then_some("REMARK"));
+
     output.print(
         || output::table(Some(&header), views.iter().map(|(figures, view)| view.cells(*figures, output))),
         || {
@@ -342,6 +349,7 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
             json!({ "partitions": partitions, "nodes": capacities_json(&reports) })
         },
     )?;
+
     let unknown = reasons.values().filter(|reason| ***reason == BoundaryReason::Unknown).count();
     if unknown > 0 && map.level >= Level::FEW_PARTITIONS {
         advise_merging(client, unknown, reports.iter().any(|report| report.merges_unknown)).await;

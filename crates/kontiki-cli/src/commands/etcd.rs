@@ -99,15 +99,18 @@ fn notes_on(users: &Users, unset: &[String], asked: &EtcdImport) -> Vec<String> 
         let state = if users.has_auth() { ", and enabled authentication" } else { "" };
         notes.push(format!("imported {user_count} users and {role_count} roles{state}"));
     }
+
     if !administrators.is_empty() {
         notes.push(format!("through the role root, these users administer the whole cluster: {}", administrators.join(", ")));
     }
+
     if !unset.is_empty() {
         notes.push(format!(
             "etcd does not reveal passwords; set these again with `etcdctl user passwd NAME`, except for users with a certificate: {}",
             unset.join(", ")
         ));
     }
+
     if asked.from_cert.is_some() {
         let flags = "--etcd-cert-file, --etcd-key-file, --etcd-trusted-ca-file and --etcd-client-cert-auth";
         notes.push(format!("to admit the same certificates as etcd, the nodes need {flags}"));
@@ -138,11 +141,13 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
     let mut users = if asked.keys_only { None } else { import_users(&mut source, &client).await? };
     let warning = if users.as_ref().is_some_and(Users::has_auth) { None } else { protection_warning(&client, &asked).await };
     warning.iter().for_each(|warning| say(&format!("kontiki: {warning}")));
+
     let mut unset = Vec::new();
     if let Some(users) = &users {
         unset = users.without_password(&client).await?;
         notes_on(users, &unset, &asked).iter().for_each(|note| say(&format!("kontiki: {note}")));
     }
+
     // SIGHUP keeps its default effect: a terminal that closes must not finish the import.
     let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);
     let finish = CancellationToken::new();
@@ -158,9 +163,11 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
             last_report = Some((kind, Instant::now()));
         }
     };
+
     if asked.once {
         finish.cancel();
     }
+
     let interrupted = async {
         signals.next().await;
         if is_following.load(Ordering::Relaxed) && !finish.is_cancelled() {
@@ -174,6 +181,7 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
         imported = import::import(&mut source, &client, &finish, &mut tell) => imported?,
         failure = interrupted => return Err(failure.into()),
     };
+
     let mut notes = Vec::from_iter(warning.map(str::to_owned));
     if let Some(users) = &mut users {
         // The keys are already imported, so a failure here is reported but does not fail the command.
@@ -185,6 +193,7 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
         unset = users.without_password(&client).await.unwrap_or(unset);
         notes.extend(notes_on(users, &unset, &asked));
     }
+
     let verdict = match source_revision {
         Some(newer) if newer > revision => format!(
             "etcd is still being written to, and is at revision {newer}: changes after {revision} were not imported. To import \
@@ -195,6 +204,7 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
             "etcd no longer answers, and has reported nothing newer: switch its clients to the nodes' --etcd addresses".to_owned()
         }
     };
+
     // Repeat the notes at the end, because the import may have run for hours since they were first printed.
     let repeated: String = notes.iter().map(|note| format!("{note}\n")).collect();
     let (user_count, role_count) = users.as_ref().map_or((0, 0), Users::counts);

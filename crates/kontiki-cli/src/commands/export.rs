@@ -124,6 +124,7 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
         let lifetimes = lifetimes(client, page.rows.iter().map(|row| row.key.clone()).collect(), page.version).await?;
         Ok((page, lifetimes))
     }));
+
     // A progress bar would get in the way of rows printed to the terminal.
     let bar = if sink.stdout && std::io::stdout().is_terminal() { indicatif::ProgressBar::hidden() } else { bar(None) };
     let mut version = None;
@@ -138,6 +139,7 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
                 Some(Err(error)) => break Err(Failure::from(error)),
             },
         };
+
         version = Some(page.version);
         for row in page.rows {
             let written = match lifetimes.get(&row.key) {
@@ -150,9 +152,11 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
             };
             written.inspect_err(|_| bar.finish_and_clear())?;
         }
+
         bar.set_position(sink.bytes);
         bar.set_message(show_rows(sink.rows));
     };
+
     bar.finish_and_clear();
     sink.flush().await?;
     if let Err(failure) = ended {
@@ -162,6 +166,7 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
         }
         return Err(sink.advised(failure, output.encoding).into());
     }
+
     // If the rows go to standard output, the summary goes to standard error.
     let at = version.map_or_else(String::new, |version| format!(" at version {version}"));
     let without = if leased > 0 { format!(", without {} under leases", show_rows(leased)) } else { String::new() };
@@ -170,6 +175,7 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
         say(&format!("kontiki: {summary}"));
         return Ok(());
     }
+
     let version = || version.map(|version| version.to_string());
     output.confirm(|| summary.clone(), || serde_json::json!({ "rows": sink.rows, "version": version() }))
 }

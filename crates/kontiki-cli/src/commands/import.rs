@@ -158,11 +158,13 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let bar = bar(lines.size_bytes);
     let mut progress = Progress::new(start, import.state.clone(), bar);
     let put = putter(client.clone(), import.retry_timeout);
+
     // After the first signal, the import waits for the puts in flight. A second signal stops it at once.
     let ended = tokio::select! {
         ended = put_rows(&mut lines, &put, import.concurrency, &mut progress, interrupted(1)) => ended,
         () = interrupted(2) => Err(Failure::interrupted("interrupted twice")),
     };
+
     progress.bar.finish_and_clear();
     let rows = progress.acknowledged.rows - start.rows;
     if let Err(failure) = ended {
@@ -173,9 +175,11 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
         };
         return Err(failure.with_advice(advice).into());
     }
+
     if let Some(Err(failure)) = import.state.as_deref().map(Checkpoint::remove) {
         say(&format!("kontiki: {failure}; remove it, or the next import of this file begins at its end"));
     }
+
     let seconds = started.elapsed().as_secs_f64();
     output.confirm(
         || format!("imported {} in {seconds:.1} s ({:.0} rows/s)", show_rows(rows), rows as f64 / seconds.max(0.001)),
@@ -208,6 +212,7 @@ fn putter(
                     Ok(_) => return Ok(()),
                     Err(error) => error,
                 };
+
                 // This is narrower than `Error::is_retryable`, so that a storage fault is reported immediately.
                 let is_transient = matches!(
                     error.kind(),
@@ -241,6 +246,7 @@ where
     let mut held: Option<InputRow> = None;
     let mut reading = true;
     let mut stopped = false;
+
     // An invalid line is reported only after the rows before it are acknowledged.
     let mut bad_line = None;
     while reading || held.is_some() || !pending_puts.is_empty() {
@@ -252,6 +258,7 @@ where
             pending_puts.push_back(tokio::spawn(async move { (line, putting.await, since.elapsed()) }));
             continue;
         }
+
         tokio::select! {
             () = &mut stop, if !stopped => {
                 stopped = true;

@@ -52,6 +52,7 @@ pub async fn put(
         Expiry::After(ttl) => (batch.put_for(ttl, key.clone(), value), format!(", for {}", humantime::format_duration(ttl))),
         Expiry::Kept => (batch.put_keeping_ttl(key.clone(), value), String::new()),
     };
+
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let version = seen.value.version;
     output.confirm(
@@ -195,11 +196,13 @@ pub async fn scan(client: &Client, output: Output, scan: Scan) -> Result<(), Sto
     if let Some(limit) = scan.limit {
         options = options.limit(limit).not_resumable();
     }
+
     let rows = client.scan(options);
     if scan.count {
         let count = rows.try_fold(0_u64, |count, _| async move { Ok(count + 1) }).await?;
         return output.print(|| count.to_string(), || json!({ "count": count }));
     }
+
     let mut chunks = rows.ready_chunks(TABLE_ROWS);
     let mut held: Vec<Row> = Vec::new();
     let mut first = true;
@@ -214,6 +217,7 @@ pub async fn scan(client: &Client, output: Output, scan: Scan) -> Result<(), Sto
                 }
             }
         }
+
         if output.format == OutputFormat::Json || held.len() >= TABLE_ROWS {
             print_rows(output, &held, scan.keys_only, first)?;
             first = false;

@@ -150,19 +150,23 @@ impl Lines {
             if self.partial.is_empty() {
                 return Ok(None);
             }
+
             let number = self.place.lines + 1;
             if self.partial.len() as u64 > LINE_BYTES_MAX {
                 return Err(self.wrong(number, &self.partial, &format!("it is longer than {LINE_BYTES_MAX} bytes")));
             }
+
             let line = std::mem::take(&mut self.partial);
             self.fingerprint.add(&line);
             self.place.offset_bytes += line.len() as u64;
             self.place.lines = number;
             self.place.fingerprint = self.fingerprint.0;
+
             let text = without_mark(&line).trim_ascii();
             if text.is_empty() {
                 continue;
             }
+
             let SavedRow { key, value, ttl_ms, .. } =
                 parse(text, self.encoding).map_err(|reason| self.wrong(number, text, &reason))?;
             self.place.rows += 1;
@@ -199,8 +203,10 @@ fn parse(line: &[u8], encoding: Encoding) -> Result<SavedRow, String> {
     if key.is_empty() {
         return Err("its key is empty".to_owned());
     }
+
     let value = take_field(&mut object, "value", encoding)?;
     object.remove("version");
+
     let ttl_ms = object.remove("ttl_ms").filter(|given| !given.is_null()).map(|given| {
         let least = kontiki::limits::TTL_MS_MIN;
         let most = kontiki::limits::TTL_MS_MAX;

@@ -52,12 +52,14 @@ pub async fn run(
             return Err(Failure::usage(why).into());
         }
     };
+
     let name = server.advertise.unwrap_or_else(|| address.clone());
     let until = Instant::now() + asked.timeout;
     let mut answer = Err(CallError::unavailable("it accepts only TLS, and there are no credentials"));
     if !server.is_tls_only && !asked.asks_for_tls {
         answer = is_ready(&address, &address, &ClientOptions::default(), until).await;
     }
+
     if answer.is_err() && Instant::now() < until {
         let credentials = credentials()?;
         if !credentials.is_empty() {
@@ -66,6 +68,7 @@ pub async fn run(
             answer = is_ready(&address, &name, &options, until).await;
         }
     }
+
     let message = match answer {
         Ok(true) => {
             return output

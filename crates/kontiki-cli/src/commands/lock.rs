@@ -69,6 +69,7 @@ pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, 
         let message = format!("interrupted while waiting for the lock `{name}`; the command has not run");
         return Err(Failure::interrupted(message).into());
     };
+
     let acquired_at = Instant::now();
     let stop = match Job::start(&asked.command, held.number()) {
         Err(failure) => Stop::Failed(failure),
@@ -80,6 +81,7 @@ pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, 
             }
         }
     };
+
     if let Err(error) = held.release().await {
         say(&format!("kontiki: the lock `{name}` was not released, and expires after its TTL: {error}"));
     }
@@ -111,6 +113,7 @@ async fn acquire(lock: &Lock, asked: &LockArgs, name: &str, output: Output) -> R
             acquiring.await
         }
     };
+
     match acquired {
         Ok(Some(held)) => Ok(held),
         Ok(None) => Err(Failure {
@@ -162,6 +165,7 @@ impl Supervisor<'_> {
             if let Some(ended) = result {
                 return Outcome::Ended(ended);
             }
+
             checked_at = Instant::now();
             if !is_abandoned && Pid::parent() != self.relay {
                 is_abandoned = true;
@@ -169,6 +173,7 @@ impl Supervisor<'_> {
                 self.job.stop(checked_at + self.asked.kill_after).await;
                 continue;
             }
+
             if self.job.ended().is_some() {
                 if ended_at.get_or_insert(checked_at).elapsed() >= REPORT_WAIT_AFTER
                     && !std::mem::replace(&mut has_explained, true)
@@ -180,6 +185,7 @@ impl Supervisor<'_> {
                     self.job.signal_all(Signal::SIGTERM);
                 }
             }
+
             tokio::select! {
                 biased;
                 () = &mut lost => break,
@@ -192,6 +198,7 @@ impl Supervisor<'_> {
                 () = self.job.changed() => {}
             }
         }
+
         Outcome::Lost { since: Instant::now().min(checked_at + CHECK_EVERY) }
     }
 

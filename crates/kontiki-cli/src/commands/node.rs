@@ -67,6 +67,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
             store(node).unwrap_or_else(|| "(not registered yet)".to_owned()),
         ]
     });
+
     output.print(
         || output::table(Some(&["NODE", "ADDRESS", "STATE", "ZONE", "REPLICAS", "STORE"]), rows),
         || {
@@ -84,6 +85,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
             json!({ "nodes": nodes.collect::<Vec<_>>() })
         },
     )?;
+
     if map.level >= Level::MEMBERSHIP && map.nodes.iter().any(|node| !node.state.is_member()) {
         for address in client.with_timeout(NOTE_TIMEOUT).readmitted_addresses().await.unwrap_or_default() {
             say(&format!("kontiki: {address} is readmitted, and no node has joined there yet"));
@@ -97,10 +99,12 @@ pub async fn decommission(client: &Client, output: Output, node: &NodeName, wait
     let map = client.refresh_map().await?;
     let node = id_of(&map, node)?;
     refuse_replaced(&map, node)?;
+
     let is_gone = |map: &PartitionMap| map.node(node).is_some_and(|info| info.state == NodeState::Gone);
     if !is_gone(&map) {
         client.decommission(node).await?;
     }
+
     let mut map = client.refresh_map().await?;
     while wait && !is_gone(&map) {
         if map.node(node).is_some_and(|info| info.state == NodeState::Lost) {
@@ -111,6 +115,7 @@ pub async fn decommission(client: &Client, output: Output, node: &NodeName, wait
         // Keep waiting through transient errors.
         map = client.refresh_map().await.unwrap_or(map);
     }
+
     // Check again, because the node may have rejoined under a new id with a new disk during the wait.
     refuse_replaced(&map, node)?;
     let gone = is_gone(&map);

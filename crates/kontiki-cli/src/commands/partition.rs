@@ -44,6 +44,7 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
         })?;
         done.push((key, reshaped));
     }
+
     // A later split may have narrowed a partition that an earlier split created. Both descriptors then have the same start key,
     // and the `BTreeMap` below keeps the later descriptor.
     let touched = done.iter().flat_map(|(_, reshaped)| &reshaped.partitions);
@@ -56,14 +57,17 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
             let right = right.map_or_else(|| "a partition".to_owned(), |descriptor| descriptor.id.to_string());
             format!("{right} begins at {} already; nothing to do", show_key(key, encoding))
         });
+
         let rows = touched.values().map(|descriptor| {
             let leader = leader_of(descriptor, &statuses).map_or_else(|| "-".to_owned(), |node| node.to_string());
             vec![descriptor.id.to_string(), show_range(descriptor, encoding), leader]
         });
+
         let is_changed = done.iter().any(|(_, reshaped)| reshaped.changed);
         let table = is_changed.then(|| output::table(Some(&["PARTITION", "KEYS", "LEADER"]), rows));
         old.chain(table).collect::<Vec<_>>().join("\n")
     };
+
     output.confirm(human, || {
         let split_keys: Vec<_> = done.iter().map(|(key, reshaped)| boundary_json(key, reshaped, encoding)).collect();
         let partitions = touched.values().map(|descriptor| {

@@ -60,11 +60,13 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
             return Err(failure.into());
         }
     };
+
     let report = report(&survey);
     let damaged = losses::json(&losses, output.encoding);
     let has_lost_replicas = has_stand_in(&survey);
     let mut lines = lines(&survey, output.encoding);
     lines.extend(damage(&survey, &losses, output.encoding).map(|damage| format!("\n{damage}")));
+
     let cluster_name = asked.cluster_name.unwrap_or_else(|| survey.cluster_name.clone());
     let table = policy.namespaces();
     let mut plan = Plan::new(cluster_name, survey.clock());
@@ -72,17 +74,20 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     plan.rules = policy.rules().clone();
     plan.pinned = survey.pinned();
     plan.logins = policy.logins().shown(true);
+
     plan.pinned.retain(|id, _| !table.is_gone(*id) && table.get(*id).is_none_or(|namespace| !namespace.is_reserved()));
     plan.boundaries = boundaries(&survey.pieces);
     plan.inherits_cut = true;
     plan.partitioning = survey.partitioning.clone();
     plan.replicas = asked.replicas;
     plan.level_max = asked.level_max;
+
     let start = start_with(&asked.to, plan.rules.head.mode == Mode::Closed);
     let old = survey.cluster;
     let to = asked.to.display().to_string();
     let bar = bar(None);
     plan.report_to(note, shown_in(&bar));
+
     // The closure owns the survey, so the copied data directories are closed before they are removed.
     let building = plan.build(place, format!("{to} is not complete, and the same command starts over"), move |intake| {
         // The keys of a deleted namespace may not have been purged yet.
@@ -90,6 +95,7 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     });
     let built = building.await;
     bar.finish_and_clear();
+
     let (cluster, rows) = built?;
     output.confirm(
         || {
@@ -123,6 +129,7 @@ fn check(Found { survey, losses, .. }: &Found, asked: &Recover, encoding: Encodi
     if survey.is_empty() {
         return Err(Failure::bad_file("the directories hold no replica at all: there is nothing to recover"));
     }
+
     if survey.salvaged.is_empty() && survey.pieces.iter().all(Piece::has_quorum) && !asked.force {
         return Err(Failure::usage(
             "every partition has a majority of its replicas in these directories: the cluster is healthy. Start these nodes and \
@@ -130,10 +137,12 @@ fn check(Found { survey, losses, .. }: &Found, asked: &Recover, encoding: Encodi
              are volume snapshots, use --force (docs/operate/backup.md#restore-volume-snapshots)",
         ));
     }
+
     let missing = survey.pieces.iter().filter(|piece| !piece.is_system() && piece.source.is_none()).map(|piece| {
         let keys = show_keys(&piece.keys, Encoding::default());
         piece.partition.as_ref().map_or_else(|| format!("the keys {keys}"), |known| format!("{} ({keys})", known.id))
     });
+
     let missing: Vec<String> = missing.collect();
     if !missing.is_empty() && !asked.accept_loss {
         return Err(Failure::bad_file(format!(
@@ -142,6 +151,7 @@ fn check(Found { survey, losses, .. }: &Found, asked: &Recover, encoding: Encodi
             missing.join(", ")
         )));
     }
+
     match damage(survey, losses, encoding) {
         Some(damage) if !asked.accept_loss => Err(Failure::bad_file(format!(
             "{damage}\nrestore a backup, give the directories of other nodes with --from, or add --accept-loss to continue"
@@ -205,6 +215,7 @@ fn lines(survey: &Survey, encoding: Encoding) -> String {
         let source = piece.source.as_ref().filter(|source| !source.is_stand_in());
         let or_none = |cell: Option<String>| cell.unwrap_or_else(|| "none".to_owned());
         let end = |end: Option<LogEnd>| or_none(end.map(|end| format!("{} of term {}", end.index, end.term)));
+
         let other = source.map(|source| source.now.id).filter(|other| Some(*other) != id);
         let other = other.map(|other| format!(" of {other}")).unwrap_or_default();
         let nodes: Vec<String> = piece.not_seen().iter().map(NodeId::to_string).collect();
@@ -219,6 +230,7 @@ fn lines(survey: &Survey, encoding: Encoding) -> String {
             Some(last) if nodes.is_empty() => format!("what was written after entry {last}{other}"),
             Some(last) => format!("what {} knew after entry {last}{other}", nodes.join(", ")),
         };
+
         vec![
             id.map_or_else(|| "unknown".to_owned(), |id| id.to_string()),
             if piece.is_system() { "(system)".to_owned() } else { show_keys(&piece.keys, encoding) },
@@ -229,6 +241,7 @@ fn lines(survey: &Survey, encoding: Encoding) -> String {
             lost,
         ]
     });
+
     let header = ["PARTITION", "KEYS", "TAKEN FROM", "APPLIED", "COMMITTED", "LAST ENTRY", "MAY BE LOST"];
     let table = output::table(Some(&header), rows);
     let mut users = pieces.iter().filter(|piece| !piece.is_system());

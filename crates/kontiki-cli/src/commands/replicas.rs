@@ -73,6 +73,7 @@ pub async fn run(client: &Client, name: Option<&str>, output: Output, change: Op
         Some(name) => client.set_namespace_replicas(name, replicas).await?,
         None => client.set_replicas(replicas.unwrap_or_default()).await?,
     }
+
     let mut progress = Progress::fetch(client, namespace).await?;
     progress.warn_of_few_nodes();
     while wait && progress.pending > 0 {
@@ -80,6 +81,7 @@ pub async fn run(client: &Client, name: Option<&str>, output: Output, change: Op
         // Keep waiting through transient errors.
         progress = Progress::fetch(client, namespace).await.unwrap_or(progress);
     }
+
     let Progress { replicas, nodes, pending } = progress;
     let whose = name.map_or_else(|| "the cluster".to_owned(), |name| format!("the namespace {name}"));
     let count = if replicas == 1 { "1 replica".to_owned() } else { format!("{replicas} replicas") };
@@ -99,6 +101,7 @@ async fn show(client: &Client, only: Option<NamespaceId>, output: Output) -> Res
     let map = client.refresh_map().await?;
     let mut listed = client.list_namespaces(Selection::All).await?.namespaces;
     listed.retain(|one| only.map_or_else(|| factors.namespaces.contains_key(&one.id), |only| only == one.id));
+
     let cluster = Progress::of(&map, &factors, None);
     let namespaces: Vec<_> = listed.iter().map(|one| (one, Progress::of(&map, &factors, Some(one.id)))).collect();
     let inherits = |id: NamespaceId| !factors.namespaces.contains_key(&id);
@@ -116,6 +119,7 @@ async fn show(client: &Client, only: Option<NamespaceId>, output: Output) -> Res
             json!({ "replicas": replicas, "nodes": nodes, "pending_partitions": pending, "namespaces": own.collect::<Vec<_>>() })
         },
     )?;
+
     namespaces
         .iter()
         .map(|(_, of)| of)

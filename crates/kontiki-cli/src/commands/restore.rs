@@ -46,11 +46,13 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
         Some(InitialPartitioning::Even(count)) => restore.partitions(count),
         Some(InitialPartitioning::At(keys)) => restore.boundaries(keys),
     };
+
     restore = asked.cluster_name.into_iter().fold(restore, DirectoryRestore::cluster_name);
     restore = asked.level_max.into_iter().fold(restore, DirectoryRestore::level_max);
     if has_credentials {
         restore = restore.closed();
     }
+
     let restored = restore.run().await;
     bar.finish_and_clear();
     let RestoredDirectory { backup, rows, cluster, cluster_name, is_closed, .. } = restored?;
@@ -78,11 +80,13 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
     if asked.replace {
         restore = restore.replace();
     }
+
     let signalled = async {
         Signals::listen().next().await;
     };
     let restored = restore.cancel_on(signalled).run().await;
     bar.finish_and_clear();
+
     let RestoredNamespace { backup, rows, source, replaced, unconfirmed, .. } = restored?;
     let version = backup.version;
     let unconfirmed = super::user::unconfirmed_nodes(&unconfirmed);

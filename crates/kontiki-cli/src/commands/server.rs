@@ -19,6 +19,7 @@ use crate::signals::{Received, Signals};
 fn options(settings: ServerSettings) -> NodeOptions {
     let mut options = NodeOptions::default();
     options.engine.background_jobs_max = settings.background_jobs.unwrap_or_else(machine::default_background_jobs);
+
     let (partitions, boundaries) = match settings.partitioning {
         None => (1, Vec::new()),
         Some(InitialPartitioning::Even(count)) => (count, Vec::new()),
@@ -234,16 +235,19 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         };
         serve_console(&node, &options, &console_hosts);
         bad_settings.iter().for_each(|problem| node.note_problem(problem.clone()));
+
         let scheduler = backups.start(&node, retention)?;
         let settled = tokio::spawn(ignored_settings::settled(
             node.client(),
             Given { replicas, split_keys: is_partitioned.then(|| options.cuts()) },
         ));
+
         let lost = tokio::select! {
             received = signals.next() => break (node, scheduler, received.signal),
             never = systemd.report_readiness(&node) => match never {},
             lost = node.lost() => lost,
         };
+
         settled.abort();
         stop(&node, scheduler, None).await?;
         if lost.kind() != kontiki::ErrorKind::Unavailable {

@@ -24,6 +24,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
             Err(error) => say(&format!("kontiki: the partitions that {node} leads are missing: {error}")),
         }
     }
+
     all.sort_by_key(|txn| Reverse(txn.age_ms));
     let map = client.map();
     let decider = |txn: &TxnStatus| map.lookup(&kontiki::key::internal(txn.namespace, &txn.anchor)).map(|home| home.id);
@@ -40,6 +41,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
             output.cell(&txn.anchor),
         ]
     });
+
     let objects = all.iter().map(|txn| {
         let mut object = json!({
             "id": txn.id,
@@ -51,11 +53,13 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
             "decided_by": decider(txn).map(|id| id.0),
             "version": txn.committed.map(output::version),
         });
+
         if let Some(fields) = object.as_object_mut() {
             output.encoding.add_field(fields, "anchor", &txn.anchor);
         }
         object
     });
+
     let header = ["TRANSACTION", "PARTITION", "STATE", "LOCKS", "AGE", "DECIDED BY", "ANCHOR"];
     output.print(
         || if all.is_empty() { "no transaction is under way".to_owned() } else { output::table(Some(&header), rows) },

@@ -119,6 +119,7 @@ fn list(all: &Users, roles: &Roles, names: &Namespaces, output: Output) -> Resul
         Some(end) => format!("{} (expires {})", key.fingerprint, relative_time(end, all.now_ms)),
         None => key.fingerprint.to_string(),
     };
+
     let cell = |items: Vec<String>| if items.is_empty() { "-".to_owned() } else { items.join(", ") };
     let rows = all.users.iter().map(|(name, user)| {
         let own_roles = roles.get(name).into_iter().flatten().map(|role| format!("role {role}"));
@@ -128,6 +129,7 @@ fn list(all: &Users, roles: &Roles, names: &Namespaces, output: Output) -> Resul
             cell(user.keys.iter().map(key).collect()),
         ]
     });
+
     let users = all.users.iter().map(|(name, user)| {
         let mut object = user_json(name, user, names, output.encoding);
         if let Some(own_roles) = roles.get(name) {

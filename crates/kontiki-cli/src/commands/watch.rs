@@ -34,6 +34,7 @@ impl Printer {
     fn print(&mut self, update: &Update) -> Result<(), Stop> {
         let mut lines = Vec::new();
         self.is_in_rows |= update.restarts;
+
         let ends_rows = update.age.is_some() && std::mem::take(&mut self.is_in_rows);
         if self.output.format == OutputFormat::Json {
             lines.extend(update.restarts.then(|| json!({ "type": "restart" }).to_string()));
@@ -48,6 +49,7 @@ impl Printer {
             lines.extend(update.events.iter().map(|event| self.line(event)));
             self.token_printed_at = Some(Instant::now());
         }
+
         if !lines.is_empty() {
             output::line(&lines.join("\n"))?;
         }
@@ -114,6 +116,7 @@ pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_on
             () = &mut reader_gone => return Err(Stop::ReaderGone),
             update = watch.next() => update,
         };
+
         match update {
             Some(Ok(update)) => {
                 printer.print(&update)?;
@@ -128,6 +131,7 @@ pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_on
             None => break Failure::internal("the watch has ended without a reason"),
         }
     };
+
     Err(match resume_token {
         Some(resume_token) => failure.with_advice(format!("to resume, add --after {resume_token}")).into(),
         None => failure.into(),

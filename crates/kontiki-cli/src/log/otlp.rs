@@ -43,6 +43,7 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, Failure> {
             None => in_batches(export, grpc_exporter(export)?),
         }
     };
+
     let resource = Resource::builder_empty().with_service_name("kontiki").with_attributes([
         KeyValue::new("service.version", env!("PROGRAM_VERSION")),
         KeyValue::new("service.instance.id", settings.address().to_owned()),
@@ -54,6 +55,7 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, Failure> {
         .with_resource(resource.build())
         .with_span_processor(processor)
         .build();
+
     let (provider, _) = EXPORT.get_or_init(|| (provider, runtime));
     kontiki::set_propagator(TraceContext);
     Ok(Some(Traces { tracer: provider.tracer("kontiki"), ratio: export.ratio }))

@@ -175,21 +175,25 @@ impl Settings<'_> {
         if let Some(s3) = keys(KEYS.map(self.variable), "the environment")? {
             return Ok(s3);
         }
+
         if let Some((role, token_file)) = self.web_identity() {
             return Ok(S3::new().web_identity(role, token_file));
         }
         if let Some(s3) = keys(KEYS.map(|name| self.get(&[&name.to_lowercase()])), "the AWS profile")? {
             return Ok(s3);
         }
+
         let of_ecs = self.get(&["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"]).map(|path| format!("{ECS_AGENT}{path}"));
         if let Some(url) = of_ecs.or_else(|| self.get(&["AWS_CONTAINER_CREDENTIALS_FULL_URI"])) {
             let s3 =
                 self.get(&["AWS_CONTAINER_AUTHORIZATION_TOKEN"]).into_iter().fold(S3::new().container(url), S3::container_token);
             return Ok(self.get(&["AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"]).into_iter().fold(s3, S3::container_token_file));
         }
+
         if self.switch(&["AWS_EC2_METADATA_DISABLED"]) == Ok(Some(false)) {
             return Ok(S3::new().instance_metadata());
         }
+
         let missing = Failure::config(
             "no credentials for S3 are set, and without them only local paths are supported; set AWS_ACCESS_KEY_ID and \
              AWS_SECRET_ACCESS_KEY, or name a file with AWS_SHARED_CREDENTIALS_FILE, or set AWS_EC2_METADATA_DISABLED=false to \
@@ -212,9 +216,11 @@ impl Settings<'_> {
         {
             warnings.push(format!("`{name}` is ignored, so requests go to Amazon; for another server, set AWS_ENDPOINT_URL_S3"));
         }
+
         if self.get(&KEYS[..1]).is_some() {
             return warnings;
         }
+
         if self.web_identity().is_none() {
             let remedy = "export the credentials that it gives: eval \"$(aws configure export-credentials --format env)\"";
             let name = self.which(&["role_arn", "credential_process", "sso_session", "sso_start_url"]);

@@ -84,15 +84,18 @@ pub(super) fn limits(
     if let Some(count) = read(one("etcd_max_txn_ops", &args.etcd_max_txn_ops, &file.etcd_max_txn_ops), amounts::count)? {
         etcd = etcd.max_txn_ops(count);
     }
+
     let request = one("etcd_max_request_bytes", &args.etcd_max_request_bytes, &file.etcd_max_request_bytes);
     if let Some(bytes) = read(request, amounts::bytes)? {
         etcd = etcd.max_request_bytes(usize::try_from(bytes).unwrap_or(usize::MAX));
     }
+
     let origins = from.several("etcd_cors", Vec::from_iter(args.etcd_cors.clone()), file.etcd_cors.clone());
     let listed = |typed: &str| Ok(addresses::items(typed).filter(|item| *item != "none").map(str::to_owned).collect::<Vec<_>>());
     if let Some(origins) = read(origins, listed)? {
         etcd = etcd.allow_origins(origins);
     }
+
     let version = one("etcd_tls_min_version", &args.etcd_tls_min_version, &file.etcd_tls_min_version);
     Ok(if read(version, is_tls13)? == Some(true) { etcd.tls13_only() } else { etcd })
 }

@@ -126,9 +126,11 @@ impl Variables<'_> {
             (None, Some(_)) => return None,
             (None, None) => self.destination()?,
         };
+
         let ratio = ratio.or_else(|| self.sampler())?;
         self.choice("OTEL_EXPORTER_OTLP_COMPRESSION", &["none"]);
         self.parse("OTEL_PROPAGATORS", |list| names(list, "tracecontext"));
+
         let attributes = self.pairs("OTEL_RESOURCE_ATTRIBUTES", |key, value| Some((key.to_owned(), value.to_owned())));
         let service = self.get("OTEL_SERVICE_NAME").map(|(_, name)| ("service.name".to_owned(), name));
         Some(TraceExport {

@@ -206,6 +206,7 @@ fn flag(name: &str, value: &str) -> ServerArgs {
         "cluster_name" => &mut args.cluster_name,
         other => panic!("{other} is not in the table"),
     };
+
     *line = Some(value);
     args
 }
@@ -309,10 +310,12 @@ fn mistakes_are_named_with_their_source_and_their_value() {
     let environment = ServerArgs { from_environment: vec!["dead_after".to_owned()], ..flag("dead_after", "soon") };
     let failure = merge(environment, "").expect_err("no time");
     assert!(failure.message.starts_with("the variable KONTIKI_DEAD_AFTER is `soon`: give a number"), "{failure}");
+
     let failure = merge(flag("dead_after", "soon"), "").expect_err("no time");
     assert!(failure.message.starts_with("--dead-after is `soon`: "), "{failure}");
     let failure = merge(ServerArgs::default(), "").expect_err("no directory");
     assert!(failure.message.contains("no data directory"), "{failure}");
+
     for (text, word) in [
         ("members = [\"1\"]", "ID=HOST:PORT"),
         ("members = [\"0=a:1\"]", "ID=HOST:PORT"),
@@ -367,6 +370,7 @@ fn a_file_is_read_from_where_it_lies_in_every_form_and_its_mistakes_name_it() {
         std::fs::write(&path, bytes).expect("writes");
         ServerSettings::load(ServerArgs { config: Some(path.clone().into()), ..Default::default() }, Encoding::Text)
     };
+
     let text = "data = \"here\"\r\nnode-id = 2\r\nlog = \"debug\"\r\nlog_format = \"JSON\"";
     let marked = format!("\u{feff}{text}");
     let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -375,6 +379,7 @@ fn a_file_is_read_from_where_it_lies_in_every_form_and_its_mistakes_name_it() {
         assert_eq!((settings.data, settings.node_id), (folder.path().join("here"), NodeId(2)));
         assert_eq!((settings.log.as_deref(), settings.log_format), (Some("debug"), Some(LogFormat::Json)));
     }
+
     for (text, word) in [
         ("data = [\"a\"]", "one value"),
         ("dataa = \"x\"", "dataa"),
@@ -387,6 +392,7 @@ fn a_file_is_read_from_where_it_lies_in_every_form_and_its_mistakes_name_it() {
         assert!(failure.message.contains("node.toml") || text.is_empty(), "{failure}");
     }
     assert!(load(b"data = \"\xe5\"").expect_err("Latin-1").message.contains("line 1 is not UTF-8"));
+
     std::fs::remove_file(&path).expect("removes");
     let gone = ServerArgs { config: Some(path.clone().into()), ..Default::default() };
     assert!(ServerSettings::load(gone, Encoding::Text).expect_err("gone").message.contains("node.toml"));

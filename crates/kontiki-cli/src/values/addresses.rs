@@ -60,11 +60,13 @@ fn plain(typed: &str, port: Option<u16>) -> Result<String, String> {
     if text.is_empty() {
         return Err(format!("an address is missing; give HOST:PORT, such as 127.0.0.1:{PORT}"));
     }
+
     let allowed = |c: char| c.is_alphanumeric() || ".-_:[]%".contains(c);
     if let Some(wrong) = text.chars().find(|c| !allowed(*c)) {
         let also = if matches!(wrong, ';' | '|') { "; separate addresses by commas" } else { "" };
         return Err(format!("`{text}` is not an address: `{wrong}` cannot be in HOST:PORT{also}"));
     }
+
     let end_of_host = match text.find(']') {
         Some(end) if text.starts_with('[') && is_ipv6(&text[1..end]) => end + 1,
         None if !text.contains('[') && text.matches(':').count() < 2 => text.find(':').unwrap_or(text.len()),
@@ -191,6 +193,7 @@ mod tests {
             assert!(why.contains(typed) && why.ends_with(tip), "{typed}: {why}");
             called(tip, Some(PORT)).expect("the tip is taken");
         }
+
         for (typed, word) in [
             ("a:b", "the port `b`"),
             ("a:70000", "up to 65535"),

@@ -122,9 +122,11 @@ mod tests {
             ("2d", 172_800_000),
             (" \"5s\" ", 5_000),
         ];
+
         for (typed, ms) in table {
             assert_eq!(duration(typed), Ok(Duration::from_millis(ms)), "{typed}");
         }
+
         for (bad, word) in [
             ("", "such as 500ms"),
             ("s", "such as 500ms"),

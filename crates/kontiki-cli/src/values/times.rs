@@ -34,6 +34,7 @@ fn seen_from(now: SystemTime, typed: &str) -> Result<At, String> {
     if ["LATEST", "NOW"].contains(&text.as_str()) {
         return Ok(At::Latest);
     }
+
     let standard = time(&text);
     let absolute = standard.or_else(|| time(&with_month_name(&text).or_else(|| with_other_date(&text, now))?));
     if let Some((time, true)) = absolute
@@ -45,6 +46,7 @@ fn seen_from(now: SystemTime, typed: &str) -> Result<At, String> {
              latest"
         ));
     }
+
     let meant = absolute.map(|(time, _)| time).or_else(|| counted(&typed.to_ascii_lowercase(), now));
     let may_be_name = !typed.is_empty() && !typed.rsplit('/').next().is_some_and(|last| last.contains([' ', ':']));
     match meant {
@@ -175,8 +177,10 @@ mod tests {
         ] {
             assert_eq!(at(typed), Ok(expected.clone()), "{typed}");
         }
+
         assert_eq!(at("2026-01-05"), at("2026-01-05T00:00:00Z"));
         assert_eq!(at("Latest"), Ok(At::Latest));
+
         for typed in [
             "",
             "02:30",

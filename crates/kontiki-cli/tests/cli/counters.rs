@@ -14,6 +14,7 @@ async fn adds_count_within_bounds_and_keep_a_ttl() {
     assert_eq!(ok("add n --ttl 1h").await, "1\n");
     assert_eq!(ok("add n -6 --min -5 --ttl 9h").await, "-5\n");
     assert_eq!(json("add n +2").await["value"], "-3");
+
     ok("put name Anna").await;
     for (line, code, words) in [
         ("add n 4 --max 0", 1, "the add to `n` is refused"),
@@ -30,9 +31,11 @@ async fn adds_count_within_bounds_and_keep_a_ttl() {
         assert!(found == Some(code) && format!("{out}{err}").contains(words), "{line}: {found:?} {out} {err}");
     }
     assert_eq!(ok("get n").await, "-3\n");
+
     ok("put n 7 --keep-ttl").await;
     let left_ms = json("ttl n").await["left_ms"].as_u64().expect("it has a TTL");
     assert!((3_000_000..=3_600_000).contains(&left_ms), "{left_ms}");
+
     ok("put n 8").await;
     assert_eq!(ok("ttl n").await, "none\n");
 }

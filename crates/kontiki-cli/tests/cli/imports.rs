@@ -24,17 +24,20 @@ async fn rows_come_from_every_form_of_text_and_from_pipes() {
         if name == "pipe" {
             mkfifo(&path, Mode::S_IRWXU).expect("a pipe with a name");
         }
+
         // Write on another thread, because a write to a named pipe blocks until the pipe has a reader.
         let to = path.clone();
         let writing = tokio::task::spawn_blocking(move || std::fs::write(to, bytes));
         let writing = if name == "pipe" { Some(writing) } else { writing.await.map(|_| None).expect("written") };
         assert!(server.ok(&["import", &path.to_string_lossy()]).await.starts_with("imported 2 rows"), "{name}");
+
         if let Some(writing) = writing {
             writing.await.expect("no panic").expect("written");
         }
         assert_eq!(server.ok(&["get", "a"]).await, "å\n", "{name}");
         assert_eq!(server.ok(&["delete", "--range", "a", "c"]).await, "deleted 2 keys\n", "{name}");
     }
+
     assert_eq!(std::fs::read_dir(folder.path()).expect("listed").count(), 4, "no checkpoint is left");
     assert!(server.stop().await.success());
 }

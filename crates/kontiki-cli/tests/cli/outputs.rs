@@ -34,6 +34,7 @@ async fn results_that_cannot_be_written_are_an_error_and_confirmations_are_not()
     let folder = tempfile::tempdir().expect("a folder");
     let rows = folder.path().join("rows.jsonl").to_string_lossy().into_owned();
     std::fs::write(&rows, "{\"key\":\"b\",\"value\":\"2\"}\n").expect("written");
+
     let import = format!("import {rows}");
     for (line, code, word) in [
         ("get a", 5, "standard output"),
@@ -54,9 +55,11 @@ async fn results_that_cannot_be_written_are_an_error_and_confirmations_are_not()
         assert!(found == Some(code) && err.contains(word), "{line} ends with {found:?}: {err}");
     }
     assert_eq!(server.ok(&["get", "b"]).await, "2\n");
+
     // Losing notes and error messages does not change the exit code.
     let (code, _, err) = server.run(&["put", "b", "3", "--if-exists", "--if-value", "none"]).await;
     assert!(code == Some(1) && err.contains("--if-value does not hold, the key has version"), "{err}");
+
     for (line, code) in [("get b", 0), ("get none", 1), ("export", 0), ("get", 2), (import.as_str(), 0)] {
         let args: Vec<&str> = line.split(' ').collect();
         let (found, _, _) = run(server.command(&args).stderr(full_disk())).await;

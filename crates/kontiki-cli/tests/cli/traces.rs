@@ -73,6 +73,7 @@ async fn the_variables_of_opentelemetry_configure_the_export() {
     let (sender, mut batches) = tokio::sync::mpsc::channel(64);
     let receive = move |headers: HeaderMap, body: Bytes| async move { drop(sender.try_send((headers, body))) };
     tokio::spawn(axum::serve(collector, axum::Router::new().route("/v1/traces", axum::routing::post(receive))).into_future());
+
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str()),
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
@@ -83,15 +84,18 @@ async fn the_variables_of_opentelemetry_configure_the_export() {
         ("OTEL_TRACES_SAMPLER", "parentbased_always_on"),
     ];
     let _server = Server::start(&[], &variables, Stdio::null()).await;
+
     loop {
         let (headers, body) = timeout(DEADLINE, batches.recv()).await.expect("it exports in time").expect("a batch");
         assert_eq!(headers["authorization"], "Basic a2V5==");
+
         let sent = ExportTraceServiceRequest::decode(body).expect("protobuf").resource_spans.remove(0);
         let attributes = sent.resource.expect("a resource").attributes;
         for (key, value) in [("service.name", "orders"), ("team", "a,b")] {
             let found = attributes.iter().find(|one| one.key == key).and_then(|one| one.value.clone()?.value);
             assert_eq!(found, Some(Value::StringValue(value.to_owned())));
         }
+
         if let Some(request) = sent.scope_spans[0].spans.iter().find(|span| span.name == "request") {
             assert_eq!(request.kind(), SpanKind::Server);
             return;

@@ -234,6 +234,7 @@ impl WriteBatch {
                 Condition::Unchanged { start, end, .. } => KeyRange { start: *start, end: *end } = range(start, end),
             }
         }
+
         for op in &mut self.ops {
             match op {
                 Op::Put { key: old, .. }
@@ -246,6 +247,7 @@ impl WriteBatch {
                 | Op::End { at: old, .. } => *old = key(old),
                 Op::DeleteRange { start, end } => KeyRange { start: *start, end: *end } = range(start, end),
             }
+
             if let Op::PutFor { life, .. } | Op::Append { life: Some(life), .. } = op {
                 **life = life.map(&key);
             }

@@ -128,6 +128,7 @@ impl Pager {
         limits::check_range(&self.left.range)?;
         let mut held = self.version.map(Held::Snapshot).into_iter().chain([Held::After(self.left.after)]);
         held.try_for_each(|held| held.check(self.client.named_at))?;
+
         let router = self.client.router();
         let version = match self.version {
             Some(version) => version,
@@ -136,11 +137,13 @@ impl Pager {
                 *self.version.insert(newest)
             }
         };
+
         // No write has version zero, and the protocol would interpret zero as "the newest version".
         if version == Version::ZERO && self.left.after == Version::ZERO {
             self.done = true;
             return Ok(ChangesPage { changes: Vec::new(), resume: None, version, token: Token::default() });
         }
+
         let page = router.changes_page(&self.left, version, self.client.call()).await;
         let (served, subrange) = page.map_err(Failure::into_call)?;
         let partition = served.partition;
@@ -148,9 +151,11 @@ impl Pager {
         let ReadData::Changes { changes, resume } = served.reply.data else {
             return Err(CallError::unavailable("the node answered with something other than changes"));
         };
+
         self.left.range.start = resume.unwrap_or(subrange.end);
         self.done = self.left.range.start.is_empty() || self.left.range.is_empty();
         self.client.observe(partition, seen);
+
         let token = self.client.token_of(partition, seen);
         let changes = changes.into_iter().map(|change| Change { key: user(&change.key), ..change }).collect();
         let resume = if self.done { None } else { Some(user(&self.left.range.start)) };

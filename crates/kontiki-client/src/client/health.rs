@@ -91,11 +91,13 @@ impl Health {
         let members = map.nodes.iter().filter(|node| node.state.is_member());
         let asked: Vec<_> = members.map(|node| Member::ask(client, &map, node, began)).collect();
         let (mut nodes, reports): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
+
         // If keys are hidden, hide the fault messages too: they may quote the key of a corrupt record.
         for status in nodes.iter_mut().filter(|_| !shows_keys).filter_map(|node| node.status.as_mut().ok()) {
             let faults = status.partitions.iter_mut().map(|replica| &mut replica.fault).chain([&mut status.fault]);
             faults.flatten().for_each(|fault| *fault = "its log says why".to_owned());
         }
+
         if nodes.iter().all(|node| node.status.is_err()) {
             let mut errors = nodes.iter().filter_map(|node| node.status.as_ref().err());
             return match errors.find(|error| error.kind() == ErrorKind::Denied) {
@@ -103,6 +105,7 @@ impl Health {
                 None => Ok(Self { nodes, ..Self::default() }),
             };
         }
+
         let reports = reports.into_iter().flatten().map(|report| ((report.descriptor.id, report.node), report));
         let reports: BTreeMap<_, ReplicaReport> = reports.collect();
         let reasons: BTreeMap<_, _> = reports.values().flat_map(|report| &report.boundaries).collect();

@@ -79,6 +79,7 @@ impl Health {
                 problems.push(Problem::new(code, severity, summary, remedy));
             }
         };
+
         let remedy = format!("start the missing nodes with their data; if that is lost, {}", self.way_past_lost_majority());
         add(code::NO_MAJORITY, Critical, "no majority", &remedy, lacks_nodes);
         let remedy = "repair the network between the nodes; the problem link-broken names them";
@@ -87,20 +88,24 @@ impl Health {
         });
         let remedy = "an election takes a few seconds; if this lasts, check that the nodes can reach each other";
         add(code::NO_LEADER, Critical, "no leader", remedy, |one| one.state == PartitionState::NoLeader);
+
         let remedy =
             "bring the missing nodes back, reconnect them or replace them, because another failure may stop these partitions";
         add(code::UNDER_REPLICATED, Warning, "under-replicated", remedy, |one| one.state == PartitionState::UnderReplicated);
+
         let remedy = "if it does not catch up, check its disk and its network";
         add(code::REPLICA_LAGS, Warning, "a replica is far behind its leader", remedy, |one| {
             one.replicas.iter().any(|(_, state)| *state == ReplicaState::Lagging)
         });
         let remedy = "a split cannot spread that load; `kontiki partitions` shows the key";
         add(code::HOT_KEY, Note, "most of the load is on one key", remedy, |one| one.hot_key().is_some());
+
         let remedy = "spread the nodes over at least three hosts and zones, and give nodes on one host the same --zone";
         let majorities = self
             .zone_risks
             .iter()
             .map(|(domain, ids)| (Warning, domain, format!("a majority of the replicas of {}", named(ids))));
+
         // A cluster that is entirely in one place was most likely put there on purpose.
         for (severity, domain, share) in
             majorities.chain(self.sole_domain.iter().map(|domain| (Note, domain, "all replicas".to_owned())))
@@ -159,6 +164,7 @@ impl Health {
                 return problems;
             }
         };
+
         let stopped: Vec<_> = status.partitions.iter().filter_map(|one| Some((one.id, one.fault.as_ref()?))).collect();
         let remedy = "remove the cause, and restart the node if its /livez fails";
         if let Some(fault) = &status.fault {
@@ -169,9 +175,11 @@ impl Health {
         } else if !status.ready {
             add(code::NODE_NOT_READY, Warning, format!("{id} is not ready"), "its /readyz says what it waits for");
         }
+
         if let Some(why) = &status.access.distrusted {
             add(code::NODE_DISTRUSTED, Warning, format!("{id} is not recognized as a node by its peers"), why);
         }
+
         if let Some(end_ms) = status.access.certificate_expires_ms {
             let due_ms = node.own.as_ref().and_then(|own| own.certificate_due_ms);
             if now_ms >= due_ms.unwrap_or(end_ms.saturating_sub(EXPIRY_WARNING_MS)) {
@@ -180,6 +188,7 @@ impl Health {
                 add(code::CERTIFICATE_EXPIRES, severity, summary, "replace it");
             }
         }
+
         if node.info.state == NodeState::Leaving {
             add(
                 code::NODE_LEAVING,
@@ -188,6 +197,7 @@ impl Health {
                 "keep it running until its replicas have moved",
             );
         }
+
         problems
     }
 

@@ -114,6 +114,7 @@ impl Client {
         let raw = stream::try_unfold(Watcher::new(self.clone(), options), |mut watcher| async {
             watcher.next().await.map(|raw| Some((raw, watcher)))
         });
+
         // If the watcher produces nothing for `UPDATE_EVERY`, yield an empty update that repeats the last resume token.
         let updates = stream::unfold((raw.boxed(), None::<(Mark, Option<Instant>)>), |(mut raw, mut last)| async {
             let next = match &last {
@@ -128,6 +129,7 @@ impl Client {
                     }),
                 },
             };
+
             let update = next.map(|RawUpdate { events, resume_token, complete_at, restarts }| {
                 last = Some((resume_token.clone(), complete_at));
                 Update { events, mark: resume_token, age: complete_at.map(|at| at.elapsed()), restarts }

@@ -44,6 +44,7 @@ impl Connector {
     /// Makes one connection attempt.
     pub async fn connect(&self) -> io::Result<Box<dyn Io>> {
         let mut late = self.late.lock().take().filter(|late| Instant::now() < late.until);
+
         // A panic in the application's `Dial` would end the task that makes all later connections to this address.
         let dial = Arc::clone(&self.dial);
         let addr = self.addr.clone();
@@ -54,12 +55,14 @@ impl Connector {
             late = None;
             connected.ok().flatten()
         };
+
         tokio::select! {
             biased;
             Some(io) = earlier => return Ok(io),
             connected = &mut dialling => return connected,
             () = sleep(self.timeout) => {}
         }
+
         let late = late.unwrap_or_else(|| {
             let until = Instant::now() + LATE_FOR;
             let task = tokio::spawn(async move { timeout_at(until, dialling).await.ok()?.ok() });

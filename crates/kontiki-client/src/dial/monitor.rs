@@ -144,6 +144,7 @@ impl Monitored {
         let period = (keep_alive.timeout / 4).clamp(Duration::from_millis(1), tick_max);
         let mut ticks = interval_at(Instant::now() + period, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         Self {
             io,
             activity,

@@ -30,6 +30,7 @@ pub(super) async fn connect<T, F: Future<Output = io::Result<T>>>(
     open: impl Fn(SocketAddr) -> F,
 ) -> io::Result<T> {
     let previous = PREVIOUS.lock().get(&name).cloned().unwrap_or_default();
+
     // The lookup outlives a caller that gives up, so that the next caller has its result.
     let lookup = tokio::spawn(async move {
         let found = lookup.await;
@@ -39,6 +40,7 @@ pub(super) async fn connect<T, F: Future<Output = io::Result<T>>>(
         }
         found.inspect(|addrs| drop(known.insert(name, addrs.clone())))
     });
+
     let meanwhile = async {
         sleep(PREVIOUS_AFTER).await;
         race(ordered(previous, first), &open).await

@@ -231,6 +231,7 @@ mod tests {
         };
         let back = NodeStatus::try_from(v1::NodeStatus::from(&status)).expect("complete");
         assert_eq!(back, status);
+
         let error = NodeStatus::try_from(v1::NodeStatus::default()).expect_err("has no node id");
         assert!(error.to_string().contains("has no node id"));
     }

@@ -149,6 +149,7 @@ impl Endpoint for Remote {
                     return convert::reply_of_changes(Box::pin(this.call(timeout, false, call)).await?);
                 }
             };
+
             if this.allows_follower
                 && level == ReadLevel::Linearizable
                 && let Question::Get(v1::GetRequest { level, .. }) | Question::BatchGet(v1::BatchGetRequest { level, .. }) =
@@ -157,6 +158,7 @@ impl Endpoint for Remote {
                 let allowing = v1::read_level::Level::Linearizable(v1::Linearizable { allow_follower: true });
                 *level = Some(v1::ReadLevel { level: Some(allowing) });
             }
+
             match this.ask(question, timeout, false).await? {
                 Answered::Get(response) => convert::reply_of_get(response),
                 Answered::BatchGet(response) => convert::reply_of_batch_get(response),
@@ -293,6 +295,7 @@ impl Endpoint for Remote {
                 }
                 answered => answered,
             };
+
             match answered? {
                 Answered::Pinned(response) => encoding::decode_answer(&response.answer).map_err(|_| wrong_response_type(applies)),
                 _ => Err(wrong_response_type(applies)),

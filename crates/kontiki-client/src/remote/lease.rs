@@ -29,6 +29,7 @@ impl Remote {
                 namespace: String::new(),
                 namespace_id: space.field(),
             };
+
             let ttls = observe::message(this.call(timeout, false, node.renew(this.request(message, timeout))).await?).ttl_ms;
             if ttls.len() != leases.len() {
                 return Err(CallError::unavailable(format!(

@@ -25,6 +25,7 @@ impl Router {
         self.await_level(Level::REPLICA_CHECKS, "replica checks", &mut call).await?;
         let place =
             |map: &PartitionMap| map.index_of(key).map_or(Location::Nowhere, |at| Location::At(at, map.partitions[at].clone()));
+
         // If the call fails as unavailable, return the error of its longest attempt, which names the missing replica. The errors
         // of the last attempts are less informative, because those attempts have little time or go to followers.
         let clearest: Arc<Mutex<Option<(Duration, CallError)>>> = Arc::default();
@@ -32,6 +33,7 @@ impl Router {
             let is_same = |route: &Route| (route.partition, route.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds);
             let from = resume.filter(|(route, _)| is_same(route)).map(|(_, from)| from.clone()).unwrap_or_default();
             let reply = target.endpoint.check(CheckCall::Span(target.route, from), time);
+
             let clearest = clearest.clone();
             let since = Instant::now();
             let note = move |error: &CallError| {
@@ -43,6 +45,7 @@ impl Router {
             };
             Box::pin(async move { Ok((descriptor, reply.await.inspect_err(note)?)) }) as _
         };
+
         let explain = |failure: Failure| match (failure.into_call(), clearest.lock().take()) {
             (error, Some((_, clearer))) if is_unavailable(&error) => clearer,
             (error, _) => error,

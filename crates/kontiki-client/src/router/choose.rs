@@ -29,6 +29,7 @@ impl Router {
         {
             return Some((leader, direct, false));
         }
+
         let mut nodes: Vec<NodeId> = Vec::with_capacity(replicas.len() + 1);
         let local = self.peers.local().filter(|local| descriptor.replica_on(*local).is_some());
         let aim = match aim {
@@ -38,6 +39,7 @@ impl Router {
             Aim::Any if call.turn == 0 && local.is_none() && self.searches.prefers_leader() => Aim::Leader,
             aim => aim,
         };
+
         match aim {
             Aim::Leader | Aim::LeaderFirst | Aim::Near => {
                 nodes.extend(local.filter(|_| aim == Aim::Near));
@@ -52,11 +54,13 @@ impl Router {
                 nodes.extend(others);
             }
         }
+
         dedup(&mut nodes);
         if aim == Aim::Leader && leader.is_none() && !nodes.is_empty() {
             let turn = call.turn % nodes.len();
             nodes.rotate_left(turn);
         }
+
         // Move the node that has just failed to the end. The sort is stable, so the others keep their order.
         nodes.sort_by_key(|node| call.turn > 0 && call.last_target.is_some_and(|(_, last)| last == *node));
         self.way(map, descriptor, &nodes, leader.filter(|_| aim == Aim::Leader), call.failures as usize)
@@ -75,6 +79,7 @@ impl Router {
                 found = Some((*node, direct, false));
                 break;
             }
+
             silent.push((*node, direct.clone()));
             if leader == Some(*node) {
                 found = detour(*node);
@@ -86,10 +91,12 @@ impl Router {
                 }
             }
         }
+
         let Some(found) = found.or_else(|| nodes.iter().find_map(|node| detour(*node))) else {
             let worth_a_try = silent.iter().find(|(_, direct)| direct.is_reachable());
             return worth_a_try.or(silent.first()).map(|(node, direct)| (*node, direct.clone(), false));
         };
+
         for (node, direct) in &silent {
             self.peers.check(*node, direct, Route { partition: of.id, epoch: of.epoch });
         }
@@ -134,6 +141,7 @@ impl Router {
         let Some(direct) = self.peers.node(map, node) else {
             return Err(CallError::unavailable(format!("the map has no address for {node}")));
         };
+
         let deadline = Instant::now() + self.attempt_time(call)?;
         let ask = |endpoint: &Arc<dyn Endpoint>| {
             let endpoint = endpoint.clone();
@@ -145,6 +153,7 @@ impl Router {
             // An embedded client treats a node as down if the client cannot reach that node directly, even if a third node can.
             return ask(&direct).await;
         }
+
         let mut why = None;
         if self.peers.is_open(direct.as_ref()) {
             match ask(&direct).await {
@@ -152,6 +161,7 @@ impl Router {
                 answer => return answer,
             }
         }
+
         let Some(detour) = self.peers.detour(map, node, 0) else {
             return match why {
                 Some(why) => Err(why),

@@ -113,14 +113,17 @@ impl Router {
         if !target.is_relayed || target.view.map.nodes.len() < 2 || !self.peers.needs_gateway() {
             return None;
         }
+
         let runtime = Handle::try_current().ok()?;
         let mut running = self.searches.running.lock();
         if let Some(search) = running.get(&target.partition).filter(|search| !search.task.is_finished()) {
             return Some(search.leader.clone());
         }
+
         running.retain(|_, search| !search.task.is_finished());
         let replicas = &target.view.map.partitions[target.at].replicas;
         let voters: Vec<_> = replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
+
         let peers = self.peers.clone();
         let map = self.map.clone();
         let route = target.route;
@@ -171,11 +174,13 @@ async fn probe(gateway: Gateway, route: Route, voters: &[NodeId]) -> Option<(Gat
             return None;
         }
     }
+
     let mut answers = FuturesUnordered::new();
     for &node in voters {
         let answer = gateway.endpoint.toward(node)?.read(route, ReadLevel::Linearizable, Read::Clock, PROBE_TIMEOUT);
         answers.push(async move { (node, answer.await) });
     }
+
     let mut reached = 0;
     let mut refusing = None;
     while let Some((node, answer)) = answers.next().await {
@@ -191,5 +196,6 @@ async fn probe(gateway: Gateway, route: Route, voters: &[NodeId]) -> Option<(Gat
             return Some((gateway, node));
         }
     }
+
     None
 }

@@ -90,6 +90,7 @@ impl Router {
         if local == Some(target.node) || map.level < Level::FEW_PARTITIONS {
             return None;
         }
+
         let descriptor = &map.partitions[target.at];
         let own = local.filter(|local| descriptor.replica_on(*local).is_some());
         let mut choice = self.nearest.of(target.partition);
@@ -144,12 +145,14 @@ impl Router {
             Err(error) => error,
         };
         debug!(partition = %target.partition, %node, %error, "a follower did not serve a read");
+
         // An isolated follower may name a former leader, so its hint replaces a cached leader only if the follower names itself.
         if let CallError::Retry(Retry::NotLeader { leader: Some(leader), .. }) = error
             && (leader == node || self.map.leader(target.partition).is_none())
         {
             self.map.set_leader(target.partition, leader);
         }
+
         let until = Instant::now() + (since.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
         let mut choice = self.nearest.of(target.partition);
         choice.paused_until = choice.paused_until.max(Some(until));

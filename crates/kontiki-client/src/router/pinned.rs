@@ -23,6 +23,7 @@ impl Router {
             pinned::Call::Query(_, Freshness::AtLeast(_)) => Aim::Any,
             pinned::Call::Query(_, Freshness::Linearizable) | pinned::Call::Renew(_) => Aim::Leader,
         };
+
         // Large range reads skip the followers: they may need the call's whole timeout, and a follower gets only half of it.
         let mut may_try_follower =
             !call.is_patient && matches!(asked, pinned::Call::Query(Query::Read(_), Freshness::Linearizable));
@@ -43,6 +44,7 @@ impl Router {
 
     async fn change_pinned(&self, namespace: NamespaceId, change: Change, mut call: Call) -> Result<Answer, CallError> {
         change.check_size()?;
+
         // Give a large write the call's whole timeout. On a slow link, a retry would only queue behind the earlier attempt that
         // is still being replicated.
         call.is_patient |= !limits::replication_allowance(change.size_bytes()).is_zero();
@@ -60,6 +62,7 @@ impl Router {
                     }
                 }
             }
+
             let step = PinnedStep { request: ticket.as_ref().map(Ticket::request_id), change: change.clone() };
             let send = |time| target.endpoint.pinned(target.route, pinned::Call::Change(step), time);
             match self.attempt(&mut call, &target, Aim::Leader, true, send).await? {

@@ -161,6 +161,7 @@ impl Router {
                 self.refresh_and_pause(&mut call, view.generation, "the map has no partition for the range yet").await?;
                 continue;
             }
+
             let clocks = try_join_all(touched.iter().map(|(partition, _)| self.clock(*partition, level, call.part()))).await;
             let clocks = match clocks {
                 Ok(clocks) => clocks,
@@ -170,6 +171,7 @@ impl Router {
                 }
                 Err(Failure::Call(error)) => return Err(error),
             };
+
             // If a partition has split in the meantime, the new partition's clock was not read, and it does not advance with its
             // parent's clock.
             let has_changed = || shape(&self.map.view().map, range) != touched;
@@ -178,6 +180,7 @@ impl Router {
                 self.regrouped(&mut call, moved()).await?;
                 continue;
             }
+
             let version = clocks.iter().map(|served| served.reply.clock).max().unwrap_or_default();
             let behind = clocks.iter().filter(|served| served.reply.clock < version).map(|served| served.partition);
             let only = only_for.and_then(|scan| near_end(&view.map, scan)).map(|at| view.map.partitions[at].id);
@@ -318,6 +321,7 @@ impl Router {
                 let view = self.map.view();
                 shape(&view.map, &KeyRange::all()).into_iter().filter(|(id, _)| *id != PartitionId::SYSTEM).collect::<Vec<_>>()
             };
+
             let generation = self.map.view().generation;
             let asked = users();
             let clocks = join_all(asked.iter().map(|(partition, _)| self.clock_boxed(*partition, call.part()))).await;
@@ -333,6 +337,7 @@ impl Router {
                 return Err(CallError::from(Reject::VersionInFuture { version, newest }).into());
             }
         }
+
         match self.advance(partition, version, call.part()).await {
             // If a merge has removed the partition, the retried read finds the partition that now holds its keys.
             Ok(_) | Err(Failure::Across(_)) => Ok(()),

@@ -21,22 +21,26 @@ impl Router {
         let Ok(_one) = tokio::time::timeout_at(call.deadline, self.map.refreshing.lock()).await else {
             return Err(call.expired());
         };
+
         let view = self.map.view();
         if view.generation > seen {
             return Ok(());
         }
+
         let mut everyone = self.peers.everyone(&view.map);
         if view.generation > 0 && !everyone.is_empty() {
             // Start at a random node each time, because any one node may have a stale map.
             let turn = self.pace.pick(everyone.len());
             everyone.rotate_left(turn);
         }
+
         likely_first(&mut everyone, |endpoint| (self.peers.is_open(endpoint.as_ref()), endpoint.is_reachable()));
         let mut last = CallError::unavailable("no address is known; give the client at least one");
         let count = everyone.len();
         let mut untrusted = Vec::new();
         let mut wrong = Vec::new();
         let mut is_being_created = false;
+
         for endpoint in everyone {
             let time = self.attempt_time(call)?;
             let endpoint = call.extensible(endpoint);
@@ -48,6 +52,7 @@ impl Router {
             } else {
                 limited(call, endpoint.as_ref(), time, endpoint.map(time), false).await
             };
+
             match fetched {
                 Ok(map) if map.partitions.is_empty() => {
                     is_being_created = true;
@@ -65,9 +70,11 @@ impl Router {
                 Err(error) => last = error,
             }
         }
+
         if matches!(last, CallError::Reject(Reject::OtherCluster { .. })) {
             self.replaced.seen();
         }
+
         if let Some(reason) = wrong.first().filter(|_| matches!(last, CallError::Retry(_))) {
             // One wrong address must not end the call while a node at another address may still come up.
             last = match count - wrong.len() - untrusted.len() {
@@ -75,6 +82,7 @@ impl Router {
                 _ => CallError::unavailable(format!("{last}; and {reason}")),
             };
         }
+
         Err(match untrusted.first() {
             Some(denied) if untrusted.len() == count => denied.clone().into(),
             // Report a retryable error, because a node that is down now may pass authentication when it comes back.

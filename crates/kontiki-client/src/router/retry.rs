@@ -138,10 +138,12 @@ mod tests {
                 Action::Wait(Duration::from_millis(70)),
             ),
         ];
+
         for (error, action) in same {
             assert_eq!(decide(&error), action, "{error}");
             assert!(!may_be_applied(&error), "{error}");
         }
+
         for error in [CallError::ambiguous("x"), Fault::Invariant("x".into()).into()] {
             assert_eq!(decide(&error), Action::Elsewhere, "{error}");
             assert!(may_be_applied(&error), "{error}");

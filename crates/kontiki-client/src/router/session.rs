@@ -177,12 +177,14 @@ impl Sessions {
             if let Some(ticket) = session.begin() {
                 return Ok(ticket);
             }
+
             // Register for the notification before trying again, so that a number released in between is not missed.
             let mut room = std::pin::pin!(session.room.notified());
             room.as_mut().enable();
             if let Some(ticket) = session.begin() {
                 return Ok(ticket);
             }
+
             let is_blocked = session.sequences.lock().is_blocked();
             if is_blocked {
                 self.retire(place, session.id);

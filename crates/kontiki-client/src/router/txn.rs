@@ -69,12 +69,14 @@ impl Router {
                 self.refresh_and_pause(&mut call, view.generation, "the map has no partition for the range yet").await?;
                 continue;
             };
+
             let mut groups = BTreeMap::<usize, Vec<ReadRange>>::new();
             for (read, pieces) in reads.iter().zip(&subranges) {
                 for (at, range) in pieces {
                     groups.entry(*at).or_default().push(ReadRange { range: range.clone(), since: read.since });
                 }
             }
+
             let asked = groups.into_iter().map(|(at, group)| {
                 let validated = self.validate_in(view.map.partitions[at].route(), group, call.part());
                 async move { Ok(validated.await?.map(|clock| (at, clock))) }

@@ -69,6 +69,7 @@ impl Router {
                 None => call(),
                 Some((target, deliveries)) => {
                     let deadline = Some(call().deadline);
+
                     // On a slow link, a delivery may be queued behind other data or take a long time to transfer.
                     let last_transfer = || target.endpoint.last_transfer();
                     let next = unless_stalled(SILENT_AFTER, deadline, last_transfer, deliveries.next()).await;
@@ -86,6 +87,7 @@ impl Router {
                         Some(Err(error)) => error,
                         None => CallError::unavailable(format!("the replica has sent nothing for {SILENT_AFTER:?}")),
                     };
+
                     let mut call = call();
                     if let Some((target, _)) = partition_stream.open.take() {
                         self.after(&mut call, &target, error, false).await?;
@@ -93,6 +95,7 @@ impl Router {
                     call
                 }
             };
+
             partition_stream.stale_since = None;
             partition_stream.was_young = false;
             partition_stream.open = Some(self.subscribe(&partition_stream.asked, &mut call).await?);

@@ -140,6 +140,7 @@ impl Router {
         if let Some(ticket) = self.sessions.try_begin((target.partition, namespace)) {
             return Ok(ticket);
         }
+
         let since = Instant::now();
         let open = async || {
             // Callers take turns to open a session. Each would otherwise spend an attempt on a gateway that has been replaced.
@@ -148,6 +149,7 @@ impl Router {
             }
             limited(call, target.endpoint.as_ref(), time, target.endpoint.open_session(target.route, time), false).await
         };
+
         let begin = Box::pin(self.sessions.begin((target.partition, namespace), open));
         let begin = async { self.unless_deposed(target, since, begin).await.flatten() };
         match Box::pin(tokio::time::timeout_at(call.deadline, self.supervised(target, begin))).await {

@@ -88,6 +88,7 @@ async fn break_things(cluster: Cluster, pipes: Option<Arc<Pipes>>, seed: u64) {
             _ => pipes.iter().for_each(|pipes| pipes.break_all()),
         }
     }
+
     // Remove all faults.
     let mut state = cluster.state();
     state.down.clear();
@@ -103,15 +104,18 @@ async fn run(seed: u64, over_grpc: bool) -> (u64, u64, Vec<String>) {
         attempt_timeout: Duration::from_millis(300),
         ..options()
     };
+
     let pipes = over_grpc.then(|| Pipes::new(&cluster));
     let client = match &pipes {
         Some(pipes) => Client::connect_by(pipes.dial(), NODES.map(addr), options).await.expect("connects"),
         None => cluster.client(options),
     };
+
     let breaking = tokio::spawn(break_things(cluster.clone(), pipes.clone(), seed));
     let callers = join_all((0..6).map(|caller| tokio::spawn(increment(client.clone(), seed * 100 + caller)))).await;
     breaking.await.expect("no panic");
     cluster.until(|cluster| cluster.state().late == 0).await;
+
     let outcomes: Vec<Outcome> = callers.into_iter().map(|caller| caller.expect("no panic")).collect();
     let mut totals = (0, 0, Vec::new());
     for (at, key) in COUNTERS.into_iter().enumerate() {
@@ -127,6 +131,7 @@ async fn run(seed: u64, over_grpc: bool) -> (u64, u64, Vec<String>) {
         totals.2.push(format!("{key}={found}"));
     }
     assert!(cluster.state().executed.values().all(|times| *times == 1), "seed {seed}: executed twice");
+
     if let Some(pipes) = pipes {
         assert!(pipes.streams.calls.load(Ordering::SeqCst) > 50, "seed {seed}: hardly any call was made in company");
     }

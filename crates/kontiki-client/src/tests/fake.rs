@@ -395,6 +395,7 @@ impl State {
         for op in &write.ops {
             assert!(partition.descriptor.range.contains(op.key()), "the router sends only what belongs here");
         }
+
         let request = write.request.expect("every write has an id");
         let content = Write { request: None, epoch: Default::default(), ..write.clone() };
         let session = request.session;
@@ -402,16 +403,20 @@ impl State {
         let expired = Reject::SessionExpired { session, sequence };
         let Some(remembered) = partition.sessions.get_mut(&session) else { return Err(expired.into()) };
         remembered.floor = remembered.floor.max(request.acknowledged_below);
+
         let floor = remembered.floor;
         remembered.replies.retain(|known, _| *known >= floor);
         assert!(remembered.replies.len() <= kontiki_types::limits::SESSION_REPLIES_MAX, "the client keeps to the window");
+
         if sequence < floor {
             return Err(expired.into());
         }
+
         if let Some((known, reply)) = remembered.replies.get(&sequence) {
             assert_eq!(known, &content, "one number stands for one content");
             return Ok(reply.clone()?);
         }
+
         let reply = partition.execute(&content);
         let remembered = partition.sessions.entry(session).or_default();
         remembered.replies.insert(sequence, (content, reply.clone()));
@@ -441,6 +446,7 @@ impl State {
             }
             ReadLevel::Snapshot(version) => (version.0, 0),
         };
+
         let data = match read {
             Read::Clock => ReadData::Clock,
             Read::Get { keys } => {

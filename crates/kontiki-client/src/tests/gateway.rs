@@ -63,6 +63,7 @@ async fn a_failed_gateway_is_left_whichever_node_led() {
             let case = format!("{failing} fails, n{leader} led, balancer {is_balancer}, silent {is_silent}");
             let cluster = Cluster::new(&[]);
             cluster.lead(2, Some(leader));
+
             // The first two new connections lead to the failed node again.
             let name = Name::new(&cluster, &[failing, failing, failing, healthy], is_balancer);
             let client = name.connect().await;
@@ -71,9 +72,11 @@ async fn a_failed_gateway_is_left_whichever_node_led() {
                 name.pipes.lines.lock().insert(addr(failing), LinkState::Silent);
                 name.pipes.break_all();
             }
+
             if failing.0 == leader {
                 cluster.lead(2, Some(healthy.0));
             }
+
             let calls = async {
                 client.put("k", "1").await.expect(&case);
                 for _ in 0..20 {

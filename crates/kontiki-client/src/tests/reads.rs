@@ -158,13 +158,16 @@ async fn a_scan_reads_one_version_while_writes_splits_and_elections_go_on() {
     let cluster = Cluster::new(&["d"]);
     let client = cluster.client(options());
     fill(&client, &KEYS).await;
+
     for reverse in [false, true] {
         let mut options = ScanOptions::all().page(1, u32::MAX);
         if reverse {
             options = options.reverse();
         }
+
         let before: Vec<_> = KEYS.iter().map(|key| cluster.value(key).expect("there")).collect();
         cluster.state().asked.clear();
+
         let mut scan = client.scan(options);
         let first = scan.next().await.expect("a row").expect("reads");
         let version = scan.version().expect("known");
@@ -172,18 +175,22 @@ async fn a_scan_reads_one_version_while_writes_splits_and_elections_go_on() {
         for key in KEYS {
             writer.put(key, if reverse { "newer" } else { "new" }).await.expect("written");
         }
+
         writer.delete("e").await.expect("deleted");
         cluster.split(3, if reverse { "e" } else { "g" }, if reverse { 8 } else { 9 });
         cluster.lead(3, Some(2));
         cluster.lead(2, Some(3));
+
         let mut rows = vec![first];
         rows.extend(scan.try_collect::<Vec<_>>().await.expect("goes on"));
         if reverse {
             rows.reverse();
         }
+
         let values: Vec<_> = rows.iter().map(|row| row.value.clone()).collect();
         assert_eq!(values, before, "reverse: {reverse}");
         assert_eq!(cluster.snapshots_asked(), BTreeSet::from([version.0]));
+
         client.put("e", "back").await.expect("written");
         cluster.lead(2, Some(1));
     }

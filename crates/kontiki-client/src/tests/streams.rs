@@ -81,6 +81,7 @@ async fn a_broken_stream_leaves_writes_in_doubt_and_reads_not() {
     let remote = in_company(&pipes).await;
     let (route, write) = the_write();
     cluster.state().faults.extend([Fault::Hang, Fault::Hang]);
+
     // The first write may be sent as a unary call instead of on the stream. Either way, the write fails when the connection
     // breaks.
     let writing = [0; 2].map(|_| tokio::spawn(remote.write(route, write.clone(), TIME)));
@@ -90,18 +91,22 @@ async fn a_broken_stream_leaves_writes_in_doubt_and_reads_not() {
     while pipes.streams.calls.load(Ordering::SeqCst) == streamed {
         tokio::task::yield_now().await;
     }
+
     pipes.break_all();
     for write in writing {
         let error = write.await.expect("no panic").expect_err("broken");
         assert!(matches!(error, CallError::Ambiguous(_)), "{error}");
         assert!(error.to_string().contains("node-1:7601"), "{error}");
     }
+
     let error = reading.await.expect("no panic").expect_err("broken");
     assert!(matches!(error, CallError::Retry(Retry::Unavailable { .. })), "{error}");
+
     // The connection is reestablished, and so is the stream.
     tokio::time::advance(options().breaker_open).await;
     remote.map(TIME).await.expect("connects again");
     pipes.streams.calls.store(0, Ordering::SeqCst);
+
     let read = || remote.read(route, ReadLevel::Linearizable, Read::Clock, TIME);
     while pipes.streams.calls.load(Ordering::SeqCst) == 0 {
         join_all([read(), read()]).await.into_iter().for_each(|reply| drop(reply.expect("served")));

@@ -351,15 +351,18 @@ impl Dial for Dialer {
                 LinkState::Lost => return std::future::pending().await,
                 LinkState::Works | LinkState::Silent => {}
             }
+
             let (near, far) = tokio::io::duplex(64 * 1024);
             if line == LinkState::Silent {
                 pipes.silent.lock().push(far);
                 return Ok(Box::new(near) as Box<dyn Io>);
             }
+
             let mut middle = far;
             let (mut other, end) = tokio::io::duplex(64 * 1024);
             let carrying = tokio::spawn(async move { drop(tokio::io::copy_bidirectional(&mut middle, &mut other).await) });
             pipes.carrying.lock().push(carrying);
+
             let own = pipes.tunnels.lock().get(&addr).copied().unwrap_or_else(|| node_at(&addr));
             let service = |id| Service { id, node: Arc::new(pipes.cluster.node(id)), streams: pipes.streams.clone() };
             let kv = |id| {
@@ -368,6 +371,7 @@ impl Dial for Dialer {
                     .max_encoding_message_size(kontiki_types::limits::MESSAGE_BYTES_MAX)
             };
             let kvs = NODES.map(kv);
+
             let clusters = NODES.map(|id| ClusterServer::new(service(id)));
             let passed_on = &pipes.passed_on;
             let server = tonic::transport::Server::builder()
@@ -392,26 +396,32 @@ async fn the_api_works_over_grpc() {
     for key in ["a", "b", "c", "d", "n"] {
         client.put(key, key).await.expect("written");
     }
+
     cluster.split(2, "b", 9);
     cluster.lead(9, Some(3));
     assert_eq!(client.get("b").await.expect("read").expect("there").value, "b");
+
     let rows = client.batch_get(["n", "x", "a"].map(Bytes::from).into(), ReadLevel::Linearizable).await.expect("read");
     assert_eq!(
         rows.iter().map(|row| row.as_ref().map(|row| row.key.clone())).collect::<Vec<_>>(),
         [Some("n".into()), None, Some("a".into())]
     );
+
     let scan = client.scan(ScanOptions::all().page(2, u32::MAX).reverse());
     let keys: Vec<_> = scan.map_ok(|row| row.key).try_collect().await.expect("scans");
     assert_eq!(keys, ["n", "d", "c", "b", "a"]);
+
     let version = client.get("a").await.expect("read").expect("there").version;
     client.write(WriteBatch::new().if_version("a", version).put("a", "2")).await.expect("holds");
     let error = client.write(WriteBatch::new().if_version("a", version).put("a", "3")).await.expect_err("does not");
     assert!(matches!(error.reject(), Some(Reject::ConditionFailed { key, .. }) if key == "a"), "{error}");
+
     let large = Bytes::from(vec![7u8; 1024 * 1024]);
     client.put("large", large.clone()).await.expect("1 MiB");
     assert_eq!(client.get("large").await.expect("read").expect("there").value, large);
     assert!(client.delete("d").await.expect("deleted").existed);
     assert_eq!(client.delete_range("", "").await.expect("deleted"), 5);
+
     client.transfer_leader(PartitionId(3), NodeId(2)).await.expect("moved");
     assert!(client.status().await.expect("told").iter().all(|(_, status)| status.is_ok()));
 }

@@ -22,6 +22,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error
         }
         rows.push_front(row);
     }
+
     let cells = html! {
         @for row in rows.iter().take(ROWS_MAX) {
             tr {
@@ -32,6 +33,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error
             }
         }
     };
+
     Ok(html! {
         h1 { "Audit" small { "changes to users, namespaces, access and membership" } }
         @if rows.is_empty() {

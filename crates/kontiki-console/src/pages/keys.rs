@@ -17,6 +17,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error
     if client.map().partitions.is_empty() {
         client.refresh_map().await?;
     }
+
     let level = query.at.map_or(ReadLevel::Linearizable, ReadLevel::Snapshot);
     let (listing, is_stale) = match Listing::read(client, &query.key, &query.from, &level).await {
         Err(error) if may_read_stale(query, &error) => {
@@ -30,6 +31,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error
         }
         listing => (listing?, false),
     };
+
     Ok(html! {
         h1 { "Keys" }
         (form(query))

@@ -25,12 +25,14 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
     let (mut leases, is_full) = page_of(client.list_leases(Listing::From(query.lease)).await?);
     let after = leases.last().filter(|_| is_full).and_then(|last| last.id.0.checked_add(1));
     leases.retain(|lease| lease.ttl_ms > 0);
+
     let next = leases.get(ROWS_MAX).map(|lease| lease.id.0).or(after);
     let locks = if query.lease.0 == 0 {
         locks(client, query, &leases, is_full).await
     } else {
         html! {}
     };
+
     let rows = html! {
         @for lease in leases.iter().take(ROWS_MAX) {
             tr {
@@ -63,10 +65,12 @@ async fn locks(client: &Client, query: &Query, leases: &[LeaseStatus], are_more:
     for lease in leases.iter().filter(|lease| lease.at.ends_with(LOCK_SUFFIX) && lease.key_count > 0) {
         *candidates.entry(lease.at.clone()).or_default() += 1;
     }
+
     let mut locks: Vec<_> = candidates.into_iter().collect();
     locks.sort_by_key(|(_, candidates)| std::cmp::Reverse(*candidates));
     let are_more = are_more || locks.len() > ROWS_MAX;
     locks.truncate(ROWS_MAX);
+
     let holders: Vec<_> = locks.iter().map(|(prefix, _)| holder(client, prefix.clone())).collect();
     let holders = join_all(holders).await;
     let rows = html! {
@@ -81,6 +85,7 @@ async fn locks(client: &Client, query: &Query, leases: &[LeaseStatus], are_more:
             }
         }
     };
+
     html! {
         h2 { "Locks and elections" }
         @if are_more { p.muted { "There are too many leases for one page, so locks and waiters may be missing here." } }

@@ -37,6 +37,7 @@ fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Markup 
             }
         }
     };
+
     let (tone, state) = match namespace.gone_at_ms {
         Some(_) if namespace.is_reserved() => (Tone::Note, "being created".to_owned()),
         Some(at_ms) => (Tone::Warning, format!("deleted, kept until {}", text::time(at_ms))),

@@ -20,6 +20,7 @@ pub(super) fn page(health: &Health) -> Markup {
             }
         }
     };
+
     let headings = ["Node", "Version", ">Cluster level", ">Highest level", "Access", "TLS", "Certificate valid until"];
     html! {
         h1 { "Nodes" }

@@ -29,6 +29,7 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
             Err(error) => missing.push((format!("The slow calls of {} are missing", node.id), error.to_string())),
         }
     }
+
     all.sort_by_key(|(_, call)| Reverse(call.ended_ms));
     let now_ms = now_ms();
     let rows = html! {
@@ -45,6 +46,7 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
             }
         }
     };
+
     Ok(html! {
         h1 { "Slow calls" small { "where their time went, newest first" } }
         @for (title, detail) in &missing { (layout::notice(Tone::Warning, title, detail)) }

@@ -22,6 +22,7 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
             Err(error) => missing.push((format!("The partitions that {node} leads are missing"), error.to_string())),
         }
     }
+
     all.sort_by_key(|txn| Reverse(txn.age_ms));
     let rows = html! {
         @for txn in all.iter().take(ROWS_MAX) {
@@ -35,6 +36,7 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
             }
         }
     };
+
     Ok(html! {
         h1 { "Transactions" small { "over several partitions, oldest first" } }
         @for (title, detail) in &missing { (layout::notice(Tone::Warning, title, detail)) }

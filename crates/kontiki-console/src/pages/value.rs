@@ -21,11 +21,13 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
         }
         seen => (seen?, false),
     };
+
     let head = html! {
         h1 { "Value" @if let Some(at) = query.at { small { "as of version " (at) } } }
         (keys::path(query))
         @if is_stale { (stale_notice(seen.age_ms)) }
     };
+
     let newest =
         html! { @if query.at.is_some() { a.button href=(query.link("value").with("key", &query.key)) { "Newest version" } } };
     let Some(row) = seen.value else {
@@ -35,6 +37,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
     if query.page == "download" {
         return Ok(PageContent::File(row.value));
     }
+
     // The value is worth showing even if its expiry cannot be read.
     let has_ttl = query.at.is_none() && !is_stale && client.map().level >= Level::COUNTERS;
     let ttl = if has_ttl { client.ttl(query.key.clone()).await.ok().flatten() } else { None };

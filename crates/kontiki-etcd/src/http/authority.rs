@@ -140,6 +140,7 @@ impl Frames {
                 bytes = &mut bytes[1..];
                 continue;
             }
+
             let has = |flag| usize::from(kind == HEADERS && self.head[4] & flag != 0);
             if self.at < HEAD_BYTES {
                 self.head[self.at] = *byte;
@@ -153,6 +154,7 @@ impl Frames {
             {
                 self.next = self.next.after(byte);
             }
+
             self.at = (self.at + taken) % end(self.head);
             bytes = &mut bytes[taken..];
         }

@@ -103,11 +103,13 @@ async fn call(
             return Err(refused);
         }
     };
+
     let kinds = json::method(method.name).ok_or_else(mixed_up)?;
     let is_stream = method.handler.is_stream();
     let (body, meter) = connection.metered(is_stream, body, false);
     let limits = json::Limits::new(connection.current.host.tuning(), is_stream);
     let mut requests = requests(Requests::new(kinds.input(), limits), body, call.clone(), meter.clone().filter(|_| is_stream));
+
     // The first request determines the HTTP status. An empty body is an empty request.
     let first = requests.try_next().await?.unwrap_or_default();
     match method.handler {

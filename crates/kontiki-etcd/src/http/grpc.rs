@@ -69,6 +69,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
         let mut requests = messages(connection.metered(false, body, true).0);
         return response(Box::pin(other(name, &mut requests, bytes_max)).await);
     };
+
     let is_stream = method.handler.is_stream();
     let (body, meter) = connection.metered(is_stream, body, true);
     let mut requests = messages(body);
@@ -79,6 +80,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
         if head.headers.get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
             return Err(Status::unimplemented("kontiki: compressed requests are not supported; send them uncompressed"));
         }
+
         let call = current.begin(caller, method.name, needs_leader, &head.headers).await?;
         Ok(match method.handler {
             Handler::Unary(answer) => {
@@ -94,6 +96,7 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
             }
         })
     };
+
     let answered = answered.await;
     handling.end(answered.as_ref().err());
     current.host.count(method.name, &answered.as_ref().map(drop).map_err(Status::clone));
@@ -177,9 +180,11 @@ impl http_body::Body for Answers {
                 Poll::Pending => break,
             }
         }
+
         if !this.buffer.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.buffer).freeze()))));
         }
+
         Poll::Ready(this.end.take().map(|end| {
             let mut trailers = HeaderMap::with_capacity(2);
             match end {

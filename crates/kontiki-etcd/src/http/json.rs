@@ -67,10 +67,12 @@ fn count_values(text: &[u8]) -> (usize, usize) {
             b'}' | b']' => depth = depth.saturating_sub(1),
             _ => {}
         }
+
         if depth == 0 {
             break;
         }
     }
+
     (objects, values)
 }
 
@@ -130,10 +132,12 @@ impl Requests {
     pub(super) fn next(&mut self, is_over: bool) -> Result<Option<Bytes>, Status> {
         let unmarked = self.text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&self.text);
         self.text.advance(self.text.len() - unmarked.trim_ascii_start().len());
+
         // A request begins as an object, as `null`, or with a byte order mark that has not fully arrived.
         if let Some(first) = self.text.first().filter(|first| !b"{n\xef".contains(first)) {
             return Err(no_object(*first));
         }
+
         // Only a closing brace can complete an object. To avoid quadratic work, a long text that arrives in small chunks is
         // parsed again only when its size has doubled.
         let is_worth_it = self.tried < EAGER_BYTES_MAX || self.text.len() >= 2 * self.tried;
@@ -144,6 +148,7 @@ impl Requests {
                 return Err(refused(Refusal::RequestTooLarge));
             }
         }
+
         // Stop at the last closing brace, because the parser would report a truncated number as a syntax error.
         let brace = if may_be_whole && !is_over { self.text.iter().rposition(|byte| *byte == b'}') } else { None };
         let closed = brace.map_or(self.text.len(), |at| at + 1);

@@ -19,6 +19,7 @@ pub(super) async fn answer(Connection { current, caller }: Connection, request: 
     if checks.is_none() && !["/version", "/health", "/metrics"].contains(&path) {
         return refusal(StatusCode::NOT_FOUND, "404 page not found");
     }
+
     if request.method() != Method::GET && path != "/metrics" {
         let mut response = refusal(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
@@ -27,6 +28,7 @@ pub(super) async fn answer(Connection { current, caller }: Connection, request: 
     if let Some(checks) = checks {
         return checks.answer(&current, query).await;
     }
+
     match path {
         "/version" => {
             let version = &current.settings.version;

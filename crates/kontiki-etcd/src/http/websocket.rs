@@ -66,11 +66,13 @@ pub(super) fn accept(mut request: Request<Incoming>, accepted: &Accepted) -> Res
         response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         return response;
     };
+
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static("websocket"));
     response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, proof);
+
     // A browser cannot set the header `Authorization` of a WebSocket, so it sends its token as a subprotocol.
     let token = match items(headers, SEC_WEBSOCKET_PROTOCOL).as_slice() {
         ["Bearer", token, ..] => HeaderValue::from_str(token).ok(),
@@ -102,6 +104,7 @@ pub(super) async fn serve(connection: Connection, mut handshake: Request<()>) ->
     let config = config.max_message_size(Some(RECEIVED_BYTES_MAX)).max_frame_size(Some(RECEIVED_BYTES_MAX));
     let mut socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
     let (sender, mut response) = call(connection, handshake);
+
     let mut received = None::<Bytes>;
     let mut line = Vec::<u8>::new();
     loop {
@@ -136,6 +139,7 @@ pub(super) async fn serve(connection: Connection, mut handshake: Request<()>) ->
             }
         }
     }
+
     // End the call first, because a caller that does not read delays the closing handshake.
     drop(response);
     SinkExt::<Message>::close(&mut socket).await?;

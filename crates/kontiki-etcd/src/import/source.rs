@@ -60,6 +60,7 @@ fn channel(
     let (scheme, addr) = url.split_once("://").unwrap_or(("", url));
     let uri = format!("http://{addr}").parse::<Uri>().ok().filter(|uri| uri.port().is_some() && uri.path() == "/");
     let uri = uri.ok_or_else(|| wrong("is not a valid address; give http://host:port"))?;
+
     let guard = match (scheme, certificates) {
         ("http" | "", None) => None,
         ("http", Some(_)) => {
@@ -73,6 +74,7 @@ fn channel(
         ("https", None) => return Err(wrong("speaks TLS; give the authority of its certificate (--from-ca)")),
         _ => return Err(wrong("has an unknown scheme; give http or https")),
     };
+
     let dial = dial.clone();
     let addr = addr.to_owned();
     let keep_alive = KeepAlive::new(PING_EVERY, PING_TIMEOUT);
@@ -87,6 +89,7 @@ fn channel(
             Ok::<_, std::io::Error>(TokioIo::new(Monitored::client(io, activity, keep_alive)))
         }
     });
+
     let endpoint = Http2::ETCD_IMPORT.channel(Channel::builder(uri), keep_alive).connect_timeout(CALL_TIMEOUT);
     Ok(endpoint.connect_with_connector_lazy(connector))
 }

@@ -57,6 +57,7 @@ impl Target {
         let key_bytes = pair.key.len();
         let bytes = pair.key.len() + pair.value.len();
         let level = self.level;
+
         // A batch also holds the bounds of its range: the successor of the previous batch's last key, and the successor of this
         // batch's last key.
         let room = self.revision_bytes_max().saturating_sub(size_of::<Pair>() + self.copied.len() + key_bytes + 1);
@@ -74,6 +75,7 @@ impl Target {
         } else {
             return Ok(());
         };
+
         let shown = &pair.key[..key_bytes.min(SHOWN_BYTES_MAX)];
         let more = if key_bytes > SHOWN_BYTES_MAX { "..." } else { "" };
         Err(Error::new(ErrorKind::Invalid, format!("the key `{}{more}` {why}", shown.escape_ascii())))

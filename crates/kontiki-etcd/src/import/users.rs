@@ -65,6 +65,7 @@ async fn list(source: &mut Source, logins: &mut Logins) -> Result<(), Status> {
             Err(status) => return Err(status),
         }
     }
+
     let listed: pb::AuthUserListResponse = source.call("/etcdserverpb.Auth/UserList", pb::AuthUserListRequest {}).await?;
     for user in listed.users {
         let asked = pb::AuthUserGetRequest { name: user.clone() };
@@ -77,6 +78,7 @@ async fn list(source: &mut Source, logins: &mut Logins) -> Result<(), Status> {
             Err(status) => return Err(status),
         }
     }
+
     Ok(())
 }
 

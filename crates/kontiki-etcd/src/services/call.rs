@@ -105,9 +105,11 @@ impl Current {
             Err(refused) if identity.has_auth && identity.is_watch() => (caller, Some(refused)),
             Err(refused) => return Err(refused),
         };
+
         if needs_leader && store.leader.borrow().is_none() {
             return Err(no_leader());
         }
+
         let client = match identity.requires {
             Requires::Nothing | Requires::Identity => store.client.clone(),
             Requires::User | Requires::Admin => caller.client(&store.client),
@@ -258,6 +260,7 @@ impl Call {
                     }
                 }
             };
+
             let ending = async {
                 tokio::select! {
                     biased;
@@ -267,6 +270,7 @@ impl Call {
             };
             store.ended.run_until_cancelled(ending).await.unwrap_or_else(stopped)
         });
+
         let mut until = answers.take_until(aborted);
         let ended =
             stream::poll_fn(move |cx| until.poll_next_unpin(cx).map(|next| next.or_else(|| until.take_result().map(Err))));

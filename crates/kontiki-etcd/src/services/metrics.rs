@@ -18,6 +18,7 @@ impl Calls {
         for (labels, counts) in &all {
             page.sample("grpc_server_started_total", labels, counts.started.load(Relaxed));
         }
+
         page.describe("grpc_server_handled_total", "counter", "Calls of etcd clients that have ended, by status code");
         for (labels, counts) in &all {
             for (number, count) in (0..).zip(&counts.handled) {
@@ -30,6 +31,7 @@ impl Calls {
                 }
             }
         }
+
         page.describe("grpc_server_handling_seconds", "histogram", "Duration of the calls of etcd clients");
         for (labels, counts) in all.iter().filter(|(_, counts)| counts.started.load(Relaxed) > 0) {
             let mut total = 0;
@@ -41,6 +43,7 @@ impl Calls {
             page.sample("grpc_server_handling_seconds_sum", labels, counts.took_us.load(Relaxed) as f64 / 1e6);
             page.sample("grpc_server_handling_seconds_count", labels, total);
         }
+
         let received: u64 = self.0.iter().map(|counts| counts.received_bytes.load(Relaxed)).sum();
         page.counter("etcd_network_client_grpc_received_bytes_total", "Bytes of the requests of etcd clients", received);
         let sent: u64 = self.0.iter().map(|counts| counts.sent_bytes.load(Relaxed)).sum();

@@ -110,6 +110,7 @@ async fn acquire(call: &Call, name: Bytes, mut lease: i64, value: Option<Bytes>)
     if lease == NO_LEASE {
         lease = lease::grant(call, LeaseGrantRequest { ttl: OWN_TTL, id: 0 }).await?.id;
     }
+
     let queue = queue_of(&name);
     let sign = if lease < 0 { "-" } else { "" };
     let key = Bytes::from([&queue.start, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
@@ -118,12 +119,14 @@ async fn acquire(call: &Call, name: Bytes, mut lease: i64, value: Option<Bytes>)
     let entry = put(&key, value.clone().unwrap_or_default(), lease);
     let (mut revision, mut reply) = run(call, was_created(&key, 0), vec![entry, own(), first()], vec![own(), first()]).await?;
     let mut before = found(reply.replies.pop());
+
     let own_pair = found(reply.replies.pop()).ok_or_else(mixed_up)?;
     let rev = own_pair.created;
     let mut guard = WaiterGuard { call, leaving: Some(leaving(&queue, &key, rev)) };
     if let Some(value) = value.filter(|value| *value != own_pair.value) {
         revision = run(call, was_created(&key, rev), vec![put(&key, value, lease)], Vec::new()).await?.0;
     }
+
     while before.is_some_and(|before| before.created < rev) {
         let looked = run(call, was_created(&key, rev), vec![end_of(&queue, Order::Descending, rev - 1)], Vec::new()).await?;
         (revision, reply) = looked;
@@ -137,6 +140,7 @@ async fn acquire(call: &Call, name: Bytes, mut lease: i64, value: Option<Bytes>)
             both.try_filter(|pair| std::future::ready(pair.version == 0)).try_next().await?;
         }
     }
+
     guard.leaving = None;
     Ok((revision, LeaderKey { name, key, rev, lease }))
 }

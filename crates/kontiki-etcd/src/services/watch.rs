@@ -204,6 +204,7 @@ impl Stream {
             }
             None => {}
         }
+
         Ok(())
     }
 
@@ -226,9 +227,11 @@ impl Stream {
         let key = if asked.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&asked.key) };
         let range = convert::keys(key, Bytes::copy_from_slice(&asked.range_end));
         let read = self.call.read_of(&range);
+
         while asked.watch_id == 0 && self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
         }
+
         let id = if asked.watch_id == 0 { self.next_id } else { asked.watch_id };
         let refusal = match denial(self.call.check_new_watcher(&read))? {
             _ if asked.start_revision < 0 => COMPACTED.to_owned(),
@@ -240,13 +243,16 @@ impl Stream {
         if !refusal.is_empty() {
             return Ok(Err(refusal));
         }
+
         let Some(flagged_above) = self.call.store.hub.add((self.number, id), &range) else {
             return Ok(Err(format!("kontiki: the node has {WATCHES_MAX} watchers, which is the limit; watch on another node")));
         };
+
         self.next_id += i64::from(asked.watch_id == 0);
         let current = current.max(flagged_above);
         let start = if asked.start_revision == 0 { current + 1 } else { asked.start_revision };
         self.due.extend((start <= flagged_above).then_some((id, start)));
+
         let asked = WatchCreateRequest { key: Bytes::new(), range_end: Bytes::new(), ..asked };
         self.watchers.insert(id, Watcher { range, read, asked, start, has_caught_up: start > flagged_above, had_events: false });
         self.send(current, WatchResponse { watch_id: id, created: true, ..WatchResponse::default() });
@@ -266,6 +272,7 @@ impl Stream {
         self.served = id;
         self.due.remove(&id);
         let Some(watcher) = self.watchers.get(&id) else { return Ok(()) };
+
         let store = &self.call.store;
         let upto = self.upto;
         let buffered = if watcher.has_caught_up { store.hub.buffered(from, upto, RESPONSE_REVISIONS_MAX) } else { None };
@@ -278,6 +285,7 @@ impl Stream {
                 Box::pin(history(&self.call, History { range, from, upto, with_previous, is_live: false })).await?
             }
         };
+
         match (denial(self.call.check_read(&self.watchers[&id].read))?, found) {
             (Some(cancel_reason), _) => self.cancel(id, upto, WatchResponse { cancel_reason, ..WatchResponse::default() }),
             (None, Err(compact_revision)) => self.cancel(id, 0, WatchResponse { compact_revision, ..WatchResponse::default() }),
@@ -287,6 +295,7 @@ impl Stream {
                 self.watchers.entry(id).and_modify(|watcher| watcher.has_caught_up |= reached >= upto);
             }
         }
+
         Ok(())
     }
 
@@ -304,6 +313,7 @@ impl Stream {
                 last = revision_of(items);
                 fields.push(field);
             }
+
             let is_full = bytes >= UPDATE_BYTES_MAX;
             if !fields.is_empty() && (is_apart || is_full || at + 1 == revisions.len()) {
                 let header = self.call.header(if watcher.has_caught_up { last } else { self.upto });
@@ -311,10 +321,12 @@ impl Stream {
                 responses(head, &std::mem::take(&mut fields), watcher.asked.fragment, &mut self.ready);
                 watcher.had_events = true;
             }
+
             if is_full {
                 return Some(revision_of(items));
             }
         }
+
         None
     }
 }

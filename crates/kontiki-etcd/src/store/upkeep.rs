@@ -37,12 +37,14 @@ impl Store {
                 // The sender lives as long as the store.
                 let _ = self.leader.subscribe().wait_for(Option::is_some).await.map(drop);
             });
+
             let is_late = timeout(ANNOUNCE_TIMEOUT, &mut announced).await.is_err();
             serve();
             if is_late {
                 announced.await;
             }
         };
+
         let others = async {
             tokio::join!(start, self.feed(), self.compact_periodically());
             std::future::pending().await
@@ -82,14 +84,17 @@ impl Store {
             (None, Some(_)) => (Duration::ZERO, COMPACT_EVERY),
             (None, None) => return,
         };
+
         let mut seen = VecDeque::new();
         loop {
             let before = self.compacted();
             sleep(every).await;
+
             // Skip this round if another node or a client has compacted the history during the interval.
             if age.is_zero() && self.compacted() > before {
                 continue;
             }
+
             seen.push_back((Instant::now(), self.revision()));
             let old = seen.iter().take_while(|(at, _)| at.elapsed() >= age).count();
             let due = seen.drain(..old).next_back().map(|(_, revision)| revision.min(self.revision() - kept.unwrap_or(0)));

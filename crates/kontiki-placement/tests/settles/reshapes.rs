@@ -119,6 +119,7 @@ impl World {
         let mut removed = BTreeSet::new();
         let mut steps = Vec::new();
         let mut merged = BTreeSet::new();
+
         while let Some(step) = self.plan(&self.all_figures(), 1) {
             match &step {
                 Step::Split { partition, at, reason, .. } => {
@@ -134,10 +135,12 @@ impl World {
                 }
                 _ => {}
             }
+
             carry_out(&mut self.view, &step).map_err(|why| TestCaseError::fail(format!("{step:?}: {why}")))?;
             steps.push(step);
             prop_assert!(steps.len() < STEPS_MAX, "it does not end: {:?}", &steps[STEPS_MAX - 12..]);
         }
+
         // With adaptive limits, the small remainders of two splits may be merged with each other.
         prop_assert!(
             self.view.map.level >= Level::FEW_PARTITIONS || made.is_disjoint(&removed),

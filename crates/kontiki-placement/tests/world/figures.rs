@@ -44,6 +44,7 @@ impl Reports {
         while let Some(number) = args.next_pos() {
             numbers.push(number.parse::<u64>()?);
         }
+
         let partitions = numbers.iter().copied().map(PartitionId);
         match command.name.as_str() {
             "silent" => self.silent = partitions.collect(),
@@ -68,6 +69,7 @@ impl Reports {
             }
             other => return Err(format!("unknown command {other}").into()),
         }
+
         args.reject_next()
     }
 
@@ -114,6 +116,7 @@ impl Reports {
             figures.load_us = load_us;
             figures
         };
+
         match step {
             Step::Split { partition, child_is_left, .. } => {
                 let whole = self.figures.remove(partition).unwrap_or_default();

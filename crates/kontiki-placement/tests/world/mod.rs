@@ -137,6 +137,7 @@ impl SimulatedGroup {
                 *descriptor = next;
             }
         }
+
         Ok(())
     }
 

@@ -84,11 +84,13 @@ impl From<ReplicaReport> for v1::ReplicaReport {
             into_bounds: into.epoch.bounds,
             index,
         });
+
         let capacity = capacity.map(|Capacity { millicores, disk_bytes, disk_free_bytes, .. }| v1::Capacity {
             millicores,
             disk_bytes,
             disk_free_bytes,
         });
+
         let boundaries =
             boundaries.into_iter().map(|(key, reason)| v1::Boundary { key, reason: reason.name().to_owned() }).collect();
         let descriptor = Some(descriptor_to(&descriptor));

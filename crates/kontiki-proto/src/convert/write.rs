@@ -110,6 +110,7 @@ fn condition(space: Space, at: usize, condition: v1::Condition) -> Result<Condit
 
 fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
     use v1::op::Op as Change;
+
     match op.op {
         Some(Change::Put(put)) => Ok(Op::Put { key: space.key(&put.key), value: put.value }),
         Some(Change::Delete(delete)) => Ok(Op::Delete { key: space.key(&delete.key) }),
@@ -191,6 +192,7 @@ fn condition_to(space: Space, condition: &Condition<Bytes>) -> Result<v1::Condit
 
 fn op_to(space: Space, op: &Op<Bytes>) -> Result<v1::Op, Reject> {
     use v1::op::Op as Change;
+
     let change = match op {
         Op::Put { key, value } => Change::Put(v1::PutOp { key: space.user_key(key)?, value: value.clone() }),
         Op::Delete { key } => Change::Delete(v1::DeleteOp { key: space.user_key(key)? }),

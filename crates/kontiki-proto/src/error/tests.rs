@@ -32,6 +32,7 @@ fn reject() -> impl Strategy<Value = Reject> {
         let cuts: Vec<Bytes> = cuts.into_iter().map(Bytes::from).collect();
         initial_partitions(&cuts, &[NodeId(1), NodeId(2)])
     });
+
     prop_oneof![
         (any::<u32>(), internal(), option::of(version())).prop_map(|(index, key, version)| Reject::ConditionFailed {
             index,
@@ -141,6 +142,7 @@ fn codes_and_reasons_are_what_the_proto_file_says() {
         Fault::io("x", std::io::Error::other("y")).into(),
         Fault::Invariant("x".into()).into(),
     ];
+
     for error in &errors {
         let status = to_status(error);
         let info = status.get_details_error_info().expect("an ErrorInfo");
@@ -150,6 +152,7 @@ fn codes_and_reasons_are_what_the_proto_file_says() {
         let code: String = format!("{:?}", status.code()).to_uppercase();
         assert_eq!(line.split_whitespace().nth(1).expect("a code").replace('_', ""), code, "{}", info.reason);
     }
+
     let is_code = |word: &str| word.len() > 6 && word.chars().all(|c| c.is_ascii_uppercase() || c == '_');
     let rows = text.lines().filter(|line| line.starts_with("   ") && line.split_whitespace().nth(1).is_some_and(is_code));
     assert_eq!(rows.count(), errors.len(), "every row of the table is tested");

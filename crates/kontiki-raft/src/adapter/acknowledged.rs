@@ -262,9 +262,11 @@ mod tests {
         };
         assert_eq!(led(3, &[&[1]]), Some(at(100)), "the only voter needs no other");
         assert_eq!(led(3, &[&[1, 2, 3]]), None, "no follower has answered");
+
         for (replica, ms) in [(2, 10), (3, 20), (2, 5), (4, 30)] {
             acknowledged.heard((ReplicaId(replica), NodeId(replica)), &vote(3), at(ms));
         }
+
         assert_eq!(led(3, &[&[1, 2, 3]]), Some(at(20)));
         assert_eq!(led(3, &[&[1, 2, 3, 4, 5]]), Some(at(20)));
         assert_eq!(led(3, &[&[1, 2, 3, 4]]), Some(at(20)), "three of four");
@@ -272,9 +274,11 @@ mod tests {
         assert_eq!(led(3, &[&[1, 4, 5], &[1, 2, 5]]), Some(at(10)), "the set that was heard less");
         assert_eq!(led(3, &[&[1, 4, 5], &[1, 5, 6]]), None, "one set has not answered");
         assert_eq!(led(4, &[&[1, 2, 3]]), None, "another leadership begins from scratch");
+
         // A reply to a leadership check comes from the log, and does not prove that the Raft core is running.
         acknowledged.voted((ReplicaId(5), NodeId(5)), &vote(3), at(40));
         assert_eq!(led(3, &[&[1, 5, 6]]), Some(at(40)));
+
         let mut alive = acknowledged.alive_since(3, Some(at(15)));
         alive.sort_unstable();
         assert_eq!(alive, [ReplicaId(3), ReplicaId(4)]);

@@ -234,6 +234,7 @@ mod tests {
         let engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
         let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
         machine.set_prefetcher(Applier::new(DiskWatch::new(exec.clone())).prefetcher());
+
         // Applies operations and returns the number of threads in use afterwards.
         let mut apply = |ops: Vec<Op<Bytes>>| {
             let writes = vec![Write { epoch: descriptor().epoch, request: None, conditions: vec![], ops }];
@@ -244,15 +245,18 @@ mod tests {
                 .expect("applies");
             exec.0.lock().len()
         };
+
         let keys =
             |numbers: std::ops::Range<u32>| numbers.map(|number| key::internal(NamespaceId::DEFAULT, &number.to_be_bytes()));
         let deletes = |numbers| keys(numbers).map(|key| Op::Delete { key }).collect();
         assert_eq!(apply(keys(0..1000).map(|key| Op::Put { key, value: vec![7; 1000].into() }).collect()), 0);
+
         engine.flush().expect("flushes");
         assert_eq!(apply(deletes(0..3)), 0, "a few keys are not worth a thread");
         assert_eq!(apply(deletes(100..116)), 2);
         assert_eq!(apply(deletes(200..600)), limits::PREFETCH_THREADS_MAX);
         assert_eq!(apply(deletes(700..800)), limits::PREFETCH_THREADS_MAX);
+
         std::mem::take(&mut *exec.0.lock()).into_iter().for_each(|work| work());
         assert_eq!(apply(deletes(900..916)), 2);
     }

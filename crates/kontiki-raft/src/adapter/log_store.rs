@@ -92,6 +92,7 @@ impl GroupLog {
             }
             state.last = state.purged;
             state.first = state.purged.map_or(0, |purged| purged.index + 1);
+
             if let Some(last) = found.last_index {
                 let entries = reader.read(group, last..last + 1, 0)?;
                 let (index, bytes) = entries.into_iter().next().ok_or_else(|| hole(group, last))?;
@@ -99,6 +100,7 @@ impl GroupLog {
                 state.last = Some(codec::decode_entry(index, &bytes)?.log_id);
             }
         }
+
         let share = Arc::new(CacheShare::new(queue.cached.clone()));
         let backlog = Arc::new(Mutex::new(Backlog::new(queue.backlog().clone())));
         Ok(Self { group, queue, reader, state: Arc::new(Mutex::new(state)), share, backlog })
@@ -244,10 +246,12 @@ impl GroupLog {
                 }
                 (from, to.min(cached_from))
             };
+
             let stored = self.queue.read(&self.reader, self.group, from..to, bytes_max).await?;
             if stored.first().is_some_and(|(index, _)| *index == from) {
                 return stored.iter().map(|(index, bytes)| codec::decode_entry(*index, bytes)).collect();
             }
+
             // An entry that was purged since the check above is not a gap in the log.
             if self.state.lock().first <= from {
                 return Err(hole(self.group, from));
@@ -453,17 +457,20 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
             records.push(Record::Entry { group: self.group, index: entry.log_id.index, head, body });
         }
         records.extend(self.state.lock().take_committed(self.group));
+
         // Only this group's Raft core appends, and it waits for this call. So no other append can occur between getting the
         // queue's sequence number (the ticket) and updating the cache.
         let ticket = self.queue.push(records, Completion::Append(callback)).await?;
         let mut backlog = self.backlog.lock();
         entries.iter().for_each(|entry| backlog.push(entry.log_id.index, entry_bytes(entry) as u64));
         drop(backlog);
+
         let durable = self.queue.durable();
         let mut state = self.state.lock();
         for entry in entries {
             state.push(entry, ticket);
         }
+
         state.shrink(durable, self.share.bytes_max());
         self.share.note(state.cache_bytes);
         Ok(())

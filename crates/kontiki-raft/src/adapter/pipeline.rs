@@ -90,6 +90,7 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
                 Poll::Ready(None) => break,
                 Poll::Pending => return Ok(self.next.is_some() && self.commit_due.poll_unpin(context).is_ready()),
             };
+
             if request.entries.is_empty() {
                 self.check_not_purged(&request)?;
                 // Send the commit index at once during a split, because the new partition has no leader until the followers know
@@ -105,6 +106,7 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
             }
             self.next = Some(request);
         }
+
         Ok(self.next.is_some())
     }
 

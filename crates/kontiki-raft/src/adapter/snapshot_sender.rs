@@ -40,6 +40,7 @@ pub(crate) async fn send(
         closed = cancel => return Err(closed.into()),
         result = attempt.run() => result,
     };
+
     match result {
         Ok(theirs) => {
             // Record the follower's progress before finishing the transfer. At all times, either the recorded progress or the
@@ -111,6 +112,7 @@ impl Attempt<'_> {
             Down::Have { vote } | Down::HigherVote { vote } => return Ok(vote),
             other => return Err(self.refused(other)),
         };
+
         let Some(start) = self.pin.resume(*to_replica, next, &from) else {
             return Err(TransportError::Unreachable(format!("chunk {next} was asked for, which was not sent; it begins again")));
         };
@@ -119,6 +121,7 @@ impl Attempt<'_> {
             Err(higher) => return Ok(higher),
         };
         self.send(&mut channel, &Up::Finish { totals: end.before }, Vec::new()).await?;
+
         loop {
             match self.answer(&mut channel).await? {
                 // Keep the engine snapshot from expiring. It protects the log entries after the snapshot, which the receiver
@@ -169,15 +172,18 @@ impl Attempt<'_> {
                 tracing::warn!(partition = %self.peer.from.partition, to = %self.peer.to_node, "a snapshot is abandoned: {why}");
                 return Err(self.broken("the log was trimmed"));
             }
+
             while !complete && start.before.chunks - acknowledged < WINDOW_CHUNKS as u64 {
                 match self.read(start.from.clone()).await? {
                     Some(chunk) => start = self.chunk(channel, &start, chunk).await?,
                     None => complete = true,
                 }
             }
+
             if acknowledged == start.before.chunks {
                 return Ok(Ok(start));
             }
+
             match self.answer(channel).await? {
                 Down::Ack { number } => {
                     acknowledged = acknowledged.max(number.saturating_add(1).min(start.before.chunks));

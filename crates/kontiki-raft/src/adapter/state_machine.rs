@@ -141,6 +141,7 @@ impl StateMachine {
         } = parts;
         machine.set_prefetcher(applier.prefetcher());
         machine.limit_batches(applier.batch_bytes_max());
+
         let next = machine.position().map_or(0, |_| machine.applied_index() + 1);
         let (applied, watched) = watch::channel(next);
         let machine = Some(Box::new(machine));
@@ -193,6 +194,7 @@ impl StateMachine {
             }
             SnapshotData::Nothing => None,
         };
+
         let import =
             import.ok_or_else(|| Fault::Invariant(format!("a snapshot of {} without content was given", self.partition)))?;
         let effects = self.replace(import).await?;
@@ -201,11 +203,13 @@ impl StateMachine {
             let found = format!("the installed snapshot ends at {applied:?}, its description says {:?}", meta.last_log_id);
             return Err(Fault::Invariant(found));
         }
+
         self.snapshot_at = Some(applied);
         if let Some(applied) = applied {
             self.progress.set_applied(applied, Some(membership));
             self.progress.set_durable(self.progress.applied());
         }
+
         self.publish_applied(applied.map_or(0, |id| id.index + 1));
         self.report_effects(effects, true);
         Ok(())
@@ -424,12 +428,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if self.snapshot_at.is_none() {
             return Ok(None);
         }
+
         // An interrupted snapshot transfer resumes with the engine snapshot that it started with.
         let epoch = self.machine()?.descriptor().epoch;
         if let Some(pin) = self.outgoing.held(self.log.purged_index(), epoch) {
             let meta = SnapshotMeta { last_log_id: Some(pin.last), last_membership: pin.membership.clone() };
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::View(pin) }));
         }
+
         let (last_log_id, last_membership) = applied_state(self.machine()?)?;
         let engine = self.engine.clone();
         let partition = self.partition;
@@ -437,6 +443,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let export = try_blocking(self.exec.as_ref(), "reading a snapshot", export).await;
         let export = self.noted(export)?;
         let (Some(last), Some(export)) = (last_log_id, export) else { return Ok(None) };
+
         let LogId { leader_id, index } = last;
         let id = TransferId {
             start: self.start,

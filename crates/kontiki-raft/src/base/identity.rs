@@ -142,6 +142,7 @@ impl Identity {
             let why = format!("{from} is {}: it no longer takes part; join its process as a new node", known.state);
             return refuse(Refusal::SenderRemoved, why);
         }
+
         if let Some(store) = known.store.filter(|store| *store != message.from_store) {
             let why = format!(
                 "{from} is registered with store {store}, the message comes from store {}: the data directory of {from} was replaced; \
@@ -150,6 +151,7 @@ impl Identity {
             );
             return refuse(Refusal::SenderReplaced, why);
         }
+
         let is_silent = message.from_incarnation == Incarnation::UNKNOWN && known.incarnation != Incarnation::UNKNOWN;
         if is_silent || message.from_incarnation.is_older_copy_of(known.incarnation) {
             let why = format!(
@@ -159,6 +161,7 @@ impl Identity {
             );
             return refuse(Refusal::SenderOutdated, why);
         }
+
         let level = self.level.now();
         if message.from_level < level {
             let knows = message.from_level;

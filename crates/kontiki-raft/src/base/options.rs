@@ -59,6 +59,7 @@ impl RaftOptions {
             backoff: Some("100ms 200ms 400ms 800ms 1s".to_owned()),
             ..Config::default()
         };
+
         config.validate().map_err(|error| {
             let message = format!(
                 "the Raft timers do not fit together: {error}; heartbeat_ms is {}, election_min_ms {}, election_max_ms {}",

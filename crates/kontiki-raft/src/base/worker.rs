@@ -176,6 +176,7 @@ async fn run(mut arriving: mpsc::UnboundedReceiver<Task>) {
                 break;
             }
         }
+
         drop(turn);
         ready.worker.register(worker.waker());
         if ready.is_set.load(Ordering::SeqCst) {

@@ -152,6 +152,7 @@ impl DiskWatch {
     pub(crate) fn check(self: &Arc<Self>, engine: &Arc<dyn Engine>, log_reads: &CallAges) -> Option<DiskHang> {
         let age = |calls: &CallAges| CHECK_EVERY * calls.check();
         let working = self.work.check();
+
         // Once a flush has been seen, it is tracked until it finishes, even if no work waits for it any more.
         let is_flushing = self.flush_progress.lock().is_some();
         let lasted = if is_flushing { self.flushes.check() } else { 0 };
@@ -167,6 +168,7 @@ impl DiskWatch {
                 drop((probing, place));
             })));
         }
+
         self.last.send_replace(DiskHang {
             log: age(&self.log),
             read: engine.disk_reads().map_or(Duration::ZERO, age).max(age(log_reads)),

@@ -71,25 +71,30 @@ impl Preallocator {
             let preallocation = self.preallocation.clone();
             let since = Instant::now();
             let has_surplus = preallocation.has_surplus();
+
             if spares != preallocation.ready() {
                 spares = preallocation.ready();
                 used_at = since;
             }
+
             if has_surplus && spares <= REUSED_SPARES_MAX && since - used_at < REUSED_WITHIN {
                 if !self.pause(SURPLUS_PAUSE).await {
                     return Ok(());
                 }
                 continue;
             }
+
             // If the executor or the writer is gone, the node is shutting down.
             let Some(prepared) = run_blocking(exec, move || preallocation.prepare()).await else { return Ok(()) };
             prepared?;
             spares = self.preallocation.ready();
+
             let pause = if has_surplus { SURPLUS_PAUSE } else { (since.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX) };
             if !self.pause(pause).await {
                 return Ok(());
             }
         }
+
         Ok(())
     }
 }

@@ -118,8 +118,10 @@ impl Groups {
                     }
                 }
             }
+
             Ok(())
         };
+
         let fed = tokio::select! {
             biased;
             fed = feeding => fed,

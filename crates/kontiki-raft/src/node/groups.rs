@@ -172,6 +172,7 @@ impl Groups {
         let raft_config = raft_config.map_err(|error| Fault::Invariant(format!("unchecked Raft options: {error}")))?;
         let disk = config.disk.clone();
         let store = config.store;
+
         let options = config.log.clone();
         let had_log = config.had_log;
         let engine = config.engine.clone();
@@ -180,11 +181,13 @@ impl Groups {
             let log = open_log(disk.clone(), store, options, had_log, &held)?;
             Ok((held, log, diverged::read_marks(disk.as_ref())?, engine.stats()))
         });
+
         let (held, (log, recovered), diverged_marks, engine_stats): (_, (Log, Recovered), _, _) = opened.await?;
         let reader = log.reader();
         let (queue, writer, preallocator) = log_queue(log, config.exec.clone());
         tokio::spawn(preallocator.run(config.exec.clone()));
         config.exec.spawn_log_writer(writer).map_err(|error| Fault::io("starting the log writer", error))?;
+
         let identity = Identity {
             cluster: config.cluster,
             founded: Arc::default(),
@@ -195,6 +198,7 @@ impl Groups {
             members: config.members.clone(),
             level: config.level.clone(),
         };
+
         let requests = queue.counter();
         let log = reader.clone();
         let most_bytes = config.retention.node_bytes;
@@ -237,6 +241,7 @@ impl Groups {
             diverged_marks: Arc::new(Mutex::new(diverged_marks)),
             config,
         });
+
         // Make all recovered state durable, including anything that the previous process had not flushed.
         groups.flush.flush().await?;
         groups.forget_removed(&held).await?;

@@ -28,6 +28,7 @@ impl Groups {
             }
             _ => self.addressee(&message).await?,
         };
+
         let (kind, payload) = match message.kind {
             kind::APPEND => (kind::APPEND_REPLY, self.append_single(&group, &message).await?),
             kind::VOTE => {

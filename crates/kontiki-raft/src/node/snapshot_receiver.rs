@@ -95,18 +95,23 @@ async fn serve(
     let template = Envelope { payload: Bytes::new(), attachments: Vec::new(), ..first.clone() };
     let mut session = Session { groups: groups.clone(), group, template, messages, out, taken_over: CancellationToken::new() };
     let offer = session.offer(&first)?;
+
     // Refuse while the disk hangs. Otherwise the sender would wait for this disk while holding one of its transfer slots.
     if let Some(hang) = groups.disk_hang() {
         return session.answer(Down::Refused { why: hang.to_string() }).await;
     }
+
     if let Some(answer) = session.check_offer(&offer).await? {
         return session.answer(answer).await;
     }
+
     let Ok(_place) = groups.snapshots().receiving.clone().try_acquire_owned() else {
         return session.answer(Down::Busy).await;
     };
+
     let incoming = session.group.incoming().clone();
     session.taken_over = incoming.take_over();
+
     let mut staged = timeout(progress_timeout, incoming.staged.lock()).await;
     let Ok(place) = staged.as_mut() else { return session.answer(Down::Busy).await };
     let received = session.receive(&offer, place).await;
@@ -161,24 +166,29 @@ impl Session {
         if !vote.committed || last.leader_id > vote.leader_id {
             return Some(format!("it ends at {last}, which the leader of {vote} cannot know"));
         }
+
         let position = header.position.as_deref().and_then(|bytes| codec::decode_log_id(bytes, "its position").ok());
         let stored = header.membership.as_deref().map_or(Ok(StoredMembership::default()), codec::decode_stored_membership);
         if position != Some(*last) || header.applied_index != last.index || stored.ok().as_ref() != Some(membership) {
             return Some(format!("it is said to end at {last}, but its header says otherwise"));
         }
+
         let own = self.group.descriptor();
         let new = &header.descriptor;
         if new.id != own.id {
             return Some(format!("it is of {}, not of {}", new.id, own.id));
         }
+
         if new.epoch.conf < own.epoch.conf || new.epoch.bounds < own.epoch.bounds {
             return Some(format!("its epoch is {}, and {} is in force here", new.epoch, own.epoch));
         }
+
         let is_swallowed = |other: &Group| other.reader().seal().is_some_and(|seal| seal.into.partition == own.id);
         let others = self.groups.all().into_iter().filter(|group| group.partition() != own.id && !is_swallowed(group));
         if let Some(other) = others.map(|group| group.descriptor()).find(|other| other.range.overlaps(&new.range)) {
             return Some(format!("its range overlaps that of {}, which has a replica here; it is tried again", other.id));
         }
+
         let metrics = self.group.raft().metrics();
         let committed = metrics.borrow_watched().local_committed;
         // A snapshot with a newer log id but no higher index than the local commit means that two different histories were
@@ -203,20 +213,24 @@ impl Session {
         if let Some(outdated) = place.take_if(|staged| offer.must_restart || staged.id != offer.id) {
             run_blocking(self.groups.exec(), move || drop(outdated)).await;
         }
+
         if place.is_none() {
             match self.begin(offer).await? {
                 Ok(staged) => *place = Some(staged),
                 Err(fault) => return self.answer(refused(&fault)).await,
             }
         }
+
         let next = place.as_ref().map(|staged| (staged.totals.chunks, staged.import.next().map(Bytes::copy_from_slice)));
         let (next, from) = next.unwrap_or_default();
         self.answer(Down::Accept { next, from: from.unwrap_or_default() }).await?;
+
         loop {
             let message = self.next().await?;
             if let Some(vote) = self.newer_vote(&offer.vote) {
                 return self.answer(Down::HigherVote { vote }).await;
             }
+
             match Up::decode(&message.payload)? {
                 Up::Chunk { number, from, to, crc } => {
                     let rows = message.attachments.first().cloned().unwrap_or_default();
@@ -261,10 +275,12 @@ impl Session {
             *place = Some(staged);
             return Ok(Down::Ack { number });
         }
+
         if number != expected {
             *place = Some(staged);
             return Err(malformed(&format!("chunk {number} of a snapshot came, chunk {expected} was expected")));
         }
+
         let rows = chunk.rows.len() as u64;
         let bytes = chunk.rows.bytes().len() as u64;
         let room = self.room();
@@ -272,6 +288,7 @@ impl Session {
             let added = room.check().and_then(|()| staged.import.add(&chunk));
             (staged, added)
         });
+
         let (mut staged, added) = added.await.ok_or_else(stopping)?;
         match added {
             Ok(()) => {
@@ -305,6 +322,7 @@ impl Session {
             run_blocking(self.groups.exec(), move || drop(staged)).await;
             return self.answer(Down::Refused { why }).await;
         }
+
         let partition = self.group.partition();
         tracing::debug!(%partition, rows = totals.rows, "all of a snapshot is here; it is made durable");
         let prepared = self.meanwhile(prepare(self.groups.clone(), staged.import)).await?;
@@ -312,10 +330,12 @@ impl Session {
             Ok(received) => received,
             Err(fault) => return self.answer(refused(&fault)).await,
         };
+
         // The preparation took time, so the offer may no longer be acceptable.
         if let Some(answer) = self.check_offer(offer).await? {
             return self.answer(answer).await;
         }
+
         tracing::debug!(%partition, "a snapshot is durable; it takes the place of what the replica holds");
         let meta = SnapshotMeta { last_log_id: Some(offer.last), last_membership: offer.membership.clone() };
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(received) };
@@ -324,6 +344,7 @@ impl Session {
         let installing = Box::pin(group.raft().install_full_snapshot(vote, snapshot));
         let installed = self.meanwhile(installing).await?;
         let response = installed.map_err(|fatal| TransportError::Unreachable(format!("the replica has stopped: {fatal}")))?;
+
         count(&self.groups.snapshots().counts.installed, 1);
         tracing::info!(%partition, rows = totals.rows, bytes = totals.bytes, last = offer.last.index, "a snapshot was installed");
         self.answer(Down::Installed { vote: response.vote }).await

@@ -135,6 +135,7 @@ impl Group {
             timeline.clone(),
             parts.latency.clone(),
         );
+
         let read_index = Arc::new(ReadIndex {
             partition,
             replica,
@@ -149,6 +150,7 @@ impl Group {
             relayed_next: AtomicU64::new(0),
             voted_alone: false.into(),
         });
+
         let announce = move |leader| _ = parts.elected.send((partition, leader));
         let leadership = Leadership::follow(&raft, replica, parts.latency.clone(), announce);
         let shared = Arc::new(Shared {
@@ -168,6 +170,7 @@ impl Group {
             proposer,
             read_index,
         });
+
         let inner = Inner {
             divergence: Divergence::new(shared.log.clone()),
             elections: Elections::new(shared.clone()),
@@ -372,6 +375,7 @@ impl Group {
         let next = |index: Option<u64>| index.map_or(0, |index| index + 1);
         let nodes: BTreeMap<u64, NodeId> = metrics.membership_config.nodes().map(|(id, node)| (*id, NodeId(node.node))).collect();
         let last_next = next(metrics.last_log_index);
+
         let caught_up = metrics.replication.iter().flatten();
         let caught_up = caught_up.filter(|(_, matched)| next(matched.as_ref().map(|id| id.index)) >= last_next);
         GroupStatus {

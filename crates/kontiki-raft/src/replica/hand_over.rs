@@ -70,20 +70,24 @@ impl HandOver {
                 self.shared.partition
             )));
         };
+
         let fit = |node| fit(node) && !self.shared.disk.is_stalled(node);
         prepare.await;
         self.shared.quiescence.ensure_active().await;
+
         // Send a heartbeat to idle followers, so that a voter that is down is not chosen.
         let asked = Instant::now();
         self.shared.raft.trigger().heartbeat().await.map_err(|fatal| self.shared.stopped(&fatal))?;
         let close = self.close_target((&fit, turn), asked);
         self.within(TARGET_TIMEOUT, "no other voter that has caught up was heard", close).await??;
+
         let held = self.within(DRAIN_TIMEOUT, "what is under way was not committed", self.shared.proposer.hold()).await?;
         let complete = self.target((&fit, turn), asked, |now| length(now.last_log_index));
         let (to, term) = self.within(LAST_ENTRY_TIMEOUT, "no other voter had the last entry", complete).await??;
         self.shared.leadership.hands_over(term);
         self.shared.raft.trigger().transfer_leader(to).await.map_err(|fatal| self.shared.stopped(&fatal))?;
         let taken = self.within(TAKEOVER_TIMEOUT, "the new leader did not take over", self.taken_over(term)).await;
+
         // Wait until the new leader is known, so that redirects can name it.
         self.shared.settled().await;
         drop(held);

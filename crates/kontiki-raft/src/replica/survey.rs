@@ -52,12 +52,14 @@ impl Surveyor {
         if self.shared.reader.is_short(&survey, SHORT_KEYS_MAX.min(self.shared.disk.keys_per_survey_step())) {
             return Ok((queue_timeout, None));
         }
+
         let began = Instant::now();
         let limit = queue_timeout.map_or(Duration::MAX, |queue_timeout| queue_timeout.max(TIMEOUT_MIN));
         let late = |what| {
             let limit_ms = usize::try_from(limit.as_millis()).unwrap_or(usize::MAX);
             self.shared.outage().unwrap_or_else(|| overloaded(what, limit_ms))
         };
+
         let bytes = timeout(limit, self.memory_for(step, survey))
             .await
             .map_err(|_| late("the time in ms that a write waits for its ranges to be searched for deleted keys"))??;

@@ -192,9 +192,11 @@ mod tests {
             Up::Chunk { number: 5, from: "a".into(), to: "b".into(), crc: 77 },
             Up::Finish { totals },
         ];
+
         for up in ups {
             assert_eq!(Up::decode(&up.encode()), Ok(up));
         }
+
         let downs = [
             Down::Accept { next: 5, from: "a".into() },
             Down::Have { vote },
@@ -205,9 +207,11 @@ mod tests {
             Down::Installing,
             Down::Installed { vote },
         ];
+
         for down in downs {
             assert_eq!(Down::decode(&down.encode()), Ok(down));
         }
+
         assert!(Up::decode(b"\x01junk").is_err() && Down::decode(b"").is_err());
         assert_eq!((totals.chunks, totals.rows, totals.bytes), (2, 4, 110));
         assert_ne!(totals.digest, Totals::default().plus(1, 10, 8).plus(3, 100, 7).digest, "order counts");

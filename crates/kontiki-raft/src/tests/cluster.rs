@@ -22,6 +22,7 @@ async fn writes_are_read_everywhere_at_their_level() {
     let leader = cluster.leader().await;
     let written = leader.write(put("k", "v", None)).await.expect("writes");
     assert_eq!(get(&leader, &ReadLevel::Linearizable, "k").await.expect("reads"), Some("v".into()));
+
     let mut token = Token::default();
     token.observe(PARTITION, written.version);
     for group in cluster.running() {
@@ -33,9 +34,11 @@ async fn writes_are_read_everywhere_at_their_level() {
             assert!(matches!(error, CallError::Retry(Retry::NotLeader { .. })), "{error:?}");
         }
     }
+
     let snapshot = ReadLevel::Snapshot(written.version);
     leader.write(put("k", "later", None)).await.expect("writes");
     assert_eq!(get(&leader, &snapshot, "k").await.expect("reads"), Some("v".into()));
+
     // The partition's clock will not reach this version by itself, because the caller has to advance it. So the read must fail
     // with `VersionInFuture` before the caller's timeout.
     let ahead = Version(written.version.0 + (1_000 << 16));
@@ -43,6 +46,7 @@ async fn writes_are_read_everywhere_at_their_level() {
         let error = get(&group, &ReadLevel::Snapshot(ahead), "k").await.expect_err("the clock was not moved");
         assert!(matches!(error, CallError::Reject(Reject::VersionInFuture { .. })), "{error:?}");
     }
+
     leader.advance_clock(ahead).await.expect("moves");
     for group in cluster.running() {
         assert_eq!(get(&group, &ReadLevel::Snapshot(ahead), "k").await.expect("reads"), Some("later".into()));
@@ -111,21 +115,26 @@ async fn a_leader_that_is_cut_off_serves_no_linearizable_read() {
     old.write(put("k", "old", None)).await.expect("writes");
     let node = old.leader().expect("known");
     cluster.wires.cut(node, true);
+
     let others: Vec<Group> = cluster.running().filter(|group| group.replica() != old.replica()).collect();
     let mut watch = others[0].leadership();
     let new = tokio::time::timeout(WAIT, watch.wait_for(|leader| leader.is_some_and(|leader| leader != node))).await;
     let new = new.expect("in time").expect("open").expect("a leader");
     let new = others.iter().find(|group| cluster.nodes[cluster.place_of(group)].id == new).expect("one of the others");
+
     // A new leader accepts no write until a majority has replied to it once.
     let confirmed = new.read(&ReadLevel::Linearizable, &Read::Clock, WAIT).await;
     confirmed.expect("confirmed");
     new.write(put("k", "new", None)).await.expect("writes");
     assert!(get(&old, &ReadLevel::Linearizable, "k").await.is_err(), "the old leader must not answer");
+
     let refused = old.write(put("k", "lost", None)).await.expect_err("it has no followers");
     assert!(refused.to_string().contains("no majority of p"), "the caller is told what is wrong: {refused}");
+
     let stale = ReadLevel::BoundedStale { age_ms_max: 600_000 };
     assert_eq!(get(&old, &stale, "k").await.expect("answers in a minority"), Some("old".into()));
     assert!(get(&old, &ReadLevel::BoundedStale { age_ms_max: 0 }, "k").await.is_err(), "but not beyond its bound");
+
     cluster.wires.cut(node, false);
     let mut token = Token::default();
     token.observe(PARTITION, new.reader().clock());
@@ -139,16 +148,19 @@ async fn what_was_long_on_its_way_does_not_make_a_follower_look_fresh() {
     let cluster = Cluster::start().await;
     let bound = ReadLevel::BoundedStale { age_ms_max: 400 };
     cluster.write("k", "old").await;
+
     let leader = cluster.leader().await;
     let follower = cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
     let groups = cluster.groups(cluster.place_of(&follower));
     eventually("it is young", async || get(&follower, &bound, "k").await.is_ok_and(|value| value == Some("old".into()))).await;
     cluster.wires.keep();
+
     let is_append = |(to, message): &(NodeId, Envelope)| *to == groups.node() && message.kind == codec::kind::APPEND;
     eventually("a heartbeat is on its way", async || cluster.wires.kept().iter().any(is_append)).await;
     cluster.wires.cut(groups.node(), true);
     let late: Vec<_> = cluster.wires.kept().into_iter().filter(is_append).collect();
     cluster.write("k", "new").await;
+
     // From now on no read with a bound of 400 ms may return the old value.
     tokio::time::sleep(Duration::from_millis(400)).await;
     for (_, message) in late {
@@ -158,6 +170,7 @@ async fn what_was_long_on_its_way_does_not_make_a_follower_look_fresh() {
         let error = get(&follower, &bound, "k").await.expect_err("it cannot know what was written meanwhile");
         assert!(error.to_string().contains("ms stale"), "{error}");
     }
+
     cluster.wires.cut(groups.node(), false);
     eventually("it is young again", async || get(&follower, &bound, "k").await.is_ok_and(|value| value == Some("new".into())))
         .await;
@@ -329,6 +342,7 @@ async fn a_follower_that_lost_what_it_acknowledged_is_reported_and_harms_no_othe
 async fn messages_that_come_once_more_and_late_change_nothing() {
     let mut cluster = Cluster::start().await;
     cluster.wires.keep();
+
     for round in 0..3 {
         for number in 0..10 {
             cluster.write(&format!("k{number}"), &format!("{round}")).await;
@@ -341,12 +355,14 @@ async fn messages_that_come_once_more_and_late_change_nothing() {
         cluster.write("between", &format!("{round}")).await;
         cluster.open(at).await;
     }
+
     let last = cluster.write("last", "written").await.version;
     let messages = cluster.wires.kept();
     let kinds = [codec::kind::APPENDS, codec::kind::VOTE];
     for kind in kinds {
         assert!(messages.iter().any(|(_, message)| message.kind == kind), "no message of kind {kind} was sent");
     }
+
     // Replay the messages in their original order, then in reverse.
     for (to, message) in messages.iter().chain(messages.iter().rev()) {
         let at = cluster.nodes.iter().position(|node| node.id == *to).expect("one of the three");
@@ -357,6 +373,7 @@ async fn messages_that_come_once_more_and_late_change_nothing() {
         // A refusal is an acceptable reply too.
         drop(cluster.groups(at).receive(message.clone()).await);
     }
+
     for group in cluster.running() {
         assert!(group.status().fault.is_none(), "{:?}", group.status().fault);
         assert_eq!(get(&group, &seen(last), "last").await.expect("reads"), Some("written".into()));
@@ -374,15 +391,18 @@ async fn lose_what_was_acknowledged(cluster: &mut Cluster, leader: &Group) -> Op
     cluster.stop(at).await;
     let backup = cluster.nodes[at].copy();
     cluster.open(at).await;
+
     // The follower itself acknowledges an entry that the backup lacks.
     let written = leader.write(put("k", "new", None)).await.ok()?.version;
     assert_eq!(get(&cluster.group(at), &seen(written), "k").await.expect("there"), Some("new".into()));
+
     // Wait until the leader has the acknowledgement, because an unacknowledged entry does not count as lost.
     let replica = cluster.group(at).replica();
     eventually("it is acknowledged", async || !leader.is_leader() || leader.membership().lag(replica) == Some(0)).await;
     cluster.stop(at).await;
     cluster.nodes[at] = backup;
     cluster.open(at).await;
+
     let reported = async {
         loop {
             let status = leader.status();

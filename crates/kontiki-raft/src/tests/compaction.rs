@@ -30,6 +30,7 @@ async fn every_replica_trims_its_log_and_nothing_is_lost() {
     for i in 0..200 {
         leader.write(put(&format!("k{i}"), "v", None)).await.expect("writes");
     }
+
     eventually("all three have trimmed", async || cluster.running().all(|group| purged(&group) > 100)).await;
     for groups in cluster.groups.iter().flatten() {
         let stats = groups.log_stats();
@@ -41,13 +42,16 @@ async fn every_replica_trims_its_log_and_nothing_is_lost() {
         }
     }
     drop(leader);
+
     // Every engine loses all its unflushed data.
     for at in 0..3 {
         cluster.crash_keeping(at, 0).await;
     }
+
     for at in 0..3 {
         cluster.open(at).await;
     }
+
     let leader = cluster.leader().await;
     for i in 0..200 {
         assert_eq!(get(&leader, &ReadLevel::Linearizable, &format!("k{i}")).await.expect("reads"), Some("v".into()), "k{i}");
@@ -93,21 +97,25 @@ async fn a_follower_that_is_close_is_waited_for_and_one_that_is_silent_is_not() 
     let leader = cluster.leader().await;
     let behind = cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
     let node = cluster.nodes[cluster.place_of(&behind)].id;
+
     for i in 0..30 {
         leader.write(put(&format!("a{i}"), "v", None)).await.expect("writes");
     }
+
     let at = leader.write(put("k", "v", None)).await.expect("writes").version;
     get(&behind, &seen(at), "k").await.expect("it is there");
     let has = leader.status().last_next;
     cluster.wires.cut(node, true);
     let other = cluster.running().find(|group| group.replica() != leader.replica() && group.replica() != behind.replica());
     let other = other.expect("the third");
+
     // The log now exceeds the retention in total, but the isolated follower lacks fewer entries than the retention keeps.
     for i in 0..50 {
         leader.write(put(&format!("b{i}"), "v", None)).await.expect("two are enough");
     }
     eventually("the third trims by itself", async || purged(&other) >= has).await;
     assert!(purged(&leader) < has, "the leader keeps what the one that was just cut off lacks");
+
     // Once its lag exceeds the retention, the isolated follower has to catch up by a snapshot.
     for i in 0..80 {
         leader.write(put(&format!("c{i}"), "v", None)).await.expect("two are enough");
@@ -149,21 +157,25 @@ async fn an_idle_group_does_not_keep_the_log_from_being_recycled() {
     let idle = Descriptor { id: PartitionId(3), range: elsewhere, ..descriptor_on(1) };
     let idle = cluster.groups(0).create(idle).await.expect("creates");
     idle.initialize().await.expect("initialises");
+
     let led = |leader: &Option<NodeId>| leader.is_some();
     tokio::time::timeout(WAIT, idle.leadership().wait_for(led)).await.expect("in time").expect("runs");
     let mut one = put("idle", "v", None);
     one.ops = vec![Op::Put { key: key::internal(NamespaceId(9), b"idle"), value: "v".into() }];
     idle.write(one).await.expect("writes");
+
     let large = "x".repeat(256 * 1024);
     for _ in 0..80 {
         busy.write(put("k", &large, None)).await.expect("writes");
     }
+
     eventually("old segments go", async || {
         busy.write(put("k", &large, None)).await.expect("writes");
         cluster.groups(0).log_stats().size_bytes <= 6 << 20
     })
     .await;
     assert_eq!(cluster.groups(0).log_reader().footprint(PartitionId(3)), None, "the idle group was trimmed");
+
     let read = Read::Get { keys: vec![key::internal(NamespaceId(9), b"idle")] };
     let read = idle.read(&ReadLevel::Linearizable, &read, WAIT).await.expect("reads");
     assert!(matches!(&read.data, ReadData::Values(rows) if rows[0].is_some()), "{read:?}");

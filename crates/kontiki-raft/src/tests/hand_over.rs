@@ -63,6 +63,7 @@ impl Caller {
 async fn callers_are_sent_once_to_a_leader_that_serves() {
     let cluster = Cluster::start().await;
     cluster.leader().await;
+
     let groups = Arc::new(cluster.running().collect::<Vec<_>>());
     let stop = Arc::new(AtomicBool::new(false));
     let written = Arc::new(AtomicU64::new(0));
@@ -81,6 +82,7 @@ async fn callers_are_sent_once_to_a_leader_that_serves() {
             most
         });
     }
+
     for turn in 0..HAND_OVERS {
         let before = written.load(Ordering::Relaxed);
         let leader = cluster.leader().await;
@@ -92,11 +94,13 @@ async fn callers_are_sent_once_to_a_leader_that_serves() {
         };
         timeout(WAIT, goes_on).await.expect("writes go on");
     }
+
     stop.store(true, Ordering::Relaxed);
     while let Some(most) = callers.join_next().await {
         let most = most.expect("no caller was refused without a name");
         assert!(most <= REDIRECTS_MAX, "a caller was sent elsewhere {most} times in a row");
     }
+
     let last = cluster.leader().await;
     assert_eq!(get(&last, &ReadLevel::Linearizable, "k0").await.expect("reads"), Some("v".into()));
 }

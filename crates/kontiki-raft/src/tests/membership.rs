@@ -91,26 +91,32 @@ async fn a_dead_voter_is_replaced_in_one_joint_change() {
     let mut cluster = Cluster::start_with(3, LogRetention { every_ms: 5, ..LogRetention::default() }).await;
     let leader = cluster.leader().await;
     leader.write(put("before", "v", None)).await.expect("writes");
+
     let dead = cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
     let gone = dead.replica();
     let gone_at = cluster.place_of(&dead);
     drop(dead);
     cluster.crash(gone_at).await;
+
     let at = cluster.add_node(4).await;
     let new = cluster.join(&leader, at).await;
     cluster.add_learner(new, cluster.nodes[at].id).await;
     cluster.caught_up(new).await;
+
     let before = cluster.write("while it joins", "w").await.version;
     let add: BTreeSet<_> = [new].into();
     let remove: BTreeSet<_> = [gone].into();
     let memberships = memberships_of(&leader);
     cluster.on_leader("the change", async |leader| leader.change_voters(&add, &remove, leader.membership().seen).await).await;
+
     let now = cluster.leader().await.membership();
     assert!(!now.is_joint() && now.votes(new) && !now.votes(gone) && !now.nodes.contains_key(&gone), "{now:?}");
+
     // There are never two or four voters, because the replacement is one joint change that needs both majorities.
     let voters = |sets: &Vec<BTreeSet<u64>>| sets.iter().map(BTreeSet::len).collect::<Vec<_>>();
     let passed: Vec<_> = memberships.await.expect("followed").iter().map(voters).collect();
     assert!(passed.iter().all(|sizes| *sizes == [3] || *sizes == [3, 3]), "{passed:?}");
+
     // Another of the three original voters dies. The remaining one and the new voter form a majority and have all the data.
     let old = cluster.running().map(|group| group.replica()).find(|replica| *replica != leader.replica() && *replica != new);
     let old_at =
@@ -118,6 +124,7 @@ async fn a_dead_voter_is_replaced_in_one_joint_change() {
     cluster.crash(old_at).await;
     let written = cluster.write("after", "x").await.version;
     assert!(written > before);
+
     let newcomer = cluster.group(at);
     for (name, value) in [("before", "v"), ("while it joins", "w"), ("after", "x")] {
         assert_eq!(get(&newcomer, &seen(written), name).await.expect("reads"), Some(value.into()), "{name}");

@@ -38,10 +38,12 @@ async fn who_votes_is_read_from_the_end_of_the_log() {
     cluster.write("k", "v").await;
     let gone = cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
     begin_joint(&leader, &gone).await;
+
     let at = cluster.place_of(&leader);
     let leader_id = leader.replica();
     let gone_id = gone.replica();
     drop((leader, gone));
+
     // The entry need not be applied, because a joint membership takes effect as soon as it is in the log.
     cluster.crash_keeping(at, 0).await;
     let found = found(&cluster.nodes[at]);

@@ -35,6 +35,7 @@ fn open(dir: &TempDir) -> (GroupLog, StateMachine) {
     let (queue, writer, _spares) = log_queue(log, Arc::new(Threads));
     let exec = Arc::new(Threads);
     crate::Exec::spawn_log_writer(exec.as_ref(), writer).expect("a thread");
+
     let group_log = GroupLog::open(GROUP, queue, reader, recovered.groups.get(&GROUP)).expect("opens");
     let engine: Arc<dyn Engine> = MemoryEngine::new();
     let descriptor = Descriptor::new(GROUP, KeyRange::all(), &[NodeId(1)]);

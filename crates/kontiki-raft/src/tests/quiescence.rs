@@ -35,6 +35,7 @@ async fn an_idle_group_rests_and_answers_as_ever() {
     cluster.write("k", "v").await;
     let leader = all_rest(&cluster).await;
     let before = term(&leader);
+
     // Read for longer than any election would take. The reads must not wake any replica.
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(3) {
@@ -46,11 +47,13 @@ async fn an_idle_group_rests_and_answers_as_ever() {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     for rested_ms in [0, 800, 1600] {
         all_rest(&cluster).await;
         tokio::time::sleep(Duration::from_millis(rested_ms)).await;
         first_write(&leader).await;
     }
+
     assert_eq!(term(&leader), before, "there was no election meanwhile");
     all_rest(&cluster).await;
     assert!(leader.membership().answers.len() == 3, "all count as present while they rest");
@@ -115,6 +118,7 @@ async fn a_follower_that_was_away_disturbs_no_resting_replica() {
     let leader = all_rest(&cluster).await;
     let before = term(&leader);
     let away = (cluster.place_of(&leader) + 1) % 3;
+
     // Isolate the node twice, each time for longer than any election takes. Then restart it.
     let node = cluster.nodes[away].id;
     for writes in [true, false] {
@@ -130,6 +134,7 @@ async fn a_follower_that_was_away_disturbs_no_resting_replica() {
         cluster.wires.cut(node, false);
         all_rest(&cluster).await;
     }
+
     cluster.crash(away).await;
     cluster.open(away).await;
     let now = all_rest(&cluster).await;

@@ -82,24 +82,30 @@ async fn a_group_grows_from_one_to_three_voters_under_writes() {
             written
         }
     });
+
     for (replica, node) in [(second, NodeId(2)), (third, NodeId(3))] {
         cluster.add_learner(replica, node).await;
         cluster.caught_up(replica).await;
     }
+
     let add: BTreeSet<_> = [second, third].into();
     let voting = cluster
         .on_leader("the votes", async |leader| leader.change_voters(&add, &BTreeSet::new(), leader.membership().seen).await);
     voting.await;
     stop.cancel();
+
     let written = writer.await.expect("ran");
     for groups in cluster.groups.iter().flatten().skip(1) {
         assert!(groups.snapshot_stats().installed > 0, "a replica that was created empty begins with a snapshot");
     }
+
     let first = cluster.place_of(&leader);
     assert_eq!(first, 0);
+
     for group in cluster.running().collect::<Vec<_>>() {
         holds_everything(&cluster, &group, written).await;
     }
+
     // The original replica dies. The two new ones are voters and have all the data.
     drop(leader);
     cluster.crash_keeping(0, 0).await;
@@ -156,14 +162,17 @@ async fn a_line_that_breaks_is_taken_up_where_it_broke() {
         }
         vec![Some(message)]
     });
+
     cluster.add_learner(replica, NodeId(2)).await;
     cluster.caught_up(replica).await;
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
+
     let total = whole.lock().chunks;
     let stats = cluster.groups(1).snapshot_stats();
     assert!(total > 20, "a transfer of many chunks: {total}");
     assert_eq!(stats.received_chunks, total, "each chunk was staged once: it never began again");
     assert!(stats.failed > 2, "{stats:?}");
+
     let breaks = cluster.groups(0).snapshot_stats().failed;
     assert!(chunks.load(Ordering::SeqCst) <= total + breaks * 4, "at most a window of chunks is sent again after each break");
     assert_eq!(cluster.group(0).outgoing().floor(), None, "the view is let go when it is done");
@@ -210,11 +219,14 @@ async fn chunks_that_were_changed_repeated_exchanged_or_cut_do_no_harm() {
                 let _ = crc;
             }
         }
+
         vec![Some(message)]
     });
+
     cluster.add_learner(replica, NodeId(2)).await;
     cluster.caught_up(replica).await;
     assert!(seen_chunks.load(Ordering::SeqCst) > 16, "all of them happened");
+
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
     assert!(cluster.groups(1).snapshot_stats().failed >= 4, "{:?}", cluster.groups(1).snapshot_stats());
     assert!(cluster.running().all(|group| group.status().fault.is_none()), "no replica was harmed");
@@ -408,6 +420,7 @@ async fn caught_transfer(cluster: &Cluster, replica: ReplicaId) -> (Envelope, En
 async fn a_snapshot_for_a_replica_that_was_moved_away_meanwhile_changes_nothing() {
     let (cluster, replica) = lone_and_joining().await;
     let (offer, end) = caught_transfer(&cluster, replica).await;
+
     // Resume the transfer with all chunks staged, and remove the replica before `Finish` arrives.
     let (lines, messages) = tokio::sync::mpsc::channel(4);
     let messages =
@@ -416,14 +429,17 @@ async fn a_snapshot_for_a_replica_that_was_moved_away_meanwhile_changes_nothing(
     lines.send(offer.clone()).await.expect("listens");
     let accepted = answers.next().await.expect("an answer").expect("accepted");
     assert!(matches!(Down::decode(&accepted.payload), Ok(Down::Accept { next, .. }) if next > 0));
+
     cluster.groups(1).destroy(PARTITION, replica).await.expect("removed");
     lines.send(end).await.expect("listens");
     while let Some(answer) = answers.next().await {
         let installed = answer.is_ok_and(|answer| matches!(Down::decode(&answer.payload), Ok(Down::Installed { .. })));
         assert!(!installed, "there is nothing that it could be installed in");
     }
+
     let engine = cluster.nodes[1].engine.clone();
     assert!(kontiki_storage::machine::Machine::open(engine, PARTITION).expect("readable").is_none(), "nothing of it came back");
+
     // A repeated offer is refused because of its replica id, even if the node has a newer replica of the partition.
     let refusal = async || {
         let mut answers = cluster.groups(1).receive_snapshot(futures::stream::iter([offer.clone()]).boxed());
@@ -431,12 +447,15 @@ async fn a_snapshot_for_a_replica_that_was_moved_away_meanwhile_changes_nothing(
     };
     let why = refusal().await;
     assert!(why.contains("was removed from n2"), "{why}");
+
     cluster.wires.tamper(|message| vec![Some(message)]);
     cluster.wires.cut(NodeId(2), false);
     cluster.on_leader("the removal", async |leader| leader.remove_nodes(&[replica].into(), leader.membership().seen).await).await;
+
     let next = cluster.join(&cluster.leader().await, 1).await;
     let why = refusal().await;
     assert!(why.contains(&format!("meant for replica {replica}, n2 holds {next}")), "{why}");
+
     cluster.add_learner(next, NodeId(2)).await;
     cluster.caught_up(next).await;
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
@@ -447,6 +466,7 @@ async fn a_receiver_that_crashes_at_any_step_is_caught_up_in_the_end() {
     let (mut cluster, replica) = lone_and_joining().await;
     let messages = Arc::new(AtomicU64::new(0));
     let crash_at = Arc::new(AtomicU64::new(0));
+
     let counted = messages.clone();
     let at = crash_at.clone();
     let finished = Arc::new(AtomicU64::new(0));
@@ -459,6 +479,7 @@ async fn a_receiver_that_crashes_at_any_step_is_caught_up_in_the_end() {
         if number == at.load(Ordering::SeqCst) { vec![None] } else { vec![Some(message)] }
     });
     cluster.add_learner(replica, NodeId(2)).await;
+
     // Crash at the offer, at the first chunks, and in the middle. Each time the node restarts with nothing staged, and the
     // transfer starts over.
     for step in [0, 1, 2, 5, 11, 23] {
@@ -469,9 +490,11 @@ async fn a_receiver_that_crashes_at_any_step_is_caught_up_in_the_end() {
         let group = cluster.group(1);
         assert!(group.progress().applied().0.is_none() || finished.load(Ordering::SeqCst) > 0, "the old state or the new one");
     }
+
     crash_at.store(u64::MAX, Ordering::SeqCst);
     cluster.caught_up(replica).await;
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
+
     // Crash after the installation too, with nothing flushed since. The engine has stored the snapshot's last index (`floor`),
     // which allows the log to begin there.
     cluster.crash_keeping(1, 0).await;
@@ -513,34 +536,42 @@ async fn a_removed_replica_leaves_nothing_but_its_tombstone() {
     cluster.on_leader("the removal", async |leader| leader.remove_nodes(&[replica].into(), leader.membership().seen).await).await;
     let error = cluster.groups(1).destroy(PARTITION, ReplicaId(77)).await.expect_err("another one is here");
     assert!(error.to_string().contains("holds replica"), "{error}");
+
     let descriptor = cluster.group(1).descriptor().as_ref().clone();
     let reader = cluster.group(1).reader().clone();
     let keys = vec![user(&key(0))];
     let newest = reader.clock();
     let read = || reader.read(&Read::Get { keys: keys.clone() }, Some(newest));
     assert!(matches!(read().expect("still here").data, ReadData::Values(rows) if rows[0].is_some()));
+
     cluster.nodes[1].uninstallable.store(true, Ordering::SeqCst);
     cluster.groups(1).destroy(PARTITION, replica).await.expect_err("the disk takes nothing");
     assert!(cluster.groups(1).get(PARTITION).is_some(), "what could not be removed is found again");
+
     cluster.nodes[1].uninstallable.store(false, Ordering::SeqCst);
     cluster.groups(1).destroy(PARTITION, replica).await.expect("removed");
     let gone = read().expect_err("a key that exists must not be called absent");
     assert!(matches!(gone, CallError::Retry(Retry::UnknownPartition { .. })), "{gone}");
+
     cluster.groups(1).destroy(PARTITION, replica).await.expect("once more does nothing");
     assert!(cluster.groups(1).get(PARTITION).is_none());
     assert!(cluster.groups(1).log_reader().footprint(PARTITION).is_none(), "the log has forgotten it");
+
     let error = cluster.groups(1).create_empty(descriptor.clone(), replica).await.err().expect("never again");
     assert!(error.to_string().contains("was removed"), "{error}");
     let late = cluster.group(0).raft().clone();
     drop(late);
+
     let message = Envelope { kind: kind::VOTE, ..crate::tests::cluster::envelope(NodeId(1), ReplicaId(1), NodeId(2), replica) };
     let refused = cluster.groups(1).receive(message).await.expect_err("refused");
     let removed = crate::Refusal::RemovedReplica;
     assert!(matches!(refused, crate::TransportError::Rejected { refusal, .. } if refusal == removed), "{refused}");
+
     // A newer replica of the same partition can be created, even after a restart.
     cluster.stop(1).await;
     cluster.open(1).await;
     assert!(cluster.groups(1).get(PARTITION).is_none());
+
     let next = ReplicaId(replica.0 + 1);
     cluster.groups(1).create_empty(descriptor, next).await.expect("a newer one");
     cluster.add_learner(next, NodeId(2)).await;

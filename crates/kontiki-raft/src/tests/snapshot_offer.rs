@@ -52,32 +52,40 @@ async fn what_a_receiver_does_not_want_it_refuses_by_name() {
     let (cluster, replica) = lone_and_joining().await;
     let offer = caught_offer(&cluster, replica).await;
     assert!(matches!(answer_to(&cluster, offer.clone()).await, Down::Accept { next: 0, .. }), "as it is, it is wanted");
+
     let refused = async |message: Envelope| match answer_to(&cluster, message).await {
         Down::Refused { why } => why,
         other => panic!("not refused: {other:?}"),
     };
     let why = refused(changed(&offer, |_, header| header.descriptor.epoch.conf -= 1)).await;
     assert!(why.contains("its epoch is"), "{why}");
+
     let why = refused(changed(&offer, |_, header| header.descriptor.epoch.bounds -= 1)).await;
     assert!(why.contains("its epoch is"), "the bounds have changed since: {why}");
     let why = refused(changed(&offer, |_, header| header.applied_index += 1)).await;
     assert!(why.contains("its header says otherwise"), "{why}");
+
     let why = refused(changed(&offer, |vote, _| vote.committed = false)).await;
     assert!(why.contains("cannot know"), "{why}");
+
     let other = PartitionId(9);
     let why = refused(changed(&offer, |_, header| header.descriptor.id = other)).await;
     assert!(why.contains("it is of p9"), "{why}");
+
     // Another partition on this node holds a part of the range.
     let elsewhere = Descriptor::new(other, KeyRange::namespace(NamespaceId(9)), &[NodeId(2)]);
     cluster.groups(1).create(elsewhere).await.expect("beside it");
     let why = refused(changed(&offer, |_, header| header.descriptor.range = KeyRange::all())).await;
     assert!(why.contains("overlaps that of p9"), "{why}");
+
     let cut = Envelope { payload: offer.payload.slice(..offer.payload.len() - 3), ..offer.clone() };
     let mut answers = cluster.groups(1).receive_snapshot(futures::stream::iter([cut]).boxed());
     assert!(answers.next().await.expect("an answer").is_err(), "an offer that does not parse");
+
     let stranger = Envelope { to_replica: ReplicaId(99), ..offer.clone() };
     let mut answers = cluster.groups(1).receive_snapshot(futures::stream::iter([stranger]).boxed());
     assert!(answers.next().await.expect("an answer").is_err(), "for another replica");
+
     // The sender is a deposed leader, and the receiver knows of a newer one.
     let older = changed(&offer, |vote, _| vote.leader_id.term = 0);
     let knows = async || matches!(answer_to(&cluster, older.clone()).await, Down::HigherVote { vote } if vote.leader_id.term > 0);
@@ -92,19 +100,23 @@ async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
     let offer = caught_offer(&cluster, replica).await;
     cluster.wires.tamper(|message| vec![Some(message)]);
     cluster.caught_up(replica).await;
+
     let add: BTreeSet<_> = [replica].into();
     let voting = cluster
         .on_leader("the vote", async |leader| leader.change_voters(&add, &BTreeSet::new(), leader.membership().seen).await);
     voting.await;
+
     let leader = cluster.group(0);
     let follower = cluster.group(1);
     let way = (NodeId(2), NodeId(1), Part::Answers);
     cluster.wires.hold(way, true);
+
     let before = follower.status().last_next;
     let writing = tokio::spawn({
         let leader = leader.clone();
         async move { leader.write(put("late", "v", None)).await }
     });
+
     eventually("the entry is there", async || follower.status().last_next > before).await;
     let Up::Offer { id, vote, membership, header, must_restart, .. } = peek(&offer) else { panic!("an offer") };
     let last = LogId { leader_id: vote.leader_id, index: follower.status().last_next - 1 };
@@ -112,10 +124,12 @@ async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
     header.descriptor = Descriptor::clone(&follower.descriptor());
     header.applied_index = last.index;
     header.position = Some(codec::encode_log_id(&last));
+
     let asked = Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };
     let answer = answer_to(&cluster, Envelope { payload: asked.encode(), ..offer }).await;
     assert!(matches!(answer, Down::Have { .. }), "{answer:?}");
     assert!(follower.progress().applied().0 < Some(last), "no majority has acknowledged it, so that it cannot be applied");
+
     cluster.wires.hold(way, false);
     writing.await.expect("ends").expect("written");
 }

@@ -48,12 +48,15 @@ async fn range_deletes_take_turns_when_their_keys_do_not_fit_in_memory_together(
     let cluster = Cluster::start_patient().await;
     let leader = cluster.leader().await;
     cluster.groups(cluster.place_of(&leader)).limit_range_memory(1);
+
     for first in ["a", "b"] {
         let puts = (0..200).map(|number| Op::Put { key: user(&format!("{first}{number}")), value: "v".into() });
         leader.write(write_of(puts.collect())).await.expect("puts");
     }
+
     let delete = |start, end| write_of(vec![Op::DeleteRange { start: user(start), end: user(end) }]);
     let paused = leader.shared().proposer.hold().await;
+
     // The first delete keeps its memory reservation while it is queued.
     let mut first = pin!(leader.write(delete("a", "b")));
     let waits_for_memory = async || {
@@ -66,6 +69,7 @@ async fn range_deletes_take_turns_when_their_keys_do_not_fit_in_memory_together(
         () = eventually("the second delete waits for memory", waits_for_memory) => {}
     }
     drop(paused);
+
     for deleted in [first.await, leader.write(delete("b", "c")).await] {
         assert_eq!(deleted.expect("deletes").results, [OpResult::DeletedRange { count: 200, resume: None }]);
     }

@@ -25,6 +25,7 @@ async fn start(level: Level, voters: &[&[u64]]) -> (Cluster, Vec<Group>) {
     for id in 1..=3 {
         cluster.add_node(id).await;
     }
+
     for (id, voters) in (10..).zip(voters) {
         let range = KeyRange::new(user(&id.to_string()), user(&(id + 1).to_string()));
         let descriptor = Descriptor::new(PartitionId(id), range, &voters.iter().copied().map(NodeId).collect::<Vec<_>>());
@@ -32,10 +33,12 @@ async fn start(level: Level, voters: &[&[u64]]) -> (Cluster, Vec<Group>) {
             cluster.groups(*voter as usize - 1).create(descriptor.clone()).await.expect("creates");
         }
     }
+
     let leaders = cluster.groups(0).all();
     try_join_all(leaders.iter().map(Group::initialize)).await.expect("initialises");
     eventually("all lead", async || leaders.iter().all(Group::is_leader)).await;
     write_and_read(&leaders, "first").await;
+
     let is_complete = |group: &Group| group.status().caught_up.len() == group.status().voters.len();
     eventually("all followers have it", async || leaders.iter().all(is_complete)).await;
     cluster.wires.keep();

@@ -152,10 +152,12 @@ impl CatchUp {
             if let Some(next) = group.outgoing().floor() {
                 need(next, true);
             }
+
             for (replica, node) in members.nodes.iter().filter(|(replica, _)| **replica != group.replica()) {
                 let key = (group.partition(), *replica);
                 let known = before.get(&key).copied();
                 let is_absent = absent.contains(node);
+
                 // Only a leader knows a replica's progress, and a new leader knows it only after that replica has replied.
                 let assumed = known.map(|known| known.next).filter(|_| is_absent || group.is_leader());
                 let next = group.acknowledged().next_of(*replica, term).or(assumed).or(is_absent.then_some(first));
@@ -168,6 +170,7 @@ impl CatchUp {
                 }
             }
         }
+
         // Keep the records of absent replicas. Otherwise a replica whose `away_max` has run out would look newly absent, and the
         // log would be kept for it again.
         for (key, lagging) in before.into_iter().filter(|(_, lagging)| absent.contains(&lagging.node)) {

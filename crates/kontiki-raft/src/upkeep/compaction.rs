@@ -101,6 +101,7 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
     let mut trims = plan(groups, &logs, retention, &BTreeMap::new());
     let holds = catch_up.holds(groups, retention, &trims).await;
     groups.laggards().lock().raised_bytes = holds.as_ref().map(|holds| holds.node_bytes);
+
     if let Some(Holds { floors, node_bytes }) = holds {
         // Plan again with the raised size limit, so that the segments kept for one group do not make all other groups trim at
         // every check.
@@ -108,11 +109,13 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
     }
     drop(logs);
     ages.keep_only(groups);
+
     let resume_within = groups.snapshots().options.resume_within();
     for group in groups.all() {
         group.outgoing().sweep(resume_within);
         group.incoming().sweep(resume_within).into_iter().for_each(|staged| discard(groups.exec(), staged));
     }
+
     for trimmed in trim(groups, trims).await {
         match trimmed {
             Ok(()) => groups.note_trim(),
@@ -129,10 +132,12 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
     let oldest = logs.iter().map(|kept| kept.footprint.segment).fold(newest, u64::min);
     let pressure = Pressure { size_bytes: log.needed_bytes(), segments: (oldest, newest) };
     let mut due = Vec::new();
+
     for Kept { group, footprint: kept, old } in logs {
         let partition = group.partition();
         let tail = || log.tail_start(partition, retention.bytes_per_group / KEEP_FRACTION).unwrap_or(kept.first);
         let wanted = wanted(retention, pressure, kept, *old, tail).min(floors.get(&partition).copied().unwrap_or(u64::MAX));
+
         // A joining replica must start from a snapshot. The leader that added it trimmed its own log to force that, but
         // this replica may have become the leader since. A founding member that is opened only after a split must start
         // from a snapshot too.
@@ -145,11 +150,13 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
         if wanted.max(least) <= kept.first {
             continue;
         }
+
         let upto = wanted.min(needed_from(group, retention, pressure, groups.transfer_floor(partition)));
         // A split's new partition (child) is first unopened, and then open without a committed entry. Check for the first state
         // now and for the second afterwards, so that no child is missed.
         due.push((group, kept, upto, least, group.progress().has_unopened_child()));
     }
+
     let unconfirmed = unconfirmed_children(groups);
     let mut trims = Vec::new();
     for (group, kept, upto, least, has_unopened_child) in due {

@@ -66,9 +66,11 @@ async fn campaign(group: &Group, leader: u64, vote: Vote) {
         // Revoke the leader's lease at every attempt, because its last messages may have been processed since the first
         // attempt.
         group.elections().lease.end();
+
         // This request makes openraft revoke the leader's lease. It has no other effect, because it names another
         // replica as the transfer target.
         let no_lease = TransferRequest::new(vote, leader, None);
+
         // Stagger the campaigns, or the replicas would compete with each other.
         let is_next = tried >= group.elections().turn();
         let raft = group.raft();
@@ -83,6 +85,7 @@ async fn campaign(group: &Group, leader: u64, vote: Vote) {
             }
             Ok::<_, Fatal<TypeConfig>>(now)
         };
+
         match told.await {
             Ok(now) => before = now,
             // The replica was shut down.
@@ -125,11 +128,13 @@ mod tests {
         for other_lags in [false, true] {
             let mut cluster = Cluster::start_patient().await;
             cluster.write("first", "entry").await;
+
             let leader = cluster.leader().await;
             let at = cluster.place_of(&leader);
             let dead = leader.node();
             let term = leader.status().term;
             let followers = || cluster.running().filter(|group| group.node() != dead);
+
             // Choose the follower with the higher replica id, because its vote ranks higher within a term.
             let refused = followers().max_by_key(|group| group.replica()).expect("two others");
             let other = followers().min_by_key(|group| group.replica()).expect("two others");
@@ -137,9 +142,11 @@ mod tests {
             if other_lags {
                 cluster.wires.part(dead, other.node());
             }
+
             cluster.write("before", "it died").await;
             drop(leader);
             cluster.crash(at).await;
+
             // The other follower still honours the leader's lease and rejects the vote request.
             refused.raft().trigger().elect(false).await.expect("it runs");
             eventually("it stands", async || refused.status().term > term && refused.leader().is_none()).await;

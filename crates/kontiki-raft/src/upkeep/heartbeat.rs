@@ -74,6 +74,7 @@ impl Groups {
                 wake_if_needed(&group, &self.config().options, in_time);
                 continue;
             }
+
             let idle = idle_followers(&group, &self.config().options, &gone);
             give_way(&group, &self.config().options, idle.is_some());
             let Some(followers) = idle else {
@@ -84,6 +85,7 @@ impl Groups {
                 idle_on.entry(node).or_default().push((group.clone(), idle));
             }
         }
+
         let mut nodes = self.heartbeats().followers.lock();
         // A node that is sent no heartbeat in this round does not count as unresponsive.
         nodes.iter_mut().filter(|(node, _)| !idle_on.contains_key(node)).for_each(|(_, node)| node.silent_since = None);
@@ -112,6 +114,7 @@ impl Groups {
                 Err(_) => node.silent_since.or(Some(sent_at)),
             };
         }
+
         match answer {
             Ok((HeartbeatReply { awake, .. }, _)) => {
                 let awake: BTreeSet<u32> = awake.into_iter().collect();
@@ -184,8 +187,10 @@ fn idle_followers(group: &Group, options: &RaftOptions, gone: &BTreeSet<NodeId>)
     if group.quiescence().idle_for(last) < Duration::from_millis(options.rest_after_ms) {
         return None;
     }
+
     let there = followers.iter().filter(|(_, node)| !gone.contains(node));
     group.quiescence().quiesce_with(there.map(|(replica, _)| *replica), options.silent_after());
+
     let idle = |follower| IdleGroup {
         partition: group.partition(),
         leader: group.replica(),

@@ -53,15 +53,18 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 /// Compacts one range, if any is due.
 async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     let horizons = groups.engine().horizons();
+
     // Look for more tombstone ranges only while none is due for compaction, so that newly found ranges do not displace waiting
     // ones.
     if horizons.due_sweep().is_none() && horizons.is_probe_due() {
         let engine = groups.engine().clone();
         try_blocking(groups.exec(), REMOVING, move || engine.horizons().probe(&*engine)).await?;
     }
+
     if horizons.due_sweep().is_none() {
         return Ok(());
     }
+
     // Flush first, because compactions use only durable horizons. An engine snapshot that is created before the flush finishes
     // still pins the old horizons, so check again afterwards.
     groups.flush().await?;
@@ -74,6 +77,7 @@ async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
         compacted.inspect_err(|fault| groups.note_fault(fault))?;
         groups.note_reclaim();
     }
+
     horizons.swept(&sweep);
     tracing::debug!("a range with many deleted keys was rewritten");
     Ok(())

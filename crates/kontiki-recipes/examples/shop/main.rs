@@ -115,6 +115,7 @@ async fn run() -> Result<(), JobError> {
     let [name, grpc, http, store @ ..] = &words[..] else {
         return Err("usage: shop NAME GRPC_ADDRESS HTTP_ADDRESS STORE_ADDRESS...".into());
     };
+
     let client = Client::connect(store).await?;
     let grpc_port = TcpListener::bind(grpc).await?;
     let http_port = TcpListener::bind(http).await?;
@@ -128,6 +129,7 @@ async fn run() -> Result<(), JobError> {
         tills: registry.channel("till").await?,
         client,
     };
+
     let _till = registry.register("till", Instance::at(grpc)).await?;
     let _page = registry.register("shop-page", Instance::at(http)).await?;
     tokio::try_join!(

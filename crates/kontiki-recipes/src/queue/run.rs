@@ -45,6 +45,7 @@ impl Run {
             },
             Err(error) => error,
         };
+
         let value = self.stored.failed(&error);
         let is_dead = job.failures.saturating_add(1) >= self.attempts;
         let count = if is_dead {
@@ -52,6 +53,7 @@ impl Run {
         } else {
             WriteBatch::new().put(key.clone(), value)
         };
+
         match self.write(count).await {
             Ok(()) => tracing::warn!(number = %job.number, is_dead, error, "a job has failed"),
             // There are two possible causes. An earlier attempt to record this failure or to complete the job was applied, but

@@ -48,9 +48,11 @@ impl Worker {
         let lease = self.client.new_lease(self.keys.crew(), self.ttl);
         let join = WriteBatch::new().put_with(&lease, self.keys.worker(&lease.id().to_string()), "");
         let (_lease_guard, _) = LeaseGuard::begin(&self.client, lease.clone(), join).await?;
+
         // Start the watch before reading any lane, so that no job is missed between the read and the watch.
         let mut pushes = self.client.watch(WatchOptions::prefix(self.keys.jobs()).keys_only().without_deletes().newest_only());
         next_update(&mut pushes).await?;
+
         let mut crew = Mirror::new(&self.client, WatchOptions::prefix(self.keys.crew()));
         let mut scheduler = Scheduler::new(self.keys.clone(), lease.clone());
         let mut in_doubt = pin!(lease.in_doubt());
@@ -63,9 +65,11 @@ impl Worker {
             if claims.is_empty() {
                 claims.extend(scheduler.claims_to_write().map(|batch| self.claim(batch)));
             }
+
             for (claimed, from) in scheduler.begin_reads() {
                 reads.push(self.read(claimed, from));
             }
+
             while runs.len() < self.concurrency
                 && let Some(((lane, claim), stored)) = scheduler.begin_run()
             {
@@ -78,6 +82,7 @@ impl Worker {
                     (run.settle(result).await, run)
                 });
             }
+
             tokio::select! {
                 biased;
                 () = &mut in_doubt => return Err(lanes_lost("no lease renewal was answered within the TTL")),

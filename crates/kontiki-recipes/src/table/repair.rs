@@ -109,6 +109,7 @@ impl<'a> Comparison<'a> {
                 Err(_) => found.push(mismatch(MismatchKind::Invalid, Bytes::new())),
             }
         }
+
         let mut entries = Fetcher::new(expected);
         while let Some((mismatch, entry)) = entries.next(&mut source).await? {
             match entry.map(|entry| self.table.target(&entry)) {
@@ -117,6 +118,7 @@ impl<'a> Comparison<'a> {
                 None => found.push(mismatch),
             }
         }
+
         let mut owners = Fetcher::new(taken);
         while let Some((mut mismatch, owner)) = owners.next(&mut source).await? {
             if owner.is_some_and(|owner| self.table.confirms(self.index, &owner, &mismatch.entry_key)) {
@@ -171,6 +173,7 @@ impl RawTable {
                     }
                 }
             }
+
             first_error.map_or(Ok(corrected), Err)
         })
     }
@@ -188,6 +191,7 @@ impl RawTable {
                 self.put_schema(tx, &admitted.schema);
             }
         }
+
         let RawMismatch { kind, row_key, entry_key } = mismatch;
         if *kind == MismatchKind::Stale {
             let is_stale = tx.get(entry_key.clone()).await?.is_some() && self.owner_in(tx, index, entry_key).await?.is_none();
@@ -196,10 +200,12 @@ impl RawTable {
             }
             return Ok(is_stale);
         }
+
         let Some(row) = tx.get(row_key.clone()).await? else { return Ok(false) };
         if !self.storable_entries(index, row_key, &row.value)?.contains(entry_key) {
             return Ok(false);
         }
+
         match self.owner_in(tx, index, entry_key).await? {
             Some(owner) if owner.key == row_key => Ok(false),
             Some(owner) => Err(self.duplicate(index, row_key, &owner.key)),

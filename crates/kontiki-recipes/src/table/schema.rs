@@ -111,6 +111,7 @@ impl RawTable {
             );
             return Err(Error::with_source(ErrorKind::Invalid, why, SchemaError::Outdated));
         }
+
         let maintained: BTreeMap<_, _> =
             self.seal().iter().filter_map(|index| Some((index.name.clone(), schema.listed(index)?))).collect();
         let lacking = schema.indexes.iter().find(|(name, _)| !maintained.contains_key(*name));
@@ -122,6 +123,7 @@ impl RawTable {
             );
             return Err(Reject::invalid(why).into());
         }
+
         let is_changed = lacking.is_some();
         schema.indexes = maintained;
         Ok(Admitted { schema, is_changed })

@@ -190,6 +190,7 @@ impl Upgrade<'_> {
                 return Ok(Step::Finished);
             }
         };
+
         let (page, next) = self.page(start.max(position.next.clone()), end.clone()).await?;
         if let Some(first) = page.first().filter(|_| self.conflicts >= CONFLICTS_MAX) {
             let contended = Some(crc32fast::hash(&if in_rows { first.key.clone() } else { table.target(first) }));
@@ -198,10 +199,12 @@ impl Upgrade<'_> {
                 return Ok(Step::PausedWriters);
             }
         }
+
         if let Some(index) = index {
             self.sweep(tx, index, page).await?;
             return Ok(Step::Advanced(Position { next, ..position }, 0));
         }
+
         let rewritten = self.rewrite(tx, page, &position.changed_until).await?;
         position.changed_until = position.changed_until.max(next.clone());
         position.next = if next < end { next } else { Bytes::new() };

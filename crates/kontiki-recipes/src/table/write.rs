@@ -55,12 +55,15 @@ impl RawTable {
                 );
                 return Err(self.invalid(&key, &why));
             }
+
             if let Some(version) = self.version()?.filter(|_| tx.is_none() && self.seal().is_empty()) {
                 return self.client.transact(async |tx| self.overwrite(tx, version, &key, &value, expiry).await).await;
             }
+
             if !self.writes_blindly()? {
                 return self.replace(tx, key, Some(value), expiry).await.map(drop);
             }
+
             let Some(tx) = tx else { return self.client.write(expiry.batch(key, value)).await.map(drop) };
             expiry.put_in(tx, key, value);
             Ok(())

@@ -243,6 +243,7 @@ impl EtcdOptions {
             ("compact_after", self.compact_after),
             ("token_ttl", Some(self.token_ttl)),
         ];
+
         let numbers: Vec<_> = self.version.split('.').collect();
         let is_number = |number: &&str| (1..=4).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit());
         let is_origin = |origin: &str| origin.split_once("://").is_some_and(|(_, host)| !host.is_empty() && !host.contains('/'));

@@ -180,13 +180,16 @@ impl NodeOptions {
         if self.data_dir.as_os_str().is_empty() {
             return Err(config("data_dir is not set; give the directory that holds this node's data"));
         }
+
         if self.node_id.0 == 0 {
             return Err(config("node_id is 0; node ids start at 1"));
         }
+
         if self.cluster_name.len() > CLUSTER_NAME_BYTES_MAX {
             let length = self.cluster_name.len();
             return Err(config(format!("cluster_name has {length} bytes; give it at most {CLUSTER_NAME_BYTES_MAX}")));
         }
+
         self.check_addresses()?;
         self.check_members()?;
         self.check_place()?;
@@ -197,6 +200,7 @@ impl NodeOptions {
             let newest = Level::NEWEST;
             return Err(config(format!("level_max is {}; this program knows the levels {first} to {newest}", self.level_max)));
         }
+
         self.security.check()?;
         self.etcd.check(self.security.has_credentials())?;
         self.log_retention.check()?;
@@ -213,6 +217,7 @@ impl NodeOptions {
                 return Err(config(format!("listen and http_listen are both {http}; give HTTP a port of its own")));
             }
         }
+
         let listens = self.etcd.listens();
         for (at, &(etcd, kind)) in listens.iter().enumerate() {
             let option = kind.option();
@@ -224,6 +229,7 @@ impl NodeOptions {
                 return Err(config(format!("{option} has {etcd} twice; give each address once")));
             }
         }
+
         self.etcd.advertised().try_for_each(|(addr, _)| reachable("etcd.advertise", addr))?;
         if let Some(advertise) = &self.advertise {
             reachable("advertise", advertise)?;
@@ -233,6 +239,7 @@ impl NodeOptions {
                 self.listen
             )));
         }
+
         if listen_port == 0 && self.members.len() > 1 {
             return Err(config(format!(
                 "listen is {}, any free port, but the other members must know the port; set listen to this node's member address",
@@ -246,9 +253,11 @@ impl NodeOptions {
         if self.members.is_empty() {
             return Ok(());
         }
+
         if self.members.len() > NODES_MAX {
             return Err(config(format!("members lists {} nodes, the limit is {NODES_MAX}", self.members.len())));
         }
+
         let mut ids = BTreeSet::new();
         let mut addresses = BTreeSet::new();
         for (id, address) in &self.members {
@@ -263,6 +272,7 @@ impl NodeOptions {
                 return Err(config(format!("members lists the address {address} twice; each node has its own")));
             }
         }
+
         if !ids.contains(&self.node_id) {
             let listed: Vec<_> = ids.iter().map(NodeId::to_string).collect();
             let own = self.node_id;
@@ -302,9 +312,11 @@ impl NodeOptions {
             let most = PARTITIONS_MAX - 1;
             return Err(config(format!("partitions is {wanted}; give 1 to {most} (one more is the system's own)")));
         }
+
         if self.boundaries.is_empty() {
             return Ok(());
         }
+
         let parts = self.boundaries.len() + 1;
         if parts >= PARTITIONS_MAX as usize {
             return Err(config(format!("boundaries cut the keys into {parts} partitions, the limit is {}", PARTITIONS_MAX - 1)));
@@ -312,9 +324,11 @@ impl NodeOptions {
         if wanted != 1 && wanted as usize != parts {
             return Err(config(format!("partitions is {wanted}, but boundaries make {parts}; give only one of the two")));
         }
+
         for boundary in &self.boundaries {
             limits::check_user_key(boundary).map_err(|reject| config(format!("a boundary is not a valid key: {reject}")))?;
         }
+
         if let Some(pair) = self.boundaries.windows(2).find(|pair| pair[0] >= pair[1]) {
             let first = kontiki_types::key::display(&pair[0]);
             let second = kontiki_types::key::display(&pair[1]);

@@ -85,16 +85,19 @@ impl<'a> Repartitioner<'a> {
             let why = format!("the cluster has {count} partitions, the limit is {PARTITIONS_MAX}; merge two first");
             return Err(Reject::invalid(why).into());
         }
+
         let above_all = held.map.partitions.iter().map(|known| PartitionId(known.id.0 + 1)).max();
         let child = held.partitioning.next.max(above_all).unwrap_or_default();
         let split = Split { epoch: parent.epoch, at, child_is_left, child, first };
         split.halves(parent)?;
         let records_reasons = self.this.level().allows(Level::FEW_PARTITIONS);
         self.take_id(child, if records_reasons { reason_records(&held, &split.at, reason) } else { Vec::new() }).await?;
+
         let reason = reason.name();
         let Reply::Split(halves) = self.step(parent, step(split)).await? else { return Err(mixed_up()) };
         self.this.metrics().partitions().split(reason);
         tracing::info!(parent = %halves[0].id, child = %child, keys = %halves[1].range, reason, "a partition was split");
+
         let mut halves = Vec::from(*halves);
         self.record(&halves).await?;
         halves.sort_by(|a, b| a.range.start.cmp(&b.range.start));
@@ -126,16 +129,19 @@ impl<'a> Repartitioner<'a> {
         if left.range.end != right.range.start || !is_beside(left, right) || !is_beside(right, left) {
             return Err(CallError::unavailable(format!("{} and {} are not neighbours on the same nodes", left.id, right.id)));
         }
+
         let (_turn, held) = self.turn(&[left, right]).await?;
         if keeps_manual_splits && held.partitioning.cuts.contains(&right.range.start) {
             return Err(CallError::unavailable("a user has requested this split key meanwhile"));
         }
+
         // Until the first split, the next partition id is derived from the highest id in the map. Record it now, so that the
         // absorbed partition's id is not reused.
         if let Some(highest) = held.map.partitions.iter().map(|known| known.id).max().filter(|_| held.partitioning.next.is_none())
         {
             self.take_id(highest, Vec::new()).await?;
         }
+
         // This flush also shortens the second flush, during which the right partition is paused.
         self.flush_all(left, None).await?;
         self.check_no_leftovers(&held.map, left, right).await?;
@@ -145,6 +151,7 @@ impl<'a> Repartitioner<'a> {
             Ok(joint) => joint,
             Err(error) => self.give_up(right, seal).await?.ok_or(error)?,
         };
+
         self.this.metrics().partitions().merge("merged");
         tracing::info!(left = %left.id, right = %right.id, keys = %joint.range, "two partitions were merged");
         self.record(std::slice::from_ref(&joint)).await?;

@@ -46,6 +46,7 @@ pub(crate) async fn run(this: ThisNode) {
     let mut tick_count = 0;
     let mut counts = BTreeMap::new();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         tokio::select! {
             biased;
@@ -79,6 +80,7 @@ fn due_jobs(
     let now_ms = group.turn_led_time().filter(|_| group.reader().seal().is_none());
     let mut due = BTreeMap::<_, Vec<_>>::new();
     this.metrics().leases().stood.inc_by(group.take_time_stood().as_secs_f64());
+
     let expiry = group.reader().ends();
     let mut table = expiry.lock();
     let Some(now_ms) = now_ms else {
@@ -91,6 +93,7 @@ fn due_jobs(
         }
         return due;
     };
+
     counts.insert(group.partition(), table.lease_count());
     let has_expired_at = |ms| table.over(ms).next().is_some() || table.timed_over(ms).next().is_some();
     let record_every = if is_new || has_expired_at(now_ms + RECORD_EVERY_MS) { RECORD_NEAR_EVERY_MS } else { RECORD_EVERY_MS };
@@ -100,6 +103,7 @@ fn due_jobs(
         (Job::Walk, table.needs_walk(now_ms + PRELOAD_BEFORE_MS)),
     ];
     due.extend(wanted.into_iter().filter(|(_, is_due)| *is_due).map(|(job, _)| (job, Vec::new())));
+
     let mut remotes = Vec::new();
     if checks_remote {
         // The same job deletes keys left behind by an earlier lease with the same id.
@@ -107,6 +111,7 @@ fn due_jobs(
         remotes.extend(table.guests());
     }
     drop(table);
+
     let map = this.map_copy().current();
     remotes
         .into_iter()

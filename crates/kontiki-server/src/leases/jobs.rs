@@ -146,16 +146,19 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
         if leases.is_empty() && keys.is_empty() {
             break;
         }
+
         let asked_for_keys = !keys.is_empty();
         let (leases, keys) = deleter.delete(group, &EndStep::Expire { leases, keys }).await?;
         let late = earliest.filter(|_| leases > 0).map(|(deadline, _)| Duration::from_millis(now_ms - deadline));
         this.metrics().leases().expired(leases, keys, late);
+
         // If the log entry was not full, whatever is left was renewed or is locked by a transaction. Leave it to the next tick,
         // unless the claim on locked keys must be kept.
         if !deleter.is_blocked && (!is_full || (leases == 0 && !asked_for_keys)) {
             break;
         }
     }
+
     Ok(())
 }
 
@@ -210,6 +213,7 @@ async fn delete_superseded(this: &ThisNode, group: &Group, remotes: &[LeaseRef],
     let Some(StepReply::GrantVersions(versions)) = versions else {
         return Err(CallError::unavailable(format!("{home} has not reported when its leases were granted")));
     };
+
     let mut superseded: Vec<_> = {
         let expiry = group.reader().ends();
         let table = expiry.lock();
@@ -222,6 +226,7 @@ async fn delete_superseded(this: &ThisNode, group: &Group, remotes: &[LeaseRef],
         };
         remotes.iter().zip(versions).filter_map(bound).collect()
     };
+
     while !superseded.is_empty() {
         let count = fitting(&group.reader().ends().lock(), superseded.iter().map(|(lease, _)| *lease)).0.len();
         let leases = superseded.drain(..count).collect();

@@ -31,7 +31,9 @@ impl Local {
             }
             self.authorize("renew", Need::WriteRange(&KeyRange::of_key(&lease.at)))?;
         }
+
         self.this.level().check(Level::LEASES)?;
+
         // Renewals bypass admission control, so that leases do not expire because writes have used up its capacity.
         let group = if only_look { self.newest(route, wait).await? } else { self.group(route).await? };
         let (known, own): (Option<Vec<u64>>, Vec<bool>) = {
@@ -42,10 +44,12 @@ impl Local {
             let is_own = |lease: &LeaseRef| table.place_of(lease.id).is_none_or(|at| *at == lease.at);
             (leases.iter().map(|lease| table.ttl_of(lease)).collect(), leases.iter().map(is_own).collect())
         };
+
         let known = known.ok_or_else(|| self.stale(&group, route))?;
         if only_look || !own.contains(&true) {
             return Ok(known);
         }
+
         let ids = leases.iter().zip(&own).filter(|(_, is_own)| **is_own).map(|(lease, _)| lease.id).collect();
         let mut ttls = self.with_successors(&group, route, group.renew(route.epoch, ids).await)?.into_iter();
         self.this.metrics().leases().renewals.inc_by(ttls.len() as u64);
@@ -86,6 +90,7 @@ impl Local {
                 && (self.this.is_exempt(&self.origin)
                     || self.this.may(&self.origin, Need::Read(partition, &Read::Get { keys: vec![key.clone()] })))
         };
+
         let user = |key: &Bytes| key.slice(key::NAMESPACE_PREFIX_BYTES.min(key.len())..);
         let expiry = leader.ends();
         let table = expiry.lock();
@@ -97,6 +102,7 @@ impl Local {
             lease.at = user(&lease.at);
             lease
         }));
+
         if let (Listing::Only(id), Some(lease)) = (listing, page.first_mut()) {
             let mut bytes = 0;
             let has_room = |key: &Bytes| {

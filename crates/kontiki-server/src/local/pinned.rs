@@ -58,6 +58,7 @@ impl Local {
         let (group, namespace) = self.pinned_group(route).await?;
         let is_small = call.is_small();
         self.this.check_namespace(namespace)?;
+
         let authorized_by = self.this.access().version();
         self.authorize_pinned(&group, namespace, &call)?;
         match call {
@@ -103,15 +104,18 @@ impl Local {
             Change::Import(Import::Copy { pairs, .. } | Import::Follow { changes: pairs }) => (pairs.len(), true),
             change => (0, matches!(change, Change::Grant { .. })),
         };
+
         if grows {
             usage::check_room(&self.this, namespace).await?;
         }
+
         let bytes = step.change.size_bytes();
         let compacts = matches!(step.change, Change::Compact(_) | Change::Import(Import::Finish));
         let only_removes = match &step.change {
             Change::Txn(txn) => !txn.ops().any(|op| matches!(op, Op::Put(_))),
             change => matches!(change, Change::Revoke(_)),
         };
+
         // As in etcd, the size limit applies to a transaction with a put in any branch, and to a lease grant.
         if grows || (!only_removes && matches!(step.change, Change::Txn(_))) {
             if self.this.fitness().is_any_full() {
@@ -119,9 +123,11 @@ impl Local {
             }
             total::check_room(&self.this, group, wait / 4).await?;
         }
+
         let _ticket = self.this.tenants().admit(namespace, Demand::of_write(keys, bytes).removing(only_removes)).await?;
         let _admitted = self.this.admission().write(bytes)?;
         self.this.meters().pinned(group.partition(), keys, Some(bytes));
+
         let answer = group.change_pinned_within(step, Some(wait / 2)).await?;
         if compacts && answer.body.is_ok() {
             let group = group.clone();
@@ -145,10 +151,12 @@ impl Local {
         let mut ticket = if is_counted { self.this.tenants().admit(namespace, Demand::of_read(&like)).await? } else { None };
         let is_waiting = matches!(&query, Query::History(asked) if asked.is_live);
         let _admitted = self.this.admission().read(if is_waiting { &Read::Clock } else { &like })?;
+
         if let Some(rules_version) = follower_rules {
             Box::pin(group.confirm_as_follower(rules_version, wait)).await?;
             how.0 = Freshness::AtLeast(0);
         }
+
         let mut answer = group.query_pinned(query, how, wait).await?;
         match &mut answer.body {
             Ok(Body::Txn(reply)) => {
@@ -178,6 +186,7 @@ impl Local {
         if self.this.is_exempt(&self.origin) {
             return Ok(());
         }
+
         let authorize = |need: Need<'_>| self.authorize("Pinned/Call", need);
         let whole = || KeyRange::namespace(namespace);
         let internal = |user: &KeyRange| KeyRange::in_namespace(namespace, &user.start, &user.end);
@@ -188,6 +197,7 @@ impl Local {
         let write = |user: &KeyRange, with_previous: bool| {
             authorize(Need::WriteRange(&internal(user))).and_then(|()| if with_previous { read(user) } else { Ok(()) })
         };
+
         let of_lease = |lease: i64| {
             authorize(Need::WriteWithin(&whole()))?;
             let expiry = group.reader().ends();
@@ -197,13 +207,16 @@ impl Local {
                 let bounds = table.keys_of(lease).next().zip(table.keys_of(lease).next_back());
                 bounds.map(|(first, last)| KeyRange::new(first.clone(), key::successor(last)))
             };
+
             // Fast path: a single permission usually covers all keys of a lease, however many there are.
             if span.is_none_or(|span| self.this.may(&self.origin, Need::WriteRange(&span))) {
                 return Ok(());
             }
+
             let keys: Vec<_> = expiry.lock().keys_of(lease).cloned().collect();
             keys.iter().try_for_each(|key| authorize(Need::WriteRange(&KeyRange::of_key(key))))
         };
+
         let of_txn = |txn: &Txn| {
             txn.compares().try_for_each(|compare| read(&compare.range))?;
             txn.ops().try_for_each(|op| match op {
@@ -214,6 +227,7 @@ impl Local {
                 Op::Block(_) => Ok(()),
             })
         };
+
         // A permission on any range implies a permission in the namespace, so transactions, the most frequent calls, skip the
         // separate namespace check.
         if let Call::Change(PinnedStep { change: Change::Txn(txn), .. }) | Call::Query(Query::Read(txn), _) = call
@@ -221,6 +235,7 @@ impl Local {
         {
             return of_txn(txn);
         }
+
         authorize(Need::Within(&whole()))?;
         match call {
             Call::Change(PinnedStep { change, .. }) => match change {

@@ -25,6 +25,7 @@ impl Local {
     pub(super) async fn reports_now(&self, settings: Option<PartitionSettings>) -> Result<Vec<ReplicaReport>, CallError> {
         self.authorize("Partitioning/Report", if settings.is_some() { Need::Node } else { Need::Observe })?;
         let mut own = reports::own(&self.this);
+
         // A cluster without authentication lets everyone read these reports. But if etcd's authentication is enabled, hide the
         // keys of pinned (etcd-compatible) namespaces from callers without the `observe` permission.
         if self.this.access().has_logins() && self.this.as_if_closed(&self.origin, Need::Observe).is_err() {
@@ -39,6 +40,7 @@ impl Local {
                 }
             }
         }
+
         match settings {
             Some(settings) => *self.this.repartitioning().received_settings.lock() = settings,
             // Add the reasons for the split keys only if the caller sent no settings. The placement driver, which sends the
@@ -82,6 +84,7 @@ impl Local {
                     }
                     _ => {}
                 }
+
                 group.propose_reshape(command).await
             }
             ReshapeStep::CompareTime { applied_index, led_ms: lease_clock_ms } => {
@@ -106,7 +109,9 @@ impl Local {
                 if applied.wait_for(is_there).await.is_err() {
                     return Err(CallError::unavailable(format!("the replica of {partition} has stopped")));
                 }
+
                 groups.flush().await?;
+
                 // Check for a fault, because if the engine was reopened meanwhile, the flush covered an older state.
                 match group.fault() {
                     Some(fault) => Err(CallError::unavailable(format!("the replica of {partition} has stopped: {fault}"))),

@@ -36,14 +36,17 @@ impl Local {
         let read = ReadRange { range: asked.range.clone(), since: Version::ZERO }.first_change();
         self.authorize_read("watch", route, &read)?;
         self.this.level().check(Level::LEASES)?;
+
         let group = self.group(route).await?;
         if !group.descriptor().range.contains_range(&asked.range) {
             return Err(self.stale(&group, route));
         }
+
         if !group.reader().has_state() {
             return Err(CallError::unavailable(format!("the replica of {} is being caught up", route.partition)));
         }
         let deliveries = watch::watch(&self.this, &group, route, asked, history_queue)?;
+
         // In rehearsal mode (a dry run of access control), a would-be refusal of the watch is counted only once. The stream holds
         // no reference to the replica, so that an unread stream cannot keep the node from closing.
         let local = self.called_from(Origin { is_counted: true, ..self.origin.clone() });

@@ -144,6 +144,7 @@ impl Gate {
             Ok(is_counted) => is_counted,
             Err(error) => return refuse(error::to_status(&error)),
         };
+
         if let Some(link) = link {
             link.admitted.get_or_init(|| ());
             if method.starts_with("Peer/") {
@@ -153,21 +154,26 @@ impl Gate {
                 link.activity.enable_reports();
             }
         }
+
         let explain = match request.headers().contains_key(EXPLAIN_METADATA) {
             false => Explain::Nothing,
             true if this.may(&origin, Need::Observe) => Explain::Causes,
             true => Explain::Times,
         };
+
         let span =
             kontiki_observe::may_trace().then(|| diagnostics::span_of(method, diagnostics::traceparent(request.headers())));
+
         // The frequent calls are spared this cost, because `local` authorizes each of them when it runs.
         if !matches!(method, "Kv/Get" | "Kv/Put" | "Kv/Write" | "Kv/Stream" | "Pinned/Call") {
             let origin = Some(origin.clone());
             request = request.map(|body| Body::new(Reauthorized { body, this: this.clone(), origin, method, need }));
         }
+
         if origin.is_counted || origin.on_behalf.is_some() {
             request.extensions_mut().insert(origin);
         }
+
         match span.filter(|span| !span.is_disabled()) {
             None if explain == Explain::Nothing => Either::Left(self.routes.call(request)),
             span => {

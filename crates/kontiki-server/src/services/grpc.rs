@@ -73,8 +73,10 @@ impl Services {
                 .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
+
         let refused = |error| Error::with_source(ErrorKind::Internal, format!("the reflection service: {error}"), error);
         let reflection_v1 = reflection().build_v1().map_err(refused)?;
+
         // Tools from before 2023 know the reflection protocol only as `v1alpha`.
         let reflection_v1alpha = reflection().build_v1alpha().map_err(refused)?;
         let also_while_founding = only_this_cluster(this.clone());
@@ -83,6 +85,7 @@ impl Services {
         let kv = KvServer::new(KvService::new(local.clone(), client.clone()))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(ANSWER_BYTES_MAX);
+
         let pinned =
             PinnedServer::new(KvService::new(local.clone(), client.clone())).max_decoding_message_size(LOG_RECORD_BYTES_MAX);
         let pinned = Relay::new(Metered::new(pinned, this.buffers()), this.clone(), peers.clone());
@@ -90,6 +93,7 @@ impl Services {
         let access = Relay::new(Metered::new(access, this.buffers()), this.clone(), peers.clone());
         let partitioning = PartitioningServer::new(PartitioningService::new(local.clone(), client.clone()));
         let partitioning = Relay::new(Metered::new(partitioning, this.buffers()), this.clone(), peers.clone());
+
         let watch =
             WatchServer::new(WatchService::new(local.clone(), client.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let watch = Relay::new(Metered::new(watch, this.buffers()), this.clone(), peers.clone());
@@ -100,6 +104,7 @@ impl Services {
         let cluster = ClusterServer::new(ClusterService::new(local, client, metrics))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
+
         let kv = Relay::new(Metered::new(kv, this.buffers()), this.clone(), peers.clone());
         let cluster = Relay::new(Metered::new(cluster, this.buffers()), this.clone(), peers.clone());
         let diagnostics = DiagnosticsServer::new(DiagnosticsService(Local::new(this.clone())));
@@ -121,6 +126,7 @@ impl Services {
             .with(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
             .with(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
             .with(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()));
+
         let http2 = this.buffers().map_or(Http2::NODE, |buffers| Http2::NODE.within(buffers.window_bytes));
         Ok(Self { gate: Gate::new(this, routes), health, http2 })
     }

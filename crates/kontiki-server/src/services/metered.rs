@@ -82,7 +82,9 @@ where
             head.extensions.insert(Undecoded::new(body));
             return self.service.call(Request::from_parts(head, Body::empty()));
         }
+
         let account = head.extensions.get::<Origin>().map_or(0, Origin::account);
+
         // Transaction steps and lease renewals are exempt. A step's coordinator has already been admitted and must be able to
         // finish, and a refused renewal would let leases expire.
         let buffers = self.buffers.as_ref().filter(|_| !matches!(name, "kontiki.v1.Kv/Step" | "kontiki.v1.Leases/Renew"));
@@ -93,9 +95,11 @@ where
             let is_stream = name == "kontiki.v1.Watch/Stream";
             body = if is_stream { upload.count_stream(body, true, status) } else { upload.count(body, true, status) };
         }
+
         if let Some(lists) = SCHEMA.lists(name) {
             body = Checked::wrap(body, lists, upload.clone());
         }
+
         let is_read = matches!(name.strip_prefix("kontiki.v1.Kv/"), Some("Get" | "BatchGet" | "Scan" | "Changes"));
         let responses = buffers.filter(|_| is_read).map(|buffers| buffers.responses.clone());
         let response = self.service.call(Request::from_parts(head, body));

@@ -207,9 +207,11 @@ async fn open(this: &ThisNode, wire: v1::OpenReplicaRequest) -> Result<(), Trans
         let why = format!("the request is meant for store {store}, this is {}", own.store);
         return Err(TransportError::refused(Refusal::ReceiverReplaced, why));
     }
+
     let Some(descriptor) = wire.descriptor.map(convert::descriptor) else {
         return Err(TransportError::refused(Refusal::Malformed, "the request has no partition id"));
     };
+
     let partition = descriptor.id;
     let Some(replica) = descriptor.replica_on(own.node).map(|replica| replica.id) else {
         return misdelivered(format!("the descriptor gives {} no replica of {partition}", own.node));

@@ -148,6 +148,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         stopping: ports.stopping.clone(),
         aborting: ports.aborting.clone(),
     };
+
     (ThisNode::new(parts, ground.groups.clone(), ground.engine()), audit_rows)
 }
 
@@ -178,21 +179,25 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
         Err(error) if has_peers => tracing::warn!("{error}"),
         checked => checked?,
     }
+
     if !options.network && has_peers {
         return Err(Error::new(
             ErrorKind::Config,
             "the node has no network, but its cluster has other members; give it one with `Node::builder` and `listen`",
         ));
     }
+
     if let Some(system) = this.replica(PartitionId::SYSTEM) {
         // Read the system partition to adopt its access rules, which may be newer than those in the file ACCESS. A replica
         // that cannot be read is reported below.
         let _ = this.held(&system).await;
     }
+
     let Some(groups) = this.groups() else { return Ok(false) };
     for (partition, fault) in groups.broken() {
         this.note_broken(partition, Some(fault.to_string()));
     }
+
     let was_moved_away = this.blocking(move || groups.was_removed(PartitionId::SYSTEM)).await.flatten();
     let was_moved_away = was_moved_away.map_err(|fault| Error::new(ErrorKind::Storage, fault.to_string()))?;
     let has_system = this.replica(PartitionId::SYSTEM).is_some() || this.is_broken(PartitionId::SYSTEM);
@@ -236,6 +241,7 @@ impl Assembled {
                 super::etcd::start(&settings.env, options, this, client, settings.more.etcd_snapshots, (sockets.etcd, places))?;
             self.run([tokio::spawn(front)]);
         }
+
         if options.network {
             let services = grpc::Services::new(this.clone(), client.clone(), this.metrics().clone(), links.peers.clone())?;
             let acceptor = acceptor(this.access().guard.clone(), this, options);
@@ -247,6 +253,7 @@ impl Assembled {
                 tokio::spawn(services.serve(incoming, this.stopping().clone())),
             ]);
         }
+
         self.probes.hand_over(this.clone());
         Ok(())
     }

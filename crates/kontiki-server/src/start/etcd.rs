@@ -158,6 +158,7 @@ pub(super) fn start(
     let urls = urls(&etcd, reached[..for_api].to_vec());
     let guard = guard(env, options, this, urls.iter().chain(&reached).map(|(addr, _)| addr.clone()).chain([own]).collect())?;
     let port = Arc::new(EtcdPort::new(options, urls.iter().map(|(_, scheme)| *scheme).collect()));
+
     let mut texts = urls.iter().map(|(addr, scheme)| match (scheme, &guard) {
         (Scheme::Http, _) | (Scheme::Unstated, None) => format!("http://{addr}"),
         (Scheme::Https, _) | (Scheme::Unstated, Some(_)) => format!("https://{addr}"),
@@ -166,6 +167,7 @@ pub(super) fn start(
     let host = EtcdHost(this.clone(), tuning(options, texts.collect()), snapshots);
     warn_of_exposure(options, this);
     tracing::info!(%url, namespace = etcd.namespace, "the node answers the clients of etcd");
+
     let namespace = etcd.namespace;
     let version = etcd.version;
     let seed = env.seed.wrapping_add(this.incarnation().nonce);
@@ -174,6 +176,7 @@ pub(super) fn start(
     let front = Front::new(Arc::new(host), client.clone(), settings, this.stopping().clone());
     let for_metrics = (listens.len() - for_api) as u64;
     let for_api = for_api as u64;
+
     let reserved = places / MONITORING_SHARE * for_metrics.min(1);
     let mut incoming = stream::SelectAll::new();
     for ((listener, _), (_, served)) in listeners.into_iter().zip(listens) {
@@ -184,6 +187,7 @@ pub(super) fn start(
         this.monitor_port(connections.limit.clone());
         incoming.push(connections.into_stream().map_ok(move |connection| (connection, served)).boxed());
     }
+
     let this = this.clone();
     let own_guard = guard.filter(|_| options.etcd.certificates.is_some());
     Ok(async move {
@@ -191,6 +195,7 @@ pub(super) fn start(
         tasks.spawn(front.clone().run());
         let watching = this.stopping().clone().run_until_cancelled_owned(watch_port(this.clone(), front.clone(), own_guard));
         tasks.spawn(async move { watching.await.unwrap_or_default() });
+
         let mut incoming = std::pin::pin!(incoming.take_until(this.stopping().cancelled()));
         while let Some(Ok((connection, served))) = incoming.next().await {
             let caller = Arc::new(EtcdCaller::new(this.clone(), connection.connect_info(), port.clone(), served));

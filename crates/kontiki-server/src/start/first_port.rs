@@ -45,6 +45,7 @@ impl FirstPort {
         if has_others || member.identity.joined || member.identity.members.len() > 1 {
             return Ok(Self::No);
         }
+
         let may_close = has_port && options.security.has_credentials() && !this.access().is_closed();
         let dir = member.dir.clone();
         let had_port = match settings.env.blocking(move || small_file::read(dir.as_ref(), PORTS_FILE, "it is rewritten")).await? {
@@ -60,6 +61,7 @@ impl FirstPort {
                 had_port
             }
         };
+
         Ok(match (has_port && !had_port, may_close) {
             (false, _) => Self::No,
             (true, false) => Self::Record,

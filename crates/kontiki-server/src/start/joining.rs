@@ -105,6 +105,7 @@ impl Newcomer<'_> {
         let Some(mut list) = self.list.clone().filter(|list| list.own.is_none() && self.readmitted.is_none()) else {
             return Ok(None);
         };
+
         let addrs = options.join.clone();
         let join = self.request(options, listening);
         let why = format!(
@@ -114,11 +115,13 @@ impl Newcomer<'_> {
             addrs.join(", ")
         );
         tracing::info!("this node is new, and {why}");
+
         if let [sole] = &addrs[..] {
             tracing::warn!(
                 "members lists only {sole}, which would create a second cluster if it lost its disk; list three nodes"
             );
         }
+
         let mut requests = Requests::new(self.env, &addrs, join, RetryPolicy::UntilReadmitted);
         let mut probe_at = Instant::now() + PROBE_EVERY;
         let mut warn_at = Instant::now() + PROBE_EVERY;
@@ -127,6 +130,7 @@ impl Newcomer<'_> {
             if let Some(joined) = requests.round().await? {
                 return Ok(Some(joined));
             }
+
             if Instant::now() >= probe_at && !requests.is_held_back {
                 list.own = list.probe(self.bare_dial, self.store).await;
                 if list.own.is_none() && requests.since.elapsed() >= MEMBERS_TIMEOUT {
@@ -137,17 +141,20 @@ impl Newcomer<'_> {
                         );
                     }
                 }
+
                 if list.own.is_some() {
                     list.apply(list.own, options);
                     self.list = Some(list);
                     return Ok(None);
                 }
+
                 probe_at = Instant::now() + PROBE_EVERY;
                 if Instant::now() >= warn_at {
                     tracing::warn!("this node has not joined yet: {why}");
                     warn_at = Instant::now() + JOIN_TIMEOUT;
                 }
             }
+
             sleep(requests.pause()).await;
         }
     }
@@ -163,14 +170,17 @@ impl Newcomer<'_> {
             let join = Join { cluster_name: cluster_name.clone(), ..join };
             return Ok(Some((ask(env, &addrs, join, RetryPolicy::ForCluster(*cluster), probes).await?, former)));
         }
+
         if !options.join.is_empty() {
             return Ok(Some((ask(env, &options.join, join, RetryPolicy::Limited, probes).await?, None)));
         }
+
         let is_plain = self.list.as_ref().is_some_and(|list| list.is_plain);
         let awaits_readmission = self.list.as_ref().is_some_and(|list| !list.is_first_by_default());
         let retry_policy = if awaits_readmission { RetryPolicy::UntilReadmitted } else { RetryPolicy::Limited };
         let join = Join { cluster_name: options.new_cluster_name().to_owned(), ..join };
         probes.note("it asks the other members whether there is a cluster already");
+
         let own = Applicant {
             id: options.node_id,
             cluster: cluster_id(&join.cluster_name, &options.members),
@@ -179,17 +189,21 @@ impl Newcomer<'_> {
             is_list_plain: is_plain,
             ..Applicant::default()
         };
+
         let asked_at = Instant::now();
         let mut answers = ask_patiently(env, &own, &others).await;
+
         // A restored member may have started while this node waited for a silent one.
         if asked_at.elapsed() > ATTEMPT_TIMEOUT && decide(Holding::Nothing(&own), &answers) == Decision::Wait {
             answers = ask_all(&env.dial, &others, MOMENT).await;
         }
+
         let decision = decide(Holding::Nothing(&own), &answers);
         if matches!(decision, Decision::Join | Decision::JoinRestored(_)) {
             let dir = dir.clone();
             env.blocking(move || restored::note_seen(dir.as_ref())).await??;
         }
+
         Ok(match decision {
             Decision::Replace => {
                 tracing::warn!(
@@ -224,6 +238,7 @@ impl Newcomer<'_> {
             if Instant::now() > reserved_by && found.is_within(&own.cluster_name, &own.members) {
                 break;
             }
+
             let at = &found.addr;
             self.probes.note(format!("it waits for the cluster at {at} to expect this node"));
             if Instant::now() > until {
@@ -234,11 +249,13 @@ impl Newcomer<'_> {
                 );
                 return Err(Error::new(ErrorKind::Config, message));
             }
+
             sleep(RETRY_AFTER).await;
             let answers = ask_all(&self.env.dial, &others, ATTEMPT_TIMEOUT).await;
             let now = answers.into_iter().filter(|other| other.cluster == found.cluster).max_by_key(|other| other.members.len());
             found = now.unwrap_or(found);
         }
+
         others.retain(|addr| address::same(addr, &found.addr));
         Ok(others)
     }
@@ -258,6 +275,7 @@ pub(super) async fn check_cluster(
     finds_itself: bool,
 ) -> Result<Identity, Error> {
     let others = options.members.iter().filter(|member| member.0 != options.node_id && !identity.members.contains(member));
+
     // An empty member that has yet to join a restored cluster may be waiting to create a new one. That member gives up once this
     // node serves, so ignore the cluster id that it reports. The same applies to an empty node whose list has no ids and differs
     // from the cluster's original list.
@@ -271,6 +289,7 @@ pub(super) async fn check_cluster(
         has_peers: last_members.iter().chain(&identity.members).any(|(id, _)| *id != identity.node),
         expects_applicants,
     };
+
     let addrs: Vec<_> = others.map(|(_, addr)| addr).chain(&options.join).cloned().collect();
     let answers = ask_all(&env.dial, &addrs, MOMENT).await;
     let path = options.data_dir.display();
@@ -375,6 +394,7 @@ impl<'a> Requests<'a> {
     async fn round(&mut self) -> Result<Option<Joined>, Error> {
         let was_held_back = std::mem::take(&mut self.is_held_back);
         let mut untrusted = 0;
+
         // A name's first address may lead to a node that is frozen or cut off, or to this one.
         let dial = rotated(self.env.dial.clone(), self.rounds);
         self.rounds += 1;
@@ -415,6 +435,7 @@ impl<'a> Requests<'a> {
                 }
             }
         }
+
         Ok(None)
     }
 

@@ -105,6 +105,7 @@ impl Loops<'_> {
         let dirs = &settings.env.data_dirs;
         let spreads_leaders = settings.more.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());
         let policy = LeaderPolicy::new(spreads_leaders, settings.more.leader_zone.clone(), dirs.measuring());
+
         let plan = bootstrap::Plan {
             members: member.identity.members_now(&member.addr, options),
             split_keys: options.cuts(),
@@ -113,6 +114,7 @@ impl Loops<'_> {
             gathers_leaders: options.balance && !spreads_leaders,
             is_list_plain: settings.is_list_plain,
         };
+
         vec![
             spawn(bootstrap::run(this.clone(), member.dir.clone(), plan, opens_system)),
             spawn(reconcile::run(this.clone(), links.changes.clone())),

@@ -67,6 +67,7 @@ impl MemberList {
         if has_id {
             return Err(config("node_id is given, but members lists only addresses; leave node_id out".to_owned()));
         }
+
         if !has_own_address(options) {
             let listen = &options.listen;
             let advice = "set advertise to its address in that list";
@@ -80,6 +81,7 @@ impl MemberList {
             }
             return options.check().map(|()| None);
         }
+
         if is_plain {
             let sorted: BTreeSet<_> = options.members.iter().map(|(_, addr)| addr.clone()).collect();
             // If an address is repeated, keep the list unchanged, so that the check below refuses it.
@@ -87,14 +89,17 @@ impl MemberList {
                 options.members = (1..).map(NodeId).zip(sorted).collect();
             }
         }
+
         options.members.sort();
         let members = options.members.clone();
         options.node_id = members[0].0;
         options.check()?;
+
         let mut spellings = BTreeSet::new();
         if let Some((_, twice)) = members.iter().find(|(_, addr)| !spellings.insert(address::canonical(addr))) {
             return Err(config(format!("members lists the address {twice} twice, spelt differently; each node has its own")));
         }
+
         let entry = |own: &String| members.iter().find(|(_, addr)| address::same(addr, own)).map(|(id, _)| *id);
         let own = options.advertise.iter().chain([&options.listen]).find_map(entry);
         options.node_id = own.unwrap_or_default();
@@ -120,6 +125,7 @@ impl MemberList {
             };
             self.own = found;
         }
+
         let Some(known) = known else {
             self.apply(self.own, options);
             return Ok(());

@@ -91,6 +91,7 @@ impl Ground {
         if let Ok(Some(bytes @ 1..)) = env.blocking(move || measured.root()?.total_bytes()).await? {
             volume::fit(&mut options, explicit, bytes);
         }
+
         let memtable_bytes = staggered(identity.node, options.engine.memtable_bytes);
         let opening = dir.clone();
         let engine_options = RocksOptions { memtable_bytes, ..options.engine.clone() };
@@ -100,6 +101,7 @@ impl Ground {
         let log = env.blocking(move || opening.log()).await?;
         let log =
             log.map_err(|error| in_dir(dir.as_ref(), "the log cannot be opened", Fault::io("opening its directory", error)))?;
+
         let of = engine.clone();
         let known = map.clone();
         let opened = dir.clone();
@@ -109,6 +111,7 @@ impl Ground {
             learn(of, &known);
         })
         .await?;
+
         let engine_holders = Arc::strong_count(&engine);
         let log_holders = Arc::strong_count(&log);
         let exec = Arc::new(CountedExec::new(env.exec.clone()));
@@ -145,6 +148,7 @@ impl Ground {
         };
         let groups = Groups::open(config).await;
         let groups = groups.map_err(|fault| in_dir(dir.as_ref(), "the replicas cannot be opened", fault))?;
+
         // Keep extra log for lagging nodes only with the default retention, so that limits set by an operator are never exceeded.
         if !explicit.limits_log(&settings.options) {
             groups.keep_log_for_catch_up(options.dead_after);
@@ -160,6 +164,7 @@ impl Ground {
         let Self { groups, exec, engine, log, dir } = self;
         // Waiting does not help if the disk hangs.
         let close_timeout = if groups.disk_hang().is_some() { END_TIMEOUT } else { SETTLE_TIMEOUT };
+
         // Wait for the replicas to stop, which may be slow on a busy machine. A process that exits while they still use the
         // engine can abort in RocksDB.
         let deadline = Instant::now() + END_TIMEOUT + close_timeout;
@@ -167,6 +172,7 @@ impl Ground {
             tracing::warn!("the replicas did not stop in time; they are left to the runtime");
         }
         drop(groups);
+
         let settled = timeout_at(deadline, exec.idle()).await;
         let closed = timeout(END_TIMEOUT, async {
             while Arc::strong_count(&engine.0) > engine.1 || Arc::strong_count(&log.0) > log.1 {
@@ -177,6 +183,7 @@ impl Ground {
             let user = if settled.is_err() { "the disk is slow, and work on it is" } else { "the replicas are" };
             tracing::warn!("{user} still using the data directory; it is released when that ends");
         }
+
         let closing = tokio::spawn(exec.blocking(Box::new(move || {
             drop((engine, log));
             drop(dir);

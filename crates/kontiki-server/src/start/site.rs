@@ -133,10 +133,12 @@ impl Member {
             probes.note("it looks for its own address among the members");
             list.resolve(options, (known.as_mut(), store), &env.dial, sockets.grpc.as_mut()).await?;
         }
+
         let guard = options.security.guard(env, store, vec![advertised(options, known.as_ref(), &sockets.addr)], "h2")?;
         let access = Arc::new(Access::new(guard, rules, options.security.rules_max_age));
         let bare_dial = env.dial.clone();
         env.dial = secured(&bare_dial, &access, tls_only.grpc);
+
         let identity = match known {
             // During this check, requests from other nodes to this one wait.
             Some(identity) => joining::check_cluster(env, options, identity, &last_members, finds_itself).await?,
@@ -153,6 +155,7 @@ impl Member {
         };
         let addr = advertised(options, Some(&identity), &sockets.addr);
         probes.note("it opens its data, and reads its log");
+
         let counting = dir.clone();
         let seed = env.seed;
         let known = options.level_max;

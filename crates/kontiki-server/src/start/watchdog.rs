@@ -55,18 +55,21 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
             () = this.stopping().cancelled() => return,
             () = sleep(POLL_EVERY) => {}
         }
+
         let known = this.map_copy().current().node(this.node()).map_or(Incarnation::UNKNOWN, |known| known.incarnation);
         let due = due(written, known, this.is_older_copy_of(known), written_at.elapsed());
         if !is_registered && known.nonce == written.nonce {
             let of = dir.clone();
             is_registered = matches!(this.blocking(move || incarnation::note_registered(of.as_ref())).await, Ok(Ok(())));
         }
+
         let looked_at = dir.clone();
         let store = this.identity().store;
         let look = move || match loss(looked_at.as_ref(), store, written) {
             Some(why) => Err(why),
             None => Ok(due.map(|due| incarnation::write(looked_at.as_ref(), due))),
         };
+
         match this.blocking(look).await {
             Ok(Err(why)) => {
                 return this.note_lost(format!(

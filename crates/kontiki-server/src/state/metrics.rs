@@ -130,40 +130,49 @@ impl Metrics {
         let mut registry = Registry::with_prefix(PREFIX);
         let operations = Family::default();
         let grpc = Family::default();
+
         // The buckets span 50 µs (a local read) to 26 s (a call that reaches its deadline).
         let durations =
             Family::new_with_constructor((|| Histogram::new(exponential_buckets(0.000_05, 2.0, 20))) as fn() -> Histogram);
         registry.register("operations", "Operations on the replicas of this node, by outcome", Family::clone(&operations));
+
         let help = "Time from a request's admission to its answer";
         registry.register_with_unit("operation_duration", help, Unit::Seconds, Family::clone(&durations));
         registry.register("grpc_requests", "gRPC calls answered, by status code", Family::clone(&grpc));
+
         let follower_reads = Counter::default();
         let follower_redirects = Counter::default();
         registry.register("follower_reads", "Linearizable reads served by followers", Counter::clone(&follower_reads));
         let help = "Linearizable reads that followers left to the leader";
         registry.register("follower_read_redirects", help, Counter::clone(&follower_redirects));
+
         let append_messages = Counter::default();
         let help = "Messages received from leaders, each with the appends of one or more partitions";
         registry.register("raft_append_messages", help, Counter::clone(&append_messages));
+
         let node = NodeGauges::default();
         let partition = PartitionGauges::default();
         let raft = RaftMetrics::default();
         node.register(&mut registry);
         partition.register(&mut registry);
         raft.register(&mut registry);
+
         let access = AccessMetrics::default();
         access.register(&mut registry);
         let txn = TxnMetrics::default();
         txn.register(&mut registry);
         let partitions = PartitionMetrics::default();
         partitions.register(&mut registry);
+
         let watch = WatchMetrics::default();
         let leases = LeaseMetrics::default();
         watch.register(&mut registry);
         leases.register(&mut registry);
+
         let backups = BackupMetrics::default();
         backups.register(&mut registry);
         registry.register_collector(Box::new(NamespaceMetrics(tenants)));
+
         let inner = Inner {
             registry,
             operations,

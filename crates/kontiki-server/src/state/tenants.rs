@@ -285,6 +285,7 @@ impl Tenant {
         let units = demand.bytes.div_ceil(unit_bytes).max(1);
         let limit = rate.quota();
         *asking += units;
+
         if let Err(wait) = rate.take(units, now) {
             let debt_s = rate.debt_s();
             if demand.only_removes && debt_s > 0 && self.removals.take(units, now).is_ok() {
@@ -299,6 +300,7 @@ impl Tenant {
                 return Err(Retry::Overloaded { what, limit, retry_after_ms: wait.as_millis() as u64 });
             }
         }
+
         if demand.kind == Kind::Write {
             self.written_at = Some(now);
         }

@@ -191,6 +191,7 @@ impl ThisNode {
             verification: watch::Sender::new(verification::Verification::default()),
             requested_check: tokio::sync::Mutex::default(),
         };
+
         Self { inner: Arc::new(inner) }
     }
 

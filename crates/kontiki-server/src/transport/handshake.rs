@@ -102,6 +102,7 @@ impl Acceptor {
             } else {
                 Ok((io as Box<dyn Io>, Proof::PLAIN, None))
             };
+
             match &done {
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied && is_due(&self.warned_of_refusal) => {
                     tracing::warn!(from = peer.addr, "a TLS handshake has failed: {error}");
@@ -111,17 +112,20 @@ impl Acceptor {
             }
             done.ok()
         };
+
         let (io, mut proof, leaf) = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
         if let (Caller::Node { key, .. }, Some(leaf), Some(access)) = (&proof.caller, &leaf, &self.access)
             && access.is_application(*key, leaf)
         {
             proof = leaf.as_client.clone();
         }
+
         if let (Caller::Node { .. }, Some(flaw)) = (&proof.caller, &proof.flaw)
             && is_due(&self.warned_of_grace)
         {
             tracing::warn!(from = peer.addr, "a node is accepted only for 7 days after its certificate has expired: {flaw}");
         }
+
         let lasts = proof.until_ms.map_or(Duration::MAX, |until| Duration::from_millis(until.saturating_sub((self.wall_ms)())));
         let link = Link::new(&peer.addr, proof);
         if let Some(leaf) = leaf {

@@ -90,8 +90,10 @@ impl MultiplexedStream {
             }
             number
         };
+
         let within_ms = u32::try_from(within.as_millis()).unwrap_or(u32::MAX);
         let call = v1::PeerCall { number, message: Some(Box::new(to_wire(message))), within_ms };
+
         // If the channel is closed, the stream has just ended, and its task sends the caller the error.
         if let Err(TrySendError::Full(_)) = self.waiting.try_send(call)
             && let Some(caller) = self.state.lock().under_way.remove(&number)
@@ -99,6 +101,7 @@ impl MultiplexedStream {
             let why = format!("{CALLS_WAITING_MAX} calls are queued for a peer that is not reading them");
             let _ = caller.send(Err(TransportError::Unreachable(why)));
         }
+
         let under_way = UnderWay { number, state };
         async move {
             let answer = answered.await;

@@ -51,9 +51,11 @@ pub(crate) fn watch(
     let (pieces, bytes) =
         at.pieces(&asked.range).fold((0, 0), |(pieces, bytes), (piece, _)| (pieces + 1, bytes + PIECE_BYTES + piece.start.len()));
     limits::at_most("pieces of a mark in one partition", pieces, PIECES_MAX)?;
+
     let permit = this.feeds().admit(1 + bytes / SLOT_BYTES)?;
     let (feed, subscription) = dispatcher::subscribe(this, group, route.epoch.bounds, &asked);
     this.metrics().watch().watches.inc();
+
     let watcher = Watcher {
         this: this.clone(),
         feed,
@@ -65,6 +67,7 @@ pub(crate) fn watch(
         backlog: None,
         _permit: permit,
     };
+
     let deliveries = stream::try_unfold(watcher, |mut watcher| async {
         let next = watcher.next().await.inspect_err(|error| watcher.this.metrics().watch().ended(error));
         next.map(|delivery| Some((delivery, watcher)))
@@ -104,6 +107,7 @@ impl Watcher {
             if let Some(at) = before {
                 self.at = Frontier::even(hits.quiet_upto(at).min(upto).max(at));
             }
+
             match (&progress.ended, self.missing(upto)) {
                 // Deliver the final position before the error, because it is the best one to resume from.
                 (Some(_), _) if self.at.as_even() != before => return Ok(self.deliver(NO_EVENTS.clone(), &progress)),
@@ -141,6 +145,7 @@ impl Watcher {
         if let Some(events) = self.take_shared() {
             return Ok(events);
         }
+
         let page = match self.feed.reader.events_in_memory(&missing)? {
             Some(page) => {
                 self.backlog = None;
@@ -157,10 +162,12 @@ impl Watcher {
                 page?
             }
         };
+
         let reached = self.at.with(&self.subscription.range, &missing.range, &page.reached);
         let from = std::mem::replace(&mut self.at, reached);
         let Some(last) = page.events.last() else { return Ok(NO_EVENTS.clone()) };
         self.this.metrics().watch().lag(Duration::from_millis(self.this.wall_ms().saturating_sub(last.version.ms())));
+
         let events = Arc::new(page.events);
         self.subscription.share(from, &events, self.at.clone());
         Ok(events)

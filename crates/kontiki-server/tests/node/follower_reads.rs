@@ -52,6 +52,7 @@ async fn followers_serve_embedded_and_plain_callers_the_latest_write() {
         assert_eq!(node.client().get("k").await.expect("read").expect("there").value, value);
     })
     .await;
+
     until_followers_serve("plain gRPC", &nodes, async |node, value| {
         writer.put("k", value.clone()).await.expect("written");
         let get = v1::GetRequest { key: "k".into(), ..Default::default() };
@@ -59,6 +60,7 @@ async fn followers_serve_embedded_and_plain_callers_the_latest_write() {
         assert_eq!(found.row.expect("there").value, value);
     })
     .await;
+
     let pinned = writer.pin_namespace("etcd").await.expect("pinned");
     until_followers_serve("pinned", &nodes, async |node, value| {
         let put = Put { key: "k".into(), value: Some(value.clone().into()), lease: Some(NO_LEASE), with_previous: false };
@@ -70,6 +72,7 @@ async fn followers_serve_embedded_and_plain_callers_the_latest_write() {
         assert_eq!(found.into_page().expect("a page").pairs[0].value, value);
     })
     .await;
+
     stop(nodes).await;
 }
 

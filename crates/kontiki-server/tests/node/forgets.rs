@@ -109,17 +109,21 @@ async fn every_replica_gives_back_the_room_of_what_was_overwritten() {
         };
         Node::start(forgetful(options)).await.expect("starts")
     });
+
     let nodes = futures::future::join_all(started).await;
     for node in &nodes {
         node.ready(PATIENCE).await.expect("ready");
     }
+
     let client = Client::connect(members.iter().map(|(_, addr)| addr.clone())).await.expect("connects");
     let early = overwrite(&client).await;
+
     // 20 MiB were written, and writes have now stopped.
     for node in &nodes {
         let dir = root.path().join(node.status().node.id.to_string());
         eventually("its tables have shrunk", async || (1..BYTES_MAX).contains(&tables(&dir))).await;
     }
+
     is_forgotten(&client, early).await;
     all_is_there(&client).await;
     for node in &nodes {

@@ -30,6 +30,7 @@ async fn a_client_of_a_stopped_node_is_told_at_once() {
     let node = Node::start(alone(root.path())).await.expect("starts");
     let client = node.client();
     client.put("a", "1").await.expect("written");
+
     // Calls continue throughout. Each succeeds or reports that the node was stopped, and a write may be ambiguous.
     let calling = tokio::spawn({
         let client = client.clone();
@@ -46,9 +47,11 @@ async fn a_client_of_a_stopped_node_is_told_at_once() {
             }
         }
     });
+
     node.stop().await;
     let (error, took) = timeout(PATIENCE, calling).await.expect("it ends").expect("no panic");
     assert!(error.kind() == ErrorKind::Stopped && took < AT_ONCE, "after {took:?}: {error}");
+
     let since = Instant::now();
     for error in [client.get("a").await.map(drop), client.put("a", "2").await.map(drop)] {
         let error = error.expect_err("it is stopped");
@@ -77,12 +80,15 @@ async fn a_client_of_one_stopped_node_of_three_goes_on_with_the_others() {
     for options in three_options(root.path()) {
         nodes.push(Node::start(options).await.expect("starts"));
     }
+
     for node in &nodes {
         node.ready(PATIENCE).await.expect("ready");
     }
+
     let stopped = nodes.remove(0);
     let client = stopped.client();
     client.put("a", "1").await.expect("written");
+
     let writing = tokio::spawn({
         let client = client.clone();
         async move {
@@ -92,9 +98,11 @@ async fn a_client_of_one_stopped_node_of_three_goes_on_with_the_others() {
             Ok::<_, kontiki_types::Error>(())
         }
     });
+
     stopped.stop().await;
     writing.await.expect("no panic").expect("no call fails");
     assert_eq!(client.get("a").await.expect("read").expect("there").value, "199");
+
     stop(nodes).await;
     let since = Instant::now();
     assert_eq!(client.get("a").await.expect_err("no node serves").kind(), ErrorKind::Stopped);

@@ -76,11 +76,13 @@ async fn paused_scans_hold_no_forwarding_slot_and_are_ended_if_there_are_too_man
         })
         .await;
     }
+
     let mut ends = Vec::new();
     for pages in paused.into_iter().rev() {
         let pages: Vec<_> = pages.map(|page| page.map(|page| page.rows.len())).collect().await;
         ends.push(pages.into_iter().sum::<Result<usize, _>>().map_err(|status| status.message().to_owned()));
     }
+
     assert!(ends.iter().flatten().all(|rows| *rows == ROWS), "no scan ends early without an error: {ends:?}");
     // A scan may have to wait for a slot before its buffers are full, so scans do not pause in the order in which they began.
     assert!(ends.iter().any(Result::is_ok), "{ends:?}");

@@ -127,17 +127,21 @@ async fn a_node_whose_disk_was_slow_leads_again_though_nothing_is_written() {
         }
         nodes.push(Node::start_in(env, options).await.expect("starts"));
     }
+
     for node in &nodes {
         node.ready(PATIENCE).await.expect("ready");
     }
+
     leading("each node leads something", &nodes, |led| led.iter().all(|count| *count > 0)).await;
     slower_ms.store(60, Ordering::Relaxed);
+
     // A fixed number of writes would not do, because they can all share one slow fsync.
     eventually("the slow node has measured its disk", async || {
         nodes[0].client().put("k", "v").await.expect("put");
         nodes[2].status().fsync_us >= 60_000
     })
     .await;
+
     leading("the node on the slow disk leads nothing", &nodes, |led| led[2] == 0).await;
     slower_ms.store(0, Ordering::Relaxed);
     leading("it leads again", &nodes, |led| led[2] > 0).await;

@@ -218,25 +218,30 @@ async fn a_wiped_node_is_a_new_one_and_what_comes_back_as_the_old_one_is_kept_ou
         }
     })
     .await;
+
     let wiped = nodes.pop().expect("node 3");
     wiped.stop().await;
     let kept = root.path().join("kept");
     std::fs::rename(&options[2].data_dir, &kept).expect("taken away");
     let new = Node::start(options[2].clone()).await.expect("it joins as a new node");
     assert_eq!(new.id(), NodeId(4));
+
     eventually("the old number is given up", async || {
         let map = nodes[0].client().refresh_map().await.expect("a map");
         map.node(NodeId(3)).is_some_and(|info| !info.state.is_member())
     })
     .await;
+
     // The old directory turns up again, and is started alongside its replacement.
     let listen = free_addrs(1).remove(0);
     let advertise = Some(listen.clone());
     let old = Node::start(NodeOptions { data_dir: kept, listen, advertise, ..options[2].clone() }).await.expect("it starts");
     eventually("it is told", async || old.fault().is_some()).await;
+
     let fault = old.fault().unwrap_or_default();
     assert!(fault.contains("n3 was removed") || fault.contains("n3 was decommissioned"), "{fault}");
     assert!(fault.contains("empty directory") && !old.status().ready, "{fault}");
+
     nodes[0].client().put("the others", "go on").await.expect("put");
     stop(nodes.into_iter().chain([new, old])).await;
 }
@@ -265,12 +270,14 @@ async fn a_node_that_was_away_for_long_is_caught_up_by_a_snapshot() {
         options.snapshots.chunk_bytes = 4096;
         options.http_listen = Some("127.0.0.1:0".to_owned());
     }
+
     let mut nodes = start(&options).await;
     nodes.pop().expect("node 3").stop().await;
     let client = nodes[0].client();
     for number in 0..300_u32 {
         client.put(format!("away {number}"), vec![7; 200]).await.expect("two are enough");
     }
+
     // Wait until the running nodes have trimmed the log entries that the stopped node missed.
     eventually("the logs are short", async || {
         let mut short = true;
@@ -281,6 +288,7 @@ async fn a_node_that_was_away_for_long_is_caught_up_by_a_snapshot() {
         short
     })
     .await;
+
     let back = start_when_free(&options[2]).await;
     eventually("it has what the others have", async || {
         let applied = |node: &Node| -> Vec<_> {
@@ -289,12 +297,14 @@ async fn a_node_that_was_away_for_long_is_caught_up_by_a_snapshot() {
         back.status().ready && applied(&back) == applied(&nodes[0])
     })
     .await;
+
     // The node's metrics count the snapshot only once it has notified the sender, shortly after the state is installed.
     eventually("it came by a snapshot", async || {
         let (_, text) = http_get(back.http_addr().expect("served"), "/metrics").await;
         gauge(&text, "kontiki_snapshots_installed").is_some_and(|installed| installed > 0)
     })
     .await;
+
     let stale = ReadLevel::BoundedStale { age_ms_max: 60_000 };
     let endpoint = back.endpoint();
     let map = back.client().refresh_map().await.expect("known");
@@ -306,6 +316,7 @@ async fn a_node_that_was_away_for_long_is_caught_up_by_a_snapshot() {
             endpoint.read(route, stale.clone(), Read::Get { keys: vec![key] }, PATIENCE).await.expect("from its own replica");
         assert!(matches!(&read.data, ReadData::Values(rows) if rows[0].is_some()), "away {number}: {read:?}");
     }
+
     stop(nodes.into_iter().chain([back])).await;
 }
 
@@ -321,6 +332,7 @@ async fn a_member_that_answers_behind_another_name_stays_where_it_is() {
     let mut options = three_options(root.path());
     options.truncate(2);
     options.iter_mut().for_each(|options| options.members.clear());
+
     let behind = options[0].listen.clone();
     let before = free_addrs(1).remove(0);
     let balancer = TcpListener::bind(&before).await.expect("it is free");
@@ -335,19 +347,23 @@ async fn a_member_that_answers_behind_another_name_stays_where_it_is() {
             });
         }
     });
+
     options[1].join.push(before);
     let nodes = start(&options).await;
     let map = async || nodes[1].client().refresh_map().await.expect("it is known");
     eventually("the map has both", async || map().await.nodes.len() == 2).await;
+
     // Ignore the connections by which the node joined, and any probe that started before it had the map.
     while looks.try_recv().is_ok() {}
     for _ in 0..2 {
         timeout(PATIENCE, looks.recv()).await.expect("it looks there again and again");
     }
+
     let map = map().await;
     let found: Vec<_> = map.nodes.iter().map(|node| &node.addr).collect();
     let told: Vec<_> = options.iter().map(|options| &options.listen).collect();
     assert_eq!(found, told);
+
     carrying.abort();
     stop(nodes).await;
 }

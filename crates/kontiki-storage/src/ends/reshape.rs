@@ -54,6 +54,7 @@ impl Ends {
             }
         };
         weighted.sort_unstable();
+
         let all = weighted.iter().map(|(_, weight)| weight).sum::<usize>();
         let mut left = 0;
         let sides = weighted.chunk_by(|a, b| a.0 == b.0).map(|same| {
@@ -77,17 +78,20 @@ impl Table {
         let expiry = Ends::new(child);
         self.range = parent.range.clone();
         self.soon = None;
+
         let Some(state) = self.lease_clock else { return expiry };
         let mut child_table = expiry.lock();
         child_table.tracks_grants = self.tracks_grants;
         child_table.may_have_older_keys = true;
         child_table.update_lease_clock(batch, |own| *own = state);
         child_table.shifts.clone_from(&self.shifts);
+
         let leases = std::mem::take(&mut self.leases);
         let leased = std::mem::take(&mut self.leased);
         self.by_deadline = Default::default();
         self.remote_leases = Default::default();
         self.bytes = Default::default();
+
         for half in [&mut *self, &mut *child_table] {
             let range = half.range.clone();
             half.shifts.retain(|shift| shift.range.overlaps(&range));
@@ -112,6 +116,7 @@ impl Table {
         self.may_have_older_keys = true;
         let Some(theirs) = other.lease_clock else { return };
         let by_ms = (i128::from(self.led_ms()) - i128::from(theirs.ms)).clamp(i64::MIN.into(), i64::MAX.into()) as i64;
+
         // A past deadline must not become 0, which would mean that there has never been a key with a TTL.
         let latest = if theirs.latest == 0 { 0 } else { theirs.latest.saturating_add_signed(by_ms).max(1) };
         self.update_lease_clock(batch, |state| state.latest = state.latest.max(latest));
@@ -125,6 +130,7 @@ impl Table {
             self.shifts.extend(inherited.chain([Shift { range: other.range.clone(), upto: clock, by_ms, latest }]));
             self.store_shifts(batch);
         }
+
         for (id, mut lease) in other.leases {
             if lease.ttl_ms > 0 {
                 lease.deadline = lease.deadline.saturating_add_signed(by_ms);
@@ -137,6 +143,7 @@ impl Table {
             }
             self.store(id, lease, batch);
         }
+
         self.bytes += other.leased.keys().map(|key| key.len()).sum::<usize>();
         self.leased.extend(other.leased);
     }

@@ -84,6 +84,7 @@ impl Table {
                 return Err(Reject::invalid(format!("lease {id} lies at another key; name that one, or draw a new number")));
             }
         }
+
         let mut added = 0;
         let mut keys = BTreeMap::new();
         for (key, id, _) in side_effects.leased().filter(|(key, id, _)| self.lease_of(key).is_none_or(|(own, _)| own != *id)) {
@@ -91,6 +92,7 @@ impl Table {
             bytes += key.len();
             *keys.entry(id).or_insert(self.keys_of(id).len()) += 1;
         }
+
         bytes += places.values().map(|at| at.len()).sum::<usize>();
         let counts = [
             ("leases in one partition", places.len(), self.leases.len(), LEASES_MAX),
@@ -98,6 +100,7 @@ impl Table {
             ("bytes of leased keys in one partition", bytes, self.bytes, LEASED_BYTES_MAX),
             ("keys of one lease in one partition", keys.into_values().max().unwrap_or(0), 0, LEASE_KEYS_MAX),
         ];
+
         match counts.into_iter().find(|(_, more, have, limit)| *more > 0 && have + more > *limit) {
             Some((what, more, have, limit)) => Err(Reject::invalid(format!(
                 "the write would make {} {what}, the limit is {limit}; use keys that end by time, more leases or more partitions",

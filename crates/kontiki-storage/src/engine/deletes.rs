@@ -144,6 +144,7 @@ fn follow(cursor: &mut dyn Cursor, horizon: Version, step: fn(&mut dyn Cursor) -
         && let Some((next, _)) = schema::split_data(cursor.key())
     {
         next.clone_into(&mut part);
+
         // The version of the key's newest record, and whether that is a tombstone.
         let mut newest = (Version::ZERO, false);
         while let Some((_, version)) = schema::split_data(cursor.key()).filter(|(here, _)| *here == part) {
@@ -154,6 +155,7 @@ fn follow(cursor: &mut dyn Cursor, horizon: Version, step: fn(&mut dyn Cursor) -
             run.read_bytes += cursor.key().len() + cursor.value().len() + OVERHEAD_BYTES;
             step(cursor)?;
         }
+
         if matches!(newest, (version, true) if version <= horizon) {
             run.end.get_or_insert_default().clone_from(&part);
             run.tombstones += 1;
@@ -162,6 +164,7 @@ fn follow(cursor: &mut dyn Cursor, horizon: Version, step: fn(&mut dyn Cursor) -
             credit -= 1;
         }
     }
+
     Ok(run)
 }
 

@@ -90,6 +90,7 @@ impl Header {
                 format!("it has {} bytes and was truncated inside its header; {}", prefix.len(), super::ADVICE),
             ));
         };
+
         if !rest.starts_with(MAGIC) {
             let found = prefix.get(..8).unwrap_or_default().escape_ascii();
             return Err(Fault::corrupt(
@@ -101,11 +102,13 @@ impl Header {
                 ),
             ));
         }
+
         if *format != FORMAT {
             let advice =
                 "it was written by another version of Kontiki: start that version (or a newer one) on this directory".to_owned();
             return Err(Fault::Format { place: place.to_owned(), found: *format, known: FORMAT, advice });
         }
+
         let length = Cursor(prefix.get(12..).unwrap_or_default()).u32().unwrap_or_default();
         if !(FIXED_BYTES..=HEADER_BYTES_MAX).contains(&length) || !length.is_multiple_of(8) {
             return Err(Fault::corrupt(

@@ -68,6 +68,7 @@ impl Bounds {
             View::Vote { .. } | View::Committed { .. } => {}
             View::Forget { .. } => *self = Self::default(),
         }
+
         Ok(())
     }
 }
@@ -156,6 +157,7 @@ impl GroupIndex {
         let base = self.base();
         let purged = self.hard.bounds.purged;
         self.hard.bounds.step(view)?;
+
         match view {
             View::Entry { .. } => {
                 self.entries.push_back(location);
@@ -169,6 +171,7 @@ impl GroupIndex {
             View::Committed { committed, .. } => self.hard.committed = Some(Bytes::copy_from_slice(committed)),
             View::Truncate { .. } | View::Purge { .. } | View::Forget { .. } => {}
         }
+
         // Drop the locations that are now out of bounds: first those after the end, then those before the start.
         let first = self.hard.bounds.first;
         let next = self.next();

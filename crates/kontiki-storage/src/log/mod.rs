@@ -295,15 +295,18 @@ impl Log {
             self.roll(bytes)?;
         }
         self.fill(self.tail + bytes)?;
+
         let offset = self.tail;
         let frame = self.frame.finish(self.active.id, self.next_sequence, self.synced);
         if let Err(error) = self.active.file.write_at(offset, frame) {
             let fault = Fault::io(format!("writing {} at byte {offset}", self.active.place), error);
             return Err(Failure::Midway(fault));
         }
+
         self.tail += bytes;
         self.next_sequence += 1;
         self.spares.follow(bytes);
+
         let mut at = offset + frame::FRAME_HEADER_BYTES as u64;
         let mut state = self.shared.state.write();
         for record in records {
@@ -314,6 +317,7 @@ impl Log {
             state.index.apply(view, location).map_err(|detail| Failure::Midway(Fault::Invariant(detail)))?;
             at += record.size_bytes() as u64;
         }
+
         Ok(())
     }
 
@@ -343,6 +347,7 @@ impl Log {
             let state = self.shared.state.read();
             (state.index.hard_states(), state.index.oldest().map_or(id, |(_, segment)| segment))
         };
+
         let mut header = Header {
             id,
             size: 0,
@@ -353,6 +358,7 @@ impl Log {
             store: self.store,
             groups,
         };
+
         let tail = header.encode().len() as u64;
         let draft = self.spares.take(tail + frame_bytes).map_err(classify_early_fault)?;
         header.size = draft.size;
@@ -360,16 +366,19 @@ impl Log {
             self.spares.discard(&draft);
             return Err(classify_early_fault(fault));
         }
+
         self.filled = draft.filled;
         let active = Arc::new(self.spares.publish(draft, id).map_err(Failure::Midway)?);
         self.tail = tail;
         self.active = Arc::clone(&active);
+
         let retired = {
             let mut state = self.shared.state.write();
             state.segments.insert(id, active);
             let keep = state.segments.split_off(&oldest);
             std::mem::replace(&mut state.segments, keep)
         };
+
         // Readers get their segments from the segment map, so the segments just removed from it cannot gain new readers.
         let retired: Vec<_> = retired
             .into_values()

@@ -182,15 +182,18 @@ impl Preallocation {
                 self.remove(surplus)?;
                 return Ok(more);
             }
+
             if self.keep == 0 || !state.ready.is_empty() {
                 return Ok(false);
             }
+
             match std::mem::replace(&mut state.preparing, Preparing::Busy) {
                 Preparing::Busy => return Ok(false),
                 Preparing::None => (Spare { number: state.take_number(), size: state.segment_bytes }, None),
                 Preparing::Begun { spare, file, offset } => (spare, Some((file, offset))),
             }
         };
+
         let name = FileKind::Spare(spare.number).name();
         let made = begun.as_ref().map_or(0, |(_, offset)| *offset);
         let begun =
@@ -201,9 +204,11 @@ impl Preallocation {
             file.sync_data()?;
             Ok((file, offset + piece))
         });
+
         let mut state = self.state.lock();
         state.preparing = Preparing::None;
         state.due = state.due.saturating_sub(piece_bytes(spare.size));
+
         match written {
             Ok(_) if spare.size != state.segment_bytes => {
                 drop(state);

@@ -93,6 +93,7 @@ impl LogReader {
             if bytes > bytes_max && !runs.is_empty() {
                 break;
             }
+
             let start = u64::from(offset);
             let end = u64::from(offset) + u64::from(length) + ENTRY_HEADER_BYTES as u64;
             match runs.last_mut() {

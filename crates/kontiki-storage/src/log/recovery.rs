@@ -142,11 +142,13 @@ fn walk(disk: &dyn Disk, ids: &BTreeSet<u64>) -> Result<Vec<Link>, Fault> {
                 format!("it names segment {previous} as its predecessor and {oldest} as the oldest of the log; {ADVICE}");
             return Err(Fault::corrupt(format!("{} at byte 32", segment.place), detail));
         }
+
         let place = segment.place.clone();
         chain.push(Link { segment, header });
         if id == oldest {
             break;
         }
+
         if !ids.contains(&previous) {
             let missing = disk.place(&FileKind::Segment(previous).name());
             let detail =
@@ -155,6 +157,7 @@ fn walk(disk: &dyn Disk, ids: &BTreeSet<u64>) -> Result<Vec<Link>, Fault> {
         }
         id = previous;
     }
+
     chain.reverse();
     Ok(chain)
 }
@@ -231,6 +234,7 @@ pub(super) fn candidate(
                 return Ok(Some((at, found)));
             }
         }
+
         // The last header of a chunk may be incomplete, so the next chunk starts with it.
         let whole = chunk.len().saturating_sub(FRAME_HEADER_BYTES - 1).next_multiple_of(STEP);
         if whole == 0 {
@@ -292,11 +296,13 @@ impl Replay {
                 }
             }
         }
+
         if offset > end {
             let detail =
                 format!("the next segment recorded its end there, but its first frame starts at byte {offset}; {ADVICE}");
             return Err(Fault::corrupt(format!("{} at byte {end}", link.segment.place), detail));
         }
+
         self.end = end;
         Ok(())
     }
@@ -320,6 +326,7 @@ impl Replay {
                 FrameAt::Bad(why) => break why,
             }
         };
+
         self.end = offset;
         let began =
             FrameHeader::parse(window.get(offset, FRAME_HEADER_BYTES)?).is_some_and(|found| found.sequence == self.sequence);
@@ -416,12 +423,14 @@ fn move_newest(old: &Segment, end: u64, header: Header, spares: &Preallocation) 
         frame.fill_encoded(body);
         out.extend_from_slice(frame.finish(id, found.sequence, found.synced));
         offset += found.total_bytes();
+
         if out.len() >= MOVE_BYTES {
             draft.write(written, &out)?;
             written = offset;
             out.clear();
         }
     }
+
     draft.write(written, &out)?;
     let filled = draft.filled;
     Ok((spares.publish(draft, id)?, filled))

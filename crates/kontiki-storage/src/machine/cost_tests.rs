@@ -243,6 +243,7 @@ fn no_step_of_an_apply_passes_many_tombstones() {
     let (_folder, engine) = rocks();
     let mut machine = machine(&engine);
     fill(&mut machine, 3 * KEYS);
+
     // This leaves more runs of deleted keys than `GAPS_MAX`.
     apply(&mut machine, &[deletes((0..3 * KEYS).filter(|number| number % 300 != 0))]);
     let now = machine.reader().clock();
@@ -252,14 +253,17 @@ fn no_step_of_an_apply_passes_many_tombstones() {
         assert!(matches!(&replies[0], Reply::Writes(outcomes) if outcomes[0].is_ok()), "{replies:?}");
         assert!(most < 2000, "{most} steps");
     }
+
     // The first key that has changed since `stale` is the last of a long run of deleted keys.
     fill(&mut machine, KEYS);
     apply(&mut machine, &[deletes(0..KEYS - 1)]);
     let stale = machine.reader().clock();
     apply(&mut machine, &[deletes([KEYS - 1].into_iter())]);
+
     let since = |since| [write(vec![unchanged(0, KEYS, since)], vec![])];
     let now = machine.reader().clock();
     apply_bounded(&mut machine, &since(now), 500);
+
     let mut replies = Vec::new();
     let cost = steps(|| replies = apply(&mut machine, &since(stale)).replies);
     assert!(format!("{replies:?}").contains("k09999"), "{replies:?}");
@@ -397,6 +401,7 @@ fn only_an_apply_that_misses_the_cache_prefetches() {
     let mut machine = machine(&engine);
     let calls = Arc::new(AtomicUsize::new(0));
     let numbers = || (0..KEYS).step_by(250);
+
     let counted = calls.clone();
     let probed = engine.clone();
     machine.set_prefetcher(Arc::new(move |prefetch: &Arc<Prefetch>| {
@@ -409,15 +414,18 @@ fn only_an_apply_that_misses_the_cache_prefetches() {
         prefetch.run();
         assert!(numbers().all(is_cached));
     }));
+
     let value = Bytes::from(vec![7; 100]);
     let puts = (0..KEYS).map(|number| Op::Put { key: user(name(number)), value: value.clone() }).collect();
     apply(&mut machine, &[write(vec![], puts)]);
     engine.flush().expect("flushes");
     apply(&mut machine, &[write(vec![], (1..100).map(|number| put(name(number), "v")).collect())]);
     assert_eq!(calls.load(Ordering::Relaxed), 0, "puts read nothing");
+
     let conditional = || write(numbers().take(20).map(|number| Condition::Exists { key: user(name(number)) }).collect(), vec![]);
     apply(&mut machine, &[conditional(), deletes(numbers().skip(20))]);
     assert_eq!(calls.load(Ordering::Relaxed), 1);
+
     apply(&mut machine, &[conditional()]);
     assert_eq!(calls.load(Ordering::Relaxed), 1, "the keys are cached");
 }

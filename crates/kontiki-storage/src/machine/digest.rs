@@ -48,6 +48,7 @@ impl Export {
             let header = self.header();
             checksum.update(&encoding::encode(&(&header.descriptor, header.clock, header.horizon)));
         }
+
         let to = self.walk(from, to, bytes_max, |key, record| {
             checksum.update(&((key.len() as u64) << 32 | record.len() as u64).to_le_bytes());
             checksum.update(key);
@@ -104,8 +105,10 @@ impl Export {
             if start >= end {
                 continue;
             }
+
             let mut cursor = self.view().cursor(start, end)?;
             cursor.seek(start)?;
+
             // The prefix of the last key for which a version at or below the horizon has been seen.
             let mut settled = self.settled_before(start)?;
             while cursor.valid() {
@@ -119,6 +122,7 @@ impl Export {
                     let position = if is_obsolete { schema::past(&settled) } else { key.to_vec() };
                     return Ok(Bytes::copy_from_slice(end.min(&position)));
                 }
+
                 read_bytes += key.len() + record.len();
                 match old {
                     None => visit(key, record),
@@ -133,6 +137,7 @@ impl Export {
                 cursor.next()?;
             }
         }
+
         Ok(Bytes::copy_from_slice(to))
     }
 }

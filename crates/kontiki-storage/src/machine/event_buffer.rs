@@ -39,6 +39,7 @@ impl EventBuffer {
         let mut ends = Vec::new();
         let records = || batch.changes().filter_map(data_of).filter(|(_, version, ..)| *version > self.since);
         bytes.reserve_exact(records().map(|(part, .., record)| part.len() + record.len()).sum());
+
         for (part, version, on_disk, record) in records() {
             let start = bytes.len();
             // Decoding cannot fail, because this state machine has just encoded these records.
@@ -52,23 +53,27 @@ impl EventBuffer {
                 mvcc::flags(record) == Flags::Expired,
             ));
         }
+
         let bytes = Bytes::from(bytes);
         for of_one in ends.chunk_by(|one, next| one.0 == next.0) {
             let version = of_one[0].0;
             let rows = self.rows.entry(version).or_default();
             self.bytes -= size(rows);
             rows.reserve_exact(of_one.len());
+
             for (_, key, value, expired) in of_one {
                 let mut event = Event::new(bytes.slice(key.clone()), value.clone().map(|value| bytes.slice(value)), version);
                 event.expired = *expired;
                 rows.push(event);
             }
+
             // Of two records with the same key and version, the later one wins, as in the engine.
             rows.reverse();
             rows.sort_by(|one, other| one.key.cmp(&other.key));
             rows.dedup_by(|one, other| one.key == other.key);
             self.bytes += size(rows);
         }
+
         self.closed = closed;
         self.trim();
     }

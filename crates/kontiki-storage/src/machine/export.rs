@@ -89,6 +89,7 @@ impl Export {
         let start = start.max(from.to_vec());
         let mut cursor = self.view.cursor(&start, &end)?;
         cursor.seek(&start)?;
+
         let mut bytes = Vec::new();
         let mut count = 0;
         while cursor.valid() {
@@ -97,15 +98,18 @@ impl Export {
             if count > 0 && bytes.len() + ROW_HEADER_BYTES + key.len() + value.len() > bytes_max {
                 break;
             }
+
             for part in [key, value] {
                 let length = u32::try_from(part.len()).map_err(|_| Fault::corrupt(schema::place(key), "it has 4 GiB or more"))?;
                 bytes.extend_from_slice(&length.to_le_bytes());
             }
+
             bytes.extend_from_slice(key);
             bytes.extend_from_slice(value);
             count += 1;
             cursor.next()?;
         }
+
         let to = if cursor.valid() { Bytes::copy_from_slice(cursor.key()) } else { end.into() };
         Ok(Some(Chunk { from: start.into(), to, rows: Rows { bytes: bytes.into(), count } }))
     }

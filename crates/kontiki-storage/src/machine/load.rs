@@ -69,11 +69,14 @@ impl Load {
     /// above `above`, and above the clocks of all partitions.
     pub fn begin(engine: Arc<dyn Engine>, above: Version) -> Result<Self, CallError> {
         const ADVICE: &str = "start the node, and stop it once it is ready and idle";
+
         let mut states = Vec::new();
         for partition in Machine::list(&*engine)? {
             states.extend(Machine::load(&*engine, partition)?.map(|opened| opened.state));
         }
+
         states.sort_by(|one, other| one.descriptor.range.start.cmp(&other.descriptor.range.start));
+
         // Each range must start where the previous one ends. An empty bound stands for either end of the key space.
         let unbounded: &[u8] = &[];
         let starts = states.iter().map(|state| &state.descriptor.range.start[..]).chain([unbounded]);
@@ -81,11 +84,13 @@ impl Load {
         if states.is_empty() || !starts.eq(ends) {
             return Err(Reject::invalid(format!("some partitions have no replica here; {ADVICE}")).into());
         }
+
         // Reject the load if a transaction holds locks, because it could later commit a row at a version below that of a loaded
         // row.
         if let Some(locked) = states.iter().find(|state| !state.locks.is_empty()) {
             return Err(Reject::invalid(format!("a transaction holds keys of {}; {ADVICE}", locked.descriptor.id)).into());
         }
+
         let version = states.iter().filter(|state| state.pinned.is_none()).map(|state| state.clock).fold(above, Version::max);
         Ok(Self {
             rows: Staged { stage: engine.stage_for_load()?, kind: schema::data, namespace: None },
@@ -107,12 +112,14 @@ impl Load {
         if let Some(fault) = &self.fault {
             return Err(fault.clone().into());
         }
+
         limits::check_user_key(user)?;
         limits::check_value(value)?;
         ttl_ms.map_or(Ok(()), limits::check_ttl)?;
         if self.version.next(ClockKind::Hybrid, 0).is_exhausted() {
             return Err(Reject::invalid("no version is left for it; a partition's clock was advanced beyond use").into());
         }
+
         if self.rows.namespace != Some(namespace) {
             self.check_namespace(namespace)?;
             self.namespaces.insert(namespace);
@@ -121,14 +128,17 @@ impl Load {
             let why = format!("it does not come after the previous key `{last}`; give each key once, in ascending order");
             return Err(Reject::invalid(why).into());
         }
+
         self.key.clear();
         self.key.extend(namespace.0.to_be_bytes());
         self.key.extend_from_slice(user);
+
         if self.room.0 == 0 || self.room.1 == 0 {
             self.version = self.version.next(ClockKind::Hybrid, 0);
             self.room = (VERSION_ROWS_MAX, VERSION_BYTES_MAX);
         }
         self.room = (self.room.0 - 1, self.room.1.saturating_sub(user.len() + value.len()));
+
         let staged = self.stage(namespace, value, ttl_ms);
         self.fault = staged.as_ref().err().cloned();
         Ok(staged?)

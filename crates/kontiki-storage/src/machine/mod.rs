@@ -165,6 +165,7 @@ impl Machine {
     /// ([`Machine::tombstone`]), or holds another partition with an overlapping range.
     pub fn create(engine: Arc<dyn Engine>, descriptor: Descriptor, replica: ReplicaId) -> Result<Self, Fault> {
         let partition = descriptor.id;
+
         // Use one listing for both checks, because a concurrent split may create this partition.
         let held = Self::replicas(&*engine)?;
         if let Some((_, known)) = held.iter().find(|(other, _)| other.id == partition) {
@@ -172,17 +173,20 @@ impl Machine {
                 "{partition} has replica {known} here and {replica} was to be created beside it"
             )));
         }
+
         if let Some(gone) = Self::tombstone(&*engine, partition)?.filter(|gone| replica <= *gone) {
             return Err(Fault::Invariant(format!(
                 "{partition} had replica {gone} here, which was removed, and {replica} was to be created, which is not newer"
             )));
         }
+
         if let Some(other) = held.iter().find(|(other, _)| other.range.overlaps(&descriptor.range)).map(|(other, _)| other.id) {
             return Err(Fault::Invariant(format!(
                 "{replica} of {partition} was to be created with the range {}, which overlaps that of {other} here",
                 descriptor.range
             )));
         }
+
         let state = State {
             expiry: Ends::new(&descriptor),
             has_expiry: false,
@@ -203,6 +207,7 @@ impl Machine {
         };
         let (from, to) = schema::data(&state.descriptor.range);
         engine.horizons().forget(&from, &to);
+
         let mut batch = Batch::new();
         state.put_replica(replica, &mut batch);
         state.put_applied(&mut batch);
@@ -224,6 +229,7 @@ impl Machine {
         let floor = header::load_value(&get, &Key::Floor { partition })?;
         let seal = header::load_value(&get, &Key::Seal { partition })?;
         let sessions = Sessions::load(engine, partition)?;
+
         let (locks, decisions) = locks::load(engine, partition)?;
         let head = || header::load_value(&get, &Key::Pinned { partition }).map(|head| Arc::new(head.unwrap_or_default()));
         let state = State {

@@ -56,6 +56,7 @@ impl ApplyContext<'_, '_> {
                 plan.side_effects.grants.insert(*lease, (at.clone(), (*ttl_ms).max(1)));
             }
         }
+
         for (index, op) in ops {
             let mut result = OpResult::Put;
             match op {
@@ -92,6 +93,7 @@ impl ApplyContext<'_, '_> {
             }
             plan.results.push((*index, result));
         }
+
         if !plan.side_effects.is_empty() {
             self.check_leases(&plan.side_effects)?;
         }

@@ -150,6 +150,7 @@ impl Survey {
                 self.add(KeyRange::in_namespace(namespace, &range.start, &range.end), Version::MAX, reach);
             }
         };
+
         match change {
             pinned::Change::Import(pinned::Import::Copy { range, .. }) => add(range, Reach::reading(usize::MAX)),
             pinned::Change::Txn(txn) => {
@@ -199,6 +200,7 @@ impl Survey {
             if !own.contains_range(&range) {
                 continue;
             }
+
             let mut keys = Forward::skipping(engine, Some(hints), &range, Version::MAX, since)?;
             let mut goes_on = true;
             while goes_on && keys_left > 0 {
@@ -218,11 +220,13 @@ impl Survey {
                 })?;
                 goes_on = is_there && !stops;
             }
+
             if goes_on && let Some(start) = keys.resume()? {
                 self.add(KeyRange { start, end: range.end }, since, left);
                 return Ok(false);
             }
         }
+
         Ok(true)
     }
 }

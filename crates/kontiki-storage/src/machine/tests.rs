@@ -403,15 +403,18 @@ fn any_command() -> impl Strategy<Value = Command<Bytes>> {
         any_bytes().prop_map(|key| Op::Delete { key }),
         (any_bytes(), any_bytes()).prop_map(|(start, end)| Op::DeleteRange { start, end }),
     ];
+
     let condition = prop_oneof![
         any_bytes().prop_map(|key| Condition::Exists { key }),
         (any_bytes(), any::<u64>()).prop_map(|(key, version)| Condition::VersionIs { key, version: Version(version) }),
     ];
+
     let request =
         prop::option::of((any::<u64>(), any::<u64>(), any::<u64>()).prop_map(|(opened, sequence, acknowledged_below)| {
             let session = kontiki_types::SessionId { partition: PartitionId(2), opened: Version(opened % 4) };
             kontiki_types::RequestId { session, sequence: sequence % 3, acknowledged_below: acknowledged_below % 3 }
         }));
+
     let number = prop_oneof![Just(0), Just(u64::MAX), Just(u64::MAX - 1), any::<u64>()];
     let one = (prop::collection::vec(op, 0..6), prop::collection::vec(condition, 0..2), request);
     prop_oneof![

@@ -32,6 +32,7 @@ pub(crate) fn changes_with(
     if asked.range.is_empty() || asked.after >= at {
         return Ok((changes, None));
     }
+
     let mut walk = Forward::skipping(engine, hints, &asked.range, at, asked.after)?;
     for _ in 0..SCAN_KEYS_LOOKED_AT_MAX {
         let there = walk.pass(|cursor, part, version| {
@@ -49,10 +50,12 @@ pub(crate) fn changes_with(
         if !there {
             return Ok((changes, None));
         }
+
         if changes.len() >= asked.rows_max as usize || bytes >= asked.bytes_max as usize {
             break;
         }
     }
+
     let resume = walk.resume()?;
     Ok((changes, resume))
 }

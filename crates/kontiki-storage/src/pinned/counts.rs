@@ -43,17 +43,20 @@ impl Counts {
             },
             _ => return run(stage, txn),
         };
+
         let revision = if asked.revision > 0 { asked.revision } else { stage.revision };
         let known = self.take(&asked.range, revision);
         let count = known.as_ref().and_then(|known| match known.revision {
             earlier if earlier < revision => known.keys.checked_add_signed(growth(&asked.range, earlier, revision)?),
             _ => Some(known.keys),
         });
+
         let mut shortened = Range { skips_count: count.is_some(), ..asked.clone() };
         if asked.count_only && count.is_some() {
             // The count is cached and only the requested revision still needs validating, so read an empty range.
             shortened.range = KeyRange::new("a", "a");
         }
+
         let mut ran = run(stage, &Op::Range(shortened).into())?;
         if let Ok((reply, _)) = &mut ran
             && let [OpReply::Range(_, page)] = &mut reply.replies[..]

@@ -134,10 +134,12 @@ pub(crate) fn read_history(
     if from > asked.upto {
         return Ok(Ok((Vec::new(), asked.upto.max(asked.from - 1))));
     }
+
     let first = key_of(partition, from, 0).encode();
     let mut reached = from - 1;
     let mut cursor = pairs.engine.cursor(&first, &key_of(partition, asked.upto + 1, 0).encode())?;
     cursor.seek(&first)?;
+
     while cursor.valid() {
         let corrupt = |why: String| Fault::corrupt(schema::place(cursor.key()), why);
         let Key::History { revision, .. } = Key::decode(cursor.key())? else {
@@ -147,9 +149,11 @@ pub(crate) fn read_history(
         if revision > reached + 1 || (revision > reached && fill.is_full()) {
             break;
         }
+
         let keys: Stored<&[u8]> = encoding::decode(cursor.value()).map_err(|error| corrupt(error.to_string()))?;
         reached = revision;
         fill.looked_at += keys.len();
+
         for (key, is_deleted) in keys.into_iter().filter(|(key, _)| asked.range.contains(key)) {
             let key = Bytes::copy_from_slice(key);
             let pair = if is_deleted { Some(Pair::deleted(key, revision)) } else { pairs.get(&key, revision)? };
@@ -162,8 +166,10 @@ pub(crate) fn read_history(
                 return Ok(Err(Refusal::AnswerTooLarge));
             }
         }
+
         cursor.next()?;
     }
+
     // Every revision has a history record, except the one at which an import began. A missing record is therefore reported as a
     // compacted revision.
     Ok(if reached < from { Err(Refusal::Compacted) } else { Ok((fill.events, reached)) })

@@ -92,6 +92,7 @@ impl Pairs<'_> {
         let pending = within(&self.pending.keys, range).filter_map(|changes| newest(changes, at));
         let mut newer = BTreeMap::new();
         newer.extend(pending.chain(above).map(|pair| (&pair.key, pair)));
+
         let mut newer = newer.into_values().peekable();
         let mut show = |pair: Pair<&[u8]>| pair.is_deleted() || take(pair);
         let mut goes_on = !range.is_empty();
@@ -109,12 +110,14 @@ impl Pairs<'_> {
                     key.clear();
                     schema::put_data_key(&mut key, part)
                         .ok_or_else(|| Fault::corrupt(schema::place(part), "it does not parse"))?;
+
                     let user = &key[NAMESPACE_PREFIX_BYTES..];
                     let mut is_replaced = false;
                     while let Some(pair) = newer.next_if(|pair| goes_on && pair.key[..] <= *user) {
                         is_replaced = pair.key == user;
                         goes_on = show(pair.borrowed());
                     }
+
                     if goes_on && !is_replaced {
                         goes_on = stored(user, version, cursor.key(), cursor.value())?.is_none_or(&mut show);
                     }
@@ -122,6 +125,7 @@ impl Pairs<'_> {
                 })?;
             }
         }
+
         while let Some(pair) = newer.next_if(|_| goes_on) {
             goes_on = show(pair.borrowed());
         }

@@ -100,11 +100,13 @@ impl Recount {
         let mut effort = 0;
         let mut key = Vec::new();
         cursor.seek(&self.next)?;
+
         while cursor.valid() {
             if effort >= STEP_BYTES {
                 self.next = cursor.key().to_vec();
                 return Ok(false);
             }
+
             let no_data = || Fault::corrupt(schema::place(cursor.key()), "it is stored among the data records, but is not one");
             let (part, version) = schema::split_data(cursor.key()).ok_or_else(no_data)?;
             let bytes = record_bytes(cursor.as_ref());
@@ -114,12 +116,14 @@ impl Recount {
                 cursor.next()?;
                 continue;
             }
+
             // This is the key's state at the compacted revision. Its older versions are garbage.
             self.bytes += if is_tombstone(cursor.value()) { 0 } else { bytes };
             key.clear();
             key.extend_from_slice(part);
             effort += pass_versions(cursor.as_mut(), &mut key)?;
         }
+
         Ok(true)
     }
 }

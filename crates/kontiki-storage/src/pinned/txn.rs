@@ -149,12 +149,14 @@ impl Run<'_> {
             revision if revision > 0 && revision < self.stage.compacted => return Err(Refusal::Compacted.into()),
             _ => {}
         }
+
         let limit = usize::try_from(asked.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let (field, order) = asked.sort;
         let is_filtered = asked.modified != (0, 0) || asked.created != (0, 0);
         let is_in_key_order = field == Field::Key && order != Order::Descending;
         let needs_all = !is_in_key_order && (is_filtered || order != Order::Unstated);
         let is_inside = |found, (least, most)| (least == 0 || found >= least) && (most == 0 || found <= most);
+
         let mut page = Page::default();
         let mut bytes = self.bytes;
         self.each(&asked.range, asked.revision, |mut pair| {
@@ -175,10 +177,12 @@ impl Run<'_> {
             }
             bytes <= PINNED_ANSWER_BYTES_MAX && (has_room || !asked.skips_count)
         })?;
+
         self.keep(bytes - self.bytes)?;
         if !is_in_key_order {
             sort(&mut page.pairs, asked.sort);
         }
+
         page.has_more = page.pairs.len() > limit;
         page.pairs.truncate(limit);
         if asked.keys_only {
@@ -206,14 +210,17 @@ impl Run<'_> {
             version: before.map_or(1, |before| before.version.saturating_add(1)),
             modified,
         };
+
         let returned = before.filter(|_| put.with_previous).cloned();
         let bytes = before.map_or(0, Pair::size_bytes);
+
         // Count the copy of the old pair towards the size limit of the answer, but only if the transaction or the old pair
         // exceeds the default size limits. Within those limits, the copies are bounded anyway, and replicas that run older
         // Kontiki versions must reach the same result.
         if (put.with_previous || put.value.is_none()) && (self.is_raised || bytes > MESSAGE_BYTES_MAX) {
             self.keep(bytes)?;
         }
+
         // As in a delete, the events omit the previous values once their total size exceeds the event buffer's capacity.
         self.deleted_bytes += bytes;
         let is_kept = self.deleted_bytes <= RECENT_BYTES_MAX;

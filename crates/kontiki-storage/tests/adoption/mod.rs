@@ -91,12 +91,14 @@ impl Cluster {
         if self.is_upgraded {
             self.adopt(key, request.session);
         }
+
         let epoch = self.node.holder(&key_of(key)).descriptor().epoch;
         let put = Op::Put { key: key_of(key), value: Bytes::new() };
         let writes = vec![Write { epoch, request: Some(request), conditions: vec![], ops: vec![put] }];
         let Reply::Writes(mut replies) = self.node.apply(self.home(key), Command::Writes { stamp_ms: 0, writes }) else {
             panic!("a write is answered as one")
         };
+
         match replies.remove(0) {
             Ok(reply) => {
                 assert_eq!(first.unwrap_or(reply.version), reply.version, "{request} was applied twice");

@@ -136,6 +136,7 @@ impl MachineRunner {
             .iter()
             .map(|queued| if let Queued::Command(command) = queued { Some(encoding::encode(command)) } else { None })
             .collect();
+
         let positions: Vec<String> = (self.next_index..).take(queued.len()).map(|index| format!("T1-{index}")).collect();
         let entries: Vec<Entry<'_>> = (self.next_index..)
             .zip(queued)
@@ -149,6 +150,7 @@ impl MachineRunner {
             .collect();
         let Applied { replies, effects } = self.machine.as_mut().ok_or("create a replica first")?.apply(&entries)?;
         self.next_index += queued.len() as u64;
+
         let mut out = String::new();
         for reply in replies {
             if let Reply::Sealed(seal) = reply {
@@ -206,6 +208,7 @@ impl MachineRunner {
                 _ => return Err(format!("what is {name}?").into()),
             }
         }
+
         write.request = request;
         Ok(write)
     }
@@ -261,6 +264,7 @@ impl MachineRunner {
         let bytes_max = args.take_key("bytes");
         let reverse = args.take_key("reverse").is_some();
         let keys_only = args.take_key("keys_only").is_some();
+
         let own = self.machine()?.descriptor().range.clone();
         let start = args.next_pos().map_or(own.start, internal);
         let end = args.next_pos().map_or(own.end, internal);
@@ -272,6 +276,7 @@ impl MachineRunner {
             rows_max: number(rows_max, 100),
             bytes_max: number(bytes_max, 10_000),
         };
+
         match self.machine()?.reader().read(&Read::Scan(scan), at) {
             Err(error) => Ok(show_error(&error)),
             Ok(reply) => match reply.data {
@@ -288,6 +293,7 @@ impl MachineRunner {
         let mut number = |key: &str, or: u32| args.take_key(key).map_or(or, |text| text.parse().expect("a number"));
         let rows_max = number("rows", 100);
         let bytes_max = number("bytes", 10_000);
+
         let own = self.machine()?.descriptor().range.clone();
         let start = args.next_pos().map_or(own.start, internal);
         let end = args.next_pos().map_or(own.end, internal);
@@ -298,6 +304,7 @@ impl MachineRunner {
             Ok(reply) => reply,
         };
         let ReadData::Changes { changes, resume } = reply.data else { return Err("not changes".into()) };
+
         let user = |key: &[u8]| text(key::split_internal(key).map_or(key, |(_, user)| user));
         let told = |change: &Change| match &change.value {
             Some(value) => format!("{}={} of {}", user(&change.key), text(value), show(change.version)),
@@ -322,6 +329,7 @@ impl MachineRunner {
         let engine = self.fixture.engine();
         let mut cursor = engine.cursor(b"", b"")?;
         cursor.seek(b"\0")?;
+
         let mut out = String::new();
         while cursor.valid() {
             match schema::Key::decode(cursor.key())? {
@@ -354,6 +362,7 @@ impl MachineRunner {
                     writeln!(out, "{namespace} {} @{} {value}", text(user), show(version))?;
                 }
             }
+
             cursor.next()?;
         }
         Ok(out)

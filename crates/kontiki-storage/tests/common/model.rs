@@ -147,6 +147,7 @@ impl Model {
         if write.epoch.bounds != own.epoch.bounds || !holds {
             return Err(Reject::StaleEpoch { partition: own.id, descriptors: vec![own.clone()] });
         }
+
         let asked = (write.conditions.clone(), write.ops.clone());
         if let Some(RequestId { session, sequence, .. }) = write.request {
             let expired = Reject::SessionExpired { session, sequence };
@@ -160,6 +161,7 @@ impl Model {
                 None => {}
             }
         }
+
         let outcome = self.execute(stamp_ms, write);
         if let Some(RequestId { session, sequence, acknowledged_below }) = write.request {
             let (floor, known) = self.sessions.get_mut(&session).expect("checked above");

@@ -107,6 +107,7 @@ fn only_the_expiry_of_the_row_before_is_kept() {
         (vec![leased("w"), add("w", 700), end()], None),
         (vec![leased("w"), end(), add("w", 700)], remaining(700)),
     ];
+
     for (ops, expected) in cases {
         for together in [1, 2] {
             let mut node = with_a_lease();

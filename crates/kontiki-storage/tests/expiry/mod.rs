@@ -73,6 +73,7 @@ impl Walk {
         let Some(number) = here.get(self.below(here.len().max(1))).copied() else {
             return Op::Put { key: own.start.clone(), value: Bytes::new() };
         };
+
         let key = key_at(number);
         let lease = LeaseId(number as u64);
         let any = self.below(KEYS.len());
@@ -83,6 +84,7 @@ impl Walk {
         } else {
             Life::Lease { lease: LeaseId(any as u64), at: key_at(any) }
         });
+
         match self.below(16) {
             0..2 => Op::Put { key, value },
             2 => Op::Delete { key },
@@ -175,6 +177,7 @@ impl Walk {
             }
             _ => Step::Write(Write { epoch: home.epoch, request: None, conditions: vec![], ops: ops.clone() }),
         };
+
         let reply = self.apply(home, step);
         match (reply, self.model.plan(&ops, &home.range)) {
             (StepReply::Written(reply) | StepReply::Decided { outcome: Outcome::Applied(reply), .. }, Ok(plan)) => {
@@ -226,6 +229,7 @@ impl Walk {
             2 => EndStep::Gone { leases, asked_at: Version(clock.0.saturating_sub(self.below(4) as u64)) },
             _ => EndStep::Expire { leases, keys: self.model.rows.keys().cloned().collect() },
         };
+
         let reply = self.apply(home, Step::Ends(home.epoch, Box::new(step.clone())));
         let model = &mut self.model;
         let version = self.node.machines[&home.id].reader().clock();
@@ -245,6 +249,7 @@ impl Walk {
             },
         };
         assert_eq!(reply, expected, "{step:?}");
+
         if let StepReply::Ended { leases, keys } = reply {
             self.note(if matches!(step, EndStep::Gone { .. }) { "a guest is gone" } else { "a lease expires" }, leases > 0);
             self.note("a timed key expires", keys > 0);
@@ -316,12 +321,14 @@ impl Walk {
         let model = &self.model;
         let ending = model.live(own).filter_map(|(key, _, row)| Some((key.slice(key::NAMESPACE_PREFIX_BYTES..), row.lifetime?)));
         assert_eq!(reader.lifetimes(own, reader.clock()).expect("reads"), (ending.collect(), None));
+
         let ends = reader.ends();
         let now = reader.ends().lock().led_ms();
         if ends.lock().needs_walk(now) {
             ends.lock().keep_soon(now + 1000);
             assert_eq!(reader.walk_timed(&own.start).expect("reads"), None);
         }
+
         let table = ends.lock();
         let timed = || model.timed.iter().filter(|(key, _)| own.contains(key));
         let over: BTreeSet<_> = table.timed_over(now).map(|(_, key)| key).collect();
@@ -331,6 +338,7 @@ impl Walk {
             "timed keys that are over"
         );
         assert!(table.has_deadlines() || timed().all(|(_, (_, left_ms))| *left_ms == 0), "the led time would stand still");
+
         for id in all_leases() {
             let lease = model.lease_in(id, own);
             let keys = model.keys_of(id, own);

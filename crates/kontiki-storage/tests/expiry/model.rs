@@ -79,6 +79,7 @@ impl Model {
         if ops.iter().any(|op| self.is_held(&op.span())) {
             return Err(Refusal::Locked);
         }
+
         let mut plan = Plan { ops: ops.to_vec(), rows: BTreeMap::new(), ends: BTreeMap::new(), results: Vec::new() };
         let is_there = |id: &LeaseId| {
             self.leases.contains_key(id) || ops.iter().any(|op| matches!(op, Op::Grant { lease, .. } if lease == id))
@@ -108,6 +109,7 @@ impl Model {
             };
             plan.results.push(result);
         }
+
         let puts = plan.rows.values().flatten().chain(ops.iter().filter(|op| matches!(op, Op::Append { .. })));
         let gone = puts.filter_map(Op::life).find_map(|life| match life {
             Life::Lease { lease, at } if own.contains(at) && !is_there(lease) => Some(KeyRange::of_key(at)),

@@ -214,6 +214,7 @@ fn a_refusal_names_its_cause_at_the_start_of_a_node_and_to_a_caller() {
     let weak = Draft { key: Key::of_openssl("RSA -pkeyopt rsa_keygen_bits:1024"), ..issuing.clone() };
     let sha1 = |draft: &Draft| Draft { digest: "sha1", ..draft.clone() };
     let leaf = node_draft();
+
     let twins: Vec<_> = (0..CHAIN_SIGNATURES_MAX).map(|_| Draft::authority("Issuing").signed_by(&company.root)).collect();
     let crowded = Issued { certificate: below(&leaf, &issuing).certificate + &pem(&twins), ..below(&leaf, &issuing) };
     for (files, why) in [

@@ -163,14 +163,17 @@ fn drafts(rng: &mut SmallRng, keys: &[Arc<Key>]) -> Vec<Draft> {
         let email = ("1.2.840.113549.1.9.1", IA5, *["ann@kv.example", "bob@team.example"].choose(rng).unwrap());
         leaf.subject = name(&[(ORGANIZATION, UTF8, "Example"), (COMMON_NAME, UTF8, common_name), email]);
     }
+
     let authorities = (0..*[0, 1, 1, 2, 2, 2, 3, 3, 4].choose(rng).unwrap()).map(|at| Draft::authority(&format!("ca{at}")));
     let mut all: Vec<_> = [leaf].into_iter().chain(authorities).collect();
     let top = all.len() - 1;
+
     for (at, draft) in all.iter_mut().enumerate() {
         if rng.random_ratio(if at == 0 { 7 } else { 1 }, 10) {
             *draft = draft.clone().alt_names(&some(rng, &NAMES, 1..=3));
         }
     }
+
     let is_constrained = rng.random_ratio(2, 5);
     if is_constrained {
         let at = rng.random_range(top.min(1)..=top);
@@ -178,10 +181,12 @@ fn drafts(rng: &mut SmallRng, keys: &[Arc<Key>]) -> Vec<Draft> {
         let excluded = some(rng, &BASES, usize::from(permitted.is_empty())..=1);
         all[at] = all[at].clone().constraints(&permitted, &excluded);
     }
+
     for _ in 0..rng.random_range(if is_constrained { 0..=1 } else { 1..=2 }) {
         let at = rng.random_range(0..=top);
         all[at] = vary(rng, all[at].clone(), &all[top.min(at + 1)], keys);
     }
+
     if rng.random_ratio(1, 3) && *IS_OPENSSL_3 {
         let issuers = all.clone();
         for (at, draft) in all.iter_mut().enumerate() {
@@ -191,6 +196,7 @@ fn drafts(rng: &mut SmallRng, keys: &[Arc<Key>]) -> Vec<Draft> {
             }
         }
     }
+
     all
 }
 
@@ -204,18 +210,21 @@ fn generate(seed: u64, keys: &[Arc<Key>]) -> Case {
         let at = rng.random_range(0..first_listed);
         all[at] = drafts[at].signed_by(&Draft { key: Key::p256(), ..drafts[at + 1].clone() });
     }
+
     let is_partial = first_listed < top && rng.random_ratio(1, 3);
     let mut listed = if is_partial { vec![all[first_listed].clone()] } else { all[first_listed..].to_vec() };
     let mut sent = all[..rng.random_range(first_listed.max(1)..=all.len())].to_vec();
     if sent.len() > 1 && rng.random_ratio(1, 20) {
         sent.remove(1);
     }
+
     // An authority was renewed, and its expired certificate is still around.
     if top > 0 && rng.random_ratio(1, 8) {
         let at = rng.random_range(1..=if is_partial { first_listed } else { top });
         let expired = drafts[at].clone().valid(-200, -100).signed_by(&drafts[top.min(at + 1)]);
         (if at < first_listed { &mut sent } else { &mut listed }).push(expired);
     }
+
     sent[1..].shuffle(rng);
     listed.shuffle(rng);
     let is_ambiguous = (0..top).any(|at| {
@@ -253,24 +262,29 @@ impl Case {
         let algorithms = provider.signature_verification_algorithms.all;
         let sent = as_der(&self.sent);
         let Ok(leaf) = Parsed::from_der(&sent[0]) else { return false };
+
         let may_sign = |one: &Parsed| {
             let body = &one.certificate.tbs_certificate;
             matches!(body.get(), Ok(Some((_, x509_cert::ext::pkix::BasicConstraints { ca: true, .. }))))
                 || body.extensions.is_none() && one.is_issued_by(one)
         };
+
         let authorities = as_der(&self.listed).into_iter().filter_map(|der| Some((Parsed::from_der(&der).ok()?, der)));
         let authorities: Vec<_> = authorities.filter(|(one, _)| may_sign(one)).collect();
         if !(leaf.begins_ms..leaf.expires_ms).contains(&now_ms) {
             return false;
         }
+
         if self.listed.contains(&self.sent[0]) {
             return true;
         }
+
         if leaf.certificate.tbs_certificate.version == Version::V1 {
             return authorities.iter().any(|(one, _)| {
                 leaf.is_issued_by(one) && one.name_constraints().is_none() && is_signed_by(&leaf, one, algorithms) == Ok(true)
             });
         }
+
         let mut roots = RootCertStore::empty();
         let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
         roots.add_parsable_certificates(authorities.into_iter().map(|(_, der)| der));
@@ -295,11 +309,13 @@ fn generated_chains_are_judged_as_openssl_judges_them() {
     let mut accepted = 0;
     let mut refused = 0;
     let mut newly_refused = 0;
+
     for seed in first..first + count {
         let case = generate(seed, &keys);
         for usage in [Usage::Server, Usage::Client] {
             let ours = case.by_kontiki(usage, day(0));
             let theirs = case.by_openssl(folder.path(), usage, case.is_partial);
+
             // No Kontiki release can complete a handshake with a key that rustls cannot use.
             let is_key_unusable =
                 ours.as_ref().is_err_and(|why| why.starts_with("has a key") || why.starts_with("has an RSA key"));
@@ -318,18 +334,21 @@ fn generated_chains_are_judged_as_openssl_judges_them() {
                 }
                 _ => None,
             };
+
             wrong.extend(mistake.map(|mistake| (seed, format!("seed {seed}: for {usage:?} the chain {mistake}"))));
             accepted += u64::from(ours.is_ok());
             refused += u64::from(theirs.is_err());
             newly_refused += u64::from(was_accepted && theirs.is_err());
         }
     }
+
     println!("{count} chains, twice: {accepted} accepted, {refused} refused by openssl, {newly_refused} of them not by webpki");
     if let Some((seed, _)) = wrong.first() {
         let Case { sent, listed, .. } = generate(*seed, &keys);
         let all = wrong.iter().map(|(_, text)| text.trim()).collect::<Vec<_>>();
         panic!("{}\nseed {seed} sends\n{}and lists\n{}", all.join("\n"), pem(&sent), pem(&listed));
     }
+
     if count >= CHAINS {
         assert!(accepted > count / 3 && refused > count / 2 && newly_refused > count / 10, "the generator has become one-sided");
     }

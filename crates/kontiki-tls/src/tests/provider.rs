@@ -148,12 +148,14 @@ fn key_shares_are_new_each_time_and_malformed_ones_are_refused() {
 #[test]
 fn every_type_of_key_signs_with_the_schemes_that_rustls_gives_it() {
     use rcgen::{PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, PKCS_ED25519, PKCS_RSA_SHA256};
+
     let classic = [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ECDSA_P521_SHA512, &PKCS_ED25519, &PKCS_RSA_SHA256];
     let classic = classic.map(|it| rcgen::KeyPair::generate_for(it).unwrap().serialize_der());
     let lattice = [&signature::ML_DSA_44_SIGNING, &signature::ML_DSA_65_SIGNING, &signature::ML_DSA_87_SIGNING];
     let lattice = lattice.map(|it| PqdsaKeyPair::generate(it).unwrap().to_pkcs8v1().unwrap().as_ref().to_vec());
     let sec1 =
         signature::EcdsaKeyPair::generate(&signature::ECDSA_P384_SHA384_ASN1_SIGNING).unwrap().private_key().as_der().unwrap();
+
     // PKCS #8 puts 26 bytes before an RSA key in the format of PKCS #1.
     let older_formats = [sec1.as_ref().to_vec(), classic[4][26..].to_vec()];
     for der in classic.into_iter().chain(lattice).chain(older_formats) {
@@ -162,6 +164,7 @@ fn every_type_of_key_signs_with_the_schemes_that_rustls_gives_it() {
         let ours = load(&provider());
         let theirs = load(&reference());
         assert_eq!((ours.public_key(), ours.algorithm()), (theirs.public_key(), theirs.algorithm()));
+
         let public = ours.public_key().unwrap();
         let public = SubjectPublicKeyInfoRef::from_der(&public).unwrap().subject_public_key;
         for (scheme, verifiers) in reference().signature_verification_algorithms.mapping {

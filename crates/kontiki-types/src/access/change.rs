@@ -146,6 +146,7 @@ impl AccessChange {
             }
             Self::SetMode { mode, force: _ } => rules.head.mode = *mode,
         }
+
         within(encoding::encode(&rules.users).len(), RULES_BYTES_MAX, "bytes of users and grants", "remove some")?;
         Ok(rules)
     }

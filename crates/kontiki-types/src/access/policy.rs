@@ -121,12 +121,15 @@ impl Policy {
             Err(DecodeError::Trailing(_)) => {}
             rules => return rules.map(Self::new),
         }
+
         match encoding::decode(bytes) {
             Err(DecodeError::Trailing(_)) => {}
             both => return both.map(|(rules, namespaces)| Self::with(rules, namespaces)),
         }
+
         type Named = (Rules, Namespaces, Vec<(Version, NamespaceId)>);
         type Limited = (Named, Vec<(NamespaceId, u64)>);
+
         let (((rules, mut namespaces, namings), totals), logins) = match encoding::decode::<Named>(bytes) {
             Err(DecodeError::Trailing(_)) => match encoding::decode::<Limited>(bytes) {
                 Err(DecodeError::Trailing(_)) => encoding::decode::<(Limited, Logins)>(bytes)?,
@@ -134,9 +137,11 @@ impl Policy {
             },
             named => ((named?, Vec::new()), Logins::default()),
         };
+
         for (id, quota) in totals {
             namespaces.set_total_quota(id, quota);
         }
+
         for (version, id) in namings {
             namespaces.set_named_at(id, version);
         }
@@ -338,6 +343,7 @@ impl Rights {
             Op::Add { key, .. } => on_key(&self.write, Right::Write, key).and_then(|()| on_key(&self.read, Right::Read, key)),
             _ => on_key(&self.write, Right::Write, op.key()),
         })?;
+
         // Without this check, a caller could fill another caller's lease with keys.
         write.ops.iter().filter_map(|op| op.life()?.at()).try_for_each(|at| on_key(&self.write, Right::Write, at))?;
         write.conditions.iter().try_for_each(|condition| match condition {

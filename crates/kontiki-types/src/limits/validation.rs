@@ -115,11 +115,13 @@ fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), R
     if write.ops.is_empty() && write.conditions.is_empty() {
         return Err(Reject::invalid("the write is empty; give at least one operation or condition"));
     }
+
     at_most("operations of one write", write.ops.len() + otherwise.len(), WRITE_OPS_MAX)?;
     at_most("conditions of one write", write.conditions.len(), WRITE_CONDITIONS_MAX)?;
     let ranges = write.ops.iter().chain(otherwise).filter(|op| matches!(op, Op::DeleteRange { .. })).count();
     at_most("range deletes of one write", ranges, DELETE_RANGES_MAX)?;
     write.ops.iter().chain(otherwise).try_for_each(check_op)?;
+
     for condition in &write.conditions {
         if let Condition::Unchanged { .. } = condition {
             check_range(&condition.span())?;
@@ -130,6 +132,7 @@ fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), R
             check_value(value)?;
         }
     }
+
     if let Some(request) = &write.request
         && (request.sequence == 0 || request.acknowledged_below > request.sequence)
     {
@@ -138,6 +141,7 @@ fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), R
             request.sequence, request.acknowledged_below
         )));
     }
+
     at_most("request size in bytes", write.size_bytes() + otherwise.iter().map(Op::size_bytes).sum::<usize>(), REQUEST_BYTES_MAX)
 }
 

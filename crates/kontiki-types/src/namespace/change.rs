@@ -130,6 +130,7 @@ impl NamespaceChange {
             Self::Create { name, .. } | Self::Pin { name } | Self::PinOnce { name } => created(table, name)?,
             _ => self.find(table)?.clone(),
         };
+
         let id = record.id;
         let name = self.name();
         match self {
@@ -153,6 +154,7 @@ impl NamespaceChange {
                 return Ok(id);
             }
         }
+
         table.next = table.next.max(NamespaceId(id.0 + 1));
         table.records.insert(id, record);
         Ok(id)

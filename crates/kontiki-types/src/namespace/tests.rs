@@ -47,6 +47,7 @@ fn refusals_name_the_mistake_and_the_remedy() {
         let refused = change.apply(&mut table.clone(), NAMESPACE_KEPT_MS - 1).expect_err(words).to_string();
         assert!(refused.contains(words), "{change}: {refused}");
     }
+
     let expire = NamespaceChange::Expire { name: "old".into() };
     assert_eq!(expire.apply(&mut table.clone(), NAMESPACE_KEPT_MS), Ok(NamespaceId(3)));
 }

@@ -52,6 +52,7 @@ impl Txn {
                 add(map.index_of(condition.key())?, condition.clone());
             }
         }
+
         for (branch, ops) in [&self.write.ops].into_iter().chain(&self.otherwise).enumerate() {
             for (index, op) in (0..).zip(ops) {
                 let mut add = |at, piece| parts.entry(at).or_insert_with(empty).ops[branch].push((index, piece));
@@ -64,6 +65,7 @@ impl Txn {
                 }
             }
         }
+
         Some(parts)
     }
 
@@ -109,6 +111,7 @@ fn leases_needed(ops: &[Op<Bytes>]) -> BTreeSet<(LeaseId, Bytes)> {
     if ops.iter().all(|op| op.life().is_none()) {
         return needed;
     }
+
     for op in ops.iter().rev() {
         let stays = match op {
             Op::Put { key, .. } | Op::PutFor { key, .. } | Op::Delete { key } => {
@@ -124,6 +127,7 @@ fn leases_needed(ops: &[Op<Bytes>]) -> BTreeSet<(LeaseId, Bytes)> {
             needed.insert((*lease, at.clone()));
         }
     }
+
     for op in ops {
         if let Op::Grant { lease, at, .. } = op {
             needed.remove(&(*lease, at.clone()));

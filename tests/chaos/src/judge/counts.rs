@@ -55,6 +55,7 @@ impl Counts {
                 objects.entry(&operation.key).or_default().push(operation);
             }
         }
+
         for (key, calls) in &objects {
             let last = calls.iter().filter(|call| call.is_ok()).max_by_key(|call| call.start_us);
             counts.read_at_the_end += u64::from(last.is_some_and(|call| !call.call.changes()));
@@ -63,6 +64,7 @@ impl Counts {
                 counts.count_lost(key, calls, last);
             }
         }
+
         counts
     }
 
@@ -120,6 +122,7 @@ impl Counts {
                 if *number < acknowledged {
                     self.sentences.push(format!("`{key}`: {acknowledged} additions were acknowledged, the counter has {number}"));
                 }
+
                 if *number > possible {
                     self.sentences
                         .push(format!("`{key}`: at most {possible} additions can have been applied, the counter has {number}"));

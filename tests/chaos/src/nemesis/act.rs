@@ -58,6 +58,7 @@ pub async fn begin(operator: &Operator, planned: &Planned) -> Result<Going, Stri
     let victims = victims(operator, fault, &mut dice).await;
     let mut going = Going { fault, detail: named(&victims), victims };
     let victims = &going.victims;
+
     match fault {
         Fault::Kill(_) => operator.kill(victims).await?,
         Fault::Pause(_) => operator.each(victims, Node::pause).await?,
@@ -158,6 +159,7 @@ pub async fn end(operator: &Operator, going: &Going) -> Result<Option<String>, S
         }
         Fault::Wipe | Fault::RollingRestart | Fault::Churn | Fault::TransferStorm => {}
     }
+
     Ok(again)
 }
 
@@ -252,6 +254,7 @@ async fn cut(operator: &Operator, shape: Shape, dice: &mut Dice) -> Result<Strin
     let (first, rest) = order.split_first().ok_or("there is no node")?;
     let cluster = operator.cluster().await;
     let address = |number: &u64| cluster.address_of(*number);
+
     let cut_one_way = |from: &[Ipv4Addr], to: &[Ipv4Addr]| {
         from.iter().for_each(|from| to.iter().for_each(|to| cluster.links.set(*from, *to, CUT)));
     };
@@ -259,6 +262,7 @@ async fn cut(operator: &Operator, shape: Shape, dice: &mut Dice) -> Result<Strin
         cut_one_way(one, other);
         cut_one_way(other, one);
     };
+
     let leader = address(first);
     let others: Vec<Ipv4Addr> = rest.iter().map(address).collect();
     let clients = cluster.client_addresses();

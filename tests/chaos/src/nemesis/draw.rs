@@ -85,6 +85,7 @@ impl Iterator for Plan {
 /// Returns the faults of one kind, with random parameters.
 fn offered(kind: Kind, dice: &mut Dice) -> Vec<Fault> {
     use Whom::{All, Leader, Majority, Minority, One};
+
     let mut size = |least: u64, most: u64| dice.between(least, most) as i64;
     match kind {
         Kind::Kill => [Leader, One, Minority, Majority, All].map(Fault::Kill).to_vec(),

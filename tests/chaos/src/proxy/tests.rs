@@ -83,6 +83,7 @@ async fn it_carries_and_ends_with_its_ends() {
     };
     timeout(WITHIN, async { tokio::try_join!(send, read.read_to_end(&mut received)) }).await.expect("in time").expect("carried");
     assert!(received == sent, "{} bytes of {} came back, or others", received.len(), sent.len());
+
     // Once the server is gone, a new connection is reset rather than left waiting.
     scene.echo.abort();
     timeout(WITHIN, async {
@@ -139,17 +140,21 @@ async fn links_are_late_lossy_and_slow() {
     let scene = Scene::new(4).await;
     let mut stream = scene.dial(scene.one).await;
     assert!(echo(&mut stream).await.expect("whole") < Duration::from_millis(100));
+
     scene.set(Rule { delay_ms: 40, ..Rule::default() });
     let took = echo(&mut stream).await.expect("late");
     assert!(took >= Duration::from_millis(80), "there and back with 40 ms each took {took:?}");
+
     scene.set(Rule { loss_permille: 500, ..Rule::default() });
     let mut worst = Duration::ZERO;
     for _ in 0..5 {
         worst = worst.max(echo(&mut stream).await.expect("late"));
     }
     assert!(worst >= Duration::from_millis(200), "with half of the packets lost nothing took longer than {worst:?}");
+
     scene.links.mend();
     scene.links.set(scene.one, scene.node, Rule { rate_bytes: 200_000, ..Rule::default() });
+
     let begun = Instant::now();
     let (mut read, mut write) = stream.split();
     let mut back = vec![0; 100_000];

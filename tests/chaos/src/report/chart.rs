@@ -107,6 +107,7 @@ pub(super) fn throughput(time: &Time<'_>, series: &Series) -> Markup {
     let y = |rate: f64| HEIGHT - BOTTOM - (HEIGHT - TOP - BOTTOM) * rate / top;
     let levels: Vec<(f64, String)> =
         (0..).map(|at| f64::from(at) * step).take_while(|rate| *rate <= top).map(|rate| (y(rate), format!("{rate}/s"))).collect();
+
     let bars = series.buckets.iter().enumerate().map(|(at, bucket)| {
         let from = time.x(at as u64 * series.length_us);
         let width = (time.x(((at as u64 + 1) * series.length_us).min(time.end_us)) - from).max(0.5);
@@ -132,10 +133,12 @@ pub(super) fn latency(time: &Time<'_>, series: &Series, of: fn(&Bucket) -> &[u64
         let part = (us.max(LATENCY_MIN_US) / LATENCY_MIN_US).log10() / decades;
         HEIGHT - BOTTOM - (HEIGHT - TOP - BOTTOM) * part
     };
+
     let names = ["0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s", "100 s"];
     let levels: Vec<(f64, String)> = (0..=decades as usize)
         .filter_map(|at| Some((y(LATENCY_MIN_US * 10_f64.powi(at as i32)), (*names.get(at)?).to_owned())))
         .collect();
+
     let line = |permille: usize| {
         let mut path = String::new();
         let mut drawn = false;

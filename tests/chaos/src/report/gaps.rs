@@ -98,14 +98,17 @@ pub fn summaries(windows: &[Window], gaps: &[Gap]) -> Vec<Summary> {
     for (window, gap) in windows.iter().zip(gaps) {
         by_name.entry(&window.name).or_default().push(gap);
     }
+
     let summary = |(name, gaps): (&str, Vec<&Gap>)| {
         let mut longest: Vec<u64> = gaps.iter().map(|gap| gap.longest_us).collect();
         let mut after: Vec<u64> = gaps.iter().map(|gap| gap.after_us).collect();
+
         // A fault without recovery sorts last.
         let mut recoveries: Vec<u64> = gaps.iter().map(|gap| gap.recovery_us.unwrap_or(u64::MAX)).collect();
         longest.sort_unstable();
         after.sort_unstable();
         recoveries.sort_unstable();
+
         let known = |us: u64| (us != u64::MAX).then_some(us);
         let middle = (gaps.len() - 1) / 2;
         let last = gaps.len() - 1;

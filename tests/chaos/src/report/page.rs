@@ -55,6 +55,7 @@ fn head(outcome: &Outcome, judgement: &Judgement, verdict: Verdict) -> Markup {
         Verdict::Undecided => "No broken promise was found, but not everything could be judged.",
         Verdict::Fail => "A promise was broken. What shows it is below.",
     };
+
     let minutes = outcome.ended_us as f64 / 60e6;
     let figures = [
         (counts.lost_writes.to_string(), "acknowledged writes lost", counts.lost_writes > 0),
@@ -64,6 +65,7 @@ fn head(outcome: &Outcome, judgement: &Judgement, verdict: Verdict) -> Markup {
         (grouped((counts.calls as f64 / minutes.max(1e-9)) as u64), "calls judged per minute", false),
         (outcome.windows.len().to_string(), "faults", false),
     ];
+
     html! {
         header class=(class(verdict)) {
             h1 { span class="word" { (verdict) } " Kontiki under faults" }
@@ -242,6 +244,7 @@ fn command(outcome: &Outcome) -> String {
     let seed = order.seed;
     let time = order.time_s;
     let nodes = order.nodes;
+
     let machines = order.client_machines;
     let disk = order.disk_mib;
     let partitions = load.partitions;
@@ -249,6 +252,7 @@ fn command(outcome: &Outcome) -> String {
     let rate = load.rate;
     let keys = load.keys;
     let no_room = if outcome.means.wire { "" } else { " --no-room" };
+
     let what = order.measure.map_or(format!("run --time {time}s --nemesis {nemeses}"), |times| format!("gaps --times {times}"));
     let program = order.program.display();
     format!(

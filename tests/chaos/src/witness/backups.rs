@@ -121,9 +121,11 @@ impl Job {
                 Err(_) => sleep(AFTER_ERROR).await,
             }
         };
+
         if !self.back_up(number).await? {
             return Ok(false);
         }
+
         let text =
             std::fs::read_to_string(self.path(number).join("MANIFEST")).map_err(|error| format!("no manifest: {error}"))?;
         let json = text.rsplit_once("crc32 ").map_or("", |(json, _)| json);
@@ -132,6 +134,7 @@ impl Job {
         if version < acknowledged {
             return Err(format!("a backup has version {version}, and {acknowledged} was acknowledged before it began"));
         }
+
         let only_default = || vec![Saved { id: NamespaceId::DEFAULT.0, name: "default".to_owned(), revision: None }];
         let mut expected = Vec::new();
         for saved in manifest.namespaces.unwrap_or_else(only_default) {
@@ -140,6 +143,7 @@ impl Job {
                 None => self.case.count(EXPIRED, 1),
             }
         }
+
         let compared = self.restore_and_compare(number, &expected).await;
         compared.map_err(|why| format!("backup {number} of its chain, of version {version}: {why}"))?;
         self.case.count(if number == 0 { FULL } else { INCREMENTAL }, 1);
@@ -158,6 +162,7 @@ impl Job {
             if let Some(base) = number.checked_sub(1) {
                 command.arg("--base").arg(self.path(base));
             }
+
             let mut child = command.spawn().map_err(|error| format!("the backup cannot be started: {error}"))?;
             if let Some(time) = killed_after.take()
                 && timeout(time, child.wait()).await.is_err()
@@ -165,6 +170,7 @@ impl Job {
                 // The process may have just exited.
                 let _ = child.start_kill();
             }
+
             let ended = child.wait_with_output().await.map_err(|error| error.to_string())?;
             match ended.status.code() {
                 Some(0) => return Ok(true),
@@ -180,6 +186,7 @@ impl Job {
                 }
                 Some(_) => return Err(format!("a backup fails in a way that no fault explains: {}", said(&ended))),
             }
+
             self.case.count(REPEATED, 1);
             sleep(AFTER_ERROR).await;
         }

@@ -125,6 +125,7 @@ impl Caller {
             if value < least {
                 self.case.wrong(format!("the counter is read as {value} after {least} was acknowledged"));
             }
+
             let swapped: pb::TxnResponse = self.unary(&mut grpc, "/etcdserverpb.KV/Txn", swap(modified, value + 1)).await?;
             if swapped.succeeded {
                 self.case.count(SWAPS, 1);
@@ -137,6 +138,7 @@ impl Caller {
             }
             sleep(Duration::from_millis(self.dice.below(REST_MS_MAX))).await;
         }
+
         None
     }
 
@@ -152,6 +154,7 @@ impl Caller {
         };
         let mut responses =
             timeout(PATIENCE, opened).await.ok()??.inspect_err(|status| self.failed("a watch", status)).ok()?.into_inner();
+
         while !(self.case.stops() && position.value >= self.newest().max(1)) {
             let response = timeout(PATIENCE, responses.message()).await.ok()?;
             let response = response.inspect_err(|status| self.failed("a watch", status)).ok()??;
@@ -159,6 +162,7 @@ impl Caller {
                 self.case.wrong(format!("a watch ends as compacted at {}, and no client compacts", response.compact_revision));
                 return Some(());
             }
+
             for pair in response.events.iter().filter_map(|event| event.kv.as_ref()) {
                 let value = self.value_of(pair);
                 if value != position.value + 1 || pair.mod_revision <= position.revision {

@@ -59,16 +59,19 @@ impl Turn<'_> {
         while !left.is_empty() {
             lease.take_if(|_| sent.elapsed() >= kept_for || case.stops());
             sleep(LOOK_EVERY).await;
+
             for (key, is_leased) in std::mem::take(&mut left) {
                 let Ok(row) = client.get(key.clone()).await else {
                     left.push((key, is_leased));
                     continue;
                 };
+
                 // The 1% margin allows for clock drift.
                 let is_young = sent.elapsed() < ttl - ttl / 100;
                 let is_held = lease.as_ref().is_some_and(|it| is_leased && !it.is_in_doubt());
                 case.count(READS, usize::from(is_young || is_held));
                 case.count(RENEWED, usize::from(!is_young && is_held));
+
                 match row {
                     Some(_) => left.push((key, is_leased)),
                     None if is_young => {

@@ -53,6 +53,7 @@ pub(super) async fn contend(
             let _ = ended.send(());
         });
     });
+
     has_connected.await.map_err(|error| error.to_string())??;
     Ok(async move { has_ended.await.unwrap_or_else(|_| case.wrong("a candidate has ended with a panic")) })
 }
@@ -66,11 +67,13 @@ async fn take_turns(case: &Case, client: &Client, number: u64, mut dice: Dice) {
             sleep(AFTER_ERROR).await;
             continue;
         };
+
         case.count(HOLDERS, 1);
         for _ in 0..dice.between(1, 4) {
             has_written |= write(case, client, &held, &mut dice).await.is_ok();
             sleep(WRITE_EVERY).await;
         }
+
         if std::mem::replace(&mut pauses, dice.chance(1, 5)) && !case.stops() {
             std::thread::sleep(PAUSE);
             // The write may still succeed, because a lease's TTL does not count down while its partition has no leader.
@@ -79,9 +82,11 @@ async fn take_turns(case: &Case, client: &Client, number: u64, mut dice: Dice) {
             case.count(PAUSES, 1);
             case.count(REFUSED, is_refused.into());
         }
+
         // If the release fails, the lock is freed when its lease expires.
         let _ = held.release().await;
     }
+
     // Each candidate reads the logs after its own last write, so the last candidate sees all writes.
     loop {
         match logs(case, client).await {

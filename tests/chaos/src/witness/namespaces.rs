@@ -72,6 +72,7 @@ impl Tenant {
         let mut name = self.home.clone();
         let mut writes = Writes::default();
         self.change(NamespaceChange::Create { name: name.clone(), quotas: QuotaChange::default() }).await?;
+
         let own = loop {
             match self.root.namespace(&name).await {
                 Ok(own) => break own,
@@ -81,6 +82,7 @@ impl Tenant {
         if std::mem::replace(&mut self.newest, own.namespace_id()) >= own.namespace_id() {
             self.case.wrong(format!("the new namespace {name} has the id {}, which is not a new one", self.newest));
         }
+
         for step in 0..self.dice.between(STEPS.0, STEPS.1) {
             match self.dice.below(30) {
                 0 => {
@@ -97,11 +99,13 @@ impl Tenant {
                 3..8 => self.check(&own, &writes).await,
                 _ => write(&own, &mut writes).await,
             }
+
             if self.case.stops() {
                 break;
             }
             sleep(Duration::from_millis(self.dice.below(REST_MS_MAX))).await;
         }
+
         self.check(&own, &writes).await;
         self.change(NamespaceChange::Delete { name, now: true }).await
     }

@@ -52,11 +52,13 @@ pub(super) async fn follow(case: Arc<Case>, client: Client, number: u64, mut dic
         while watcher.copy.span().is_none() || (Instant::now() < until && !watcher.case.stops()) {
             watcher.next().await;
         }
+
         let is_last = watcher.case.stops();
         if number > 1 && !is_last {
             sleep(Duration::from_millis(dice.below(STILL_MS_MAX))).await;
             watcher.resume();
         }
+
         if !watcher.compare().await {
             watcher.next().await;
         } else if is_last {

@@ -103,6 +103,7 @@ pub(super) async fn read(mut caller: Caller, operator: Operator, machine: u64) {
                 Err(why) => return caller.violated(why),
             },
         };
+
         // Prefer the register that was written last, because a follower is most likely to lack that write.
         let key = written_last(&caller).filter(|_| caller.chance(3, 4)).unwrap_or_else(|| caller.key('r'));
         let ticket = caller.invoke(&key, Call::Get, |_| {});

@@ -32,6 +32,7 @@ pub async fn read_everything(client: &Client, load: &Load, record: &Record, with
         next_process: AtomicU64::new(from_process),
         tally: followers::Tally::default(),
     });
+
     let until = Instant::now() + within;
     let read = |part: Vec<(String, Kind)>| {
         let caller = Caller::new(&scene, client.clone());
@@ -47,8 +48,10 @@ pub async fn read_everything(client: &Client, load: &Load, record: &Record, with
             Ok(())
         }
     };
+
     let parts = (0..READERS).map(|at| objects.iter().skip(at).step_by(READERS).cloned().collect());
     futures::future::try_join_all(parts.map(read)).await?;
+
     let caller = Caller::new(&scene, client.clone());
     while !scan::snapshot(&caller, "", ScanOptions::all(), loops::is_register).await {
         if Instant::now() > until {

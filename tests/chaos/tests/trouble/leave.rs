@@ -18,6 +18,7 @@ async fn a_fault_ends_also_if_one_of_its_nodes_has_left() {
     let leaves = cluster.add().expect("one more");
     let operator = Operator::new(Arc::new(Mutex::new(cluster)), client);
     let mut going = Vec::new();
+
     let jump = Fault::ClockJump(Whom::All, 60_000);
     let drift = Fault::ClockDrift(Whom::All, 10_000);
     for fault in [jump, drift, Fault::DiskSlow(Whom::All, 20), Fault::Pause(Whom::All)] {
@@ -25,13 +26,16 @@ async fn a_fault_ends_also_if_one_of_its_nodes_has_left() {
         assert!(begun.detail.contains(&format!("node {leaves}")), "{}", begun.detail);
         going.push(begun);
     }
+
     operator.cluster().await.forget(leaves);
     for fault in &going {
         act::end(&operator, fault).await.unwrap_or_else(|why| panic!("{fault:?}: {why}"));
     }
+
     operator.kill(&[leaves]).await.expect("it has ended");
     operator.start(&[leaves]).await.expect("there is nothing to wait for");
     assert!(!operator.mend(leaves).await.expect("it needs nothing"));
+
     let mut run = 0;
     let there = |node: &mut Node| {
         run += usize::from(node.is_running() && !node.paused && node.suffering == Default::default());

@@ -151,6 +151,7 @@ async fn what_fails_during_an_installation_is_repaired_by_itself() {
 async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() {
     let folder = tempfile::tempdir().expect("a folder");
     let _said = Said(folder.path());
+
     // Snapshots get a quarter of `--snapshot-rate` while clients write.
     let args = ["--snapshot-rate", "2MiB", "--log", LOG].map(str::to_owned).to_vec();
     let (operator, client) = cluster(Shape { args, ..shape(folder.path()) }).await;
@@ -160,6 +161,7 @@ async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() 
     let from_us = load.history().now_us();
     let receiver = wipe(&operator, bulk).await;
     receiver.reaches(Moment::Received(bulk.bytes() / 2)).await;
+
     let sender = sender(&operator, bulk).await;
     let sends = {
         let mut cluster = operator.cluster().await;
@@ -173,6 +175,7 @@ async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() 
     };
     let failed = || async { ensure(sends.figure("kontiki_snapshots_failed").await > 0, "no snapshot has failed") };
     eventually("the transfer is given up", failed).await;
+
     operator.cluster().await.links.mend();
     until("three replicas again", &client, is_redundant).await;
     let took = begun.elapsed();
@@ -180,6 +183,7 @@ async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() 
     println!("{} MiB came as {received} bytes in {took:?}, with a broken line in the middle", bulk.bytes() / MIB);
     assert!(received < bulk.bytes() * 5 / 4, "it began again: {received} bytes were received");
     assert!(took.as_secs() >= bulk.bytes() / (2 * MIB) - 1, "faster than 2 MiB per second");
+
     load.recovered("a line breaks under a snapshot", from_us);
     bulk.check_and_remove(&client).await;
     load.end().await;

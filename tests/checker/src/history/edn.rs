@@ -47,6 +47,7 @@ pub fn write_edn(mut to: impl Write, operations: &[Operation]) -> io::Result<()>
 fn events(operations: &[Operation]) -> Vec<Event<'_>> {
     let mut ordered: Vec<&Operation> = operations.iter().filter(|operation| !operation.stale).collect();
     ordered.sort_by_key(|operation| operation.start_us);
+
     let mut fresh = ordered.iter().map(|operation| operation.process + 1).max().unwrap_or(0);
     let mut numbers: BTreeMap<u64, u64> = BTreeMap::new();
     let mut events = Vec::with_capacity(2 * ordered.len());
@@ -54,6 +55,7 @@ fn events(operations: &[Operation]) -> Vec<Event<'_>> {
         let process = *numbers.entry(operation.process).or_insert(operation.process);
         let event = |at_us, kind| Event { at_us, process, kind, operation };
         events.push(event(operation.start_us, "invoke"));
+
         let kind = match operation.outcome {
             Outcome::Ok { .. } => "ok",
             Outcome::Refused | Outcome::Failed { .. } => "fail",
@@ -62,11 +64,13 @@ fn events(operations: &[Operation]) -> Vec<Event<'_>> {
         if let Some(end) = operation.end_us {
             events.push(event(end, kind));
         }
+
         if kind == "info" {
             numbers.insert(operation.process, fresh);
             fresh += 1;
         }
     }
+
     // The sort is stable, so within a process each call stays before its return, and each return before the next call.
     events.sort_by_key(|event| event.at_us);
     events
@@ -84,6 +88,7 @@ fn call(operation: &Operation, answered: bool) -> (&'static str, String) {
         Some(Reply::Number(number)) => number.to_string(),
         _ => "nil".to_owned(),
     };
+
     match &operation.call {
         Call::Get => match reply {
             Some(Reply::Value(value)) => ("read", pair(&optional(value.as_deref()))),

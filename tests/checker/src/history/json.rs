@@ -124,6 +124,7 @@ fn line(operation: &Operation) -> JsonOperation {
         Outcome::Unknown { .. } if operation.end_us.is_none() => (Kind::Invoke, None),
         Outcome::Unknown { error } => (Kind::Info, Some(error.clone())),
     };
+
     let (f, value) = function(operation);
     JsonOperation {
         process: operation.process,
@@ -156,6 +157,7 @@ fn function(operation: &Operation) -> (Function, Value) {
         },
         _ => Value::Null,
     };
+
     match &operation.call {
         Call::Get => (Function::Get, returned),
         Call::Put { value } => (Function::Put, json!(value)),
@@ -194,6 +196,7 @@ fn operation(line: JsonOperation) -> Result<Operation, String> {
         Function::Lists => Call::Lists,
         Function::Snapshot => Call::Snapshot,
     };
+
     if ok {
         reply = match f {
             Function::Get => Reply::Value(parse(f, value)?),
@@ -205,9 +208,11 @@ fn operation(line: JsonOperation) -> Result<Operation, String> {
             _ => Reply::Done,
         };
     }
+
     if refused && kind != Kind::Fail {
         return Err("`refused` belongs to the type fail".to_owned());
     }
+
     let error = error.unwrap_or_default();
     let outcome = match kind {
         Kind::Ok => Outcome::Ok { reply, version },
@@ -215,6 +220,7 @@ fn operation(line: JsonOperation) -> Result<Operation, String> {
         Kind::Fail => Outcome::Failed { error },
         Kind::Info | Kind::Invoke => Outcome::Unknown { error },
     };
+
     if kind == Kind::Invoke && end.is_some() {
         return Err("an operation that only was invoked has no end; one that ended without a known outcome is `info`".to_owned());
     }

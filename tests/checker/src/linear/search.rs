@@ -121,11 +121,13 @@ impl<S: Clone + Eq + Hash> Front<S> {
         if alike.iter().any(|at| self.all[*at].as_ref().is_some_and(|old| old.covers(&new))) {
             return false;
         }
+
         for at in alike {
             if self.all[at].as_ref().is_some_and(|old| new.covers(old)) {
                 self.all[at] = None;
             }
         }
+
         if !self.by.is_empty() {
             self.by.entry((new.state.clone(), new.placed.clone())).or_default().push(self.all.len());
         }
@@ -291,6 +293,7 @@ impl<M: Model> Search<'_, M> {
         let waiting_calls: Vec<&M::Call> = waiting.iter().map(|at| &entries[*at].call).collect();
         let open_calls: Vec<&M::Call> = self.open.iter().map(|(_, example, _)| &entries[*example].call).collect();
         let needs = model.needs(&configuration.state, &waiting_calls, &open_calls);
+
         let mut tried: Vec<usize> = Vec::with_capacity(waiting.len());
         let mut following = Vec::new();
         let mut attempt = |at: usize, class: usize, open: bool| {
@@ -299,6 +302,7 @@ impl<M: Model> Search<'_, M> {
                 return;
             }
             let Some(state) = model.step(&configuration.state, call) else { return };
+
             let placed = configuration.placed.clone();
             let used = configuration.used.clone();
             let mut new = Configuration { state, placed, used };
@@ -307,9 +311,11 @@ impl<M: Model> Search<'_, M> {
             } else {
                 new.place(at)
             }
+
             self.settle(&mut new);
             following.push(new);
         };
+
         for at in waiting {
             let class = self.classes[at];
             if !tried.contains(&class) {
@@ -317,6 +323,7 @@ impl<M: Model> Search<'_, M> {
                 attempt(at, class, false);
             }
         }
+
         for (class, example, count) in &self.open {
             if configuration.used_of(*class) < *count && !tried.contains(class) {
                 attempt(*example, *class, true);

@@ -51,6 +51,7 @@ impl Lists {
                     return Err(Conflict::Unusable { why });
                 }
             }
+
             for (list, elements) in read_lists(operation) {
                 let known = longest.entry(list).or_insert((*at, &[]));
                 let common = known.1.len().min(elements.len());
@@ -64,6 +65,7 @@ impl Lists {
                 }
             }
         }
+
         let mut places: HashMap<(&str, &str), usize> = HashMap::new();
         for (list, (at, elements)) in &longest {
             for (place, element) in elements.iter().enumerate() {
@@ -73,6 +75,7 @@ impl Lists {
                 }
             }
         }
+
         let numbers: HashMap<&str, usize> = longest.keys().enumerate().map(|(number, list)| (*list, number)).collect();
         let call = |operation: &Operation| match &operation.call {
             Call::Append { list, element } => match places.get(&(list.as_str(), element.as_str())) {

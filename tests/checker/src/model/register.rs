@@ -134,16 +134,19 @@ impl<'a> Facts<'a> {
         let mut by_version: BTreeMap<u64, (Option<&str>, usize)> = BTreeMap::new();
         let mut writers: HashMap<&str, u32> = HashMap::new();
         let name_all = operations.len() <= NAMED_MAX;
+
         for (place, operation) in operations {
             for value in asked(operation).into_iter().chain(operation.written().flatten().filter(|_| name_all)) {
                 let number = numbers.len() as u32;
                 numbers.entry(value).or_insert(number);
             }
+
             if operation.may_have_applied()
                 && let Some(Some(value)) = operation.written()
             {
                 *writers.entry(value).or_default() += 1;
             }
+
             let Some((version, value)) = named(operation) else { continue };
             let (other, first) = *by_version.entry(version).or_insert((value, *place));
             if other != value {
@@ -152,6 +155,7 @@ impl<'a> Facts<'a> {
                 return Err(Conflict::Contradiction { operations: vec![first, *place], why });
             }
         }
+
         let mut versions = HashMap::new();
         let mut ambiguous = HashSet::new();
         for (version, value) in by_version.iter().filter_map(|(version, (value, _))| value.map(|value| (*version, value))) {
@@ -159,6 +163,7 @@ impl<'a> Facts<'a> {
                 ambiguous.insert(value);
             }
         }
+
         versions.retain(|value, _| !ambiguous.contains(value));
         Ok(Self { numbers, versions })
     }

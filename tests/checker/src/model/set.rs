@@ -64,6 +64,7 @@ impl Set {
                 _ => {}
             }
         }
+
         let (layer_of, sizes, layer_of_read) = layers(key, &mut reads)?;
         let entries = operations.iter().filter(|(_, operation)| matters(operation)).filter_map(|placed| {
             let (place, operation) = placed;
@@ -105,10 +106,12 @@ fn layers<'a>(key: &str, reads: &mut [(usize, &'a Vec<String>)]) -> Result<Layer
                 old += 1;
             }
         }
+
         if old < known {
             let why = format!("neither of two reads of `{key}` contains the other: they saw elements come in different orders");
             return Err(Conflict::Contradiction { operations: below.into_iter().chain([*place]).collect(), why });
         }
+
         let grown = layer_of.len() - known;
         if grown > 0 {
             sizes.push(grown);
@@ -116,6 +119,7 @@ fn layers<'a>(key: &str, reads: &mut [(usize, &'a Vec<String>)]) -> Result<Layer
         layer_of_read.insert(*place, sizes.len());
         below = Some(*place);
     }
+
     Ok((layer_of, sizes, layer_of_read))
 }
 

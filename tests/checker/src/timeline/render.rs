@@ -40,6 +40,7 @@ pub fn notation(operation: &Operation) -> String {
             rows.iter().map(|(key, (value, version))| format!(" {}={}@{version}", word(key), word(value))).collect()
         }
     };
+
     let (name, given) = match &operation.call {
         Call::Get => ("get", String::new()),
         Call::Put { value } => ("put", format!(" {}", word(value))),
@@ -54,11 +55,13 @@ pub fn notation(operation: &Operation) -> String {
         Call::Lists => ("lists", String::new()),
         Call::Snapshot => ("snapshot", String::new()),
     };
+
     let stale = if operation.stale { "~" } else { "" };
     let mut text = format!("{name}{stale} {}{given}{returned}", word(&operation.key));
     if operation.outcome == Outcome::Refused {
         text.push_str(" no");
     }
+
     let marks = [('@', operation.version()), ('#', operation.session), ('%', operation.group), ('<', operation.age_us)];
     for (sign, number) in marks {
         if let Some(number) = number {
@@ -111,6 +114,7 @@ fn pad(lane: &mut String, to: usize) {
 fn columns(ordered: &[&Operation]) -> BTreeMap<u64, usize> {
     let mut moments: BTreeSet<u64> = ordered.iter().map(|operation| operation.start_us).collect();
     moments.extend(ordered.iter().filter_map(|operation| operation.end_us));
+
     let mut ending: BTreeMap<u64, Vec<&Operation>> = BTreeMap::new();
     let mut starting: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for operation in ordered {
@@ -119,6 +123,7 @@ fn columns(ordered: &[&Operation]) -> BTreeMap<u64, usize> {
         }
         starting.entry(operation.start_us).or_default().push(operation.process);
     }
+
     let mut columns: BTreeMap<u64, usize> = BTreeMap::new();
     // The first free column of each lane.
     let mut free: BTreeMap<u64, usize> = BTreeMap::new();
@@ -134,19 +139,24 @@ fn columns(ordered: &[&Operation]) -> BTreeMap<u64, usize> {
             let from = columns.get(&operation.start_us);
             column = column.max(from.map_or(0, |from| from + 1 + beside + notation(operation).chars().count()));
         }
+
         let starts = starting.get(&moment).map_or(&[][..], Vec::as_slice);
         for process in starts {
             column = column.max(free.get(process).copied().unwrap_or(0));
         }
+
         columns.insert(moment, column);
+
         // Reserve the full width of calls that begin and end at this timestamp, so that later events appear to their right.
         let instant = ends.iter().filter(|operation| operation.start_us == moment);
         let room = instant.map(|operation| notation(operation).chars().count() + 2).sum::<usize>();
         next = column + 2 + room;
+
         for operation in ends {
             free.insert(operation.process, next);
         }
     }
+
     columns
 }
 

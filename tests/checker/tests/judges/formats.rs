@@ -14,6 +14,7 @@ fn one_of_each() -> Vec<Operation> {
         let end_us = Some(start_us + 50);
         Operation { process, key, call, outcome, start_us, end_us, group: None, session: None, stale: false, age_us: None }
     };
+
     let ok = |reply, version| Outcome::Ok { reply, version };
     let text = str::to_owned;
     let rows = [("r/a".to_owned(), (text("1"), 3)), ("r/b".to_owned(), (text("2"), 4))].into();
@@ -36,6 +37,7 @@ fn one_of_each() -> Vec<Operation> {
         make(1, "r/", Call::Snapshot, ok(Reply::Rows(rows), Some(5))),
         make(1, "x", Call::Put { value: text("last") }, Outcome::Unknown { error: String::new() }),
     ];
+
     let marked = Operation { group: Some(4), session: Some(7), stale: true, age_us: Some(9), ..all[1].clone() };
     all[1] = marked;
     let last = all.len() - 1;

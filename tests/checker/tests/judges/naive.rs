@@ -55,10 +55,12 @@ impl State {
             Outcome::Ok { reply, .. } => reply,
             _ => &Reply::Done,
         };
+
         if operation.outcome == Outcome::Refused {
             let unsure = matches!(operation.call, Call::CasVersion { expected, .. } if expected > 0) && !self.exact;
             return unsure || !self.condition(&operation.call);
         }
+
         match (&operation.call, reply) {
             (Call::Get, Reply::Value(value)) => {
                 let version = operation.version().filter(|_| value.is_some());

@@ -46,10 +46,12 @@ fn the_checker_agrees_with_trying_every_order() {
         for _ in 0..spoiled {
             spoil(&mut history, &mut dice);
         }
+
         let expected = Judge::Right.accepts(&history);
         let report = check(&history, Budget::default());
         let verdict = if expected { Verdict::Linearizable } else { Verdict::Violated };
         assert_eq!(report.verdict(), verdict, "seed {seed}: {report}\n{}", timeline::render(&history));
+
         // Repeat the check with a padded history, because in longer histories the checker treats all values that no call has read
         // as equal.
         let late = (0..12).map(|number| late(number, &history[0]));
@@ -57,9 +59,11 @@ fn the_checker_agrees_with_trying_every_order() {
         let report = check(&longer, Budget::default());
         assert_eq!(report.verdict(), verdict, "seed {seed}, longer: {report}\n{}", timeline::render(&history));
         assert!(expected || spoiled > 0, "seed {seed}: the simulation itself is not linearizable");
+
         let count = if expected { &mut accepted } else { &mut rejected };
         count[(seed % 4) as usize] += 1;
     }
+
     // The comparison would prove nothing if all histories had the same verdict.
     for (kind, (accepted, rejected)) in KINDS.iter().zip(accepted.iter().zip(&rejected)) {
         assert!(*accepted > 3000 && *rejected > 1000, "{kind:?}: {accepted} accepted, {rejected} rejected");

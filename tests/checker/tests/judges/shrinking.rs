@@ -41,15 +41,18 @@ fn explanations_are_bad_by_themselves_and_small() {
         let plan = Plan { kind, keys: 2, processes: 4, calls: 60, lost: 5, versions: dice.percent(50), long: 6 };
         let mut history = execution(plan, &mut dice);
         spoil(&mut history, &mut dice);
+
         let report = check(&history, Budget::default());
         let Some(violation) = report.violations.first() else { continue };
         let explanation = explain(&history, violation, Budget::default());
         let text = explanation.to_string();
         assert!(explanation.operations.iter().all(|operation| history.contains(operation)), "seed {seed}:\n{text}");
         assert!(explanation.smallest, "seed {seed}:\n{text}");
+
         if explanation.operations.len() <= 8 {
             assert!(!Judge::Right.accepts(&explanation.operations), "seed {seed}:\n{text}");
         }
+
         if kind == KINDS[0] {
             explained += 1;
             calls += explanation.operations.len();

@@ -68,6 +68,7 @@ pub(crate) fn execution(plan: Plan, dice: &mut Dice) -> Vec<Operation> {
         let start = free[process as usize] + dice.below(3);
         let end = start + dice.below(plan.long + 1);
         free[process as usize] = end + 1 + dice.below(2);
+
         let fate = dice.below(100);
         let (outcome, at) = if fate < plan.lost {
             // A call whose response is lost may take effect long after its caller has given up.
@@ -78,6 +79,7 @@ pub(crate) fn execution(plan: Plan, dice: &mut Dice) -> Vec<Operation> {
         } else {
             (Outcome::Ok { reply: Reply::Done, version: None }, Some(start + dice.below(end - start + 1)))
         };
+
         let key = format!("k{}", dice.below(plan.keys));
         let call = call(plan.kind, number, dice);
         let group = None;
@@ -135,6 +137,7 @@ fn take_effect(operation: &mut Operation, (state, version): &mut (State, u64), n
         Call::CasVersion { expected, .. } => state.value.is_some() && *version == *expected,
         _ => true,
     };
+
     let answered = operation.is_ok();
     if !holds {
         if answered {
@@ -142,6 +145,7 @@ fn take_effect(operation: &mut Operation, (state, version): &mut (State, u64), n
         }
         return;
     }
+
     if operation.call.changes() {
         *version = now;
         // Bypass the reference's condition checks, because the condition is known to hold.
@@ -152,6 +156,7 @@ fn take_effect(operation: &mut Operation, (state, version): &mut (State, u64), n
         let outcome = Outcome::Ok { reply: Reply::Done, version: Some(now) };
         assert!(state.take(&Operation { call: plain, outcome, ..operation.clone() }));
     }
+
     let reply = match &operation.call {
         Call::Get => Reply::Value(state.value.clone()),
         Call::Count => Reply::Number(state.number),
@@ -160,6 +165,7 @@ fn take_effect(operation: &mut Operation, (state, version): &mut (State, u64), n
         Call::Lists => Reply::Lists(state.lists.clone()),
         _ => Reply::Done,
     };
+
     if answered {
         let has_one = operation.written().is_some() || matches!(reply, Reply::Value(Some(_)));
         let version = (versions && has_one).then_some(*version);
@@ -172,6 +178,7 @@ pub(crate) fn spoil(history: &mut [Operation], dice: &mut Dice) {
     if history.is_empty() {
         return;
     }
+
     let at = dice.below(history.len() as u64) as usize;
     let other = dice.below(history.len() as u64) as usize;
     match dice.below(6) {

@@ -25,10 +25,12 @@ fn million(calls: u64, keys: u64, versions: bool) -> Vec<Operation> {
                 5..9 => (Call::Put { value: wanted.clone() }, true),
                 _ => (Call::Cas { expected: value.clone(), value: wanted.clone() }, true),
             };
+
             if changes {
                 *value = Some(wanted);
                 *version = number + 1;
             }
+
             let reply = if changes { Reply::Done } else { Reply::Value(value.clone()) };
             let version = (versions && *version > 0).then_some(*version);
             let outcome = if lost { Outcome::Unknown { error: "lost".into() } } else { Outcome::Ok { reply, version } };

@@ -147,13 +147,16 @@ impl Waiting {
             let log = groups.log_reader();
             let end = log.last_index(partition).map_or(0, |last| last + 1);
             let from = self.next.insert((leader, partition), end).unwrap_or(end);
+
             // Raft uses a membership as soon as its entry is appended.
             if is_in_membership(&group, self.ambush.entry) {
                 return Some(Found::new(cluster, leader, &group, end.saturating_sub(1)));
             }
+
             if from >= end {
                 continue;
             }
+
             // Injected disk errors are meant for the node, so this read must not consume them.
             cluster.hosts()[leader].log.observed(true);
             let new = log.read(partition, from..end, usize::MAX).unwrap_or_default();
@@ -166,6 +169,7 @@ impl Waiting {
                 }
             }
         }
+
         None
     }
 }

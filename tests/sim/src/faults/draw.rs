@@ -15,6 +15,7 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
     let mut faults = Vec::new();
     for kind in &plan.kinds {
         let mut dice = Dice::of(plan.seed, kind.name());
+
         // Vary the frequency, so that some seeds have many faults of a kind and others only one.
         let gaps_ms = match kind {
             Kind::Split | Kind::Merge => [600, 1_500, 4_000],
@@ -26,6 +27,7 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
             faults.extend(if *kind == Kind::LeaderKills { leader_kills(plan, &mut dice) } else { standstills(plan, &mut dice) });
             continue;
         }
+
         if *kind == Kind::Automatic {
             // Nodes with very little CPU (`millicores`) need no change of settings, because the default settings already make
             // their partitions split and merge.
@@ -36,6 +38,7 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
             }));
             continue;
         }
+
         let mut at_ms = dice.below(mean_gap_ms.min(plan.safety_ms));
         while at_ms < plan.safety_ms {
             let (for_ms, what) = draw(*kind, plan, &mut dice);
@@ -43,6 +46,7 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
             at_ms += for_ms.min(mean_gap_ms) + dice.between(mean_gap_ms / 4, mean_gap_ms * 2);
         }
     }
+
     faults.sort_by_key(|fault| fault.at_ms);
     faults
 }
@@ -81,6 +85,7 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
     let node = dice.below(plan.machines() as u64) as usize;
     let for_ms = *dice.pick(&[50, 300, 1_000, 3_000]);
     let for_ms = dice.between(for_ms / 2, for_ms * 2);
+
     let what = match kind {
         Kind::Cut => What::Cut { side: side(plan, dice) },
         Kind::OneWay => What::OneWay { side: side(plan, dice) },
@@ -178,6 +183,7 @@ fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
         Entry::Split => split(plan, dice),
         _ => merge(dice),
     };
+
     let harms = [Harm::Crash(Death::PowerCut), Harm::Crash(Death::PowerCut), Harm::Crash(Death::Killed), Harm::Cut];
     let harm =
         if dice.chance(2, 5) { *dice.pick(&harms) } else { *dice.pick(&[Harm::Stall, Harm::Stall, Harm::Stall, Harm::Evict]) };
@@ -188,6 +194,7 @@ fn ambush(plan: &Plan, dice: &mut Dice) -> Ambush {
         Harm::Stall if entry == Entry::Split => *dice.pick(&[Victims::Leader, Victims::Leader, follower]),
         _ => *dice.pick(&[Victims::Leader, Victims::Leader, follower, follower, Victims::Followers, Victims::All]),
     };
+
     // A stall of the apply loop must start before the affected replicas apply the triggering entry. Other faults start at any
     // time up to the child partition's first write.
     let is_early = matches!(harm, Harm::Stall | Harm::Evict) || dice.chance(1, 4);

@@ -84,6 +84,7 @@ impl Operator {
         if may_not_go_on && !cluster.lost.may_go(id) {
             cluster.violated(format!("{name} is told to begin from scratch, for no reason: {why}"));
         }
+
         let addr = format!("{name}:{PORT}");
         let has_returned = why.contains("was readmitted");
         if has_returned {
@@ -93,12 +94,14 @@ impl Operator {
                 cluster.violated(format!("{name} gives up its data without a readmission of its own: {why}"));
             }
         }
+
         if (may_not_go_on || is_damaged || has_returned) && cluster.lost.is_removed(id) {
             // Record the loss of the node's disk again with the current log indexes, because the removed node may have restarted
             // and acknowledged more entries before the cluster refused it.
             let ends = ends(cluster);
             lose(cluster, node, ends);
         }
+
         if readmits && why.contains("kontiki node readmit") {
             let ordered_us = *self.ordered_us.entry(id).or_insert_with(|| {
                 cluster.ask(Order::Readmit(addr));
@@ -108,6 +111,7 @@ impl Operator {
                 return;
             }
         }
+
         cluster.kill(node, Death::Killed, false);
         if may_not_go_on || is_damaged {
             cluster.story().tell(format!("the operator empties the disks of {name}: {why}"));
@@ -120,6 +124,7 @@ impl Operator {
         } else {
             cluster.story().tell(format!("the operator restarts {name}: {why}"));
         }
+
         cluster.revive(node);
     }
 }

@@ -104,17 +104,20 @@ pub(super) fn may_lose(cluster: &Cluster, node: usize, by_all: bool) -> Result<(
         if leader.reader().applied_index() == 0 {
             return Err(format!("{partition} has committed nothing yet"));
         }
+
         descriptors.push(Descriptor::clone(&leader.descriptor()));
         let membership = leader.membership();
         let [voters] = membership.voters.as_slice() else { return Err(format!("the members of {partition} change")) };
         if !membership.committed || voters.len() < VOTERS_MIN {
             return Err(format!("the members of {partition} change"));
         }
+
         let nodes = voters.iter().filter_map(|voter| membership.nodes.get(voter));
         if let Some(lost) = nodes.into_iter().find(|node| cluster.lost.has(**node)) {
             return Err(format!("{partition} has not replaced {lost} yet"));
         }
     }
+
     if !shapes::tile(descriptors) {
         return Err("not every partition is there".to_owned());
     }
@@ -129,6 +132,7 @@ fn known(cluster: &Cluster, node: usize, by_all: bool, running: &[(usize, Group)
     if who.store.is_none() {
         return Err("it has no place in the cluster".to_owned());
     }
+
     for (at, host) in cluster.hosts().iter().enumerate().filter(|(at, _)| *at != node) {
         let system = running.iter().find(|(of, group)| *of == at && group.partition() == PartitionId::SYSTEM);
         let Some((_, system)) = system else {
@@ -147,6 +151,7 @@ fn known(cluster: &Cluster, node: usize, by_all: bool, running: &[(usize, Group)
             return Err(format!("{} does not know its newest start", host.name));
         }
     }
+
     Ok(())
 }
 

@@ -40,6 +40,7 @@ impl Invariant for Bounds {
             if history.back().is_none_or(|(_, last)| *last != applied) {
                 history.push_back((now, applied));
             }
+
             let mut was_applied = 0;
             while let Some((at, then)) = history.front().copied()
                 && at + TOLD_WITHIN_US < now
@@ -47,6 +48,7 @@ impl Invariant for Bounds {
                 was_applied = then;
                 history.pop_front();
             }
+
             // A restarted replica reports its purged index before it reports its snapshot index.
             let snapshot_known = snapshot > 0;
             if (snapshot_known && purged > snapshot) || purged > applied || snapshot > applied || was_applied > committed {
@@ -57,6 +59,7 @@ impl Invariant for Bounds {
                 ));
             }
         }
+
         Ok(())
     }
 }

@@ -31,11 +31,13 @@ impl Invariant for Committed {
         for (node, group) in seen.replicas() {
             let Some(log) = &node.log else { continue };
             let partition = group.partition;
+
             // After a restart, the whole log is checked again.
             let next = self.next.entry((node.node, node.start, partition)).or_insert(0);
             if *next >= group.applied_next {
                 continue;
             }
+
             let floor = LazyCell::new(|| entries::snapshot_floor(&node.engine, partition));
             for (index, mark) in entries::read(log, partition, *next, group.applied_next) {
                 let known = self.known.get(&(partition, index)).copied();
@@ -43,6 +45,7 @@ impl Invariant for Committed {
                     *next = index + 1;
                     continue;
                 }
+
                 let (known, first) = *self.known.entry((partition, index)).or_insert((mark, node.node));
                 if known != mark {
                     return Err(format!(
@@ -53,6 +56,7 @@ impl Invariant for Committed {
                 *next = index + 1;
             }
         }
+
         Ok(())
     }
 }

@@ -77,11 +77,14 @@ impl Invariant for Durable {
         for partition in seen.partitions() {
             self.note(seen, partition);
         }
+
         for shape in seen.shapes().flat_map(|(_, shapes)| shapes) {
             self.map.learn(std::slice::from_ref(&shape.descriptor));
         }
+
         self.applied.retain(|partition, _| self.map.partitions.is_empty() || self.map.get(*partition).is_some());
         self.follow_moves(seen);
+
         let mut platters = BTreeMap::new();
         for node in &seen.nodes {
             let Some(store) = node.store else { continue };
@@ -92,10 +95,12 @@ impl Invariant for Durable {
                 Err(why) => return Err(why),
             }
         }
+
         for (partition, Applied { index, mark, voters, on, held, .. }) in &mut self.applied {
             let hold = |voter: &&NodeId| platters.get(voter).is_some_and(|platter| platter.holds(*partition, *index, *mark));
             let now: BTreeSet<_> = voters.iter().filter(hold).copied().collect();
             held.extend(&now);
+
             // A disk that has since been lost still counts if it may have held the entry when the entry was acknowledged.
             let holds = |voter: &&NodeId| {
                 let was_there = held.contains(voter) || seen.lost.may_have_held(**voter, *partition, *index);
@@ -109,6 +114,7 @@ impl Invariant for Durable {
                 ));
             }
         }
+
         Ok(())
     }
 }
@@ -140,12 +146,14 @@ impl Durable {
         if self.applied.get(&partition).is_some_and(|known| index < known.index) {
             return;
         }
+
         let (voters, from) = self.voters.entry(partition).or_insert_with(|| (group.voters.clone(), 0));
         if *voters != group.voters {
             *voters = group.voters.clone();
             *from = group.last_next.saturating_sub(1);
             self.applied.remove(&partition);
         }
+
         // Skip joint consensus: it has two sets of voters, and the replica's status does not say which voter belongs to which. A
         // raised replication factor also adds voters, but in that case a descriptor with no membership change in progress lists
         // exactly these voters.
@@ -159,9 +167,11 @@ impl Durable {
             self.applied.remove(&partition);
             return;
         }
+
         if index < *from || entries::came_by_snapshot(&node.engine, partition, index) {
             return;
         }
+
         let Some(&(_, mark)) = entries::read(log, partition, index, index + 1).first() else { return };
         if self.applied.get(&partition).is_none_or(|known| (known.index, known.mark) != (index, mark)) {
             let voters = group.voters.clone();

@@ -42,10 +42,12 @@ impl Flapping {
         if !has_changed || !self.map.tiles() {
             return Ok(());
         }
+
         let now = clock::now_us();
         let mut before = std::mem::take(&mut self.since_us);
         let is_first = before.is_empty();
         let counts = self.counts();
+
         for bound in self.map.partitions.iter().map(|descriptor| &descriptor.range.start) {
             let since = before.remove(bound);
             if since.is_none() && !is_first {
@@ -54,8 +56,10 @@ impl Flapping {
             }
             self.since_us.insert(bound.clone(), since.unwrap_or(if is_first { 0 } else { now }));
         }
+
         self.merges += before.len();
         simulation::probe("automatic-merge", before.keys().any(|bound| is_planned(bound, &asked.merges)));
+
         self.has_news |= is_first || counts != self.counts();
         match before.iter().find(|(bound, since)| !asked.merges.contains(*bound) && now - **since < stays_ms * 1000) {
             Some((bound, since)) => Err(format!(

@@ -34,11 +34,13 @@ impl Invariant for Identities {
                 // no data then, and later joins under a new node id with the same data directory id.
                 continue;
             }
+
             let known = *self.nodes.entry(store).or_insert(node.node);
             if known != node.node {
                 return Err(format!("store {store} was {known} and is {}", node.node));
             }
         }
+
         for (node, group) in seen.replicas() {
             let known = *self.replicas.entry((group.partition, group.replica)).or_insert(node.node);
             if known != node.node {
@@ -47,6 +49,7 @@ impl Invariant for Identities {
                 return Err(format!("{replica} of {partition} was on {known} and is on {}", node.node));
             }
         }
+
         Ok(())
     }
 }

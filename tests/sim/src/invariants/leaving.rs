@@ -47,6 +47,7 @@ impl Invariant for Leaving {
                 (group.partition, group.term, &group.fault) == (partition, leader.term, &None)
                     && group.last_next + ON_THE_WAY_MAX >= leader.last_next
             };
+
             let is_healthy = |node: NodeId| !seen.lost.has(node) && !seen.hanging_disks.contains(&node);
             for (node, _) in seen.replicas().filter(|(node, group)| follows(group) && is_healthy(node.node)) {
                 let life = (node.node, node.start, partition, leader.term);
@@ -63,6 +64,7 @@ impl Invariant for Leaving {
                 }
             }
         }
+
         Ok(())
     }
 }

@@ -51,6 +51,7 @@ fn node_with<'a>(number: u64, entries: impl ExactSizeIterator<Item = (u64, &'a [
     let store = StoreId([7; 16]);
     let options = LogOptions { segment_bytes: 64 * 1024, ..LogOptions::default() };
     let (mut log, _) = Log::open(Arc::new(disk.clone()), store, options.clone()).expect("a new log");
+
     let records = entries.zip(0..).map(|((term, body), index)| {
         // The entry header of kontiki-raft's codec: format, kind, term, and the leader's replica id.
         let head = [&[1, 1][..], &term.to_be_bytes(), &1_u64.to_be_bytes()].concat();
@@ -58,6 +59,7 @@ fn node_with<'a>(number: u64, entries: impl ExactSizeIterator<Item = (u64, &'a [
     });
     log.write(&records.collect::<Vec<_>>()).expect("written");
     log.sync().expect("synced");
+
     let group = GroupStatus {
         partition: PARTITION,
         replica: ReplicaId(number),
@@ -75,6 +77,7 @@ fn node_with<'a>(number: u64, entries: impl ExactSizeIterator<Item = (u64, &'a [
         reverted: vec![],
         fault: None,
     };
+
     NodeSeen {
         node: NodeId(number),
         start: 1,
@@ -325,21 +328,25 @@ fn a_finding_of_a_replica_check_is_a_false_alarm() {
         node.engine.write(&batch).expect("written");
         Seen::of(look::Seen { nodes: vec![node] }, Lost::default())
     };
+
     situations::begin(None);
     let count = |name: &str| situations::counts().get(name).copied().unwrap_or(0);
     let mut invariant = NoFinding::default();
     let mut begun = CheckState::default();
     begun.begun = 3;
+
     let mut partly = begun.clone();
     let mut complete = begun.clone();
     partly.started_ms = 7;
     partly.next = "k".into();
     complete.started_ms = 7;
     complete.completed_ms = 7;
+
     for (state, counts) in [(&begun, (0, 0)), (&partly, (1, 0)), (&complete, (2, 1)), (&complete, (2, 1))] {
         assert_eq!(invariant.check(&with(state)), Ok(()));
         assert_eq!((count("replica-check-span"), count("replica-check-round")), counts, "{state:?}");
     }
+
     let mut found = complete;
     found.finding = Some((Finding::default(), Bytes::new()));
     assert!(invariant.check(&with(&found)).is_err());

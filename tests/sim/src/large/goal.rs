@@ -34,6 +34,7 @@ impl Goal {
             short += usize::from(used.len() < ZONES);
             crowded += usize::from(descriptor.is_changing() || BTreeSet::from_iter(used).len() < ZONES);
         }
+
         // Zones may differ in their number of nodes, so replicas can be even only within a zone.
         let replicas = zones
             .values()

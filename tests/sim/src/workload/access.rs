@@ -119,10 +119,12 @@ async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)
     let grants = vec![Right::Read.on_prefix(prefix.to_owned())];
     let Ok(granted) = root.grant("guest", grants.clone()).await else { return };
     let is_calm = !shared.is(Phase::Working);
+
     // These reads are not retried, and a node with low resource limits may refuse them.
     if answering(&root.map(), guest, prefix, dice).await.is_empty() && is_calm && shared.plan.budgets.is_none() {
         shared.violated(format!("no node lets the guest read {prefix} after the grant"));
     }
+
     let before = root.map();
     let revoke = AccessChange::Revoke { user: "guest".into(), grants };
     let mut exempt = Vec::new();
@@ -139,10 +141,12 @@ async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)
         exempt = revoked.unconfirmed;
         sleep(Duration::from_millis(dice.between(0, 1) * dice.between(0, 1500))).await;
     }
+
     // A node whose data directory was rolled back forgets the revocation that it confirmed.
     if !is_calm && shared.plan.kinds.contains(&Kind::OldCopy) {
         return;
     }
+
     for node in answering(&before, guest, prefix, dice).await {
         if !exempt.contains(&node) && root.map().node(node).is_some_and(|now| now.state.is_member()) {
             shared.violated(format!("{node} lets the guest read {prefix} after the revocation"));

@@ -192,6 +192,7 @@ impl Etcd {
                 start: start_revision,
                 told: Vec::new(),
             });
+
             let asked = pb::WatchCreateRequest {
                 key,
                 range_end,
@@ -202,6 +203,7 @@ impl Etcd {
             };
             ask(RequestUnion::CreateRequest(asked))?;
         }
+
         let path = "/etcdserverpb.Watch/Watch".parse().ok()?;
         let opened = async {
             self.grpc.ready().await.ok()?;
@@ -210,6 +212,7 @@ impl Etcd {
         let opened = timeout(CALL_TIMEOUT, opened).await.ok()??;
         let mut responses = opened.inspect_err(|status| self.failed("a watch", status)).ok()?.into_inner();
         let mut quiet = 0;
+
         for _ in 0..self.caller.dice.between(5, 200) {
             let Ok(response) = timeout(QUIET, responses.message()).await else {
                 quiet += 1;
@@ -219,6 +222,7 @@ impl Etcd {
             };
             let response = response.inspect_err(|status| self.failed("a watch", status)).ok()??;
             quiet *= i32::from(response.events.is_empty());
+
             let concerned = usize::try_from(response.watch_id).map_or(&places[..], |id| &places[id..=id]);
             let told = match response {
                 pb::WatchResponse { canceled: true, compact_revision, .. } => Told::Compacted(compact_revision),
@@ -228,6 +232,7 @@ impl Etcd {
             };
             concerned.iter().for_each(|place| self.caller.shared.ledger().etcd.tell(*place, told.clone()));
         }
+
         Some(())
     }
 }

@@ -74,6 +74,7 @@ pub(super) async fn run(mut caller: Caller) {
             keys: keys.iter().map(|key| (key.clone(), Mortal::default())).collect(),
             ..Life::default()
         };
+
         let number = enter(&caller.shared, life);
         let mut holder = Holder { caller: &mut caller, number, ttl_ms, keys };
         let held = match kind {
@@ -82,6 +83,7 @@ pub(super) async fn run(mut caller: Caller) {
             2 => holder.past_expiry().await,
             _ => holder.by_client().await,
         };
+
         if let Err(error) = held {
             match error.kind() {
                 ErrorKind::LeaseEnded => holder.note(|life, now_us| life.ended_us = life.ended_us.or(Some(now_us))),
@@ -91,6 +93,7 @@ pub(super) async fn run(mut caller: Caller) {
                 _ => {}
             }
         }
+
         sleep(Duration::from_millis(caller.dice.between(0, 500))).await;
     }
 }
@@ -201,6 +204,7 @@ impl Holder<'_> {
         let life = Box::new(lease::Life::Lease { lease: name[0].id, at: name[0].at.clone() });
         let put = Op::PutFor { key: key::internal(client.namespace_id(), user.as_bytes()), value: "leased".into(), life };
         let write = Write { epoch: Epoch::default(), request: None, conditions: Vec::new(), ops: vec![put] };
+
         while client.renew_leases(&name, true).await? != [0] {
             if !self.caller.turn().await {
                 return Ok(());
@@ -214,6 +218,7 @@ impl Holder<'_> {
                 .map(drop)
                 .or_else(|error| if error.kind() == ErrorKind::LeaseEnded { Ok(()) } else { Err(error) })?;
         }
+
         self.note(|life, now_us| life.ended_us = Some(now_us));
         for _ in 0..WRITES_AFTER_EXPIRY {
             match client.commit(write.clone().into()).await {
@@ -224,6 +229,7 @@ impl Holder<'_> {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(())
     }
 

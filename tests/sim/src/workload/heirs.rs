@@ -34,16 +34,19 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let (informed, stale) = futures::join!(connect(), futures::future::join4(connect(), connect(), connect(), connect()));
     let mut maps = shared.newest_map.subscribe();
     let mut before = maps.borrow_and_update().clone();
+
     // These keys sort between those of the other workloads, outside every range that a caller scans.
     let keys = shared.plan.letters().into_iter().flat_map(|letter| ['m', 'z'].map(|kind| format!("{letter}/{kind}")));
     let id = shared.next_process();
     let once: Vec<_> =
         join_all(keys.map(|key| Once::write(&informed, format!("{key}/{id}")))).await.into_iter().flatten().collect();
+
     while maps.changed().await.is_ok() && !shared.is(Phase::Stopping) {
         let now = maps.borrow_and_update().clone();
         let (a, b, c, d) = &stale;
         [a, b, c, d].iter().for_each(|client| client.learn(&before.partitions));
         informed.learn(&now.partitions);
+
         let mut writer = Caller::new(&shared, informed.clone());
         let session = Some(writer.process());
         let registers =
@@ -65,6 +68,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 }
             });
         }
+
         join_all(once.iter().filter(|once| has_moved(&once.key, &before, &now)).map(|once| once.repeat(&shared, &informed)))
             .await;
         before = now;

@@ -32,9 +32,11 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
     let client = shared.connect_as(None, shared.plan.seed ^ 0x6f70).await;
     tokio::spawn(access::run(Arc::clone(&shared), client.clone()));
     tokio::task::spawn_local(health::run(Arc::clone(&shared), client.clone()));
+
     for prefix in expiry::prefixes(&shared).into_iter().filter(|_| shared.plan.extras.contains(&Extra::Ends)) {
         tokio::spawn(expiry::witness(Arc::clone(&shared), client.clone(), prefix));
     }
+
     let client = client.with_timeout(ATTEMPT);
     let mut reshaping = VecDeque::new();
     while !shared.is(Phase::Healed) {
@@ -54,10 +56,12 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
             Some(order) => drop(tokio::spawn(insist(Arc::clone(&shared), client.clone(), order))),
         }
     }
+
     ask_every_partition(&shared, &client).await;
     shared.phase(Phase::Stopping).await;
     reshaping.iter().for_each(JoinHandle::abort);
     shared.phase(Phase::Reading).await;
+
     if shared.plan.kinds.contains(&Kind::Replicas) {
         tokio::spawn(follow_replication(Arc::clone(&shared), client.clone()));
     }
@@ -110,6 +114,7 @@ async fn insist(shared: Arc<Shared>, client: Client, order: Order) {
             (Order::Merge(_), Some(at)) => reshape::merge(&shared, &client, at).await,
             (Order::Automate { split_load_ms }, _) => reshape::automate(&client, *split_load_ms).await,
         };
+
         match granted {
             Ok(outcome) => return shared.story.tell(format!("{order}: {outcome}")),
             Err(error) => why = error.to_string(),

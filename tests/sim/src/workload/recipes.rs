@@ -57,8 +57,10 @@ pub(super) async fn contend(mut caller: Caller) {
                 continue;
             }
         };
+
         let from_us = clock::now_us();
         shared.ledger().turns.holders_us.insert(held.number(), from_us..from_us);
+
         let rely = async {
             loop {
                 shared.ledger().turns.holders_us.insert(held.number(), from_us..clock::now_us());
@@ -72,11 +74,13 @@ pub(super) async fn contend(mut caller: Caller) {
                 () = rely => {}
             }
         };
+
         tokio::select! {
             biased;
             () = until_lost => {}
             () = hold(&mut caller, &held) => {}
         }
+
         if caller.chance(3, 4) {
             // If the release fails, the lock expires after its TTL.
             let _ = held.release().await;
@@ -133,12 +137,14 @@ async fn work(shared: &Shared, client: &Client, pushing: impl Future<Output = ()
         }
         Ok(WriteBatch::new().append(far(shared, "o/"), format!("{} {}", text(&job.order_key), job.number)))
     };
+
     let drained = async {
         pushing.await;
         while may_have_jobs(client).await {
             sleep(LOOK_EVERY).await;
         }
     };
+
     let queue = Queue::new(client, QUEUE).ttl(ttl(shared));
     tokio::select! {
         biased;

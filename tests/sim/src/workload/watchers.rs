@@ -130,6 +130,7 @@ impl Watcher {
             3 => (format!("{letter}/"), format!("{letter}0")),
             _ => (format!("{letter}/r/"), format!("{}/x", char::from(letter as u8 + 1))),
         };
+
         let order = dice.below(4);
         let rows_first = dice.chance(2, 3);
         let with_previous = dice.chance(1, 4);
@@ -195,8 +196,10 @@ impl Watcher {
         let name = self.name(state);
         let number = shared.ledger().watches.len();
         shared.ledger().watches.push(state.record(name.clone()));
+
         let mut compared_us = clock::now_us();
         let until_us = compared_us + *self.caller.dice.pick(&[500_000, 3_000_000, 10_000_000]);
+
         // Clear the token until the first update, so that an error counts as a failure to start even when the watch resumes from
         // a token.
         let kept = state.mark.take();
@@ -210,6 +213,7 @@ impl Watcher {
             if count == 0 && kept.is_none() && state.rows_first != update.restarts {
                 shared.violated(format!("watchers: the first update of {name} says restarts: {}", update.restarts));
             }
+
             let mut taken = state.take(&update);
             taken.age_us = taken.age_us.filter(|age_us| !follows_leap(&shared, now_us.saturating_sub(*age_us)));
             let has_rows = state.rows_first && taken.mark.rows_from.is_none();
@@ -218,9 +222,11 @@ impl Watcher {
                 compared_us = now_us;
                 tokio::spawn(state.clone().compare(Arc::clone(&shared), self.caller.client.clone(), name.clone()));
             }
+
             if self.is_done(update.age) {
                 return Ok(true);
             }
+
             if self.stopped_us.is_none() && now_us > until_us {
                 break;
             }

@@ -40,21 +40,25 @@ fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found
         let before = scene.descriptor().await?;
         let mut replicas = before.replicas.clone();
         replicas.sort_by_key(|replica| replica.node != leader);
+
         let wrong: Vec<_> = positions.iter().map(|at| replicas[*at]).collect();
         let repair = async {
             wrong.iter().try_for_each(|replica| scene.set_value(replica.node, KEY, WRONG))?;
             let returned = if found == Found::OnRequest { Some(scene.first_finding().await?.ok_or("no finding")?) } else { None };
             let witness = before.replicas.iter().find(|replica| !wrong.contains(replica)).ok_or("no replica is right")?.node;
             scene.until("the finding is stored", || scene.finding(witness).is_some()).await?;
+
             let finding = scene.finding(witness).ok_or("the finding is gone")?;
             assert!(returned.is_none_or(|returned| returned == finding), "{finding:?}");
             assert_eq!(finding.replaced, wrong, "{finding:?}");
+
             expect_span_around_the_key(&finding);
             for replica in &wrong {
                 assert!(finding.detail.contains(&format!("on {} differs", replica.node)), "{finding:?}");
                 scene.expect_metric(witness, &format!("finding_info{{partition=\"2\",replaced_node=\"{}\"}} 1", replica.node.0));
             }
             assert!(!finding.detail.contains("key/"), "the detail contains a key: {finding:?}");
+
             for replica in &before.replicas {
                 let saved = scene.saved(replica.node)?;
                 let is_wrong = wrong.contains(replica);
@@ -188,15 +192,18 @@ fn without_a_majority_nothing_changes_and_the_finding_lasts_until_the_data_is_eq
         values.iter().try_for_each(|(node, value)| scene.set_value(*node, KEY, value))?;
         let finding = scene.first_finding().await?.ok_or("no finding")?;
         assert_eq!((finding.detail.as_str(), &finding.replaced[..]), ("the replicas on n1, n2, n3 differ", &[][..]));
+
         // Wait long enough to notice the removal of a replica, which would begin within a second.
         sleep(Duration::from_secs(3)).await;
         assert_eq!(scene.descriptor().await?, before);
+
         for (node, value) in values {
             assert_eq!(scene.finding(node).as_ref(), Some(&finding));
             scene.expect_metric(node, "finding_info{partition=\"2\",replaced_node=\"\"} 1");
             assert!(scene.saved(node)?.contains(value));
             assert_eq!(scene.read_on(node).await?.as_deref(), Some(value));
         }
+
         // Repair the records directly. A put would not be enough, because the differing old version would stay until it is
         // garbage-collected.
         values.iter().try_for_each(|(node, _)| scene.set_value(*node, KEY, RIGHT))?;
@@ -276,10 +283,12 @@ fn a_view_is_released_when_its_check_ends_or_is_abandoned() {
                 views.push(Arc::downgrade(&scene.replica(node).ok_or("no replica")?.check_view(state.begun).await?));
             }
             let kept = || views.iter().filter(|view| view.strong_count() > 0).count();
+
             // A background check takes 25 s for one part (span) of a partition, so the engine snapshots must be kept for longer
             // than that.
             sleep(Duration::from_secs(if is_abandoned { 30 } else { 1 })).await;
             assert_eq!(kept(), 3);
+
             let since = scene.cluster.now();
             if !is_abandoned {
                 scene.cluster.on(N1, |_| async move { leader.end_check(leader.descriptor().epoch, state).await }).await??;
@@ -287,6 +296,7 @@ fn a_view_is_released_when_its_check_ends_or_is_abandoned() {
             scene.until("the views are released", || kept() == 0).await?;
             assert!(is_abandoned || scene.cluster.now() - since < Duration::from_secs(1));
         }
+
         Ok(())
     });
 }

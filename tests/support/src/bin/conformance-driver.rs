@@ -128,6 +128,7 @@ impl Driver {
             Command::Lost => self.lock.as_ref().ok_or("no lock")?.lost().await,
             Command::Unlock => self.lock.take().ok_or("no lock")?.release().await?,
         }
+
         Ok(Value::Null)
     }
 

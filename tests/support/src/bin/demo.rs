@@ -315,6 +315,7 @@ async fn prove(client: &Client, catalogue: &Catalogue, history: &[Operation], cl
             notes.insert(name, (text(&row.value), row.version.0));
         }
     }
+
     claims.holds(documents == catalogue.len(), format!("all {} documents are there, unchanged", catalogue.len()))?;
     let acknowledged = history.iter().filter(|operation| operation.is_acknowledged_write()).count();
     let open = history.iter().filter(|operation| matches!(operation.outcome, Outcome::Unknown { .. })).count();
@@ -322,6 +323,7 @@ async fn prove(client: &Client, catalogue: &Catalogue, history: &[Operation], cl
     for violation in violations.iter().take(10) {
         say(format!("violation: {violation}"));
     }
+
     let what = format!(
         "all {acknowledged} acknowledged writes are there with their values and versions, none was applied twice, none is invented \
          ({open} ended without an answer)"

@@ -118,6 +118,7 @@ fn up_to(known: &BTreeMap<&str, Known<'_>>, rows: &Rows, at: u64) -> Vec<String>
             }
             continue;
         };
+
         match of_key.source(value) {
             Source::Version(version) if version > at => {
                 violations.push(format!("{key}: {value} is there, of version {version}, which is above {at}"));
@@ -131,6 +132,7 @@ fn up_to(known: &BTreeMap<&str, Known<'_>>, rows: &Rows, at: u64) -> Vec<String>
             _ => {}
         }
     }
+
     let invented = rows.keys().filter(|key| !known.contains_key(key.as_str()));
     violations.extend(invented.map(|key| format!("{key}: is there, but nobody wrote it")));
     violations
@@ -202,6 +204,7 @@ pub fn ends_at(operations: &[Operation], rows: &Rows, looks: &[Look], last: u64)
         if has < needed {
             violations.push(format!("{key}: version {needed} is not after entry {last}, and is lost: version {has} is there"));
         }
+
         let late: BTreeSet<&str> =
             of_key.iter().filter(|operation| operation.start_us > nothing_from_us).filter_map(|late| written(late)).collect();
         let earlier = |value: &str| of_key.iter().any(|one| one.start_us <= nothing_from_us && written(one) == Some(value));

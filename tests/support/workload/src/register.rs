@@ -61,6 +61,7 @@ pub async fn get(caller: &impl Caller, key: &str, level: ReadLevel, session: Opt
         operation.stale = stale;
         operation.session = session;
     });
+
     let seen = caller.client().get_with(key.to_owned(), level).await;
     if let (Some(bound_ms), Ok(seen)) = (bound_ms, &seen) {
         if seen.age_ms > bound_ms {
@@ -68,6 +69,7 @@ pub async fn get(caller: &impl Caller, key: &str, level: ReadLevel, session: Opt
         }
         caller.state_age(&ticket, (seen.age_ms + AGE_SLACK_MS) * 1000);
     }
+
     let result = seen.map(|seen| seen.value);
     let outcome = match &result {
         Ok(row) => {

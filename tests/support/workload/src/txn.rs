@@ -74,21 +74,26 @@ async fn on_lists(caller: &impl Caller, ops: Vec<ListOp>, pauses: bool) -> Resul
                 if pauses && !view.is_empty() {
                     caller.breathe().await;
                 }
+
                 let (ListOp::Append(key, _) | ListOp::Read(key, _)) = op;
                 let list = text(tx.get(key.clone()).await?.as_ref());
+
                 // Only the first read of a key shows the store without this run's own appends.
                 if !view.iter().any(|read| matches!(read, ListOp::Read(known, _) if known == key)) {
                     view.push(ListOp::Read(key.clone(), elements_of(&list)));
                     caller.record_view(&view);
                 }
+
                 match op {
                     ListOp::Append(key, element) => tx.put(key.clone(), format!("{list} {element}")),
                     ListOp::Read(_, elements) => *elements = elements_of(&list),
                 }
             }
+
             Ok(done)
         })
         .await;
+
     let fate = match done.as_ref().map_err(failed_write) {
         Ok(_) => Fate::Committed,
         Err(Outcome::Unknown { .. }) => Fate::Unknown,
@@ -173,12 +178,14 @@ async fn audit(caller: &mut impl Caller) -> Result<(), Error> {
             })
             .await?;
     }
+
     Ok(())
 }
 
 async fn duty(caller: &mut impl Caller) -> Result<(), Error> {
     let mut prefixes = caller.prefixes('d');
     prefixes.truncate(2);
+
     let own = format!("{}{}", prefixes[caller.below(prefixes.len() as u64) as usize], caller.process());
     let taken = caller
         .client()
@@ -193,6 +200,7 @@ async fn duty(caller: &mut impl Caller) -> Result<(), Error> {
             Ok(taken)
         })
         .await?;
+
     match &taken[..] {
         [] => {}
         // Replace the one on-duty key with this caller's. If that write's conditions fail, delete all on-duty keys instead.

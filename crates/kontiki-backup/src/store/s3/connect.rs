@@ -122,12 +122,14 @@ impl S3 {
                 builder.with_http_connector(Connector(self.http(url, None)?)).with_metadata_endpoint(url)
             }
         };
+
         Ok(Arc::clone(builder.build().map_err(|error| error.to_string())?.credentials()))
     }
 
     pub(super) fn connect(&self, bucket: &str, credentials: Credentials) -> Result<Client, String> {
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         self.refusal.clone().map_or(Ok(()), Err)?;
+
         let url = self.url_of(bucket);
         let region = self.region_name().to_owned();
         let builder = AmazonS3Builder::new()
@@ -139,10 +141,12 @@ impl S3 {
             .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
             // Not every compatible server deletes several objects with one request.
             .with_disable_bulk_delete(true);
+
         let credentials = self.provider(builder.clone(), credentials)?;
         let signed = Signed { inner: self.http(&url, self.through()?)?, credentials: Arc::clone(&credentials), region };
         let mut builder = builder.with_credentials(credentials).with_http_connector(Connector(HttpClient::new(signed)));
         builder = self.bucket_key.into_iter().fold(builder, AmazonS3Builder::with_bucket_key);
+
         for (name, value) in [
             ("server_side_encryption", self.algorithm()?),
             ("sse_kms_key_id", self.kms_key.as_deref()),
@@ -152,6 +156,7 @@ impl S3 {
                 builder = builder.with_config(name.parse::<Setting>().map_err(|error| error.to_string())?, value);
             }
         }
+
         let store = Arc::new(builder.build().map_err(|error| error.to_string())?);
         let deadline = retry::deadline(self.timeout.unwrap_or(TIMEOUT));
         Ok(Client { store, deadline, chunk_bytes: CHUNK_BYTES, secrets: self.secrets().into() })

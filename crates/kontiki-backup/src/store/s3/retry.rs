@@ -137,6 +137,7 @@ impl HttpService for Retrying {
             if why.contains("invalid peer certificate") || self.gives_up(elapsed, is_plausible) {
                 return failed;
             }
+
             if since.elapsed() >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!("a request to {} has failed, and is retried: {why}", request.uri().host().unwrap_or_default());
             }

@@ -55,10 +55,12 @@ impl Child {
         let variables = variables.collect::<Result<Vec<_>, _>>()?;
         let mut flags = PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK | PosixSpawnFlags::POSIX_SPAWN_SETSIGDEF;
         flags.set(PosixSpawnFlags::POSIX_SPAWN_SETPGROUP, has_group);
+
         let mut attributes = PosixSpawnAttr::init()?;
         attributes.set_flags(flags)?;
         attributes.set_pgroup(Pid::from_raw(0))?;
         attributes.set_sigmask(blocked)?;
+
         // Reset SIGPIPE to its default action. The Rust runtime ignores it, and other programs do not expect to inherit that.
         attributes.set_sigdefault(&Signal::SIGPIPE.into())?;
         let actions = PosixSpawnFileActions::init()?;

@@ -22,6 +22,7 @@ const KILL_ROUNDS_MAX: usize = 50;
 pub async fn run() -> Result<(), Stop> {
     let mut signals = Signals::listen_until_exit();
     let mut exits = unix::signal(SignalKind::child()).map_err(|error| Failure::file("listening for signals", &error))?;
+
     // If a shell started this program with `exec`, the shell's children are now children of this process. They must not be
     // killed.
     let strangers: Vec<Pid> = descendants(&[]).iter().map(|process| process.pid).collect();
@@ -30,6 +31,7 @@ pub async fn run() -> Result<(), Stop> {
     if let (Some(program), Ok(path)) = (words.first_mut(), std::env::current_exe()) {
         *program = path.into();
     }
+
     // Block SIGTTIN and SIGTTOU too. If the command reads the terminal from the background, its whole process group is stopped,
     // and the supervisor may still be in that group.
     let blocked = SigSet::from_iter(signals::HANDLED) | Signal::SIGTTIN | Signal::SIGTTOU;
@@ -47,6 +49,7 @@ pub async fn run() -> Result<(), Stop> {
             }
         }
     };
+
     let killed_by = match ended {
         Ended::Signal(signal) if !signals::STOPPING.contains(&signal) => Some(signal.as_str()),
         Ended::RealTimeSignal(_) => Some("a real-time signal"),

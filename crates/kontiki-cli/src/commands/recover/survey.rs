@@ -59,12 +59,15 @@ impl Survey {
             held: Vec::new(),
             decisions: BTreeMap::new(),
         };
+
         for node in survey.survivors.keys().copied().collect::<Vec<_>>() {
             survey.look(node, true).map_err(|error| of_node(error, node))?;
         }
+
         survey.replay_chosen()?;
         let map = survey.read_system()?;
         survey.pieces = choice::pieces(&survey.held, &map);
+
         for piece in &survey.pieces {
             // A transaction's commit decision is stored by the partition that holds its anchor key. Take only the decisions whose
             // anchor key is in this range, because a replica that has missed a split is not authoritative for keys that have
@@ -89,6 +92,7 @@ impl Survey {
             let Some(partition) = there.difference(&known).copied().find(|partition| !is_broken(partition)) else {
                 return Ok(());
             };
+
             match survivor.replica(partition) {
                 Ok(found) => {
                     let replayed = survivor.replay_committed(partition)?;
@@ -259,6 +263,7 @@ fn open(
             }
             say(&format!("kontiki: {lost}; the new cluster is named `{}` unless you give --cluster-name", identity.cluster_name));
         }
+
         if let Some(first) = survivors.values().next().filter(|first| first.identity().cluster != identity.cluster) {
             let dir = path.display();
             let own = identity.cluster;
@@ -267,6 +272,7 @@ fn open(
                 "{dir} belongs to the cluster {own}, the directories before it to {other}; give the directories of one cluster"
             )));
         }
+
         if let Some(first) = paths.insert(identity.node, path) {
             return Err(Failure::bad_file(format!(
                 "{} and {} both belong to node {}; give the newer one only",
@@ -275,6 +281,7 @@ fn open(
                 identity.node
             )));
         }
+
         salvaged.extend(damage.map(|damage| (identity.node, damage)));
         survivors.insert(identity.node, survivor);
     }

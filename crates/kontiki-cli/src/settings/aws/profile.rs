@@ -31,6 +31,7 @@ impl Profile {
             let Some(path) = given.clone().or_else(|| Some(Path::new(&variable("HOME")?).join(".aws").join(default))) else {
                 continue;
             };
+
             let what = if given.is_some() { format!("the file of {setting}") } else { path.display().to_string() };
             match std::fs::read(&path) {
                 Ok(bytes) => {
@@ -43,9 +44,11 @@ impl Profile {
                 Err(error) => return Err(Failure::file(format!("reading {what}"), &error)),
             }
         }
+
         let merged = |kind: &str, name: &str| -> Section { texts.iter().flat_map(|text| section(text, kind, name)).collect() };
         profile.own = merged("profile", named.as_ref().map_or("default", |(_, name)| name));
         profile.services = profile.own.get("services").map(|name| merged("services", name)).unwrap_or_default();
+
         match named {
             Some((by, name)) if profile.own.is_empty() && name != "default" => Err(Failure::config(format!(
                 "neither AWS's credentials file nor its config file has the profile of {by}; correct it"
@@ -66,6 +69,7 @@ fn section(text: &str, kind: &str, name: &str) -> Section {
         if line.starts_with(['#', ';']) {
             continue;
         }
+
         if let Some((title, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             let has_kind =
                 title.trim().split_once(char::is_whitespace).is_some_and(|(of, rest)| of == kind && bare(rest) == name);
@@ -84,6 +88,7 @@ fn section(text: &str, kind: &str, name: &str) -> Section {
             }
         }
     }
+
     found
 }
 

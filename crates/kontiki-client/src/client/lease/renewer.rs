@@ -153,6 +153,7 @@ impl Renewer {
         let client = leases[0].client.clone();
         let names = leases.iter().map(|lease| lease.name.clone()).collect::<Vec<_>>();
         let shortest = leases.iter().map(|lease| lease.ttl).min().unwrap_or_default();
+
         // Weak references ensure that a lease dropped during the request is not renewed again.
         let leases: Vec<_> = leases.into_iter().map(|lease| Arc::downgrade(&lease)).collect();
         let call = client.call().with_attempts_of(ATTEMPT_MIN.max(shortest / 6));

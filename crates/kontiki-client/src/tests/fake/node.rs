@@ -48,6 +48,7 @@ impl Endpoint for Node {
                 // Faults apply only at a node that would accept the write.
                 if state.enter(id, route, true).is_ok() { state.faults.pop_front() } else { None }
             };
+
             cluster.state().changed.notify_waiters();
             let lost = || CallError::ambiguous("the connection broke");
             match fault {

@@ -141,6 +141,7 @@ fn what_does_not_fit_is_refused_and_names_the_wrong_end() {
         (Member { state: NodeState::Lost, ..known() }, message(), Refusal::SenderRemoved, "n2 is lost"),
         (Member { state: NodeState::Gone, ..known() }, message(), Refusal::SenderRemoved, "n2 is gone"),
     ];
+
     for (known, message, expected, words) in cases {
         let (refusal, why) = refusal(known, &message).unwrap_or_else(|| panic!("{words}: not refused"));
         assert_eq!(refusal, expected, "{why}");

@@ -65,6 +65,7 @@ impl Groups {
         if let Health::Ill(fault) | Health::Stuck(fault) = &health {
             self.queue.preallocation.note_fault(fault);
         }
+
         let stuck = match health {
             Health::Ill(fault) => return Err(fault),
             Health::Well => None,
@@ -75,15 +76,18 @@ impl Groups {
             }
             Health::Stuck(fault) => return Err(fault),
         };
+
         let refused = self.queue.fault();
         if refused.is_some() {
             let room = Room { disk: self.config().disk.clone(), reserve_bytes: self.queue.preallocation.segment_bytes() };
             try_blocking(self.exec(), "looking for room for the raft log", move || room.check()).await?;
         }
+
         if let Some(fault) = stuck.as_ref().or(refused.as_ref()) {
             tracing::warn!(%fault, "the disk accepts writes after a fault; all replicas are opened again");
             self.all().iter().for_each(|group| group.progress().set_stopped_by(fault));
         }
+
         // Reopening a stuck engine reverts it to its flushed state. In that case stop all replicas, even those that will not be
         // reopened, because their readers have seen newer versions.
         let ends = |group: &Group| stuck.is_some() || self.may_reopen(group);
@@ -93,12 +97,14 @@ impl Groups {
             // This empty request acts as a barrier: once it completes, every earlier request is in the log.
             None => self.queue.push_and_wait(Vec::new()).await?,
         }
+
         if stuck.is_some() {
             let engine = self.engine().clone();
             let opened = try_blocking(self.exec(), "opening the engine again", move || engine.reopen()).await;
             *self.closed.lock() = opened.as_ref().err().cloned();
             opened.inspect_err(|fault| tracing::error!(%fault, "the node serves nothing: its data cannot be opened again"))?;
         }
+
         // Flush, because a newly opened replica assumes that its state is durable.
         self.flush.flush().await?;
         let mut open = Vec::new();

@@ -50,9 +50,11 @@ impl Groups {
         if let Some(group) = self.get(partition) {
             return self.same_replica(group.replica(), replica, partition).map(|()| group);
         }
+
         if let Some(damage) = self.damage() {
             return Err(damage);
         }
+
         self.forget_predecessor(partition, replica).await?;
         let engine = self.engine().clone();
         let changing = self.replicas.clone().lock_owned().await;
@@ -66,6 +68,7 @@ impl Groups {
             engine.flush()?;
             Ok(machine)
         });
+
         let machine = made.await?;
         self.same_replica(machine.replica(), replica, partition)?;
         self.broken.lock().remove(&partition);
@@ -118,9 +121,11 @@ impl Groups {
         if !with_data && self.open_machine(partition).await?.is_some() {
             return Ok(());
         }
+
         let engine = self.engine().clone();
         let open = self.get(partition);
         let reader = open.as_ref().map(|group| group.reader().clone());
+
         if let Some(group) = &open {
             self.same_replica(group.replica(), replica, partition)?;
             self.open.write().remove(&partition);
@@ -128,6 +133,7 @@ impl Groups {
         } else if let Ok(Some(machine)) = self.open_machine(partition).await {
             self.same_replica(machine.replica(), replica, partition)?;
         }
+
         let changing = self.replicas.clone().lock_owned().await;
         let gone = run_blocking(self.exec(), move || {
             let _changing = changing;
@@ -136,6 +142,7 @@ impl Groups {
             }
             Machine::destroy(engine.as_ref(), partition)
         });
+
         let gone = match gone.await.ok_or_else(|| executor_gone("removing a replica"))? {
             // A merge already removed the replica, in a batch that may not be durable yet.
             Ok(None) => self.flush().await,
@@ -146,7 +153,9 @@ impl Groups {
             self.open.write().extend(open.map(|group| (partition, group)));
             return Err(fault);
         }
+
         self.broken.lock().remove(&partition);
+
         // Delete the log last, because a replica's votes are needed for as long as its data exists. After a crash in
         // between, the next start finishes the removal ([`Groups::open`]).
         self.forget(partition).await
@@ -202,6 +211,7 @@ impl Groups {
         let partition = machine.partition();
         let replica = machine.replica();
         check_log_reaches(&machine, &log)?;
+
         let applied_state = state_machine::applied_state(&machine)?;
         if applied_state.0 == Some(child_start_position()) {
             log.assume_vote(child_start_position());
@@ -209,6 +219,7 @@ impl Groups {
         if let Some(applied) = applied_state.0 {
             log.resume_after(applied).await?;
         }
+
         let progress = ReplicaProgress::new(applied_state);
         let outgoing = Arc::new(Outgoing::default());
         let check_view = CheckView::new(self.config.exec.clone());
@@ -229,6 +240,7 @@ impl Groups {
             effects: self.config.effects.clone(),
             range_changes: self.children.range_change_sender.clone(),
         });
+
         let from = ReplicaIdentity { identity: self.identity.clone(), partition, replica };
         let snapshots =
             SnapshotSending { shared: self.snapshots.clone(), outgoing: outgoing.clone(), exec: self.config.exec.clone() };
@@ -241,6 +253,7 @@ impl Groups {
             self.links.clone(),
             self.config.options.clone(),
         );
+
         let acknowledged = factory.acknowledged();
         let raft = Raft::new(replica.0, self.raft_config.clone(), factory, log.clone(), state_machine).await;
         let raft = raft.map_err(|fatal| Fault::Invariant(format!("{partition} cannot start: {fatal}")))?;
@@ -269,6 +282,7 @@ impl Groups {
             latency: Latency(self.config.transport.clone()),
             quiescence,
         });
+
         self.stop_if_marked(&group).await;
         match group.corruption() {
             Some(_) if group.has_diverged() => {}
@@ -277,6 +291,7 @@ impl Groups {
             Some(_) => group.shutdown().await,
             None => self.campaign_after_split(&group).await,
         }
+
         {
             let mut open = self.open.write();
             if !self.stopping.is_cancelled() {
@@ -286,6 +301,7 @@ impl Groups {
                 return Ok(group);
             }
         }
+
         // The node is shutting down and has already stopped the other replicas.
         group.shutdown().await;
         Err(Fault::io(format!("opening the replica of {partition}"), std::io::Error::other("this node is stopping")))

@@ -130,14 +130,17 @@ async fn who_comes_while_a_question_is_under_way_shares_the_next() {
         tokio::spawn(async move { follower.renew(LEADER, REFRESH_TIMEOUT).await })
     };
     let first = read();
+
     while leader.asked() == 0 {
         yield_now().await;
     }
     let later: Vec<_> = (0..50).map(|_| read()).collect();
+
     // Let all reads start waiting before the first probe is answered.
     for _ in 0..10 {
         yield_now().await;
     }
+
     leader.let_go.add_permits(100);
     first.await.expect("ran");
     for one in later {

@@ -46,6 +46,7 @@ impl Group {
             Freshness::Linearizable => self.confirm(wait).await?,
             Freshness::AtLeast(revision) => self.wait_clock(version(revision), wait).await?,
         }
+
         let reader = self.reader();
         let is_in_memory = match &query {
             Query::History(asked) if asked.is_live => {
@@ -57,6 +58,7 @@ impl Group {
             }
             _ => false,
         };
+
         let lease_clock_ms = if let Query::Lease { .. } = query { self.turn_led_time() } else { None };
         let mut answer = match (is_in_memory || is_small).then(|| reader.query_cached(&query, lease_clock_ms)).flatten() {
             Some(answer) => answer?,
@@ -66,6 +68,7 @@ impl Group {
                 Box::pin(self.shared().disk.read(kind, move || reader.query(&query, lease_clock_ms))).await??
             }
         };
+
         if let Ok(Body::Status(status)) = &mut answer.body {
             status.leader = self.leader().filter(|_| self.age().is_some_and(|age| age <= HAS_LEADER_STALENESS_MAX));
             status.committed_index = self.status().committed_next.saturating_sub(1).max(status.applied_index);

@@ -36,6 +36,7 @@ impl Group {
         let parent = self.descriptor();
         let now = self.membership();
         split.halves(&parent)?;
+
         // A follower that has not replied yet is assumed to be at index 0. If this partition was itself split off milliseconds
         // ago, such a follower lacks almost nothing.
         let is_close = |id| id == self.replica() || now.next.get(&id).unwrap_or(&0) + LAG_ENTRIES_MAX >= now.last_next;
@@ -46,10 +47,12 @@ impl Group {
         if !close.contains(&split.first) {
             split.first = self.node();
         }
+
         let nodes = parent.replicas.iter().map(|replica| (replica.id.0, ReplicaNode { node: replica.node.0 }));
         let founders = Membership::from(nodes.collect::<std::collections::BTreeMap<_, _>>());
         let membership = codec::encode_stored_membership(&StoredMembership::new(Some(child_start_position()), founders));
         let command = command(split, codec::encode_log_id(&child_start_position()), membership);
+
         // Propose in a separate task, so that `splits_under_way` stays correct if the caller is cancelled.
         let this = self.clone();
         let proposed = tokio::spawn(async move {

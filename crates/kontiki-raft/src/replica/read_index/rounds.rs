@@ -66,10 +66,12 @@ async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<Read>) {
         if queue.recv_many(&mut reads, limits::READS_QUEUED_MAX).await == 0 {
             return;
         }
+
         let mut round = Round::begin(peers.clone(), &mut reads);
         if round.checks.is_empty() {
             continue;
         }
+
         round.ask(quickest.filter(|peer| !number.is_multiple_of(RACE_EVERY) && round.suffices(*peer)));
         late.as_mut().reset(round.since + SLOW_ROUND_AFTER);
         tokio::select! {
@@ -77,6 +79,7 @@ async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<Read>) {
             () = round.listen() => {}
             () = &mut late => {}
         }
+
         quickest = round.quickest;
         if round.is_open() {
             round.ask(None);

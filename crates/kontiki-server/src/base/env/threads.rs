@@ -62,12 +62,14 @@ impl Threads {
                 return Err(Error::new(ErrorKind::Config, message));
             }
         };
+
         let users = TaskTracker::new();
         let ended = CancellationToken::new();
         let host_gone = CancellationToken::new();
         let first = users.token();
         let (built, handle) = oneshot::channel();
         users.close();
+
         let owner = {
             let users = users.clone();
             let ended = ended.clone();
@@ -84,6 +86,7 @@ impl Threads {
                 }
             }
         };
+
         let refused = |error: std::io::Error| {
             let remedy = "raise the process's limits on threads and open files, or call `share_runtime`";
             Error::with_source(ErrorKind::Config, format!("{count} threads cannot be started: {error}; {remedy}"), error)
@@ -92,6 +95,7 @@ impl Threads {
         if self == Self::LikeHost {
             host.spawn(EndsWithHost { host_gone, ended: ended.clone() }.stay());
         }
+
         let handle = handle.await.map_err(std::io::Error::other).flatten().map_err(refused)?;
         Ok(Some((OwnRuntime { handle, users, ended }, first)))
     }

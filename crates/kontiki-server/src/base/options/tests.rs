@@ -61,6 +61,7 @@ fn nonsense_is_named_with_its_value_and_a_way_out() {
         (NodeOptions { level_max: Level(255), ..lone() }, &["level_max is 255", "levels 1 to "]),
         (NodeOptions { raft: RaftOptions { heartbeat_ms: 5000, ..RaftOptions::default() }, ..lone() }, &["heartbeat_ms is 5000"]),
     ];
+
     for (options, words) in cases {
         let error = options.check().expect_err(words[0]);
         assert_eq!(error.kind(), ErrorKind::Config, "{error}");

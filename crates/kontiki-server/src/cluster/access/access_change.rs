@@ -44,20 +44,24 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Access/Change", Need::Change(change))?;
+
     let table = policy.namespaces();
     let hash = hash_of(change);
     if let Some(version) = made(&policy.rules().head, hash, after)? {
         return Ok(version);
     }
+
     if let Some(id) = change.grants().iter().filter_map(Grant::namespace).find(|id| table.get(*id).is_none()) {
         return Err(Reject::invalid(format!("there is no namespace {id}; `kontiki namespace list` lists the namespaces")).into());
     }
+
     let mut conditions = Vec::new();
     if let AccessChange::SetMode { mode: Mode::Closed, force } = change {
         let map = this.held(&system).await?.map;
         check_closing(this, origin, &map, *force).await?;
         conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });
     }
+
     let rules = change.apply(policy.rules().clone(), this.now_ms())?;
     let ops = change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().collect();
     let mut logins = policy.logins().clone();
@@ -100,19 +104,23 @@ async fn change_namespace_if(
     if change.limits_total_bytes() {
         this.level().check(Level::ETCD_LIMITS)?;
     }
+
     let _one_at_a_time = this.access().changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Namespaces/Change", Need::Admin)?;
     let mut table = policy.namespaces().clone();
+
     // The tag in the hashed value keeps its encoding distinct from that of an `AccessChange`.
     let hash = hash_of(&("namespace", change));
     if let Some(version) = made(&policy.rules().head, hash, after)? {
         return Ok(version);
     }
+
     if !is_expected(&table) {
         return Err(CallError::unavailable("the namespace has changed meanwhile; ask again"));
     }
+
     let id = change.apply(&mut table, this.now_ms())?;
     let mut ops = Vec::new();
     if this.level().allows(Level::CATCH_UP) {
@@ -124,15 +132,18 @@ async fn change_namespace_if(
         }
         ops.extend(succession::note(this, &system, (policy.namespaces(), &mut table), id, !is_pinned).await?);
     }
+
     ops.extend(set_namespace(&table, id));
     let replaced = policy.namespaces().named(change.name()).filter(|_| is_replacement).map(|old| old.id);
     let factors = this.held(&system).await?.replication;
     ops.extend(replication::follow(&factors, id, table.get(id).is_none(), replaced));
+
     let rules = policy.rules().clone();
     let mut logins = policy.logins().clone();
     if logins.is_used() {
         note_pinned(&mut logins, &table, None);
     }
+
     let mut next = Next { rules, table, logins, conditions: Vec::new(), ops, hash, text: change.to_string() };
     if let Some(before) = policy.namespaces().named(change.name()) {
         let map = this.held(&system).await?.map;

@@ -154,6 +154,7 @@ async fn log_mode(this: &ThisNode, exposed: Option<String>) {
             }
             None => tracing::info!("the node is open: it has no secret or certificates, and every caller may do everything"),
         }
+
         logged = Some((is_closed, is_protected));
         if adopted.changed().await.is_err() {
             return;

@@ -130,26 +130,31 @@ fn as_applicant<'a>(own: &Applicant, others: &'a [Answer]) -> Decision<'a> {
     if peers.iter().any(|peer| peer.stage == Stage::HasMap && !peer.vacant.contains(&own.id)) {
         return Decision::Replace;
     }
+
     let has_name = |other: &Answer| other.cluster_name == own.cluster_name;
     if own.is_list_plain && foreign.iter().any(|other| other.stage == Stage::HasMap && has_name(other)) {
         return Decision::Join;
     }
+
     // A restore may have changed the name.
     let own_addr = addr_of(own.id).unwrap_or_default();
     let restored = foreign.into_iter().filter(|other| began_alone(other.cluster) && (has_name(other) || other.lacks(&own_addr)));
     if let Some(largest) = restored.max_by_key(|other| other.members.len()) {
         return Decision::JoinRestored(largest);
     }
+
     // Only the first voter writes the first entry. If there are entries while its directory is new, it has lost its disk.
     let begun = if own.voters.iter().min() == Some(&own.id) { Stage::HasEntries } else { Stage::HadMap };
     if !own.voters.contains(&own.id) || peers.iter().any(|peer| peer.stage >= Stage::HadMap) {
         return Decision::Wait;
     }
+
     let is_willing = |peer: &&Answer| peer.stage < begun && addr_of(peer.id).as_ref() == Some(&peer.addr);
     let willing: Vec<_> = peers.into_iter().filter(is_willing).collect();
     let members = willing.len() + 1;
     let voters = willing.iter().filter(|peer| own.voters.contains(&peer.id)).count() + 1;
     let has_voters = voters == own.voters.len() || (own.is_late && voters * 2 > own.voters.len());
+
     // The number of replicas may have been raised, so the voters of a new cluster can be a minority of an existing one.
     let needed = if own.is_list_plain || own.has_seen_cluster { own.members.len() } else { own.members.len() / 2 + 1 };
     if has_voters && members >= needed { Decision::Create(willing) } else { Decision::Wait }
@@ -188,9 +193,11 @@ fn as_member<'a>(own: &Answer, others: &'a [Answer]) -> Decision<'a> {
     if let Some(original) = others().find(is_copy) {
         return Decision::StopAsCopy(original);
     }
+
     let (peers, foreign): (Vec<_>, Vec<_>) = others().partition(|other| may_be_same(other.cluster, own.cluster));
     let (rivals, strangers): (Vec<_>, Vec<_>) = foreign.into_iter().partition(|other| other.claims(own));
     let registered = || own.members.iter().filter(|(addr, is_ours)| **is_ours && **addr != own.addr).map(|(addr, _)| addr);
+
     // A silent member may hold a write.
     let have_all_answered = registered().all(|addr| others().any(|other| other.addr == *addr));
     let is_empty = have_all_answered && own.content == Content::Empty && peers.iter().all(|peer| peer.content == Content::Empty);
@@ -202,6 +209,7 @@ fn as_member<'a>(own: &Answer, others: &'a [Answer]) -> Decision<'a> {
             }
             continue;
         }
+
         // Two empty clusters that each lack a member of the other must not both yield.
         let may_yield_too =
             !is_written && !began_alone(rival.cluster) && own.members.iter().any(|(addr, is_ours)| *is_ours && rival.lacks(addr));
@@ -209,5 +217,6 @@ fn as_member<'a>(own: &Answer, others: &'a [Answer]) -> Decision<'a> {
             return Decision::Yield(rival);
         }
     }
+
     Decision::Serve { rivals, strangers }
 }

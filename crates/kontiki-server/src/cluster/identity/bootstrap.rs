@@ -105,6 +105,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
                 *node = NodeInfo { addr: std::mem::take(&mut node.addr), ..known.clone() };
             }
         });
+
         while replica::open(&this, system.clone()).await.is_err() {
             tokio::select! {
                 // The failure has been recorded, and may be transient.
@@ -113,6 +114,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
             }
         }
     }
+
     if let Some(own) = nodes.iter_mut().find(|node| node.id == this.node()) {
         *own = NodeInfo { addr: std::mem::take(&mut own.addr), ..this.info() };
     }
@@ -152,6 +154,7 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     if matches!(&found.data, ReadData::Values(rows) if rows.iter().any(Option::is_some)) {
         return Ok(());
     }
+
     let identity = this.identity();
     let record = ClusterRecord { id: identity.cluster, name: identity.cluster_name.clone(), replicas: plan.replicas };
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
@@ -160,10 +163,12 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     if this.level().known() >= Level::FEW_PARTITIONS && !plan.inherits_split_keys {
         ops.extend(merging_by_default(&plan.split_keys));
     }
+
     let is_closed = this.access().guard.is_some() && this.level().known() >= Level::ACCESS;
     if is_closed {
         ops.push(system::access::put_head(&Rules::empty(Rules::UNWRITTEN + 1, Mode::Closed).head));
     }
+
     if nodes.len() == 1 && this.level().known() > Level::FIRST {
         // There is no other node whose supported cluster level has to be checked.
         ops.push(level::put(this.level().known()));
@@ -172,6 +177,7 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
         // support the level.
         ops.push(level::put(Level::ACCESS));
     }
+
     // If another leader wrote a map first, that map stays.
     write_if(system, vec![Condition::Absent { key }], ops).await.map(drop)
 }

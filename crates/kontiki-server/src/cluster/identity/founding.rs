@@ -68,6 +68,7 @@ pub(crate) async fn is_to_begin(
         has_seen_cluster: !others.is_empty() && restored::was_seen(this, dir.clone()).await,
         ..Applicant::default()
     };
+
     let (report_sender, mut report_receiver) = mpsc::channel(others.len().max(1));
     let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, &report_sender)).collect();
     let first_voter = voters.iter().min().copied();
@@ -78,11 +79,14 @@ pub(crate) async fn is_to_begin(
         if !map.borrow_and_update().partitions.is_empty() {
             return None;
         }
+
         own.cluster = this.identity().cluster;
+
         // An id that the first voter did not choose was passed on from an earlier cluster. A new one under that id could not be
         // told apart from it.
         let is_inherited = !is_derived(own.cluster) && own.cluster != unique(own.cluster, this.identity().store);
         own.has_seen_cluster |= is_inherited && first_voter == Some(own.id);
+
         match decide(Holding::Nothing(&own), &founding.answers) {
             Decision::Join => break "is in a cluster already",
             Decision::JoinRestored(_) => break "has a restored cluster",
@@ -96,6 +100,7 @@ pub(crate) async fn is_to_begin(
             }
             _ => {}
         }
+
         tokio::select! {
             Some(answer) = report_receiver.recv() => founding.hear(answer).await,
             Some(never) = asking.next() => match never {},

@@ -89,11 +89,13 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
         [seen] => seen,
         _ => return Ok(()),
     };
+
     // Check for another restored node again, because nodes that start at the same moment cannot see each other until they serve.
     let cluster = this.identity().cluster;
     let cluster_name = this.identity().cluster_name.clone();
     let mut answers = ask_all(this.dial(), &others(members, own), REQUEST_TIMEOUT).await;
     answers.retain(|other| other.cluster != cluster && other.stage == Stage::HasMap);
+
     let if_empty = Applicant { id: own, cluster, cluster_name, members: members.to_vec(), ..Applicant::default() };
     if let Decision::JoinRestored(other) = decide(Holding::Nothing(&if_empty), &answers) {
         let addr = &other.addr;
@@ -103,10 +105,12 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
         ));
         return Ok(());
     }
+
     let system = leading(this, PartitionId::SYSTEM)?;
     let reserved = reserved(members, own, this.node());
     let absent = reserved.iter().map(|node| node.id).chain([map.next_node()]);
     let conditions = absent.map(|id| Condition::Absent { key: system::node_key(id) }).chain([node_is(seen)]).collect();
+
     // The map may still have the address under which the directory was restored.
     let moved = NodeInfo { addr: this.info().addr, ..seen.clone() };
     let ops = reserved.iter().chain([&moved]).map(put_node).collect();

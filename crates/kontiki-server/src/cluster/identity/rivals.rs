@@ -56,10 +56,12 @@ async fn look(this: &ThisNode, configured: &[String]) {
         members().map(|node| &node.addr).chain(configured).filter(|addr| !proven.contains(addr)).cloned().collect();
     let own = (!doubtful.is_empty()).then(|| Answer::new(&this.info().addr, &this.now(), &map));
     let Some(own) = own.filter(|own| own.stage >= Stage::HadMap) else { return this.note_problems("rivals", None) };
+
     let mut others = ask_all(this.dial(), &Vec::from_iter(doubtful), REQUEST_TIMEOUT).await;
     if others.iter().any(|other| other.cluster != own.cluster) {
         others.extend(ask_all(this.dial(), &proven, REQUEST_TIMEOUT).await);
     }
+
     match decide(Holding::Data(&own), &others) {
         Decision::Serve { rivals, strangers } => this.note_problems("rivals", problems(&own, &rivals, &strangers)),
         Decision::Yield(rival) => {
@@ -101,10 +103,12 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
     let Some((groups, dir)) = this.groups().zip(this.dir()) else { return };
     let why =
         format!("this node has created an empty cluster while the member at {} was silent, which has an older one", rival.addr);
+
     // The release that a lower limit keeps a rollback open for does not know the file READMITTED.
     if this.level().known() < Level::MEMBERSHIP {
         return this.note_lost(format!("{why}; mount its volume, or empty the data directory of this node and start it again"));
     }
+
     let replicas = groups.all();
     groups.shutdown().await;
     let data = replicas.iter().filter(|group| group.partition() != PartitionId::SYSTEM);
@@ -113,6 +117,7 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
         return this
             .note_start_again(format!("{why}; a write may have arrived as it stopped, so start this node again, and choose"));
     }
+
     let node = this.node();
     let store = this.identity().store;
     let members = vec![rival.addr.clone()];

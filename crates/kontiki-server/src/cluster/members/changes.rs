@@ -53,6 +53,7 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
         let own = &identity.cluster_name;
         return Err(Reject::invalid(format!("this is cluster `{own}`, not `{asked}`; correct the name or the address")).into());
     }
+
     let known = map(this, system).await?;
     if join.level < known.level {
         return Err(Reject::invalid(format!(
@@ -61,6 +62,7 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
         ))
         .into());
     }
+
     let joined = |node: NodeId, nodes: Vec<NodeInfo>| Joined {
         cluster: identity.cluster,
         cluster_name: identity.cluster_name.clone(),
@@ -80,6 +82,7 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
         }
         return Ok(joined(same.id, known.nodes.clone()));
     }
+
     if let Some(reserved) = reserved_at(&known, &join.addr).filter(|_| began_alone(identity.cluster)) {
         let new = NodeInfo { store: Some(join.store), zone: join.zone, ..reserved.clone() };
         let change = format!("add node {} at {}", new.id, key::display(new.addr.as_bytes()));
@@ -87,6 +90,7 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
         tracing::info!(node = %new.id, addr = new.addr, "a node has joined");
         return Ok(joined(new.id, known.nodes.clone()));
     }
+
     has_room(&known)?;
     let replaced = replaced(this, &known, &join).await?;
     let id = known.next_node();
@@ -94,14 +98,17 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
     let mut conditions = vec![Condition::Absent { key: system::node_key(id) }, level::still(&known)];
     let mut ops = vec![put_node(&new)];
     ops.extend(readmission::ended(&this.held(system).await?, &new.addr));
+
     if !replaced.is_empty() {
         conditions.extend(as_seen(&known));
     }
     ops.extend(replaced.iter().map(|old| put_node(&NodeInfo { state: NodeState::Lost, ..old.clone() })));
+
     let instead: String = replaced.iter().map(|old| format!(" in place of {}", old.id)).collect();
     let change = format!("add node {id} at {}{instead}", key::display(new.addr.as_bytes()));
     audit::write(this, system, (user, &change), conditions, ops).await?;
     tracing::info!(node = %id, addr = new.addr, "a node has joined");
+
     for old in &replaced {
         tracing::warn!(node = %old.id, by = %id, "the disk of a node was replaced: it is removed, and its replicas are rebuilt");
     }
@@ -169,9 +176,11 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
     if replaced.is_empty() {
         return Ok(replaced);
     }
+
     let seen = view(this, known.clone())?;
     let Now { mut view, answer } = now(this, seen.clone()).await;
     given_up::leave_out(this, &mut view);
+
     for old in &replaced {
         if answer.contains(&old.id) {
             let why = format!(
@@ -181,6 +190,7 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
             );
             return Err(Reject::invalid(why).into());
         }
+
         // Removal is permanent, and an unreachable node may be back in a moment, so the caller should retry.
         let why = match can_remove(&view, old.id, false) {
             Ok(()) if seen.alive.contains(&old.id) => "that node answered a moment ago".to_owned(),
@@ -192,6 +202,7 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
         };
         return Err(CallError::unavailable(in_its_place(old, &why)));
     }
+
     Ok(replaced)
 }
 
@@ -230,6 +241,7 @@ async fn change_replicas(
         ))
         .into());
     }
+
     for node in add {
         match known.node(*node).map(|info| info.state) {
             Some(NodeState::Active) => {}
@@ -239,6 +251,7 @@ async fn change_replicas(
             }
         }
     }
+
     let votes = group.membership().voters.into_iter().flatten().collect();
     let next = change(&descriptor, add, remove, &votes)?;
     tracing::info!(partition = %descriptor.id, ?add, ?remove, "replicas are changed");
@@ -328,10 +341,12 @@ async fn set_state(
     asked: Option<(&str, &str)>,
 ) -> Result<(), CallError> {
     let Some(seen) = known.node(node) else { return Ok(()) };
+
     // The condition on the node itself is added separately, because a node in the state `Lost` is no longer a member.
     let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != node);
     let mut conditions: Vec<_> = others.chain([seen]).map(node_is).collect();
     let mut ops = Vec::from_iter((seen.state < state).then(|| put_node(&NodeInfo { state, ..seen.clone() })));
+
     // Revoke the node's certificate keys, even if it has already been decommissioned or replaced.
     if state == NodeState::Lost {
         let mut head = this.access().policy().rules().head.clone();
@@ -341,12 +356,14 @@ async fn set_state(
             ops.push(put_head(&head));
         }
     }
+
     if asked.is_some() {
         ops.extend(readmission::ended(&this.held(system).await?, &seen.addr));
     }
     if ops.is_empty() {
         return Ok(());
     }
+
     match asked {
         Some((user, verb)) => audit::write(this, system, (user, &format!("{verb} node {node}")), conditions, ops).await?,
         None => write(system, conditions, ops).await?,

@@ -33,17 +33,20 @@ pub(crate) fn explain(this: &ThisNode, view: &View, refusal: &Refusal) -> String
     let (Refusal::OnlyReplica { partition, .. } | Refusal::NoLeader { partition, .. }) = refusal else {
         return refusal.to_string();
     };
+
     let sole = |one: &Descriptor| if let [sole] = one.replicas[..] { Some(sole.node) } else { None };
     let Some(holder) = view.map.get(*partition).and_then(sole) else { return refusal.to_string() };
     let policy = this.access().policy();
     let held = || view.map.partitions.iter().filter(|one| sole(one) == Some(holder));
     let lost = held().flat_map(|one| policy.namespaces().within(&one.range)).map(|one| (one.id, one.name.as_str()));
     let lost: std::collections::BTreeMap<_, _> = lost.collect();
+
     // Neither these nor the range of future namespaces can be deleted.
     let is_permanent = |one: &Descriptor| one.id == PartitionId::SYSTEM || one.range.end.is_empty();
     if lost.is_empty() || lost.contains_key(&NamespaceId::DEFAULT) || held().any(is_permanent) {
         return format!("{refusal}; if the disk of {holder} is lost, see \"A majority is lost\" in docs/operate/repair.md");
     }
+
     let commands: Vec<_> = lost.values().map(|name| format!("`kontiki namespace delete {name} --now`")).collect();
     let others = view.map.partitions.iter().filter(|one| sole(one) != Some(holder));
     let also_deleted = others.filter(|one| policy.namespaces().within(&one.range).any(|one| lost.contains_key(&one.id)));

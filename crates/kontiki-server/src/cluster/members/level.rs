@@ -64,6 +64,7 @@ async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level)
         // The directory may have been reset, and must not get its old identity file back.
         return true;
     }
+
     let node = this.node();
     let known = this.level().known();
     if level > known {
@@ -74,6 +75,7 @@ async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level)
         ));
         return true;
     }
+
     let closing = dir.clone();
     match env.blocking(move || small_file::raise(closing.as_ref(), IDENTITY_FILE, level)).await {
         Ok(Ok(())) => {
@@ -211,8 +213,10 @@ mod tests {
             known_to_all(map, &answers)
         };
         assert_eq!(ask(&map, Some(knows(node(3), newest))), (Level::NEWEST, None));
+
         let (level, why) = ask(&map, Some(knows(node(3), 1)));
         assert_eq!((level, why.as_deref()), (Level::FIRST, Some("n3 (0.1.0) knows only 1")));
+
         let silent = |answer| {
             let (level, why) = ask(&map, answer);
             assert_eq!(level, Level::FIRST);
@@ -222,9 +226,11 @@ mod tests {
         silent(Some(knows(NodeInfo { store: Some(StoreId([9; 16])), ..node(3) }, newest)));
         silent(Some(knows(NodeInfo { incarnation: Incarnation { starts: 4, nonce: 2 }, ..node(3) }, newest)));
         map.level = Level::NEWEST;
+
         let (level, why) = ask(&map, Some(knows(node(3), 1)));
         assert_eq!(level, Level::NEWEST, "it never falls");
         assert!(why.is_some_and(|why| why.contains("n3 (0.1.0) knows only 1, and is refused")));
+
         map.level = Level::FIRST;
         map.nodes[2].state = NodeState::Lost;
         assert_eq!(ask(&map, None), (Level::NEWEST, None));

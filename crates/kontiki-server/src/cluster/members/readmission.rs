@@ -148,14 +148,17 @@ async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Result<(), String> {
     if !is_former || !(Level::MEMBERSHIP..=this.level().known()).contains(&map.level) {
         return Ok(());
     }
+
     let is_readmitted = is_readmitted(this.dial(), Some(identity.cluster), &map, &addr).await;
     if !is_readmitted.map_err(|error| error.to_string())? || this.is_lost() {
         return Ok(());
     }
+
     let store = identity.store;
     let cluster_name = identity.cluster_name.clone();
     let members = this.map_copy().others(node);
     let readmitted = Readmitted { node, store, cluster: identity.cluster, cluster_name, members };
+
     let dir = dir.clone();
     match this.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
         Ok(()) => this.note_start_again(format!(

@@ -74,11 +74,13 @@ pub(crate) async fn set(
 ) -> Result<(), CallError> {
     replicas.map_or(Ok(()), check_factor)?;
     this.level().check(Level::MEMBERSHIP)?;
+
     // The lock and the condition on the rules keep the namespace from being removed or replaced meanwhile.
     let _one_at_a_time = this.access().changing.lock().await;
     let system = system_write::newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Cluster/SetReplicas", Need::Admin)?;
+
     let held = this.held(&system).await?;
     let mut next = Replication::clone(&held.replication);
     let (op, change) = match (namespace, replicas) {
@@ -103,6 +105,7 @@ pub(crate) async fn set(
             (set_namespace_replicas(id, replicas), format!("set the replicas of namespace {name} to {shown}"))
         }
     };
+
     check_room(&held.map, &held.replication, &next)?;
     check_leaving(&held.map, &held.replication, &next)?;
     audit::write(this, &system, (&this.caller_name(origin), &change), vec![head_is(&policy.rules().head)], vec![op]).await

@@ -84,6 +84,7 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
     if added == 0 {
         return Ok(true);
     }
+
     // A job that pushes further jobs does not drain its queue, and could grow the namespace without bound.
     let pushes_jobs = ops.iter().any(|op| matches!(op, Op::Append { slot, .. } if contains(slot, JOBS)));
     let mut counted = BTreeSet::new();
@@ -95,6 +96,7 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
         }
         freed > added
     };
+
     let replaced = ops.iter().filter(|op| {
         matches!(op, Op::Put { .. } | Op::PutFor { .. } | Op::PutKeepingTtl { .. } | Op::Add { .. } | Op::Delete { .. })
     });
@@ -105,6 +107,7 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
             return Ok(true);
         }
     }
+
     for op in ops {
         let Op::DeleteRange { start, end } = op else { continue };
         // A range over a whole namespace ends at the start of the next namespace, so its end becomes an empty user key, like its
@@ -116,6 +119,7 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
             }
         }
     }
+
     Ok(false)
 }
 
@@ -148,6 +152,7 @@ async fn makes_room_pinned(group: &Group, txn: &pinned::Txn, within: Duration) -
         Ok::<_, CallError>(if let Ok(Body::Txn(reply)) = answer.body { Some(reply) } else { None })
     };
     let Some(branches) = read(txn.only_compares()).await? else { return Ok(false) };
+
     let mut added = 0;
     let mut replaced = Vec::new();
     for op in txn.chosen_ops(&branches) {
@@ -160,9 +165,11 @@ async fn makes_room_pinned(group: &Group, txn: &pinned::Txn, within: Duration) -
             _ => {}
         }
     }
+
     if added == 0 {
         return Ok(true);
     }
+
     let mut counted = BTreeSet::new();
     let mut freed = 0;
     for range in replaced {
@@ -178,6 +185,7 @@ async fn makes_room_pinned(group: &Group, txn: &pinned::Txn, within: Duration) -
             next = asked.next_page(&page).map(|next| pinned::Range { range: next.range.intersect(&range), ..next });
         }
     }
+
     Ok(false)
 }
 

@@ -28,6 +28,7 @@ use crate::state::this_node::ThisNode;
 pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once: bool) -> Result<u64, CallError> {
     this.level().check(if only_once { Level::HARDENING } else { Level::PINNED })?;
     this.authorize(origin, "Namespaces/Change", Need::Admin)?;
+
     let _one_at_a_time = this.repartitioning().pinning.lock().await;
     let system = newest(this).await?;
     let change = async |change| change_namespace(this, origin, &change, this.access().version()).await;
@@ -38,6 +39,7 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once:
         }
         change(NamespaceChange::Pin { name: name.to_owned() }).await?;
     }
+
     let namespace = known().ok_or_else(|| CallError::unavailable("the namespace has changed meanwhile; ask again"))?;
     let keys = KeyRange::namespace(namespace.id);
     if namespace.is_reserved() {
@@ -47,11 +49,13 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once:
         release_reservation(this, origin, &namespace).await?;
         return Err(CallError::unavailable("another split happened first; ask again"));
     }
+
     if namespace.gone_at_ms.is_some() {
         let why =
             format!("the namespace {name} is deleted; undelete it, or free the name: kontiki namespace delete {name} --now");
         return Err(Reject::invalid(why).into());
     }
+
     if !this.held(&system).await?.map.lookup(&keys.start).is_some_and(Descriptor::is_pinned) {
         let why = format!("the namespace {name} exists and is not pinned; rename it, or choose another name (--etcd-namespace)");
         return Err(Reject::invalid(why).into());

@@ -83,20 +83,24 @@ async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -
             let leases: Vec<_> = reader.ends().lock().leases_in(&all).take(LEASE_CALL_MAX).collect();
             reader.timed_keys(&rest).map(|keys| (leases, keys))
         };
+
         let epoch = group.descriptor().epoch;
         let own = group.descriptor().range.clone();
         let (leases, keys) = this.blocking(look).await??;
         if leases.is_empty() && keys.is_empty() {
             break;
         }
+
         this.level().check(Level::HARDENING)?;
         if !own.contains_range(range) {
             return Err(CallError::unavailable("the partition was split meanwhile"));
         }
+
         unread.start = keys.last().map_or(unread.start, Bytes::clone);
         group.end_step(epoch, EndStep::Purge { range: range.clone(), leases, keys }).await?;
         sleep(PAGE_PAUSE).await;
     }
+
     Ok(())
 }
 

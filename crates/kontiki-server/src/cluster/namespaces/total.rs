@@ -42,6 +42,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         let limited: Vec<(u64, Group)> =
             this.replicas().into_iter().filter_map(|group| Some((quota_of(this, &group)?, group))).collect();
         counts.retain(|partition, _| limited.iter().any(|(_, group)| group.partition() == *partition));
+
         for (quota, group) in limited {
             let room = quota.saturating_sub(group.reader().total_bytes().unwrap_or(quota)) as f64 / quota.max(1) as f64;
             let is_rested =
@@ -55,6 +56,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
                 counts.insert(group.partition(), (Instant::now(), began.elapsed()));
             }
         }
+
         this.usage().recounted.notify_waiters();
         sleep(PAUSE).await;
         let _ = timeout(tick / 2, this.usage().recount.notified()).await;

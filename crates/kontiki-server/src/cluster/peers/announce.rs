@@ -57,6 +57,7 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
     let mut last = "there is no other member".to_owned();
     for other in known.nodes.iter().filter(|other| other.id != id && other.state.is_member()) {
         let Ok(member) = this.member_at(&other.addr) else { continue };
+
         // An older copy of the directory has the same store id, and must not take the address from the original. A member that has
         // moved too gives no map, but needs the announcement to find this node.
         if let Ok(map) = member.map(ASK_TIMEOUT).await
@@ -65,6 +66,7 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
             this.map_copy().hear(&map);
             return Ok(());
         }
+
         match member.change_cluster_anywhere(ClusterChange::Join(join.clone()), ASK_TIMEOUT).await {
             Ok(_) => {
                 tracing::info!(node = %id, %addr, "the cluster has registered the new address of this node");
@@ -76,6 +78,7 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
             Err(error) => last = error.to_string(),
         }
     }
+
     Err(format!(
         "the other members use the former address of {id}, and could not be notified that it is at {addr} now: {last}; \
          if they have moved too, start this node with `members` or `join` and their present addresses"

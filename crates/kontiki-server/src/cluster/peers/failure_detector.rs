@@ -47,6 +47,7 @@ pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver
             (node, has_died)
         }
     };
+
     // The nodes being probed, and for each whether another of its connections has closed meanwhile.
     let mut looked_at = BTreeMap::new();
     let mut looks = FuturesUnordered::new();

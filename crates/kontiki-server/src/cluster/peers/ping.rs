@@ -33,6 +33,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
             _ = ticks.tick() => {}
             () = this.stopping().cancelled() => return,
         }
+
         let map = this.map_copy().current();
         let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
@@ -41,6 +42,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
         this.links().keep_only(&others);
         this.metrics().etcd().follow(&others, peers.traffic());
         this.access().distrusted.lock().retain(|node, _| others.contains(node));
+
         let asked = join_all(others.iter().map(|node| async {
             let since = Instant::now();
             // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
@@ -49,6 +51,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
             if let Ok(answer) = &answered {
                 rules::hear(&this, *node, answer, since);
             }
+
             let fsync_us = answered.as_ref().map_or(0, |answer| answer.fsync_us);
             let condition =
                 answered.as_ref().ok().map(|answer| Condition { is_full: answer.is_full, is_damaged: answer.is_damaged });
@@ -57,6 +60,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
             trips.note(*node, answered.map(drop), since.elapsed());
             ((*node, fsync_us), condition.map(|condition| (*node, condition)))
         }));
+
         let (fsyncs_us, conditions): (Vec<_>, Vec<_>) = tokio::select! {
             answers = asked => answers.into_iter().unzip(),
             () = this.stopping().cancelled() => return,

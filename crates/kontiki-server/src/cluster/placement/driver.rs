@@ -117,12 +117,14 @@ pub(crate) async fn run(
         last_copy: LastCopy::default(),
         lull: None,
     };
+
     let mut pause = POLL_SOON;
     loop {
         tokio::select! {
             () = sleep(pause) => {}
             () = driver.this.stopping().cancelled() => return,
         }
+
         let system = driver.this.replica(PartitionId::SYSTEM).filter(Group::is_leader);
         pause = match system {
             Some(_) if driver.lull.as_ref().is_some_and(|lull| lull.lasts(&driver.this)) => {
@@ -214,6 +216,7 @@ impl Driver {
     ) -> Duration {
         // Steps that share a round are of one kind, and need the same precautions as the first.
         let Some(step) = steps.first().cloned() else { return POLL_EVERY };
+
         // All steps but replica changes must be planned in two consecutive rounds, because a leadership transfer or a split
         // costs an election, and removing a node is permanent.
         if !matches!(step, Step::ChangeReplicas { .. }) {
@@ -224,6 +227,7 @@ impl Driver {
             }
             steps.truncate(repeated);
         }
+
         // Confirm the replication factor before removing a replica, because a deposed or lagging leader may not know that the
         // factor has been raised.
         if matches!(&step, Step::ChangeReplicas { add, .. } if add.is_empty()) {
@@ -232,6 +236,7 @@ impl Driver {
                 return POLL_SOON;
             }
         }
+
         if is_steady && self.last_copy.allows(&self.this, view, &step) {
             let running: Vec<_> = steps.into_iter().map(|step| self.carry_out(system, view, step)).collect();
             let failed_merges = join_all(running).await;
@@ -271,6 +276,7 @@ impl Driver {
     /// Adds the inputs for split and merge decisions to the view of the cluster, and updates the leader policy.
     fn add_partitioning(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
+
         // Older program versions did not record every split key that a user requested, so the old merge rules still apply to
         // split keys of unknown origin.
         let is_adaptive = view.map.level >= Level::FEW_PARTITIONS;
@@ -280,9 +286,11 @@ impl Driver {
         view.cuts.extend(self.failed_merges.given_up().cloned());
         view.unsettled = reports::unsettled(&view.map, reports);
         view.may_reshape = view.map.level >= Level::SPLITS;
+
         for (node, capacity) in reports.iter().filter_map(|report| Some((report.node, report.capacity?))) {
             self.classifier.note_capacity(node, capacity);
         }
+
         let figures = reports.iter().filter(|report| is_of_leader(view, report));
         let figures = figures.filter_map(|report| Some((report.descriptor.id, report.figures.clone()?))).collect();
         view.classes = self.classifier.judge(view, &figures);
@@ -333,6 +341,7 @@ impl Driver {
         let ready =
             statuses.iter().filter_map(|(info, status)| Some((info.id, status.as_ref().ok().filter(|s| s.fault.is_none())?)));
         view.alive = ready.clone().map(|(node, _)| node).collect();
+
         let led = led(ready.clone().map(|(_, status)| status));
         view.leaders = led.iter().map(|(partition, (leader, _))| (*partition, *leader)).collect();
         for (node, status) in ready {
@@ -345,8 +354,10 @@ impl Driver {
                 }
             }
         }
+
         view.stopped = stopped(&view.map, statuses.iter().filter_map(|(_, status)| status.as_ref().ok()));
         view.dead = self.dead(&view);
+
         let heard = || statuses.iter().filter_map(|(info, status)| Some((info.id, status.as_ref().ok()?)));
         let fsyncs = heard().map(|(node, status)| (node, status.fsync_us)).collect();
         let round_trips = heard().map(|(node, status)| (node, status.round_trips_us.clone())).collect();
@@ -419,6 +430,7 @@ impl Driver {
             }
             Step::MarkGone { node } => changes::mark_gone(&self.this, system, node).await.map_err(Error::from),
         };
+
         match done {
             Ok(()) => tracing::info!(?step, "a step of placement was carried out"),
             Err(error) => tracing::info!(?step, %error, "a step of placement failed; the next round decides again"),
@@ -459,6 +471,7 @@ async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &
         if status.cluster != this.identity().cluster || *seen == now {
             continue;
         }
+
         // A node cannot take over another member's address. It gets an error when it announces that address (`announce`).
         let is_there = |other: &NodeInfo| !answers().any(|status| status.node.id == other.id && status.node.addr != now.addr);
         let taken = who_has(map, &now.addr, now.id).is_some_and(is_there);
@@ -466,9 +479,11 @@ async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &
         if *seen == now {
             continue;
         }
+
         // Every node increments its incarnation counter regularly. An entry that differs only in this counter must not delay
         // placement.
         all_known &= is_counted_on(seen, &now);
+
         // If the entry has changed meanwhile, the next round sees the change.
         if let Err(error) = write_if(system, vec![node_is(seen)], vec![put_node(&now)]).await {
             tracing::info!(node = %seen.id, %error, "could not be registered yet");

@@ -61,6 +61,7 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
     // delay, which is ten minutes for a period of a week.
     let delay = period / 1000;
     sleep(delay).await;
+
     let mut failed_at: BTreeMap<PartitionId, Instant> = BTreeMap::new();
     let mut pause = LOOK_EVERY;
     loop {
@@ -68,6 +69,7 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
         if !this.level().allows(Level::REPLICA_CHECKS) {
             continue;
         }
+
         failed_at.retain(|_, at| at.elapsed() < delay);
         for partition in this.replicas().iter().filter(|group| group.is_leader()).map(Group::partition).collect::<Vec<_>>() {
             let Some(group) = this.replica(partition).filter(|_| !failed_at.contains_key(&partition)) else { continue };
@@ -75,6 +77,7 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
             if is_urgent(&state) || !is_due(&state, this.wall_ms(), period) {
                 continue;
             }
+
             let checked = timeout(SPAN_WITHIN, span::check(this, &group, state.next.clone(), Pace::in_background(period))).await;
             match checked.unwrap_or_else(|_| Err(CallError::unavailable("it took too long"))) {
                 Ok(span) if span.is_last() => {}
@@ -104,11 +107,13 @@ async fn remove_stopped(this: &ThisNode) {
             let descriptor = group.descriptor();
             let state = group.reader().check_state();
             let stopped: Vec<_> = descriptor.replicas.iter().map(|one| one.id).filter(|id| state.stops(*id)).collect();
+
             // A damaged node accepts no replica before it has given up its own, which may in turn wait for such a change.
             let is_blocked = || descriptor.replicas.iter().any(|one| one.role == Role::Joining && is_damaged(this, one.node));
             if stopped.is_empty() || (descriptor.is_changing() && !is_blocked()) {
                 continue;
             }
+
             has_tried = true;
             match remove(&group, &descriptor, &stopped).await {
                 Ok(()) => tracing::warn!(partition = %descriptor.id, ?stopped, "replicas that failed a check are being removed"),
@@ -117,6 +122,7 @@ async fn remove_stopped(this: &ThisNode) {
                 }
             }
         }
+
         // Back off, because the placement driver cancels a removal as long as the remaining replicas have no majority.
         retries = if has_tried { retries + 1 } else { 0 };
         sleep(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
@@ -171,6 +177,7 @@ async fn give_up_damaged(this: &ThisNode) {
             groups.damage().iter().flat_map(|_| groups.all()).map(|group| (group.partition(), group.replica())).collect();
         drop(groups);
         stopped.retain(|replica| damaged.contains(replica));
+
         let mut has_tried = false;
         for (partition, replica) in damaged {
             let map = this.map_copy().current();
@@ -192,11 +199,13 @@ async fn give_up_damaged(this: &ThisNode) {
                     Role::Leaving => Ok(()),
                 }
             };
+
             has_tried = true;
             if let Err(error) = request.await {
                 tracing::info!(%partition, %error, "the replica in the damaged data files cannot be replaced yet");
             }
         }
+
         retries = if has_tried { retries + 1 } else { 0 };
         sleep(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
     }

@@ -50,10 +50,12 @@ fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
         capacity.disk_bytes = Some(all);
         capacity.disk_free_bytes = Some(free);
     }
+
     let node = this.node();
     let stats = this.groups().map(|groups| groups.engine_stats()).unwrap_or_default();
     let reserve = reserve_bytes(all, stats.data_bytes).min(reserve_max);
     let left = free.saturating_sub(stats.unflushed_bytes);
+
     // A full node needs some more room to recover, or its leaderships would move back and forth.
     let is_full = left < reserve + if this.fitness().own().is_full { reserve / 8 } else { 0 };
     this.fitness().note_full(is_full);
@@ -61,6 +63,7 @@ fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
         groups.note_free_space(free, reserve);
         groups.note_disk_full(is_full);
     }
+
     let problem = (left < reserve + warning_bytes(all, stats.data_bytes).max(reserve / 2)).then(|| {
         let refuses = || this.replicas().iter().any(|group| blamed(this, &group.descriptor()).is_some());
         let (code, severity, what) = match is_full {

@@ -52,12 +52,14 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::R
                 });
             }
         }
+
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { break },
             () = sleep(POLL_EVERY) => {}
             () = this.stopping().cancelled() => break,
         }
     }
+
     tasks.close();
     tasks.wait().await;
 }

@@ -46,36 +46,44 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         }
         None => this.map_copy().current(),
     };
+
     let mut map = PartitionMap::clone(&map);
     if !heard.partitions.is_empty() && this.replica(PartitionId::SYSTEM).is_some_and(|system| system.has_diverged()) {
         // The epochs of two histories cannot be compared, so a merge could keep the wrong descriptors for good.
         map.partitions.clone_from(&heard.partitions);
     }
+
     merge(&mut map, heard);
     check_own_entry(this, &map);
     if this.map_copy().publish(map) {
         tracing::debug!(node = %this.node(), "the map has changed");
     }
+
     if this.is_excluded() {
         // Signal the node's exclusion only after publishing the map, from which the watchdog learns what is wrong with the
         // directory.
         this.note_refused();
         return;
     }
+
     if let Some(groups) = this.groups() {
         groups.release_unmarked().await;
     }
+
     let map = this.map_copy().current();
     if this.groups().is_some_and(|groups| groups.damage().is_some()) {
         return reset_engine(this, &map).await;
     }
+
     for group in this.replicas().iter().filter(|group| is_merged_away(this, group, &map)) {
         remove(this, group).await;
     }
+
     this.forget_broken_unless(|partition| {
         let exists = map.get(partition).is_some() || this.groups().is_some_and(|all| all.broken().contains_key(&partition));
         exists && this.replica(partition).is_none()
     });
+
     for descriptor in &map.partitions {
         match (this.replica(descriptor.id), descriptor.replica_on(this.node())) {
             (Some(group), _) if has_left(&group, descriptor, this.node()) => remove(this, &group).await,

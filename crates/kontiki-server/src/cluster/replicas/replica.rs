@@ -22,16 +22,19 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
     let Some(groups) = this.groups().filter(|_| !this.stopping().is_cancelled()) else {
         return Err(Fault::io(format!("opening the replica of {partition}"), std::io::Error::other("this node is stopping")));
     };
+
     let map = this.map_copy().current();
     let is_registered = map.node(this.node()).is_some_and(|known| known.store == Some(this.identity().store));
     if !map.partitions.is_empty() && !is_registered {
         let why = std::io::Error::other("the cluster has not registered this disk yet");
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
+
     if this.is_overlapped(&descriptor) {
         let why = std::io::Error::other("another replica here holds its keys, and has not applied a split or a merge yet");
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
+
     match groups.create(descriptor).await {
         Ok(group) => {
             this.note_broken(partition, None);

@@ -167,6 +167,7 @@ impl Repartitioner<'_> {
             nodes.dedup();
             let reports = reports::gather(self.this, nodes.into_iter(), None).await;
             map_update::copy(self.this, self.system, &Vec::from_iter(reports.iter().map(|report| &report.descriptor))).await?;
+
             let map = self.this.held(self.system).await?.map;
             let around = Around::key(&map, at)?;
             let unsettled = reports::unsettled(&map, &reports);
@@ -174,12 +175,14 @@ impl Repartitioner<'_> {
             if around.before.is_some() == (bound == Bound::Add) && !is_sealed {
                 return Ok((around, reports));
             }
+
             if bound == Bound::Remove {
                 self.this.repartitioning().note_merge_wanted(around.both().map(|half| half.id).collect());
             }
             if let Some(moving) = around.both().find(|half| half.is_changing()) {
                 return Err(CallError::unavailable(format!("{} is moving a replica; ask again in a moment", moving.id)));
             }
+
             let Some(busy) = around.both().map(|half| half.id).find(|id| unsettled.contains(id)) else {
                 return Ok((around, reports));
             };

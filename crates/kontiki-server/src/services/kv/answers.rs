@@ -183,9 +183,11 @@ impl Work {
             // the other call was not applied.
             Err(error) => return self.keep(if self.numbers.contains(&id) { 0 } else { id }, Err(failed(error))),
         };
+
         if id == 0 {
             return self.refuse("a call has no number; number them from 1".to_owned());
         }
+
         let service = if on_behalf.is_empty() {
             self.service.clone()
         } else {
@@ -194,13 +196,16 @@ impl Work {
                 Err(reject) => return self.keep(id, Err(failed(reject))),
             }
         };
+
         if !self.numbers.insert(id) {
             return self.refuse(format!(
                 "a call with the number {id} is under way already, so the second one was ignored; give each a number of its own"
             ));
         }
+
         let bytes = request.as_ref().map_or(0, Question::encoded_len);
         self.bytes += bytes;
+
         let stated = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
         let time = time_within(stated).saturating_sub(self.requests.read_at().elapsed());
         let traceparent = Some(traceparent.as_str()).filter(|text| !text.is_empty());

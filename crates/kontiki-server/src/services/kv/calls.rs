@@ -262,6 +262,7 @@ impl KvService {
                 let reply = self.read_here(route, asked.body, time).await?;
                 return Ok(convert::clock_response(from, reply.clock, reply.age_ms));
             }
+
             let (client, _place) = self.forward(space, time)?;
             let seen = if to > Version::ZERO {
                 Box::pin(client.advance_clock(request.key, to)).await

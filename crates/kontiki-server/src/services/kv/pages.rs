@@ -36,17 +36,20 @@ pub(super) fn paced<T: Send + 'static>(
                 Ok(room) = sender.reserve() => room,
                 retry = this.admission().evicted() => return Err(failed(retry)),
             };
+
             while place.is_none() {
                 match this.admission().forward_in(this.tenants(), namespace) {
                     Ok(again) => place = Some(again),
                     Err(_) => sleep(RETRY_AFTER).await,
                 }
             }
+
             let Some(page) = pages.next().await else { return Ok(()) };
             room.send(page);
             place = None;
         }
     }));
+
     let reading = AbortOnDropHandle::new(reading);
     // If the task stops early, end with an error, so that the caller does not mistake its pages for the complete result.
     let end = async move { reading.await.unwrap_or_else(|_| Err(Status::unavailable("the node is stopping"))).err().map(Err) };

@@ -122,6 +122,7 @@ impl Calls {
             if let Some(arrival) = self.parse()? {
                 return Poll::Ready(Ok(Some(arrival)));
             }
+
             match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Ready(Some(Ok(frame))) => {
                     self.buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
@@ -153,6 +154,7 @@ impl Calls {
                 large.receive(&mut self.buffer)?;
                 return self.large.take_if(|large| large.left == 0).map(Large::finish).transpose();
             }
+
             if self.unknown_left > 0 {
                 let skipped = self.unknown_left.min(self.buffer.len());
                 self.buffer.advance(skipped);
@@ -161,40 +163,48 @@ impl Calls {
                     return Ok(None);
                 }
             }
+
             if self.message_left == 0 {
                 if std::mem::take(&mut self.lacks_call) {
                     let empty = Reject::invalid("the message holds no call; give it at least one");
                     return Ok(Some(Arrival::refused(0, empty.into())));
                 }
+
                 if self.buffer.len() < PREFIX_BYTES {
                     return Ok(None);
                 }
+
                 if self.buffer.get_u8() != 0 {
                     return Err(Reject::invalid("it is compressed; send it uncompressed"));
                 }
+
                 self.message_left = self.buffer.get_u32() as usize;
                 self.lacks_call = true;
                 limits::at_most("message size in bytes", self.message_left, MESSAGE_BYTES_MAX)?;
                 continue;
             }
+
             let Some(field) = Field::parse(&self.buffer, self.message_left)? else { return Ok(None) };
             if field.number != CALLS_FIELD {
                 self.unknown_left = field.size;
                 self.message_left -= field.size;
                 continue;
             }
+
             let length = field.length.ok_or_else(|| Reject::invalid("its field `calls` is not a message"))?;
             let header = field.size - length;
             let is_small = length <= SMALL_REQUEST_BYTES_MAX;
             if self.buffer.len() < header + if is_small { length } else { HEAD_BYTES } {
                 return Ok(None);
             }
+
             self.buffer.advance(header);
             self.message_left -= field.size;
             self.lacks_call = false;
             if is_small {
                 return Arrival::decode(self.buffer.split_to(length).freeze(), None).map(Some);
             }
+
             let is_exempt = self.exempts_steps && is_step(&self.buffer[..HEAD_BYTES]);
             let upload = self.budget.clone().filter(|_| !is_exempt).map(|(pool, account)| Upload::new(pool, account));
             self.large = Some(Large::new(length, upload));

@@ -99,6 +99,7 @@ impl HttpBody for Counted {
         if let Some(download) = &this.download {
             return download.poll_piece(cx);
         }
+
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         let when_full = std::mem::replace(&mut this.when_full, WhenFull::Send(None));
         let data = match frame {
@@ -107,6 +108,7 @@ impl HttpBody for Counted {
             }
             small => return Poll::Ready(small),
         };
+
         let body = std::mem::replace(&mut this.body, Body::empty());
         let mut hold = match when_full {
             WhenFull::Send(reserved) => reserved.unwrap_or_else(|| this.pool.hold(this.account)),
@@ -121,6 +123,7 @@ impl HttpBody for Counted {
             }
         };
         hold.grow_to(data.len());
+
         let download = Arc::new(Download(Mutex::new(None)));
         hold.belongs_to(Arc::<Download>::downgrade(&download));
         *download.0.lock() = Some(Unsent { data, body, hold, waiting_since: None });

@@ -148,6 +148,7 @@ impl HttpBody for Counted {
                 }
             }
         }
+
         // Read and discard the rest of the body. HTTP/1 closes a connection that has an unread body, and HTTP/2 closes a
         // connection that receives data for many reset streams. Either would fail the caller's other calls.
         while this.received <= PREFIX_BYTES + MESSAGE_BYTES_MAX

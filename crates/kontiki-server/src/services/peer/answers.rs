@@ -97,12 +97,14 @@ impl<Calls: Stream<Item = Result<v1::PeerCalls, Status>> + Unpin> Stream for Ans
                 Poll::Pending => break,
             }
         }
+
         let mut answers = Vec::new();
         while answers.len() < PACKED_MAX
             && let Poll::Ready(Some(answer)) = self.under_way.poll_next_unpin(cx)
         {
             answers.push(answer);
         }
+
         if !answers.is_empty() {
             return Poll::Ready(Some(Ok(v1::PeerAnswers { answers })));
         }
@@ -122,6 +124,7 @@ mod tests {
     #[tokio::test]
     async fn what_an_answer_costs_does_not_grow_with_their_number() {
         const CALLS: usize = 4 * PACKED_MAX;
+
         let polls = Arc::new(AtomicUsize::new(0));
         let gate = Arc::new(Semaphore::new(0));
         let counted = polls.clone();
@@ -140,11 +143,13 @@ mod tests {
             })
             .boxed()
         };
+
         let call = |number| v1::PeerCall { number, message: None, within_ms: 0 };
         let numbers: Vec<u64> = (0..).take(CALLS).collect();
         let calls: Vec<_> = numbers.chunks(PACKED_MAX).map(|some| some.iter().copied().map(call).collect()).collect();
         let calls = stream::iter(calls.into_iter().map(|calls| Ok(v1::PeerCalls { calls })));
         let answers = Answers::with(Box::new(answer), calls);
+
         let opened = async {
             tokio::task::yield_now().await;
             gate.add_permits(CALLS);
@@ -152,6 +157,7 @@ mod tests {
         let (answers, ()) = tokio::join!(answers.collect::<Vec<_>>(), opened);
         let answered: usize = answers.into_iter().map(|message| message.expect("no error").answers.len()).sum();
         assert_eq!(answered, CALLS);
+
         // Expect one poll when a call arrives, one when it can finish, and some spurious wake-ups.
         let polls = polls.load(Ordering::Relaxed);
         assert!(polls <= 3 * CALLS, "{polls} polls for {CALLS} answers");

@@ -89,6 +89,7 @@ impl Watches {
         if stamp_ms > 0 {
             self.stamp = (stamp_ms, Instant::now());
         }
+
         match request {
             Some(Asked::Create(_)) if self.slots.contains_key(&id) => {
                 return Err(Reject::invalid(format!(
@@ -114,6 +115,7 @@ impl Watches {
             Some(Asked::Cancel(_)) => self.slots.remove(&id).and_then(|slot| slot.abort).iter().for_each(AbortHandle::abort),
             None => {}
         }
+
         Ok(())
     }
 
@@ -163,8 +165,10 @@ impl Watches {
                     }
                 }
             }
+
             next = if bytes < ROUND_BYTES_MAX { self.pulling.next().now_or_never().flatten().map(Result::ok) } else { None };
         }
+
         self.batch_until = (1..UPDATE_BYTES_MAX / 2).contains(&bytes).then(|| Instant::now() + BATCH_FOR);
         for (update, size, watches) in messages {
             let resume_token = update.resume_token.to_bytes();
@@ -196,9 +200,11 @@ impl Watches {
                 });
                 bytes = 0;
             }
+
             bytes += event.size_bytes();
             events.push(event.into());
         }
+
         let now = Instant::now();
         let age_ms = update.complete_at.map(|at| now.saturating_duration_since(at).as_micros().div_ceil(1000) as u64);
         let stamp_ms = self.stamp.0.saturating_add((now - self.stamp.1).as_millis() as u64);

@@ -113,6 +113,7 @@ took_seconds_sum 0.5
 odd 1
 # EOF
 ";
+
         let text = "\
 # HELP asked_total Questions.
 # TYPE asked_total counter

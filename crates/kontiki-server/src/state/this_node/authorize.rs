@@ -131,6 +131,7 @@ impl ThisNode {
         let is_keyless = origin.link.as_ref().is_some_and(|link| link.proof.caller == Caller::Anonymous);
         let is_sure = policy.rules().head.version != Rules::ASSUMED
             && (is_keyless || self.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN));
+
         if by_forwarder {
             CallError::unavailable(format!("{} does not accept the node that has forwarded the call: {denied}", self.node()))
         } else if is_sure
@@ -174,6 +175,7 @@ impl ThisNode {
                 link.refused.notify_one();
             }
         }
+
         let is_due = self.access().refusals.lock().note(user, host, method, denied, self.now_ms());
         if is_due {
             let verb = if is_enforced { "is" } else { "would be" };

@@ -66,9 +66,11 @@ impl ThisNode {
         if self.stopping().is_cancelled() {
             return Some("the node is stopping".to_owned());
         }
+
         if let Some(why) = self.fault_or_hang().or_else(|| self.inner.unannounced.lock().clone()) {
             return Some(why);
         }
+
         let map = self.map_copy().current();
         if map.partitions.is_empty() {
             return Some(
@@ -76,9 +78,11 @@ impl ThisNode {
                     .to_owned(),
             );
         }
+
         if self.access().is_closed() && self.rules_age().is_none() {
             return Some("the rules are not confirmed yet: the leader of the system partition is not reached".to_owned());
         }
+
         // Skip joining replicas, which are opened only when the partition's leader requests it.
         let votes = |descriptor: &&Descriptor| descriptor.replica_on(self.node()).is_some_and(Replica::votes);
         let fault = map.partitions.iter().filter(votes).find_map(|descriptor| {
@@ -105,6 +109,7 @@ impl ThisNode {
                 partitions.push(unopened(*partition, why.clone()));
             }
         }
+
         let serving = self.inner.serving.load();
         let log_bytes = serving.as_ref().map_or(0, |serving| serving.groups.log_stats().size_bytes);
         let data_bytes = serving.as_ref().map_or(0, |serving| serving.groups.engine_stats().data_bytes);
@@ -145,6 +150,7 @@ impl ThisNode {
         let leader = |group: &Group| {
             group.leader().filter(|leader| *leader != self.node() || group.has_led_within(self.inner.parts.led_within))
         };
+
         let working = self.replicas().into_iter().filter(|group| group.fault().is_none());
         let replication = self.last_held().map(|held| held.replication).unwrap_or_default();
         let observed = Observed {
@@ -154,6 +160,7 @@ impl ThisNode {
             reachable: peers_up.iter().filter(|(_, is_up)| **is_up).map(|(peer, _)| *peer).collect(),
             leaders: working.map(|group| (group.partition(), leader(&group))).collect(),
         };
+
         let capacity = *self.meters().capacity.lock();
         let fsyncs = groups.as_deref().map(Groups::fsync_histogram);
         let health = HealthMetrics {

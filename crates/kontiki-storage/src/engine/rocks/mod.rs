@@ -187,6 +187,7 @@ impl Store {
         if reset::complete(path, &options)? {
             *damage.lock() = None;
         }
+
         // A compaction that meets the damage stops all writes, and the node's replicas may be needed for a majority until they
         // have been replaced.
         options.set_disable_auto_compactions(damage.lock().is_some());
@@ -194,15 +195,18 @@ impl Store {
         let horizons = Arc::clone(horizons);
         let pace = Arc::new(Pace::in_process());
         options.set_compaction_filter_factory(filter::Filters { horizons: Arc::clone(&horizons), pace: Arc::clone(&pace) });
+
         let info_log = InfoLog::attach(path, &mut options);
         let db = DB::open(&options, path).map_err(|error| fault(action(), path, error))?;
         stage::clear(path)?;
+
         let deletion = ThrottledDeletion::open(path)?;
         let mut write_options = WriteOptions::default();
         let mut write_now_options = WriteOptions::default();
         write_options.disable_wal(true);
         write_now_options.disable_wal(true);
         write_now_options.set_no_slowdown(true);
+
         let iterators = IteratorPool::default();
         let level0 = Level0::of(&db);
         let store = Arc::new(Self {
@@ -223,6 +227,7 @@ impl Store {
             deferral: Deferral::new(),
             headroom: Headroom::default(),
         });
+
         store.measure_headroom();
         store.set_pace();
         Ok(store)

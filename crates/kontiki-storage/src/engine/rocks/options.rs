@@ -39,29 +39,37 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     rocks.set_prefix_extractor(SliceTransform::create("kontiki.key", key_part, Some(has_key_part)));
     rocks.set_block_based_table_factory(&table_options(options));
     rocks.set_write_buffer_size(options.memtable_bytes);
+
     // The filter skips the memtable search for keys that are not in it, which is most keys of a large data set.
     rocks.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     rocks.set_max_write_buffer_number(int(options.memtables_max.max(2)));
     rocks.set_max_background_jobs(int(options.background_jobs_max.max(2)));
+
     // Divide each compaction among threads, because only one compaction of level 0 runs at a time, and writers wait for it.
     rocks.set_max_subcompactions(compaction_threads(options));
+
     // Equal thresholds turn RocksDB's own slowdown off. The `throttle` module takes its place.
     rocks.set_level_zero_slowdown_writes_trigger(int(STOP_TABLES));
     rocks.set_level_zero_stop_writes_trigger(int(STOP_TABLES));
     rocks.set_max_open_files(int(options.open_files_max.max(64).min(open_files::tables_max())));
+
     let debt_bytes_max = usize::try_from(DEBT_BYTES_MAX).unwrap_or(0);
     rocks.set_soft_pending_compaction_bytes_limit(debt_bytes_max);
     rocks.set_hard_pending_compaction_bytes_limit(2 * debt_bytes_max);
+
     // All levels use LZ4. zstd is denser, but doubles the cost of a read that misses the cache. It must stay compiled in, because
     // versions up to 0.1.2 used it for the last level.
     rocks.set_compression_type(DBCompressionType::Lz4);
     rocks.set_level_compaction_dynamic_level_bytes(true);
+
     // Smooths the writes of flush and compaction, so that neither fills the device's queue at once.
     rocks.set_bytes_per_sync(1024 * 1024);
+
     // Never scan the directory for obsolete files periodically: RocksDB holds its mutex during the scan, and reads from the cache
     // may need that mutex. RocksDB still looks for leftover files when it opens, and after a failed flush or compaction.
     rocks.set_delete_obsolete_files_period_micros(u64::MAX / 2);
     rocks.set_stats_dump_period_sec(0);
+
     // The manifest gains a record with each flush and compaction. By default it is rewritten only at 1 GiB, which a small volume
     // lacks, and which the next start must replay. RocksDB raises this limit if the list of live files needs more.
     rocks.set_max_manifest_file_size(4 * 1024 * 1024);

@@ -86,6 +86,7 @@ pub(super) fn complete(path: &Path, options: &Options) -> Result<bool, Fault> {
     let intact = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body) == u32::from_le_bytes(**sum));
     let records: Option<Vec<(Bytes, Bytes)>> = intact.and_then(|(body, _)| encoding::decode(body).ok());
     let records = records.ok_or_else(|| Fault::corrupt(marker.display().to_string(), "its checksum or its format is wrong"))?;
+
     // This fails while anything still has the old database open.
     DB::destroy(options, path).map_err(|error| fault(action(), path, error))?;
     remove_the_rest(path).map_err(|error| Fault::io(action(), error))?;
@@ -95,6 +96,7 @@ pub(super) fn complete(path: &Path, options: &Options) -> Result<bool, Fault> {
         db.flush()
     };
     fill().map_err(|error| fault(action(), path, error))?;
+
     let finish = || {
         crate::disk::flush_drive_cache(path)?;
         fs::remove_file(&marker)?;

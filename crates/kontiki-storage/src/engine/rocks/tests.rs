@@ -69,6 +69,7 @@ fn small_ranges_share_a_table_and_replace_only_themselves() {
     [b"a1", b"b1", b"c1", b"d1", b"e1"].into_iter().for_each(|key| old.put(key, b"old"));
     engine.write(&old).expect("writes");
     engine.flush().expect("flushes");
+
     let tables = || engine.store().property("rocksdb.num-files-at-level0");
     let before = tables();
     let mut stage = engine.stage().expect("a stage");
@@ -76,15 +77,18 @@ fn small_ranges_share_a_table_and_replace_only_themselves() {
         stage.replace(from, to).expect("a range");
         row.into_iter().for_each(|row| stage.put(row, b"new").expect("a row"));
     };
+
     replace(b"d", b"e", Some(b"d2"));
     replace(b"a", b"a9", None);
     replace(b"b", b"b2", Some(b"b0"));
     stage.install().expect("installs");
     assert_eq!(tables(), before + 1);
+
     let mut sealed = engine.stage().expect("a stage");
     sealed.replace(b"d", b"d5").and_then(|()| sealed.put(b"d3", b"newer")).and_then(|()| sealed.seal()).expect("sealed");
     sealed.replace(b"d5", b"d9").and_then(|()| sealed.put(b"d6", b"newer")).expect("goes on behind it");
     sealed.install().expect("installs");
+
     let found = |key: &[u8]| engine.get(key).expect("reads").map(|value| String::from_utf8_lossy(&value).into_owned());
     let keys: [&[u8]; 9] = [b"a1", b"b0", b"b1", b"c1", b"d1", b"d2", b"d3", b"d6", b"e1"];
     let now: Vec<_> = keys.into_iter().filter_map(|key| Some((String::from_utf8_lossy(key).into_owned(), found(key)?))).collect();
@@ -226,11 +230,13 @@ fn numbered(number: u64, version: u64) -> Vec<u8> {
 #[test]
 fn cache_misses_neither_change_later_results_nor_repeat() {
     const KEYS: u64 = 60_000;
+
     let folder = tempfile::tempdir().expect("a folder");
     let engine = one_table(folder.path(), KEYS, 1 << 20);
     let mut batch = Batch::new();
     (0..2 * KEYS).step_by(3).for_each(|number| batch.put(&numbered(number, 7), b"newer"));
     engine.write(&batch).and_then(|()| engine.flush()).expect("written");
+
     let cached = engine.cached().expect("RocksDB can read without its disk");
     let mut misses = 0;
     for turn in 0..20_000_u64 {

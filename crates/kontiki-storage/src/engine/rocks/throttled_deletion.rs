@@ -76,6 +76,7 @@ impl ThrottledDeletion {
                 let new = tables.difference(names).filter(|name| self.lend(name)).cloned().collect::<Vec<_>>();
                 names.extend(new);
             }
+
             // The more files are waiting, the more are truncated in one step.
             let gone: Vec<_> = names.difference(&tables).step_by(TABLES_PER_PIECE).cloned().collect();
             for name in &gone {
@@ -83,10 +84,12 @@ impl ThrottledDeletion {
                     names.remove(name);
                 }
             }
+
             if compacting || !gone.is_empty() {
                 return Ok(!gone.is_empty());
             }
         }
+
         while let Some(name) = names.first() {
             remove(&self.directory.join(name))?;
             names.pop_first();

@@ -59,6 +59,7 @@ impl ApplyContext<'_, '_> {
         if !is_at_begin || !pairs.iter().all(fits) || !pairs.is_sorted_by(|one, next| one.key < next.key) {
             return Ok(Err(Refusal::OutOfStep));
         }
+
         let mut is_new = vec![true; pairs.len()];
         let mut gone = Vec::new();
         let mut goes_back = false;
@@ -72,13 +73,16 @@ impl ApplyContext<'_, '_> {
             }
             !goes_back
         })?;
+
         if goes_back {
             return Ok(Err(Refusal::OutOfStep));
         }
+
         for pair in gone.iter().chain(pairs.iter().zip(is_new).filter_map(|(pair, is_new)| is_new.then_some(pair))) {
             self.know_lease(pair.lease);
             self.write_pair(pair);
         }
+
         self.changed.pinned.skips_history = true;
         if range.end.is_empty() {
             self.changed.pinned.copied = Some(revision);

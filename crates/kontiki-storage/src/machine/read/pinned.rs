@@ -38,6 +38,7 @@ impl MachineReader {
             if !view.has_state && view.descriptor.epoch.bounds > 1 {
                 return Err(later("caught up").into());
             }
+
             let revision = revision_of(view.clock);
             let compacted = revision_of(view.horizon);
             let range = &view.descriptor.range;
@@ -48,6 +49,7 @@ impl MachineReader {
                 hints: &self.published.hints,
                 point_reads: None,
             };
+
             let stage = Stage { pairs, revision, compacted, check_lease: &|_| Ok(()) };
             let (body, oldest) = match query {
                 Query::Read(txn) if txn.writes() => return Err(Reject::invalid("the read would change keys").into()),
@@ -88,6 +90,7 @@ impl MachineReader {
                     (Ok(Body::Status(status)), Revision::MAX)
                 }
             };
+
             // Retry if a concurrent compaction has passed the oldest revision that the query read, because the compaction may
             // have dropped records that the query needed.
             let now = revision_of(self.horizon());

@@ -199,6 +199,7 @@ fn scans_beside_apply_see_whole_writes() {
     let engine = MemoryEngine::new();
     let mut machine = machine(&engine);
     overwrite(&mut machine, 0..8);
+
     let reader = machine.reader();
     let cache = Arc::clone(&machine.published.cache);
     let commands = (0..2000).map(|round| {

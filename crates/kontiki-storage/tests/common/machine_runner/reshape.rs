@@ -44,6 +44,7 @@ impl MachineRunner {
             ("absorb", _, Some((right, seal))) => Reshape::Absorb { right, seal },
             _ => return Err("name the other partition, or seal it first".into()),
         };
+
         args.reject_next()?;
         self.push(Queued::Command(Command::Reshape(Box::new(reshape))))
     }
@@ -77,17 +78,20 @@ impl MachineRunner {
                 key => ops.push(Op::Put { key: internal(key), value: Bytes::from(bytes(value)) }),
             }
         }
+
         let write = Write { epoch: descriptor.epoch, request: None, conditions: vec![], ops };
         let command = encoding::encode(&Command::Writes { stamp_ms: self.wall_ms, writes: vec![write] });
         let engine: Arc<dyn Engine> = MemoryEngine::new();
         let index = self.next_index + 10;
         let mut leader = Machine::create(engine.clone(), descriptor, ReplicaId(2))?;
         leader.apply(&[Entry { index, position: b"T2", membership: None, command: Some(&command) }])?;
+
         let export = Machine::export(engine.view(), self.partition)?.ok_or("the leader has a state")?;
         let mut import = Import::begin(&*self.fixture.engine(), export.header().clone())?;
         while let Some(from) = import.next() {
             import.add(&export.chunk(from, 1000)?.ok_or("a chunk")?)?;
         }
+
         let effects = self.machine.as_mut().ok_or("create a replica first")?.install(import)?;
         self.next_index = index + 1;
         Ok(show_effects(&effects))

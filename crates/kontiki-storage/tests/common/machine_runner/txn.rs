@@ -30,6 +30,7 @@ impl MachineRunner {
                 _ => branches[usize::from(has_else)].push(argument),
             }
         }
+
         let [write, otherwise] = branches.map(|args| self.write(args));
         let write = write?;
         let otherwise = otherwise?;
@@ -40,11 +41,13 @@ impl MachineRunner {
             fingerprint: 7,
             attempt: own.get("attempt").unwrap_or(&"0").parse()?,
         };
+
         let part = Part {
             conditions: (0..).zip(write.conditions).collect(),
             ops: [write.ops, otherwise.ops].map(|ops| (0..).zip(ops).collect()),
             has_else,
         };
+
         let anchor = internal(own.get("anchor").unwrap_or(&"a"));
         let version = |name| own.get(name).copied().map(parse);
         let step = match line.name.as_str() {

@@ -79,9 +79,11 @@ impl LoginChange {
             Self::Disable => logins.enabled = false,
             _ => self.change_user(logins, rules).and_then(|()| self.change_role(logins))?,
         }
+
         if *logins == before && rules.users.len() == user_count {
             return Ok(false);
         }
+
         logins.head.changes += 1;
         let users = logins.accounts.keys();
         let granted = users.flat_map(|user| logins.permissions(user)).take(LOGIN_PERMISSIONS_MAX + 1).count();
@@ -130,6 +132,7 @@ impl LoginChange {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -168,6 +171,7 @@ impl LoginChange {
             }
             _ => {}
         }
+
         Ok(())
     }
 }

@@ -49,6 +49,7 @@ fn run_in_a_room(cluster: &ClusterArgs, task: &Task) -> Result<ExitCode, String>
             Err(why) => missing.push(why),
         }
     }
+
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(|error| error.to_string())?;
     runtime.block_on(async {

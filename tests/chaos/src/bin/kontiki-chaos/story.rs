@@ -38,20 +38,24 @@ pub async fn run(args: &ClusterArgs, task: &Task, missing: Vec<String>) -> Resul
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(1, |now| now.as_millis() as u64 % 1_000_000)
     });
     let report = args.report.clone().unwrap_or_else(|| PathBuf::from(format!("target/chaos/seed-{seed}")));
+
     // Remove the logs of an earlier run, because they would be mistaken for this run's.
     if report.join("logs").exists() {
         std::fs::remove_dir_all(report.join("logs")).map_err(text)?;
     }
     std::fs::create_dir_all(&report).map_err(|error| format!("{}: {error}", report.display()))?;
+
     let folder = tempfile::Builder::new().prefix("kontiki-chaos-").tempdir().map_err(text)?;
     let means = means(args.inside, missing, folder.path());
     for why in &means.missing {
         println!("not here: {why}");
     }
+
     let (time_s, nemeses, measure) = match task {
         Task::Break(faults) => (faults.time.as_secs(), faults.nemeses(means.disks)?, None),
         Task::Measure(times) => (0, Vec::new(), Some(*times)),
     };
+
     let order = Order {
         seed,
         time_s,
@@ -71,6 +75,7 @@ pub async fn run(args: &ClusterArgs, task: &Task, missing: Vec<String>) -> Resul
     };
     let nemeses = order.nemeses.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(", ");
     println!("seed {seed}; nemeses: {}", if measure.is_some() { "what is measured" } else { &nemeses });
+
     let (outcome, history) = run::run(&order, &means, folder.path(), &report, |line| println!("{line}")).await?;
     write_json(BufWriter::new(File::create(report.join(HISTORY)).map_err(text)?), &history).map_err(text)?;
     write_edn(BufWriter::new(File::create(report.join("history.edn")).map_err(text)?), &history).map_err(text)?;
@@ -117,6 +122,7 @@ fn print(outcome: &Outcome, judgement: &Judgement) {
         counts.lost_writes, counts.doubled_writes, counts.stale_reads
     );
     println!("{}", outcome.faults_in_words());
+
     for check in &judgement.checks {
         println!("{:>9}  {} ({})", check.verdict, check.promise, check.judged);
         for finding in &check.findings {

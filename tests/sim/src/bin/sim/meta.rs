@@ -24,6 +24,7 @@ fn compare(seed: u64, unseeded: bool) -> Result<bool, String> {
     let more: &[&str] = if unseeded { &["--trace", "--unseeded"] } else { &["--trace"] };
     let mut children = [start(seed, "", more)?, start(seed, "", more)?];
     let outputs = children.each_mut().map(|child| child.stdout.take());
+
     // Standard error is not compared, but must be drained so that the children do not block.
     let errors = children.each_mut().map(|child| child.stderr.take());
     let drains = errors.map(|from| std::thread::spawn(move || from.map(|from| BufReader::new(from).lines().count())));
@@ -36,6 +37,7 @@ fn compare(seed: u64, unseeded: bool) -> Result<bool, String> {
         child.wait().map_err(|error| format!("waiting for a run: {error}"))?;
     }
     drop(drains);
+
     match difference {
         Traces::Equal { lines: 0, .. } => {
             Err(format!("the runs of seed {seed} gave no trace; look at one: sim run --seed {seed}"))
@@ -77,6 +79,7 @@ fn first_difference(first: BufReader<ChildStdout>, second: BufReader<ChildStdout
                 text(other)
             )));
         }
+
         let Some(line) = one else { return Ok(Traces::Equal { lines, hash: hash.finish() }) };
         line.hash(&mut hash);
         lines += 1;

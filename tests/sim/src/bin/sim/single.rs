@@ -46,11 +46,13 @@ pub(crate) fn run(run: &args::Run) -> Result<bool, String> {
             ));
         }
     }
+
     if run.trace {
         log_to(TRACE_FILTER, std::io::stdout)?;
     } else if let Some(filter) = &run.log {
         log_to(filter, std::io::stderr)?;
     }
+
     let seed = run.seed;
     let seeded = !run.unseeded;
     let aloud = !run.quiet && !run.trace;
@@ -61,16 +63,19 @@ pub(crate) fn run(run: &args::Run) -> Result<bool, String> {
     if run.trace {
         write_json(std::io::stdout(), &report.history).map_err(|error| format!("writing to stdout: {error}"))?;
     }
+
     if let Some(path) = &run.history {
         let file = std::fs::File::create(path);
         let written = file.and_then(|file| write_json(std::io::BufWriter::new(file), &report.history));
         written.map_err(|error| format!("{} cannot be written: {error}", path.display()))?;
     }
+
     println!("{report}");
     if !report.failures.is_empty() {
         println!("{}", replay(report.seed, &cuts.to_string()));
     }
     std::io::stdout().flush().map_err(|error| format!("writing to stdout: {error}"))?;
+
     // Exit directly, because dropping the cluster would only waste time.
     std::process::exit(i32::from(!report.failures.is_empty()));
 }

@@ -51,12 +51,15 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
             let cuts = cuts.clone();
             std::thread::spawn(move || drop(done.send(one(seed, &cuts))));
         }
+
         if running == 0 {
             break;
         }
+
         let Ok(Ended { seed, fine, output }) = ended.recv() else { break };
         running -= 1;
         count += 1;
+
         let took_ms = figure(&output, " ms simulated");
         simulated_ms += took_ms;
         if fine {
@@ -69,6 +72,7 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
             }
             failed.push(seed);
         }
+
         if count.is_multiple_of((seeds.len() / 10).max(1)) {
             println!("{count} of {} seeds, {} failed, {} s", seeds.len(), failed.len(), begun.elapsed().as_secs());
         }
@@ -133,6 +137,7 @@ fn wait(mut child: Child) -> Result<(bool, String), String> {
             Err(error) => return Err(format!("waiting for a run: {error}")),
         }
     };
+
     let output: String = readers.into_iter().filter_map(|reader| reader.join().ok()).collect();
     match status {
         Some(status) => Ok((status.success(), output)),

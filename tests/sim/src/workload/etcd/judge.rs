@@ -134,6 +134,7 @@ impl Seen {
                 Told::Progress(upto) => (reached.max(*upto), &[][..]),
                 Told::Events(events) => (pairs(events).last().map_or(0, |last| last.mod_revision), &events[..]),
             };
+
             let due = self.changes(reached, upto).filter(|pair| keys.contains(&pair.key));
             let mut got = pairs(events);
             let is_behind = got.first().is_some_and(|first| first.mod_revision <= reached);
@@ -141,6 +142,7 @@ impl Seen {
             if is_behind || !due.eq(&got) {
                 return Err(format!("a watcher of {keys:?} from {start} that has all up to {reached} is told {told:?}"));
             }
+
             for (event, pair) in events.iter().zip(&got) {
                 let before = self.changes(0, pair.mod_revision - 1).filter(|other| other.key == pair.key).last();
                 let may_lack = event.prev_kv.is_none() && pair.mod_revision <= self.compacted;
@@ -148,6 +150,7 @@ impl Seen {
                     return Err(format!("{event:?} follows {before:?}"));
                 }
             }
+
             reached = upto;
             count += got.len();
         }
@@ -180,6 +183,7 @@ mod tests {
             seen.check()
         };
         assert_eq!(judged(vec![events(&[&a, &b]), Told::Progress(2), events(&[&c])]), Ok(6));
+
         let broken = [
             vec![events(&[&c, &a, &b])],
             vec![events(&[&a, &b]), events(&[&a, &b])],
@@ -188,6 +192,7 @@ mod tests {
             vec![Told::Progress(2), events(&[&a, &b])],
             vec![Told::Compacted(3)],
         ];
+
         for told in broken {
             assert!(judged(told.clone()).is_err(), "{told:?}");
         }

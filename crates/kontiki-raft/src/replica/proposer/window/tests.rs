@@ -52,12 +52,14 @@ fn run(window: &mut Window, adapts: bool, costs: Costs, callers: u64) -> Outcome
     let mut queued = 0;
     let mut written = 0;
     let mut widest = 0;
+
     loop {
         let ((now, _), event) = events.pop_first().expect("the window never blocks an idle group");
         let mut compute = |cost: u64| {
             busy_until = busy_until.max(now) + cost;
             busy_until
         };
+
         let mut schedule = |at: u64, event: Event| {
             sequence += 1;
             events.insert((at, sequence), event);
@@ -81,11 +83,13 @@ fn run(window: &mut Window, adapts: bool, costs: Costs, callers: u64) -> Outcome
                 (0..batch.writes).for_each(|_| schedule(compute(costs.call), Event::Queued));
             }
         }
+
         if queued > 0
             && let Some(number) = window.begin(start + us(now))
         {
             schedule(compute(costs.round), Event::Sent(Batch { number, writes: std::mem::take(&mut queued), proposed_us: now }));
         }
+
         widest = window.width().max(widest);
         if written >= 300 * callers {
             window.rounds.clear();

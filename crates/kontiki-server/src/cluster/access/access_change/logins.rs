@@ -22,11 +22,13 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Access/ChangeLogins", Need::Admin)?;
     let before = policy.rules();
+
     // The tag in the hashed value keeps its encoding distinct from that of other changes.
     let hash = hash_of(&("logins", change));
     if let Some(version) = made(&before.head, hash, after)? {
         return Ok(version);
     }
+
     let mut logins = policy.logins().clone();
     let mut rules = before.clone();
     let token_key = kontiki_tls::login::new_key().map_err(|error| CallError::unavailable(error.to_string()))?;
@@ -37,17 +39,21 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
         check_enabling(this, origin, &map, *change != LoginChange::Enable).await?;
         conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });
     }
+
     if !is_changed {
         return Ok(before.head.version);
     }
+
     let table = policy.namespaces().clone();
     let pinned = map.partitions.iter().filter(|partition| partition.is_pinned());
     note_pinned(&mut logins, &table, pinned.map(|partition| key::namespace_of(&partition.range.start)));
+
     let added = rules.users.iter().filter(|(name, _)| !before.users.contains_key(*name));
     let mut ops: Vec<_> = added.map(|(name, user)| set_user(name, Some(user))).collect();
     ops.extend(before.users.keys().filter(|name| !rules.users.contains_key(*name)).map(|name| set_user(name, None)));
     let next = Next { rules, table, logins, conditions, ops, hash, text: change.to_string() };
     let version = next.write(this, origin, &system, &policy).await?;
+
     // Read the change back to confirm that this node's access rules are current. Until then, this node would answer
     // unauthenticated callers with `Unavailable`.
     let _ = this.held(&system).await;

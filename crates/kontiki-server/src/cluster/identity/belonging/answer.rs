@@ -69,10 +69,12 @@ impl Answer {
             Some(_) => Stage::Opened,
             None => Stage::Waiting,
         };
+
         let placed = map.partitions.iter().filter(|one| one.replica_on(status.node.id).is_some()).count();
         let is_settled = stage == Stage::HasMap
             && status.partitions.len() >= placed
             && data().all(|replica| replica.fault.is_none() && replica.applied_index == replica.last_index);
+
         let written = data().map(|replica| replica.clock).max().unwrap_or_default();
         let members = || map.nodes.iter().filter(|node| node.state.is_member());
         Self {

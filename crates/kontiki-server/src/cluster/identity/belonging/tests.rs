@@ -30,6 +30,7 @@ fn check(count: u32, clusters: [(u8, u32, Content); 2], running: [u32; 2]) {
         let (_, founders, content) = clusters[side];
         let theirs = running[1 - side];
         let is_accident = content == Content::Empty && theirs & !founders != 0 && founders & !(running[0] | running[1]) == 0;
+
         match decide(Holding::Data(own), &all) {
             Decision::Yield(to) => {
                 assert!(is_accident && to.cluster != own.cluster, "{own:?} in {all:?}");
@@ -125,10 +126,12 @@ fn check_applicant(own: &Applicant, there: &[There]) {
             There::Stranger => Some(Answer { cluster: cluster_id("other", &[]), cluster_name: "other".to_owned(), ..member }),
         }
     };
+
     let answers: Vec<_> = (1..).zip(there).filter_map(answer_of).collect();
     let empty = |of: &[There]| of.iter().filter(|there| **there == There::Empty).count() + 1;
     let has = |kind| there.contains(&kind);
     let voters = own.voters.len();
+
     let may_create = !has(There::Restarted)
         && (empty(there) == count || (!own.is_list_plain && !own.has_seen_cluster && empty(there) * 2 > count));
     let voting = empty(&there[..voters - 1]);

@@ -35,12 +35,14 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
     if request.stops {
         groups.stop_diverged(&group, "its data differs after a restart of most replicas");
     }
+
     if request.releases {
         groups.release_diverged(&group);
     }
     if group.has_diverged() {
         return Ok(Err(DIVERGED.to_owned()));
     }
+
     let digest = match groups.damage().or_else(|| group.corruption()) {
         Some(fault) => Err(fault),
         None => {
@@ -66,6 +68,7 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
             groups.read_blocking(read).await?
         }
     };
+
     match digest {
         Ok(digest) => Ok(Ok(digest)),
         Err(fault @ (Fault::Corrupt { .. } | Fault::Format { .. })) => {

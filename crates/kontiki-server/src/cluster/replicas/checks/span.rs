@@ -121,6 +121,7 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     if replicas.is_empty() {
         return Err(CallError::unavailable(format!("all replicas of {} are being moved", descriptor.id)));
     }
+
     replicas.sort_by_key(|replica| replica.node != this.node());
     let mut state = group.begin_check().await?;
     let started_ms = this.wall_ms();
@@ -128,6 +129,7 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     if from.is_empty() && !is_urgent(&state) {
         state.started_ms = started_ms;
     }
+
     let (span, is_complete) = comparison.run(&mut state, from, until).await?;
     let engine = this.engine().ok_or_else(stopped)?;
     let of = descriptor.clone();
@@ -139,12 +141,14 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
         // finding.
         false => this.read_blocking(move || share_before(engine.as_ref(), &of, &next)).await?.unwrap_or(state.done_ppm),
     };
+
     if span.is_last() && is_urgent(&state) {
         state.started_ms = started_ms;
     }
     if is_complete {
         state.completed_ms = state.started_ms;
     }
+
     let stops_itself = span.finding.is_some() && state.stops(group.replica());
     match group.end_check(descriptor.epoch, state).await {
         // If the leader's own replica differs, it stops when it applies the entry that ends the check, and gets no reply. That

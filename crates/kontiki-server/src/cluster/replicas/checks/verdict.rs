@@ -26,14 +26,17 @@ pub(super) fn compare(replies: &[(Replica, PageReply)], voters: usize) -> Verdic
     let agreeing = commonest.map(holders).unwrap_or_default();
     let damage =
         |(replica, reply): &(Replica, PageReply)| Some(format!("{} is damaged: {}", name(replica), reply.as_ref().err()?));
+
     // Failed checksums say which copies are wrong, so they need no majority. The damaged replicas are needed as voters though, and
     // are replaced one at a time. All partitions begin with the same node, which recovers only once it has no replica left.
     let failed = || replies.iter().filter(|(_, reply)| reply.as_ref().is_err_and(|why| !why.starts_with(MALFORMED_RECORD)));
+
     // A diverged replica goes first, because it does not vote.
     let votes = |reply: &PageReply| !reply.as_ref().is_err_and(|why| why == DIVERGED);
     let next = failed()
         .min_by_key(|(replica, reply)| (votes(reply), replica.node))
         .filter(|_| voters >= 3 && agreeing.len() + failed().count() == voters);
+
     match commonest {
         Some(digest) if agreeing.len() == replies.len() => Verdict::Equal(digest.clone()),
         Some(digest) if agreeing.len() * 2 > voters => {

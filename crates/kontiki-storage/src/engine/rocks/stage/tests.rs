@@ -97,6 +97,7 @@ fn contents_after_crashes(engine: &RocksEngine, install: impl FnOnce(), retry: i
     let before = std::fs::read(manifest).expect("reads").len();
     copy(&directory(&path), staged.path());
     install();
+
     let installed = content(engine);
     let whole = std::fs::read(manifest).expect("the same MANIFEST");
     let cuts = (0..MANIFEST_CUTS).map(|cut| before + (whole.len() - before) * cut / MANIFEST_CUTS);
@@ -107,6 +108,7 @@ fn contents_after_crashes(engine: &RocksEngine, install: impl FnOnce(), retry: i
         copy(&path, image.path());
         copy(staged.path(), &directory(image.path()));
         std::fs::write(image.path().join(manifest.file_name().expect("a name")), &whole[..length]).expect("writes");
+
         let reopened = RocksEngine::open(image.path(), RocksOptions::default()).expect("opens");
         assert!(!directory(image.path()).exists(), "staged tables are left");
         contents.push(content(&reopened));
@@ -116,6 +118,7 @@ fn contents_after_crashes(engine: &RocksEngine, install: impl FnOnce(), retry: i
             last_old = Some((reopened, image));
         }
     }
+
     let (reopened, _image) = last_old.expect("a crash before the installation");
     retry(reopened);
     contents.dedup();
