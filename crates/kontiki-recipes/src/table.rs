@@ -227,8 +227,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     }
 
     /// Inserts or replaces a row, which then has no TTL. Without indexes or a version this is a single write. Otherwise it is a
-    /// transaction that first reads the old row. Puts of one row do not conflict if the table has no indexes, only one version
-    /// writes to it, and the row has no unknown fields.
+    /// transaction that first reads the old row. Puts of one row do not conflict if the table has no indexes, and the value is
+    /// a JSON scalar or has a custom codec.
     ///
     /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see [`UniqueViolation`]), and
     /// with `Invalid` if the encoded value cannot be decoded. JSON stores NaN and infinity as `null`, so they are rejected in a

@@ -7,7 +7,7 @@ use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, Error, WriteBatch, limits};
 use kontiki_recipes::{SchemaError, Table, UniqueViolation, Watched};
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::index::{User, schema, swap, user};
 use super::table::{Plain, keys};
@@ -43,6 +43,27 @@ fn every_kind_of_rewrite_keeps_unknown_fields() {
         assert_eq!(new.get(&1).await?, Some(banned(7)));
         // The upgrade has kept the TTL.
         until_rows(&client, "t/.rows/", 1).await.map(drop)
+    });
+}
+
+#[test]
+fn a_put_keeps_the_fields_that_another_version_writes_meanwhile() {
+    on_one_node(|client| async move {
+        let old = Table::<u32, User>::new(&client, "t")?.version(1);
+        let new = Table::<u32, Value>::new(&client, "t")?.version(2);
+        let banned = json!({"mail": "a", "age": 1, "banned": true});
+
+        for round in 0..10 {
+            old.put(&round, &user("a", 1)).await?;
+
+            let late = async {
+                sleep(round * SECOND / 1000).await;
+                old.put(&round, &user("a", 1)).await
+            };
+            tokio::try_join!(new.put(&round, &banned), late)?;
+            assert_eq!(new.get(&round).await?.as_ref(), Some(&banned));
+        }
+        Ok(())
     });
 }
 

@@ -5,7 +5,6 @@
 //!   NAME/.index/INDEX/VALUE KEY    KEY
 //!   NAME/.index/INDEX/VALUE        KEY, in a unique index
 //!   NAME/.schema, NAME/.upgrade    the schema record of a versioned table, and the position of its upgrade
-//!   NAME/.schema-ahead             the highest version that has put a row ahead of the schema record
 //! ```
 
 use std::collections::BTreeSet;
@@ -34,7 +33,6 @@ pub(super) struct RawTable {
     /// The prefix of all rows.
     pub(super) rows: Key,
     pub(super) schema_key: Bytes,
-    pub(super) ahead_key: Bytes,
     /// The version, or the mistake in setting it.
     version: Mutex<Result<Option<u32>, Error>>,
     /// Present if the values are JSON.
@@ -63,7 +61,6 @@ impl RawTable {
             name: name.to_owned(),
             rows: Key::new(format!("{name}/.rows/")),
             schema_key: format!("{name}/.schema").into(),
-            ahead_key: format!("{name}/.schema-ahead").into(),
             version: Mutex::new(Ok(None)),
             recode,
             format_key,

@@ -129,20 +129,6 @@ impl RawTable {
         Ok(Admitted { schema, is_changed })
     }
 
-    /// Returns the highest version that has put a row while the record had a lower one, or 0.
-    pub(super) async fn version_ahead(&self, tx: &mut Transaction) -> Result<u32, Error> {
-        let row = tx.get(self.ahead_key.clone()).await?;
-        Ok(row.map_or(0, |row| serde_json::from_slice(&row.value).unwrap_or(u32::MAX)))
-    }
-
-    /// Returns whether no other version can put a row before the transaction commits.
-    pub(super) async fn is_only_writer(&self, tx: &mut Transaction, version: u32) -> Result<bool, Error> {
-        let Some(row) = tx.row_before_writes(&self.schema_key) else { return Ok(false) };
-        let schema = self.parse_schema(row)?;
-        let is_settled = schema.version == version && schema.min_version.max(1) == version;
-        Ok(is_settled && self.version_ahead(tx).await? <= version)
-    }
-
     /// Returns the record for a table that has none. The indexes of an empty table are complete. The scan need not be part of the
     /// transaction, because a concurrent first put conflicts on the record.
     async fn first_schema(&self, version: u32) -> Result<Schema, Error> {

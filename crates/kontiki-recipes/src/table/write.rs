@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_client::{Transaction, WriteBatch};
-use kontiki_types::{Error, Row, Version};
+use kontiki_types::{Error, Version};
 use tokio::time::sleep;
 
 use super::entries::Action;
@@ -56,8 +56,8 @@ impl RawTable {
                 return Err(self.invalid(&key, &why));
             }
 
-            if let Some(version) = self.version()?.filter(|_| tx.is_none() && self.seal().is_empty()) {
-                return self.client.transact(async |tx| self.overwrite(tx, version, &key, &value, expiry).await).await;
+            if tx.is_none() && self.version()?.is_some() && self.replaces_whole_row(&value) {
+                return self.client.transact(async |tx| self.overwrite(tx, &key, &value, expiry).await).await;
             }
 
             if !self.writes_blindly()? {
@@ -84,27 +84,17 @@ impl RawTable {
         Ok(self.seal().is_empty() && self.version()?.is_none())
     }
 
-    /// Puts a row of a versioned table without indexes, as the only work of a transaction. The commit is conditional on the row
-    /// only if that has unknown fields, or if another version could add some.
-    async fn overwrite(
-        &self,
-        tx: &mut Transaction,
-        version: u32,
-        key: &Bytes,
-        value: &Bytes,
-        expiry: Expiry,
-    ) -> Result<(), Error> {
-        tx.batch_get(vec![key.clone(), self.schema_key.clone(), self.ahead_key.clone()]).await?;
-        self.replace_in(tx, key, Some(value.clone()), expiry).await?;
+    /// Returns whether a put takes nothing from the old row. A JSON object or list does: it keeps the unknown fields that another
+    /// version may write at any moment.
+    fn replaces_whole_row(&self, value: &[u8]) -> bool {
+        let keeps_fields = self.recode.is_some() && matches!(value.first(), Some(b'{' | b'['));
+        self.seal().is_empty() && !keeps_fields
+    }
 
-        let Some(recode) = self.recode else {
-            tx.forget_read(key);
-            return Ok(());
-        };
-        let is_known = |stored: &Row| recode(&stored.value).is_some_and(|known| known == stored.value);
-        if tx.row_before_writes(key).is_none_or(is_known) && self.is_only_writer(tx, version).await? {
-            tx.forget_read(key);
-        }
+    /// Puts a row as the only work of a transaction, whose commit is conditional on the schema record but not on the row.
+    async fn overwrite(&self, tx: &mut Transaction, key: &Bytes, value: &Bytes, expiry: Expiry) -> Result<(), Error> {
+        self.replace_in(tx, key, Some(value.clone()), expiry).await?;
+        tx.forget_read(key);
         Ok(())
     }
 
@@ -149,20 +139,11 @@ impl RawTable {
                 needed.push(edit);
             }
         }
-        let is_ahead =
-            |version: &u32| value.is_some() && admitted.as_ref().is_some_and(|admitted| admitted.schema.version < *version);
-        let announced = match self.version()?.filter(is_ahead) {
-            Some(version) if self.version_ahead(tx).await? < version => Some(version),
-            _ => None,
-        };
 
         // Add the writes to the transaction only after all checks have passed, because the caller may handle an error and still
         // commit. A delete cannot make an index miss a row, and must work in a full namespace, so it leaves the schema alone.
         if let Some(admitted) = admitted.filter(|admitted| admitted.is_changed && value.is_some()) {
             self.put_schema(tx, &admitted.schema);
-        }
-        if let Some(version) = announced {
-            tx.put(self.ahead_key.clone(), version.to_string());
         }
         needed.into_iter().for_each(|edit| self.apply(tx, edit));
         match value {
