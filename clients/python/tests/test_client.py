@@ -207,6 +207,27 @@ def test_read_only_transaction_ends_although_each_run_is_overtaken(db, split, ko
     assert len(heads) == (4 if moves else 3)
 
 
+@pytest.mark.parametrize("owner", [b"own", b"rival"])
+def test_run_after_a_barrier_sees_the_outcome_of_its_write_through_the_client(db, kontiki_node, kontiki_namespace, owner):
+    def body(tx):
+        runs.append(tx.scan("a"))
+        if len(runs) < 3:
+            other.put("a", "")
+            return
+        if owner == b"rival":
+            other.put("b", owner)
+        with suppress(kv.ConditionFailedError):
+            db.write(Batch().if_absent("b").put("b", "own"))
+        row = tx.get("b")
+        seen.append(row and row.value)
+
+    runs = []
+    seen = []
+    with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
+        db.with_timeout(600).transact(body)
+    assert seen == [owner]
+
+
 def test_transaction_passes_on_an_exception_and_writes_nothing(db):
     def body(tx):
         tx.batch_get(["a", "b"])

@@ -71,10 +71,15 @@ class Outside:
         self._refused: Span | None = None
         self._partial: Span | None = None
         self._is_running = False
+        self.has_writes = False
+        """Whether the current or last run has made or attempted such a write."""
 
     @contextmanager
     def run(self) -> Iterator[None]:
-        enclosing, self._written, self._is_running = RUNNING.get(), [], True
+        enclosing = RUNNING.get()
+        self._written = []
+        self.has_writes = False
+        self._is_running = True
         try:
             RUNNING.set((*enclosing, self))
             yield
@@ -82,17 +87,15 @@ class Outside:
             self._is_running = False  # A task that the body has started keeps a copy of the context.
             RUNNING.set(tuple(other for other in RUNNING.get() if other is not self))
 
-    @property
-    def has_writes(self) -> bool:
-        """Whether the current or last run has made such a write."""
-        return bool(self._written)
-
     def _sees(self, writer: object, request: kv_pb2.WriteRequest) -> bool:
         return self._is_running and self._target == (writer, request.namespace_id or 1)
 
     def check_write(self, writer: object, request: kv_pb2.WriteRequest) -> None:
         """Refuses to repeat a write with which the transaction has conflicted, unless that write is idempotent."""
-        if not self._puts or not self._sees(writer, request) or _kind_of_puts(request) is _Kind.CREATE:
+        if not self._sees(writer, request):
+            return
+        self.has_writes = True
+        if not self._puts or _kind_of_puts(request) is _Kind.CREATE:
             return
 
         spans = [span for op in request.ops if not _is_delete(op) and (span := _span(op))]

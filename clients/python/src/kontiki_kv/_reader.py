@@ -46,6 +46,10 @@ class Reader:
         return await self._read({first} if first == last else set(), send)
 
     async def _read(self, positions: set[int], send: Callable[[kv_pb2.ReadLevel | None], Awaitable[R]]) -> R:
+        # The body expects to see what it has written through the client, or the row that made such a write fail.
+        if self._outside.has_writes:
+            return await send(None)
+
         if self.snapshot:
             try:
                 return await send(kv_pb2.ReadLevel(snapshot_version=self.snapshot.version))
@@ -53,8 +57,7 @@ class Reader:
                 self.has_lost_snapshot = True
                 raise
 
-        # The body expects to see what it has written through the client.
-        if len(positions) == 1 and positions <= self._positions and not self._has_missed and not self._outside.has_writes:
+        if len(positions) == 1 and positions <= self._positions and not self._has_missed:
             # With an empty token, a replica that lags answers at once.
             response = await send(kv_pb2.ReadLevel(at_least=kv_pb2.Token()))
             seen = response.header.token.seen

@@ -213,3 +213,56 @@ fn a_reader_of_all_partitions_ends_beside_constant_transfers() {
         Ok(())
     });
 }
+
+#[test]
+fn a_run_after_a_barrier_sees_what_it_writes_through_the_client() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        let runs = Cell::new(0);
+        let reads = async |tx: &mut Transaction| {
+            tx.scan(ScanOptions::prefix("a")).await?;
+            if runs.replace(runs.get() + 1) < 2 {
+                return rival.put("a", "").await.map(drop);
+            }
+
+            client.put("b", "own").await?;
+            assert_eq!(read(tx, "b").await?, Some("own".into()));
+            Ok(())
+        };
+        Ok(client.transact(reads).await?)
+    });
+}
+
+#[test]
+fn a_closure_sees_the_row_that_made_its_write_fail() {
+    play(async |cluster, client| {
+        client.transfer_leader(PartitionId(2), NodeId(1)).await?;
+        client.put("a", "").await?;
+        sleep(SECOND).await;
+
+        let meeting = Arc::new(Barrier::new(2));
+        let in_closure = Arc::clone(&meeting);
+        let reading = cluster.on(NodeId(2), async move |node| {
+            let client = node.client();
+            let reads = async |tx: &mut Transaction| {
+                read(tx, "a").await?;
+                in_closure.wait().await;
+                in_closure.wait().await;
+
+                let refused = client.write(WriteBatch::new().if_absent("b").put("b", "own")).await.expect_err("it exists");
+                assert_eq!(refused.kind(), ErrorKind::ConditionFailed);
+                assert_eq!(read(tx, "b").await?, Some("rival".into()));
+                Ok(())
+            };
+            client.transact(reads).await
+        });
+        let writing = async {
+            meeting.wait().await;
+            cluster.host(NodeId(2))?.applies.stall_until_us(None, clock::now_us() + 900_000);
+            client.put("b", "rival").await?;
+            meeting.wait().await;
+            Ok(())
+        };
+        Ok(tokio::try_join!(reading, writing)?.0?)
+    });
+}

@@ -36,6 +36,8 @@ pub(super) struct Outside {
 struct State {
     /// The writes of the current run.
     written: Vec<(KeyRange, Version, Kind)>,
+    /// Whether the current run has attempted a write, which may have failed or changed nothing.
+    has_attempted: bool,
     /// The overwrites of earlier runs, without the deletes.
     puts: Vec<Overwrite>,
     /// The number of runs that have [moved on](Run::has_moved).
@@ -84,14 +86,15 @@ impl Outside {
         Arc::new(Self { connection: Arc::clone(&client.shared), enclosing, state: Mutex::default() })
     }
 
-    /// Returns whether the current run has made such a write.
+    /// Returns whether the current run has made or attempted such a write.
     pub(super) fn has_writes(&self) -> bool {
-        !self.state.lock().written.is_empty()
+        self.state.lock().has_attempted
     }
 
     /// Compares the writes of the run that has just ended with its reads.
     pub(super) fn end_run(&self, tx: &Transaction) -> Run {
         let mut state = self.state.lock();
+        state.has_attempted = false;
 
         let mut overwrites = Vec::new();
         for (span, version, kind) in std::mem::take(&mut state.written) {
@@ -146,6 +149,7 @@ impl Client {
     pub(in crate::client) fn check_outside_write(&self, txn: &Txn) -> Result<(), Error> {
         let mut refusal = None;
         self.each_running(|state| {
+            state.has_attempted = true;
             if state.puts.is_empty() {
                 return;
             }
@@ -166,6 +170,7 @@ impl Client {
     /// Reports an applied write to the transactions whose closures have made it.
     pub(in crate::client) fn note_outside_write(&self, txn: &Txn, branch: Branch, reply: &WriteReply) {
         self.each_running(|state| {
+            state.has_attempted = true;
             let ops = txn.otherwise.as_ref().filter(|_| branch == Branch::Else).unwrap_or(&txn.write.ops);
             let kind_of_puts = if branch == Branch::Then && creates(txn) { Kind::Create } else { Kind::Update };
 
