@@ -124,6 +124,11 @@ pub fn show_token(token: &Token) -> String {
     cluster + &parts.join(",")
 }
 
+/// Marks an estimated size that has yet to be verified: `~1.5 GiB`.
+pub fn mark_unverified(size: String, is_unverified: bool) -> String {
+    if is_unverified { format!("~{size}") } else { size }
+}
+
 /// Bytes for people: `512 B`, `1.5 KiB`, `64.0 MiB`.
 pub fn show_bytes(bytes: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB", "PiB"];

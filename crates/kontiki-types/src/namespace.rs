@@ -223,6 +223,8 @@ pub struct Usage {
     pub load_us: u64,
     /// The size counted as for [`Quotas::total_bytes`]. It is measured only if the namespace has that quota, and is 0 otherwise.
     pub total_bytes: u64,
+    /// Whether `bytes` may be off by more than 20 %, because a leader has not measured or verified its part, or did not answer.
+    pub is_size_unverified: bool,
 }
 
 impl std::ops::AddAssign for Usage {
@@ -232,6 +234,7 @@ impl std::ops::AddAssign for Usage {
         self.writes = self.writes.saturating_add(other.writes);
         self.load_us = self.load_us.saturating_add(other.load_us);
         self.total_bytes = self.total_bytes.saturating_add(other.total_bytes);
+        self.is_size_unverified = self.is_size_unverified || other.is_size_unverified;
     }
 }
 

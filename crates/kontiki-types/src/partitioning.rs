@@ -260,6 +260,8 @@ pub struct Figures {
     /// A candidate split key: an internal key that divides the leases, leased keys or bytes that `lease_percent` measures. It is
     /// reported once they exceed half of their limit.
     pub lease_cut: Option<Bytes>,
+    /// Whether `size_bytes` comes from a small sample that the leader has yet to verify, and may be off by more than 20 %.
+    pub is_size_unverified: bool,
 }
 
 /// Where the load of a hot partition is concentrated.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, KeyRange, Level, NamespaceChange, QuotaChange, Quotas, WriteBatch};
+use kontiki::{Client, ErrorKind, KeyRange, Level, NamespaceChange, PartitionId, QuotaChange, Quotas, WriteBatch};
 use tokio::time::{Instant, sleep};
 
 use super::case::refused;
@@ -67,6 +67,35 @@ fn a_full_namespace_refuses_puts_and_a_delete_makes_room_at_once() {
         refused(orders.put("c", "").await, ErrorKind::QuotaExceeded, full);
         set(&client, "orders", QuotaChange::default().bytes(Quotas::UNLIMITED)).await?;
         orders.put("c", "").await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_listed_size_is_right_or_marked_throughout_a_failover() {
+    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let orders = client.create_namespace("orders", QuotaChange::default()).await?;
+        orders.put("a", vec![0; 60_000]).await?;
+
+        // The system partition's leader makes the list, and has to ask another node for the size.
+        let nodes = cluster.nodes();
+        let map = client.refresh_map().await?;
+        let partition = map.lookup(&kontiki::key::internal(orders.namespace_id(), b"a")).ok_or("no partition")?.id;
+        client.transfer_leader(PartitionId::SYSTEM, nodes[0]).await?;
+        client.transfer_leader(partition, nodes[1]).await?;
+        sleep(3 * SECOND).await;
+
+        cluster.isolate(nodes[1]).await?;
+        let mut marks = Vec::new();
+        for _ in 0..20 {
+            let usage = client.namespaces().await?.usages.remove(&orders.namespace_id()).unwrap_or_default();
+            assert!(usage.is_size_unverified || (60_000..61_000).contains(&usage.bytes), "{usage:?} after {marks:?}");
+            marks.push(usage.is_size_unverified);
+            sleep(SECOND / 10).await;
+        }
+        marks.dedup();
+        assert_eq!(marks, [true, false]);
         Ok(())
     });
 }

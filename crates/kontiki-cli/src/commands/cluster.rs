@@ -15,7 +15,7 @@ use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
-use crate::values::{NodeName, show_bytes, show_ms};
+use crate::values::{NodeName, mark_unverified, show_bytes, show_ms};
 
 /// The status of each node, or the error from requesting it.
 pub type Statuses = Vec<(NodeInfo, Result<NodeStatus, Error>)>;
@@ -214,7 +214,7 @@ impl<'a> View<'a> {
             show_range(self.descriptor, output.encoding),
             self.leader().map_or_else(|| "none".to_owned(), |node| node.to_string()),
             self.replicas.values().map(|p| p.term).max().map_or_else(String::new, |term| term.to_string()),
-            measured(|figures| show_bytes(figures.size_bytes)),
+            measured(|figures| mark_unverified(show_bytes(figures.size_bytes), figures.is_size_unverified)),
             stored_bytes(figures).map_or_else(|| "-".to_owned(), show_bytes),
             measured(|figures| format!("{} ms/s", figures.load_us.saturating_add(500) / 1000)),
             self.boundary.map_or("-", BoundaryReason::name).to_owned(),
@@ -228,6 +228,7 @@ impl<'a> View<'a> {
         let mut object = descriptor_json(self.descriptor, encoding);
         object.insert("leader".to_owned(), self.leader().map(|node| node.0).into());
         object.insert("size_bytes".to_owned(), figures.map(|figures| figures.size_bytes).into());
+        object.insert("size_unverified".to_owned(), figures.map(|figures| figures.is_size_unverified).into());
         object.insert("stored_bytes".to_owned(), stored_bytes(figures).into());
         object.insert("boundary".to_owned(), self.boundary.map(BoundaryReason::name).into());
         let of_newer_leader = figures.filter(|figures| figures.stored_bytes.is_some());
@@ -425,6 +426,10 @@ mod tests {
         let fields = |json: Value| json!(["size_bytes", "load_us", "hot", "hot_key"].map(|name| json[name].clone()));
         assert_eq!(fields(view.json(Some(&figures), None, Encoding::Text)), json!([3 << 20, 519_600, true, "counter"]));
         assert_eq!(fields(view.json(None, None, Encoding::Text)), json!([null, null, false, null]));
+
+        figures.is_size_unverified = true;
+        assert_eq!(view.cells(Some(&figures), output)[4], "~3.0 MiB");
+        assert_eq!(view.json(Some(&figures), None, Encoding::Text)["size_unverified"], true);
     }
 
     #[test]

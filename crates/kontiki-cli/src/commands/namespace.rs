@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::user::unconfirmed;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
-use crate::values::show_bytes;
+use crate::values::{mark_unverified, show_bytes};
 
 /// Applies a change to a namespace, or lists the namespaces if `change` is `None`.
 pub async fn run(client: &Client, output: Output, change: Option<NamespaceChange>) -> Result<(), Stop> {
@@ -81,7 +81,7 @@ fn cells(one: &Namespace, usage: Usage, now_ms: u64) -> Vec<String> {
     let cells = [
         one.name.clone(),
         one.id.to_string(),
-        of(usage.bytes, one.quotas.bytes, show_bytes) + &total,
+        mark_unverified(of(usage.bytes, one.quotas.bytes, show_bytes), usage.is_size_unverified) + &total,
         of(usage.reads, one.quotas.reads, |count| count.to_string()),
         of(usage.writes, one.quotas.writes, |count| count.to_string()),
         one.quotas.weight.to_string(),
@@ -106,7 +106,13 @@ fn described(one: &Namespace, usage: Usage) -> Value {
         "aliases": one.aliases,
         "gone_at_ms": one.gone_at_ms,
         "quotas": { "bytes": limit(quotas.bytes), "reads": limit(quotas.reads), "writes": limit(quotas.writes), "weight": quotas.weight },
-        "usage": { "bytes": usage.bytes, "reads": usage.reads, "writes": usage.writes, "load_us": usage.load_us },
+        "usage": {
+            "bytes": usage.bytes,
+            "reads": usage.reads,
+            "writes": usage.writes,
+            "load_us": usage.load_us,
+            "size_unverified": usage.is_size_unverified,
+        },
     });
     if let Some(quota) = limit(quotas.total_bytes) {
         described["quotas"]["total_bytes"] = quota.into();

@@ -29,21 +29,19 @@ pub(super) async fn page(client: &Client, shows_keys: bool) -> Result<Markup, Er
 
 fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Markup {
     let quotas = namespace.quotas;
-    let cell = |used: Option<u64>, limit: u64, show: fn(u64) -> String| {
+    let share = |used: Option<u64>, limit: u64, show: fn(u64) -> String| {
         html! {
-            td.number {
-                (used.map_or_else(|| "–".to_owned(), show))
-                @if limit != Quotas::UNLIMITED { span.muted { " of " (show(limit)) } }
-            }
+            (used.map_or_else(|| "–".to_owned(), show))
+            @if limit != Quotas::UNLIMITED { span.muted { " of " (show(limit)) } }
         }
     };
 
+    let is_full =
+        |usage: Usage| (usage.bytes >= quotas.bytes && !usage.is_size_unverified) || usage.total_bytes >= quotas.total_bytes;
     let (tone, state) = match namespace.gone_at_ms {
         Some(_) if namespace.is_reserved() => (Tone::Note, "being created".to_owned()),
         Some(at_ms) => (Tone::Warning, format!("deleted, kept until {}", text::time(at_ms))),
-        None if usage.is_some_and(|usage| usage.bytes >= quotas.bytes || usage.total_bytes >= quotas.total_bytes) => {
-            (Tone::Critical, "full".to_owned())
-        }
+        None if usage.is_some_and(is_full) => (Tone::Critical, "full".to_owned()),
         None => (Tone::Good, "in use".to_owned()),
     };
     html! {
@@ -58,9 +56,12 @@ fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Markup 
             }
             td.muted { (namespace.id) }
             td { (layout::pill(tone, &state)) }
-            (cell(usage.map(|usage| usage.bytes), quotas.bytes, text::size))
-            (cell(usage.map(|usage| usage.reads), quotas.reads, |rate| rate.to_string()))
-            (cell(usage.map(|usage| usage.writes), quotas.writes, |rate| rate.to_string()))
+            td.number {
+                @if usage.is_some_and(|usage| usage.is_size_unverified) { "~" }
+                (share(usage.map(|usage| usage.bytes), quotas.bytes, text::size))
+            }
+            td.number { (share(usage.map(|usage| usage.reads), quotas.reads, |rate| rate.to_string())) }
+            td.number { (share(usage.map(|usage| usage.writes), quotas.writes, |rate| rate.to_string())) }
             td.number { (quotas.weight) }
         }
     }

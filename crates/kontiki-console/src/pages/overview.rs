@@ -19,6 +19,9 @@ pub(super) fn page(health: &Health) -> Markup {
         count if count < health.partitions.len() => format!("≥ {figure}"),
         _ => figure,
     };
+    let mark = if measured.iter().any(|figures| figures.is_size_unverified) { "~" } else { "" };
+    let live_data = format!("{mark}{}", text::size(health.partitions.iter().map(Partition::size_bytes).sum()));
+
     html! {
         h1 {
             @let name = first.map(|status| status.cluster_name.as_str()).filter(|name| !name.is_empty());
@@ -35,7 +38,7 @@ pub(super) fn page(health: &Health) -> Markup {
             dl.tiles {
                 (layout::tile("Nodes ready", &format!("{serving} of {}", health.nodes.len())))
                 (layout::tile("Partitions with a leader", &format!("{led} of {}", health.partitions.len())))
-                (layout::tile("Live data", &total(text::size(health.partitions.iter().map(Partition::size_bytes).sum()))))
+                (layout::tile("Live data", &total(live_data)))
                 (layout::tile("Load", &total(text::load(measured.iter().map(|figures| figures.load_us).sum()))))
             }
             h2 { "Partitions on nodes" }

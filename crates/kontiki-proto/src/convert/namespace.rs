@@ -75,7 +75,14 @@ impl From<v1::ListNamespacesRequest> for Selection {
 
 /// Converts namespace usage to protobuf.
 pub fn usages_to(usages: Usages) -> BTreeMap<u32, v1::Usage> {
-    let one = |Usage { bytes, reads, writes, load_us, total_bytes, .. }| v1::Usage { bytes, reads, writes, load_us, total_bytes };
+    let one = |Usage { bytes, reads, writes, load_us, total_bytes, is_size_unverified, .. }| v1::Usage {
+        bytes,
+        reads,
+        writes,
+        load_us,
+        total_bytes,
+        is_size_unverified,
+    };
     usages.into_iter().map(|(id, usage)| (id.0, one(usage))).collect()
 }
 
@@ -88,6 +95,7 @@ pub fn usages(wire: BTreeMap<u32, v1::Usage>) -> Usages {
         usage.writes = wire.writes;
         usage.load_us = wire.load_us;
         usage.total_bytes = wire.total_bytes;
+        usage.is_size_unverified = wire.is_size_unverified;
         usage
     };
     wire.into_iter().map(|(id, usage)| (NamespaceId(id), one(usage))).collect()

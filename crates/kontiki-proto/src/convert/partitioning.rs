@@ -145,7 +145,7 @@ impl From<Figures> for v1::Figures {
     fn from(all: Figures) -> Self {
         let Figures { size_bytes, size_cut, load_us, peak_load_us, hot, writes_at_end, .. } = all;
         let Figures { stored_bytes, apply_us, peak_apply_us, lease_percent, lease_cut, .. } = all;
-        let Figures { stored_cut, calls_us, peak_calls_us, calls_cut, left_calls_us, .. } = all;
+        let Figures { stored_cut, calls_us, peak_calls_us, calls_cut, left_calls_us, is_size_unverified, .. } = all;
         let (hot, left_load_us) = match hot {
             None => (None, 0),
             Some(Hot::Cut { at, left_load_us }) => (Some(figures::Hot::HotCut(at)), left_load_us),
@@ -169,6 +169,7 @@ impl From<Figures> for v1::Figures {
             peak_calls_us,
             calls_cut,
             left_calls_us,
+            is_size_unverified,
         }
     }
 }
@@ -191,6 +192,7 @@ impl From<v1::Figures> for Figures {
         all.peak_calls_us = wire.peak_calls_us;
         all.calls_cut = wire.calls_cut;
         all.left_calls_us = wire.left_calls_us;
+        all.is_size_unverified = wire.is_size_unverified;
         all.hot = wire.hot.map(|hot| match hot {
             figures::Hot::HotCut(at) => Hot::Cut { at, left_load_us: wire.left_load_us },
             figures::Hot::HotKey(key) => Hot::Key(key),

@@ -7624,6 +7624,9 @@ pub struct Figures {
     /// The part of `calls_us` to the left of `calls_cut`, if that is set.
     #[prost(uint64, tag = "18")]
     pub left_calls_us: u64,
+    /// Whether `size_bytes` comes from a small sample that the leader has yet to verify, and may be off by more than 20 %.
+    #[prost(bool, tag = "19")]
+    pub is_size_unverified: bool,
     /// Where the load of a hot partition is concentrated.
     #[prost(oneof = "figures::Hot", tags = "5, 6")]
     pub hot: ::core::option::Option<figures::Hot>,
@@ -9530,6 +9533,9 @@ pub struct Usage {
     /// The size counted as for `Quotas.total_bytes`, or 0 if the namespace has no such quota.
     #[prost(uint64, tag = "5")]
     pub total_bytes: u64,
+    /// Whether `bytes` may be off by more than 20 %, because a leader has not measured or verified its part, or did not answer.
+    #[prost(bool, tag = "6")]
+    pub is_size_unverified: bool,
 }
 /// Lists namespaces.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -33,6 +33,11 @@ impl Allowance {
         *repaid_at = Some(repaid_at.map_or(now, |at| at.max(now)) + Duration::from_nanos(effort_bytes * REPAYMENT_NS));
     }
 
+    #[cfg(test)]
+    pub(crate) fn repay(&self) {
+        *self.repaid_at.lock() = None;
+    }
+
     fn debt(&self) -> Duration {
         self.repaid_at.lock().map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
     }

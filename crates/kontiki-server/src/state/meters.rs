@@ -67,6 +67,7 @@ pub(crate) struct Meter {
 #[derive(Clone)]
 pub(crate) struct SizeFigures {
     pub(crate) bytes: u64,
+    pub(crate) is_unverified: bool,
     pub(crate) stored_bytes: u64,
     pub(crate) split_key: Option<Bytes>,
     pub(crate) stored_split_key: Option<Bytes>,

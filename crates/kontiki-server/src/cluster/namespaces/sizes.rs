@@ -157,14 +157,20 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
     }
 }
 
-/// Returns the size of each namespace in the partitions that this node currently leads.
+/// Returns the size of each namespace in the partitions that this node currently leads. A piece that has not been measured yet,
+/// as after a failover or a split, makes its namespace's size unverified.
 pub(super) fn led(this: &ThisNode) -> Usages {
-    let leaders = this.replicas().into_iter().filter(Group::is_leader);
-    let led: BTreeSet<_> = leaders.map(|group| (group.partition(), group.descriptor().epoch.bounds)).collect();
+    let pieces = pieces(this);
+    let estimates = this.usage().estimates.lock();
     let mut sums = Usages::new();
-    for ((partition, range_epoch, namespace), estimate) in this.usage().estimates.lock().iter() {
-        if estimate.size.live_bytes > 0 && led.contains(&(*partition, *range_epoch)) {
-            sums.entry(*namespace).or_default().bytes += estimate.size.live_bytes;
+    for piece in pieces {
+        let size = estimates.get(&piece.name).map(|estimate| &estimate.size);
+        let bytes = size.map_or(0, |size| size.live_bytes);
+        let is_unverified = size.is_none_or(|size| size.precision == Precision::Quick);
+        if bytes > 0 || is_unverified {
+            let sum = sums.entry(piece.name.2).or_default();
+            sum.bytes += bytes;
+            sum.is_size_unverified |= is_unverified;
         }
     }
     sums

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** an estimate never refuses a write. When it reaches the byte quota, a second poll asks for counted sizes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -40,11 +41,30 @@ pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
     usages
 }
 
-/// Returns the namespaces' usage, summed over all nodes that respond.
+/// Returns the namespaces' usage, summed over all nodes that respond. A size that may lack a partition is marked as unverified.
 pub(crate) async fn total(this: &ThisNode) -> Usages {
+    // Only a partition's leader reports its size. One that is elected during the poll may have answered before that.
+    let leaders: BTreeMap<_, _> = this.replicas().iter().map(|group| (group.partition(), group.leader())).collect();
+
     let query = UsageQuery::default();
     let (own, others) = tokio::join!(own(this, &query), of_others(this, &query));
-    sum(others.iter().map(|(_, usages)| usages).chain([&own]))
+    let mut total = sum(others.iter().map(|(_, usages)| usages).chain([&own]));
+
+    let has_answered = |node: NodeId| node == this.node() || others.iter().any(|(other, _)| *other == node);
+    let policy = this.access().policy();
+    let map = this.map_copy().current();
+    for descriptor in &map.partitions {
+        let is_included = match leaders.get(&descriptor.id) {
+            Some(leader) => leader.is_some_and(has_answered),
+            None => descriptor.replicas.iter().all(|replica| has_answered(replica.node)),
+        };
+        if !is_included {
+            for namespace in policy.namespaces().within(&descriptor.range) {
+                total.entry(namespace.id).or_default().is_size_unverified = true;
+            }
+        }
+    }
+    total
 }
 
 async fn of_others(this: &ThisNode, query: &UsageQuery) -> Vec<(NodeId, Usages)> {

@@ -10,7 +10,8 @@
 //! of all other partitions share about 1% of a CPU core. An estimate is urgent, and skips the queue, only after a split or merge,
 //! or after writes that may have taken the partition over the size limit.
 //!
-//! These estimates are quick samples. A doubtful one is verified at once or, if the allowance for that is spent, in turn.
+//! These estimates are quick samples. A doubtful one is verified at once or, if the allowance for that is spent, in turn. Until
+//! then, it is reported as unverified.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -154,6 +155,7 @@ impl Load {
         figures.peak_load_us = self.gauge.peak_load_us();
         figures.hot = self.gauge.hot(&self.settings);
         figures.size_bytes = size.bytes;
+        figures.is_size_unverified = size.is_unverified;
         figures.size_cut = size.split_key;
         figures.writes_at_end = size.writes_at_end;
         figures.apply_us = self.apply.load_us()?;
@@ -299,6 +301,7 @@ async fn estimate(
 
     *meter.size.lock() = Some(SizeFigures {
         bytes: size.live_bytes,
+        is_unverified: size.precision == Precision::Quick,
         stored_bytes: size.stored_bytes,
         split_key: size.middle.clone(),
         stored_split_key: size.stored_middle.clone(),

@@ -26,6 +26,7 @@ struct MergeLabels {
 
 pub(crate) struct PartitionMetrics {
     size_bytes: PartitionGauge,
+    size_unverified: PartitionGauge,
     stored_bytes: PartitionGauge,
     load_ratio: Family<PartitionLabels, Gauge<f64, AtomicU64>>,
     hot_without_split_key: PartitionGauge,
@@ -40,6 +41,7 @@ impl Default for PartitionMetrics {
     fn default() -> Self {
         Self {
             size_bytes: Family::default(),
+            size_unverified: Family::default(),
             stored_bytes: Family::default(),
             load_ratio: Family::default(),
             hot_without_split_key: Family::default(),
@@ -57,6 +59,8 @@ impl PartitionMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
         let help = "Bytes of the newest versions of a partition that this node leads, estimated";
         registry.register_with_unit("partition_size", help, Unit::Bytes, self.size_bytes.clone());
+        let help = "1 if the size of a partition that this node leads is unverified, and may be off by more than 20 %";
+        registry.register("partition_size_unverified", help, self.size_unverified.clone());
         let help = "Bytes on disk of a partition that this node leads, including old versions, and at least its size";
         registry.register_with_unit("partition_stored", help, Unit::Bytes, self.stored_bytes.clone());
         let help = "Processor time per second of a partition that this node leads, estimated by a cost model";
@@ -103,12 +107,14 @@ impl PartitionMetrics {
         let labels = PartitionLabels { partition: partition.0 };
         let Some(figures) = figures else {
             self.size_bytes.remove(&labels);
+            self.size_unverified.remove(&labels);
             self.stored_bytes.remove(&labels);
             self.load_ratio.remove(&labels);
             self.hot_without_split_key.remove(&labels);
             return;
         };
         self.size_bytes.get_or_create(&labels).set(figures.size_bytes);
+        self.size_unverified.get_or_create(&labels).set(figures.is_size_unverified.into());
         self.stored_bytes.get_or_create(&labels).set(figures.stored_bytes.unwrap_or(figures.size_bytes));
         self.load_ratio.get_or_create(&labels).set(Duration::from_micros(figures.load_us).as_secs_f64());
         self.hot_without_split_key.get_or_create(&labels).set(matches!(figures.hot, Some(Hot::Key(_))).into());
