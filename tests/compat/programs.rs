@@ -36,6 +36,7 @@ mod at_0_1_5;
 mod at_0_1_6;
 mod at_0_1_7;
 mod at_0_1_8;
+mod at_0_1_9;
 mod at_2b37cc0;
 mod at_49fecbd;
 mod at_9499897;
