@@ -36,12 +36,12 @@ fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Markup 
         }
     };
 
-    let is_full =
-        |usage: Usage| (usage.bytes >= quotas.bytes && !usage.is_size_unverified) || usage.total_bytes >= quotas.total_bytes;
     let (tone, state) = match namespace.gone_at_ms {
         Some(_) if namespace.is_reserved() => (Tone::Note, "being created".to_owned()),
         Some(at_ms) => (Tone::Warning, format!("deleted, kept until {}", text::time(at_ms))),
-        None if usage.is_some_and(is_full) => (Tone::Critical, "full".to_owned()),
+        None if usage.is_some_and(|usage| usage.bytes >= quotas.bytes || usage.total_bytes >= quotas.total_bytes) => {
+            (Tone::Critical, "full".to_owned())
+        }
         None => (Tone::Good, "in use".to_owned()),
     };
     html! {
