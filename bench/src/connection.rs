@@ -203,7 +203,7 @@ impl Connection {
                 }
             }
             Self::Grpc(client) => {
-                let request = kontiki_v1::ScanRequest { start, limit: limit.into(), ..Default::default() };
+                let request = kontiki_v1::ScanRequest { start, limit: limit.into(), not_resumable: true, ..Default::default() };
                 let mut pages = client.scan(request).await.map_err(refused)?.into_inner();
                 while let Some(page) = pages.message().await.map_err(refused)? {
                     values.extend(page.rows.into_iter().map(|row| row.value));

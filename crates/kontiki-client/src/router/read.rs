@@ -141,19 +141,7 @@ impl Router {
 
     /// Returns a common version for all partitions that overlap `range`, which is the highest of their clocks. The lower clocks
     /// are advanced to that version, so that no later write can change the snapshot.
-    pub(crate) async fn common_version(&self, range: &KeyRange, level: &ReadLevel, call: Call) -> Result<Version, CallError> {
-        Ok(self.choose_version(range, level, None, call).await?.0)
-    }
-
-    /// Like [`Router::common_version`]. If `only_for` is given, only the partition of that page is advanced, and the other
-    /// partitions that are behind are returned.
-    pub(crate) async fn choose_version(
-        &self,
-        range: &KeyRange,
-        level: &ReadLevel,
-        only_for: Option<&Scan>,
-        mut call: Call,
-    ) -> Result<(Version, Vec<PartitionId>), CallError> {
+    pub(crate) async fn common_version(&self, range: &KeyRange, level: &ReadLevel, mut call: Call) -> Result<Version, CallError> {
         loop {
             let view = self.map.view();
             let touched = shape(&view.map, range);
@@ -183,11 +171,9 @@ impl Router {
 
             let version = clocks.iter().map(|served| served.reply.clock).max().unwrap_or_default();
             let behind = clocks.iter().filter(|served| served.reply.clock < version).map(|served| served.partition);
-            let only = only_for.and_then(|scan| near_end(&view.map, scan)).map(|at| view.map.partitions[at].id);
-            let (now, later): (Vec<_>, Vec<_>) = behind.partition(|partition| only.is_none_or(|only| only == *partition));
-            match try_join_all(now.into_iter().map(|partition| self.advance(partition, version, call.part()))).await {
+            match try_join_all(behind.map(|partition| self.advance(partition, version, call.part()))).await {
                 Ok(_) if has_changed() => self.regrouped(&mut call, moved()).await?,
-                Ok(_) => return Ok((version, later)),
+                Ok(_) => return Ok(version),
                 Err(Failure::Across(_)) => {
                     self.refresh_and_pause(&mut call, view.generation, "a partition of the range is gone").await?;
                 }

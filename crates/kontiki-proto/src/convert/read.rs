@@ -136,6 +136,7 @@ pub fn scan_request(route: Route, level: &ReadLevel, scan: &Scan) -> Result<v1::
         limit: u64::from(scan.rows_max),
         page_bytes_max: scan.bytes_max,
         level: read_level_to(level),
+        not_resumable: false,
         route: Some(route_to(route)),
         namespace: String::new(),
         namespace_id: space.field(),

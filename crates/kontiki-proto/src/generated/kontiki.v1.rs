@@ -353,6 +353,10 @@ pub struct ScanRequest {
     /// The read level. The default is linearizable, which reads all partitions at one version.
     #[prost(message, optional, tag = "8")]
     pub level: ::core::option::Option<ReadLevel>,
+    /// Declares that `snapshot_version` will not be used for the keys beyond the last row. If the first partition fills a `limit` of
+    /// up to 1024 rows, no other partition is then asked. Nodes older than 0.1.10 ignore this field.
+    #[prost(bool, tag = "9")]
+    pub not_resumable: bool,
     /// For smart clients only. If set, the stream contains exactly one page, from this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,

@@ -191,8 +191,7 @@ impl RawTable {
     /// version taken from the index alone is not enough, because a row can change while its index entries stay the same.
     pub(super) async fn snapshot_version(&self, first_entry: Bytes) -> Result<Version, Error> {
         let end = if self.version()?.is_some() { key::successor(&self.schema_key) } else { self.rows.range().1 };
-        // A scan whose limit is a whole page advances all clocks at once, so the reads at its version need not.
-        let both = ScanOptions::range(first_entry, end).keys_only().limit(1).page(1, u32::MAX);
+        let both = ScanOptions::range(first_entry, end).keys_only().limit(1);
         let page = self.client.scan_pages(both).try_next().await?;
         Ok(page.ok_or_else(|| Error::new(ErrorKind::Internal, "a scan has returned no page"))?.version)
     }

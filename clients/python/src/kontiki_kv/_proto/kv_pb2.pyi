@@ -244,7 +244,7 @@ class DeletePrefixResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., deleted: _Optional[int] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("start", "end", "prefix", "reverse", "keys_only", "limit", "page_bytes_max", "level", "route", "namespace", "namespace_id")
+    __slots__ = ("start", "end", "prefix", "reverse", "keys_only", "limit", "page_bytes_max", "level", "not_resumable", "route", "namespace", "namespace_id")
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -253,6 +253,7 @@ class ScanRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     PAGE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    NOT_RESUMABLE_FIELD_NUMBER: _ClassVar[int]
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -264,10 +265,11 @@ class ScanRequest(_message.Message):
     limit: int
     page_bytes_max: int
     level: ReadLevel
+    not_resumable: bool
     route: Route
     namespace: str
     namespace_id: int
-    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., page_bytes_max: _Optional[int] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., page_bytes_max: _Optional[int] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., not_resumable: bool = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
     __slots__ = ("header", "rows", "resume", "snapshot_version")
