@@ -5,11 +5,13 @@
 //!   NAME/.index/INDEX/VALUE KEY    KEY
 //!   NAME/.index/INDEX/VALUE        KEY, in a unique index
 //!   NAME/.schema, NAME/.upgrade    the schema record of a versioned table, and the position of its upgrade
+//!   NAME/.schema-mixed             the record's version, once another version has put a JSON object
 //! ```
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::{Bound, RangeBounds};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -33,6 +35,9 @@ pub(super) struct RawTable {
     /// The prefix of all rows.
     pub(super) rows: Key,
     pub(super) schema_key: Bytes,
+    pub(super) mixed_key: Bytes,
+    /// The row version of the last schema record for which this handle has found an announcement in `mixed_key`, or 0.
+    pub(super) announced_for: AtomicU64,
     /// The version, or the mistake in setting it.
     version: Mutex<Result<Option<u32>, Error>>,
     /// Present if the values are JSON.
@@ -61,6 +66,8 @@ impl RawTable {
             name: name.to_owned(),
             rows: Key::new(format!("{name}/.rows/")),
             schema_key: format!("{name}/.schema").into(),
+            mixed_key: format!("{name}/.schema-mixed").into(),
+            announced_for: AtomicU64::new(0),
             version: Mutex::new(Ok(None)),
             recode,
             format_key,

@@ -84,17 +84,13 @@ impl RawTable {
         Ok(self.seal().is_empty() && self.version()?.is_none())
     }
 
-    /// Returns whether a put takes nothing from the old row. A JSON object or list does: it keeps the unknown fields that another
-    /// version may write at any moment.
-    fn replaces_whole_row(&self, value: &[u8]) -> bool {
-        let keeps_fields = self.recode.is_some() && matches!(value.first(), Some(b'{' | b'['));
-        self.seal().is_empty() && !keeps_fields
-    }
-
-    /// Puts a row as the only work of a transaction, whose commit is conditional on the schema record but not on the row.
+    /// Puts a row as the only work of a transaction, blindly if that is safe.
     async fn overwrite(&self, tx: &mut Transaction, key: &Bytes, value: &Bytes, expiry: Expiry) -> Result<(), Error> {
+        let is_blind = self.may_put_blindly(tx, key).await?;
         self.replace_in(tx, key, Some(value.clone()), expiry).await?;
-        tx.forget_read(key);
+        if is_blind {
+            tx.forget_read(key);
+        }
         Ok(())
     }
 
@@ -140,10 +136,18 @@ impl RawTable {
             }
         }
 
+        let announcement = match (&admitted, &value) {
+            (Some(admitted), Some(value)) => self.announcement(tx, &admitted.schema, value).await?,
+            _ => None,
+        };
+
         // Add the writes to the transaction only after all checks have passed, because the caller may handle an error and still
         // commit. A delete cannot make an index miss a row, and must work in a full namespace, so it leaves the schema alone.
         if let Some(admitted) = admitted.filter(|admitted| admitted.is_changed && value.is_some()) {
             self.put_schema(tx, &admitted.schema);
+        }
+        if let Some(announcement) = announcement {
+            tx.put(self.mixed_key.clone(), announcement);
         }
         needed.into_iter().for_each(|edit| self.apply(tx, edit));
         match value {
