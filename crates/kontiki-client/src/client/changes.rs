@@ -152,9 +152,10 @@ impl Pager {
             return Err(CallError::unavailable("the node answered with something other than changes"));
         };
 
-        self.left.range.start = resume.unwrap_or(subrange.end);
+        self.left.range.start = resume.unwrap_or_else(|| subrange.end.clone());
         self.done = self.left.range.start.is_empty() || self.left.range.is_empty();
         self.client.observe(partition, seen);
+        self.client.note_seen(seen, || subrange.clone());
 
         let token = self.client.token_of(partition, seen);
         let changes = changes.into_iter().map(|change| Change { key: user(&change.key), ..change }).collect();

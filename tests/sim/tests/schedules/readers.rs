@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
 use kontiki_testing::clock;
@@ -233,9 +234,94 @@ fn a_run_after_a_barrier_sees_what_it_writes_through_the_client() {
     });
 }
 
+/// A way in which a closure learns through the client that the key `b` exists.
+#[derive(Clone, Copy)]
+enum Glimpse {
+    FailedWrite,
+    Get,
+    GetMany,
+    Scan,
+}
+
+impl Glimpse {
+    const ALL: [Self; 4] = [Self::FailedWrite, Self::Get, Self::GetMany, Self::Scan];
+
+    async fn take(self, client: &Client) -> Result<(), Error> {
+        let exists = match self {
+            Self::FailedWrite => {
+                let written = client.write(WriteBatch::new().if_absent("b").put("b", "own")).await;
+                written.is_err_and(|error| error.kind() == ErrorKind::ConditionFailed)
+            }
+            Self::Get => client.get("b").await?.is_some(),
+            Self::GetMany => client.get_many(["b"]).await?[0].is_some(),
+            Self::Scan => client.scan(ScanOptions::prefix("b")).try_next().await?.is_some(),
+        };
+        assert!(exists);
+        Ok(())
+    }
+}
+
 #[test]
-fn a_closure_sees_the_row_that_made_its_write_fail() {
+fn a_run_after_a_barrier_reads_what_it_has_seen_through_the_client() {
     play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        for glimpse in Glimpse::ALL {
+            rival.delete("b").await?;
+
+            let runs = Cell::new(0);
+            let reads = async |tx: &mut Transaction| {
+                tx.scan(ScanOptions::prefix("a")).await?;
+                if runs.replace(runs.get() + 1) < 2 {
+                    return rival.put("a", "").await.map(drop);
+                }
+
+                rival.put("b", "rival").await?;
+                glimpse.take(&client).await?;
+                assert_eq!(read(tx, "b").await?, Some("rival".into()));
+                Ok(())
+            };
+            client.transact(reads).await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        rival.put("b", "").await?;
+
+        for glimpse in [Glimpse::FailedWrite, Glimpse::Get, Glimpse::GetMany] {
+            let reads = async |tx: &mut Transaction| {
+                rival.put("a", "").await?;
+                glimpse.take(&client).await?;
+                read(tx, "b").await?;
+
+                rival.put("hot", "").await?;
+                client.get_many(["hot", "gone"]).await?;
+                client.scan(ScanOptions::prefix("h")).try_next().await?;
+                client.delete("gone").await?;
+
+                tx.scan(ScanOptions::prefix("a")).await?;
+                rival.put("a", "").await?;
+
+                // No read of the transaction follows this new row.
+                client.get("a").await
+            };
+            client.transact(reads).await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_confirmed_follower_is_not_trusted_after_a_newer_row_through_the_client() {
+    Glimpse::ALL.into_iter().for_each(read_at_a_stalled_follower_after);
+}
+
+fn read_at_a_stalled_follower_after(glimpse: Glimpse) {
+    play(async move |cluster, client| {
         client.transfer_leader(PartitionId(2), NodeId(1)).await?;
         client.put("a", "").await?;
         sleep(SECOND).await;
@@ -249,8 +335,7 @@ fn a_closure_sees_the_row_that_made_its_write_fail() {
                 in_closure.wait().await;
                 in_closure.wait().await;
 
-                let refused = client.write(WriteBatch::new().if_absent("b").put("b", "own")).await.expect_err("it exists");
-                assert_eq!(refused.kind(), ErrorKind::ConditionFailed);
+                glimpse.take(&client).await?;
                 assert_eq!(read(tx, "b").await?, Some("rival".into()));
                 Ok(())
             };

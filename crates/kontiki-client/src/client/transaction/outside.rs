@@ -9,9 +9,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Condition, Error, KeyRange, Op, OpResult, Reject, Version, WriteReply, key};
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::Transaction;
+use super::observed::Observed;
 use crate::client::keys::user;
 use crate::client::{Client, Shared};
 
@@ -36,8 +37,7 @@ pub(super) struct Outside {
 struct State {
     /// The writes of the current run.
     written: Vec<(KeyRange, Version, Kind)>,
-    /// Whether the current run has attempted a write, which may have failed or changed nothing.
-    has_attempted: bool,
+    observed: Observed,
     /// The overwrites of earlier runs, without the deletes.
     puts: Vec<Overwrite>,
     /// The number of runs that have [moved on](Run::has_moved).
@@ -86,15 +86,19 @@ impl Outside {
         Arc::new(Self { connection: Arc::clone(&client.shared), enclosing, state: Mutex::default() })
     }
 
-    /// Returns whether the current run has made or attempted such a write.
+    /// Returns whether the current run has made such a write.
     pub(super) fn has_writes(&self) -> bool {
-        self.state.lock().has_attempted
+        !self.state.lock().written.is_empty()
+    }
+
+    /// Returns what the current run has learned through the client.
+    pub(super) fn observed(&self) -> MappedMutexGuard<'_, Observed> {
+        MutexGuard::map(self.state.lock(), |state| &mut state.observed)
     }
 
     /// Compares the writes of the run that has just ended with its reads.
     pub(super) fn end_run(&self, tx: &Transaction) -> Run {
         let mut state = self.state.lock();
-        state.has_attempted = false;
 
         let mut overwrites = Vec::new();
         for (span, version, kind) in std::mem::take(&mut state.written) {
@@ -149,7 +153,6 @@ impl Client {
     pub(in crate::client) fn check_outside_write(&self, txn: &Txn) -> Result<(), Error> {
         let mut refusal = None;
         self.each_running(|state| {
-            state.has_attempted = true;
             if state.puts.is_empty() {
                 return;
             }
@@ -170,7 +173,8 @@ impl Client {
     /// Reports an applied write to the transactions whose closures have made it.
     pub(in crate::client) fn note_outside_write(&self, txn: &Txn, branch: Branch, reply: &WriteReply) {
         self.each_running(|state| {
-            state.has_attempted = true;
+            state.observed.add_write(reply.version, txn);
+
             let ops = txn.otherwise.as_ref().filter(|_| branch == Branch::Else).unwrap_or(&txn.write.ops);
             let kind_of_puts = if branch == Branch::Then && creates(txn) { Kind::Create } else { Kind::Update };
 
@@ -185,6 +189,20 @@ impl Client {
                 state.written.push((op.span(), reply.version, kind));
             }
         });
+    }
+
+    /// Reports a rejected or ambiguous write in the same way.
+    pub(in crate::client) fn note_failed_write(&self, txn: &Txn, error: &Error) {
+        let newest = match error.reject() {
+            Some(Reject::ConditionFailed { version: Some(version), .. }) => *version,
+            _ => Version::MAX,
+        };
+        self.each_running(|state| state.observed.add_write(newest, txn));
+    }
+
+    /// Reports a read, which reflects no write above `newest`, to the transactions whose closures have made it.
+    pub(in crate::client) fn note_seen(&self, newest: Version, keys: impl Fn() -> KeyRange) {
+        self.each_running(|state| state.observed.add(newest, std::iter::once_with(&keys)));
     }
 
     fn each_running(&self, mut visit: impl FnMut(&mut State)) {
