@@ -128,6 +128,18 @@ def test_pages_of_deleted_keys_are_one_condition_that_covers_them_all(db, revers
     assert db.with_timeout(120).transact(take) == inserted
 
 
+def test_scan_that_is_not_resumable_asks_one_partition(db, split):
+    split("m")
+    db.put("a", "")
+    last = db.put("z", "")
+
+    for resumable in [False, True]:
+        scan = db.scan(limit=1, resumable=resumable)
+        assert [row.key for row in scan] == [b"a"]
+        assert (scan.version >= last) == resumable
+    assert [row.key for row in db.scan(limit=2, resumable=False)] == [b"a", b"z"]
+
+
 def test_scan_and_prefix_delete_span_pages_and_partitions(db, split):
     split("k/4500")
     for first in (0, 2500):
@@ -226,6 +238,41 @@ def test_run_after_a_barrier_sees_the_outcome_of_its_write_through_the_client(db
     with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
         db.with_timeout(600).transact(body)
     assert seen == [owner]
+
+
+@pytest.mark.parametrize("glimpse", [lambda db: db.get("b"), lambda db: db.batch_get(["b"]), lambda db: list(db.scan("b"))])
+def test_run_after_a_barrier_reads_what_it_has_seen_through_the_client(db, kontiki_node, kontiki_namespace, glimpse):
+    def body(tx):
+        runs.append(tx.scan("a"))
+        other.put("a" if len(runs) < 3 else "b", "rival")
+        glimpse(db)
+        return tx.get("b")
+
+    runs = []
+    with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
+        assert db.with_timeout(600).transact(body).value == b"rival"
+
+
+def test_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client(db, kontiki_node, kontiki_namespace):
+    def body(tx):
+        assert len(runs) < 3
+        other.put("a", "")
+        with suppress(kv.ConditionFailedError):
+            db.write(Batch().if_absent("b").put("b", "own"))
+        db.get("b")
+        other.put("hot", "")
+        db.batch_get(["b", "hot", "gone"])
+        list(db.scan("h"))
+        db.delete("gone")
+        tx.get("b")
+        runs.append(tx.scan("a"))
+        other.put("a", "")
+        db.get("a")
+
+    runs = []
+    db.put("b", "old")
+    with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
+        db.with_timeout(600).transact(body)
 
 
 def test_transaction_passes_on_an_exception_and_writes_nothing(db):

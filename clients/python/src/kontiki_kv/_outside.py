@@ -21,6 +21,7 @@ RUNNING: ContextVar[tuple["Outside", ...]] = ContextVar("kontiki_transactions", 
 # How often a body may create other keys instead of reading the one that it created last. A concurrent write can cause such a
 # move, but a body that invents a key in every run would never end.
 _MOVES_MAX = 8
+_VERSION_MAX = 2**64 - 1
 
 
 def _span(op: kv_pb2.Op) -> Span | None:
@@ -62,7 +63,8 @@ class _Overwrite(NamedTuple):
 class Outside:
     """The writes that the body of one transaction makes outside of it, through the same connection."""
 
-    def __init__(self, writer: object, namespace_id: int) -> None:
+    def __init__(self, connection: object, writer: object, namespace_id: int) -> None:
+        self._connection = connection
         self._target = writer, namespace_id or 1
         self._written: list[tuple[Span, int, _Kind]] = []
         self._puts: list[_Overwrite] = []
@@ -71,14 +73,26 @@ class Outside:
         self._refused: Span | None = None
         self._partial: Span | None = None
         self._is_running = False
-        self.has_writes = False
-        """Whether the current or last run has made or attempted such a write."""
+        self._snapshot_version = _VERSION_MAX
+        self._newer: list[Span] = []
+        """The keys that the current run may have seen in a later state than that of its snapshot."""
+        self.has_observed = False
+        """Whether the current run has received any reply through the client."""
+
+    @property
+    def has_writes(self) -> bool:
+        return bool(self._written)
+
+    def has_seen_newer(self, spans: list[Span]) -> bool:
+        return any(_overlap(newer, span) for newer in self._newer for span in spans)
 
     @contextmanager
-    def run(self) -> Iterator[None]:
+    def run(self, snapshot_version: int | None) -> Iterator[None]:
         enclosing = RUNNING.get()
         self._written = []
-        self.has_writes = False
+        self._snapshot_version = snapshot_version or _VERSION_MAX
+        self._newer = []
+        self.has_observed = False
         self._is_running = True
         try:
             RUNNING.set((*enclosing, self))
@@ -94,7 +108,6 @@ class Outside:
         """Refuses to repeat a write with which the transaction has conflicted, unless that write is idempotent."""
         if not self._sees(writer, request):
             return
-        self.has_writes = True
         if not self._puts or _kind_of_puts(request) is _Kind.CREATE:
             return
 
@@ -145,6 +158,25 @@ class Outside:
             if self._moves > _MOVES_MAX or any(put.kind is _Kind.UPDATE for put in puts):
                 raise _mistake(puts[0].read)
         self._puts += puts
+
+
+def note_seen(connection: object, span: Span, newest: int) -> None:
+    """Reports a reply, which reflects no write above `newest`, to the transactions whose bodies have received it."""
+    for outside in RUNNING.get():
+        if outside._is_running and outside._connection is connection:
+            outside.has_observed = True
+            if newest > outside._snapshot_version:
+                outside._newer.append(span)
+
+
+def note_outcome(connection: object, request: kv_pb2.WriteRequest, newest: int | None) -> None:
+    """Reports the outcome of a write. Even one that changes nothing reveals something about its keys."""
+    if not RUNNING.get():
+        return
+
+    tested = [(test.key, test.unchanged.end if test.HasField("unchanged") else test.key + b"\0") for test in request.conditions]
+    for span in filter(None, [*tested, *map(_span, request.ops)]):
+        note_seen(connection, span, newest or _VERSION_MAX)
 
 
 def _mistake(read: Span) -> InvalidError:

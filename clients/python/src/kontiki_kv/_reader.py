@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from ._barrier import Snapshot
 from ._errors import VersionError
-from ._outside import Outside
+from ._outside import Outside, Span
 from ._proto import kv_pb2
 from ._scope import Scope
 
@@ -19,6 +19,7 @@ class Reader:
     def __init__(self, scope: Scope, deadline: float, outside: Outside, snapshot: Snapshot | None) -> None:
         self.snapshot = snapshot
         self.has_lost_snapshot = False
+        self.has_left_snapshot = False
         self._scope = scope
         self._deadline = deadline
         self._outside = outside
@@ -32,32 +33,36 @@ class Reader:
     async def look_up(self, keys: list[bytes]) -> list[kv_pb2.Lookup]:
         if not keys:
             return []
+        self._catch_up([(key, key + b"\0") for key in keys])
         positions = {bisect_right(self._split_keys, key) for key in keys}
         response = await self._read(positions, lambda level: self._scope.batch_get(keys, level, self._deadline))
         return list(response.lookups)
 
-    async def page(self, start: bytes, end: bytes, limit: int, reverse: bool) -> kv_pb2.ScanResponse:
+    async def page(self, start: bytes, end: bytes, limit: int, reverse: bool, is_short: bool) -> kv_pb2.ScanResponse:
         async def send(level: kv_pb2.ReadLevel | None) -> kv_pb2.ScanResponse:
-            request = kv_pb2.ScanRequest(start=start, end=end, limit=limit, reverse=reverse, level=level)
+            request = kv_pb2.ScanRequest(start=start, end=end, limit=limit, reverse=reverse, level=level, not_resumable=is_short)
             return await self._scope.page(request, self._deadline)
 
+        self._catch_up([(start, end)])
         first = bisect_right(self._split_keys, start)
         last = bisect_left(self._split_keys, end) if end else len(self._split_keys)
         return await self._read({first} if first == last else set(), send)
 
-    async def _read(self, positions: set[int], send: Callable[[kv_pb2.ReadLevel | None], Awaitable[R]]) -> R:
-        # The body expects to see what it has written through the client, or the row that made such a write fail.
-        if self._outside.has_writes:
-            return await send(None)
+    def _catch_up(self, spans: list[Span]) -> None:
+        """Leaves the snapshot if it would hide what the body has written, or has read of these keys, through the client."""
+        if self.snapshot and not self.has_left_snapshot:
+            self.has_left_snapshot = self._outside.has_writes or self._outside.has_seen_newer(spans)
 
-        if self.snapshot:
+    async def _read(self, positions: set[int], send: Callable[[kv_pb2.ReadLevel | None], Awaitable[R]]) -> R:
+        if self.snapshot and not self.has_left_snapshot:
             try:
                 return await send(kv_pb2.ReadLevel(snapshot_version=self.snapshot.version))
             except VersionError:
                 self.has_lost_snapshot = True
                 raise
 
-        if len(positions) == 1 and positions <= self._positions and not self._has_missed:
+        is_confirmed = len(positions) == 1 and positions <= self._positions
+        if is_confirmed and not self._has_missed and not self._outside.has_observed:
             # With an empty token, a replica that lags answers at once.
             response = await send(kv_pb2.ReadLevel(at_least=kv_pb2.Token()))
             seen = response.header.token.seen

@@ -4,6 +4,7 @@ import sys
 from collections import deque
 from copy import copy
 
+from ._outside import note_seen
 from ._proto import kv_pb2
 from ._scope import Scope
 from ._values import Row, integer
@@ -38,6 +39,7 @@ class Scan:
             request = copy(self._request)
             request.limit = min(self._left, self._page_rows)
             page = await self._scope.page(request, self._scope.deadline())
+            note_seen(self._scope.connection, (self._request.start, self._request.end), page.snapshot_version)
             if not request.level.HasField("bounded_stale_ms"):
                 self.version = request.level.snapshot_version = page.snapshot_version
             rows = [Row(row.key, row.value, row.version) for row in page.rows]

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from ._clock import monotonic
 from ._connection import BATCH_GET, PARTITIONS, SCAN, Connection
 from ._errors import InvalidError
+from ._outside import note_seen
 from ._proto import cluster_pb2, kv_pb2
 from ._session import Writer
 from ._values import milliseconds
@@ -40,7 +41,10 @@ class Scope:
         return keys
 
     async def look_up(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> list[kv_pb2.Lookup]:
-        return list((await self.batch_get(keys, level, deadline)).lookups) if keys else []
+        lookups = list((await self.batch_get(keys, level, deadline)).lookups) if keys else []
+        for key, lookup in zip(keys, lookups, strict=True):
+            note_seen(self.connection, (key, key + b"\0"), lookup.row.version or lookup.clock)
+        return lookups
 
     async def batch_get(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> kv_pb2.BatchGetResponse:
         request = kv_pb2.BatchGetRequest(keys=keys, level=level, namespace_id=self.namespace_id)

@@ -5,8 +5,8 @@ import threading
 
 from ._clock import monotonic
 from ._connection import OPEN_SESSION, WRITE, Connection, backoff
-from ._errors import FutureVersionError, SessionExpiredError
-from ._outside import RUNNING
+from ._errors import ConditionFailedError, FutureVersionError, SessionExpiredError
+from ._outside import RUNNING, note_outcome
 from ._proto import kv_pb2
 
 
@@ -75,6 +75,7 @@ class Writer:
             try:
                 response = await connection.call(WRITE, request, deadline)
                 connection.observe(response.version)
+                note_outcome(connection, request, response.version)
                 for outside in running:
                     outside.note_write(self, request, response)
                 return response
@@ -87,6 +88,9 @@ class Writer:
                     raise
                 # A clock that is far ahead in one partition must not block the writes to all others.
                 request.after_version = 0
+            except Exception as error:
+                note_outcome(connection, request, error.version if isinstance(error, ConditionFailedError) else None)
+                raise
             finally:
                 session.in_flight.discard(sequence)
 

@@ -71,7 +71,8 @@ class Transaction:
         while has_more and len(rows) < wanted and not (unread[1] and unread[0] == unread[1]):
             low, high = unread
             deleted = sum(row is None for row in self._own_rows(low, high).values())
-            page = await self._reader.page(low, high, min(wanted - len(rows) + deleted, room or _PAGE_ROWS_MAX), reverse)
+            missing = wanted - len(rows) + deleted
+            page = await self._reader.page(low, high, min(missing, room or _PAGE_ROWS_MAX), reverse, missing <= _PAGE_ROWS_MAX)
             if has_more := page.HasField("resume"):
                 unread = (low, page.resume) if reverse else (page.resume, high)
                 low, high = (page.resume, high) if reverse else (low, page.resume)
@@ -121,11 +122,14 @@ class Transaction:
     def _read_set(self) -> dict[Span, int]:
         return {(key, key + b"\0"): lookup.clock for key, lookup in self._keys.items()} | self._ranges
 
+    def _suits_snapshot(self) -> bool:
+        return not self._outside.has_writes and not self._reader.has_left_snapshot
+
     async def _validate(self) -> bool:
         if self._reader.has_lost_snapshot:
             return False
         snapshot = self._reader.snapshot
-        if snapshot and snapshot.covers(self._read_set()) and not self._outside.has_writes:
+        if snapshot and snapshot.covers(self._read_set()) and self._suits_snapshot():
             return True
 
         reads = [kv_pb2.ReadRange(start=key, since_version=lookup.clock) for key, lookup in self._keys.items()]
@@ -172,7 +176,9 @@ def _is_from_signal_handler(error: Exception) -> bool:
 
 
 async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) -> T:
-    deadline, runs, outside = scope.deadline(), 0, Outside(scope.writer, scope.namespace_id)
+    deadline = scope.deadline()
+    runs = 0
+    outside = Outside(scope.connection, scope.writer, scope.namespace_id)
     barriers = Barriers(scope)
     snapshot = None
     while True:
@@ -180,7 +186,7 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
         tx = Transaction(scope, deadline, outside, snapshot)
         try:
             try:
-                with outside.run():
+                with outside.run(snapshot.version if snapshot else None):
                     if not inspect.isawaitable(running := body(tx)):
                         raise TypeError("the transaction's body is not async; define it with `async def`")
                     result = await running
@@ -207,7 +213,7 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
             )
 
         snapshot = None
-        if tx._writes or tx._guards._request.conditions or outside.has_writes:
+        if tx._writes or tx._guards._request.conditions or not tx._suits_snapshot():
             barriers = Barriers(scope)
         else:
             is_late = deadline - now < 0.9 * scope.timeout

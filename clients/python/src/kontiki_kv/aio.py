@@ -10,6 +10,7 @@ from ._connection import GET, NAMESPACES, Connection
 from ._errors import InvalidError
 from ._lease import Lease, LeaseState
 from ._lock import Lock
+from ._outside import note_seen
 from ._proto import kv_pb2, namespace_pb2, watch_pb2
 from ._runtime import Runtime, Tasks
 from ._scan import Scan
@@ -90,7 +91,9 @@ class Client:
         request = kv_pb2.GetRequest(key=encode(key), level=_level(at_version, max_staleness), namespace_id=scope.namespace_id)
         response = await scope.connection.call(GET, request, scope.deadline())
         row = row_of(response.row)
-        scope.connection.observe(row.version if row else response.header.clock)
+        newest = row.version if row else response.header.clock
+        scope.connection.observe(newest)
+        note_seen(scope.connection, (request.key, request.key + b"\0"), newest)
         return row
 
     async def batch_get(
@@ -111,10 +114,16 @@ class Client:
         keys_only: bool = False,
         at_version: int | None = None,
         max_staleness: float | None = None,
+        resumable: bool = True,
     ) -> Scan:
-        """Iterates over a prefix, or over `[start, end)`, at one version. The timeout applies to each page."""
+        """Iterates over a prefix, or over `[start, end)`, at one version. The timeout applies to each page.
+
+        With `resumable=False`, a small limit that one partition fills involves no other partition. The scan's `version` then says
+        nothing about the keys beyond its last row.
+        """
         (start, end), level = bounds(prefix, start, end), _level(at_version, max_staleness)
         request = kv_pb2.ScanRequest(start=start, end=end, reverse=reverse, keys_only=keys_only, level=level)
+        request.not_resumable = not resumable
         return Scan(self._scope, request, limit)
 
     async def put(
