@@ -47,10 +47,11 @@ fn the_generated_code_is_that_of_the_proto_files() {
         let committed = here.join("src/generated").join(name);
         let new = made.path().join(name);
         let new = std::fs::read(new).expect("it was made");
-        if std::env::var_os("KONTIKI_WRITE").is_some() {
+
+        // Rewriting an unchanged file would make cargo rebuild most of the workspace.
+        if std::fs::read(&committed).ok().as_ref() != Some(&new) {
+            assert!(std::env::var_os("KONTIKI_WRITE").is_some(), "{name} is older than proto/: run `make generate`");
             std::fs::write(committed, new).expect("the checkout can be written");
-        } else {
-            assert!(std::fs::read(committed).ok() == Some(new), "{name} is older than proto/: run `make generate`");
         }
     }
 }
