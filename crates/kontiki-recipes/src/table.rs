@@ -229,7 +229,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
 
     /// Inserts or replaces a row, which then has no TTL. Without indexes or a version this is a single write. Otherwise it is a
     /// transaction that first reads the old row. Puts of one row do not conflict if the table has no indexes, and the value is
-    /// a JSON scalar or has a custom codec. Scalars may conflict from the start of a rollout until its upgrade.
+    /// a JSON scalar or has a custom codec. Scalars may conflict from a rollout until an upgrade to a higher version.
     ///
     /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see [`UniqueViolation`]), and
     /// with `Invalid` if the encoded value cannot be decoded. JSON stores NaN and infinity as `null`, so they are rejected in a

@@ -5,7 +5,7 @@
 //! version puts an object meanwhile.
 //!
 //! **Invariant:** only the version of the schema record puts scalars blindly. Any other version *announces* its objects: it
-//! stores the record's version in `NAME/.schema-mixed`. Blind puts are conditional on that key, and stop until the next upgrade.
+//! stores the record's version in `NAME/.schema-mixed`. Blind puts are conditional on that key, and stop until that version rises.
 
 use std::sync::atomic::Ordering::Relaxed;
 
