@@ -262,7 +262,7 @@ def test_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client
         db.get("b")
         other.put("hot", "")
         db.batch_get(["b", "hot", "gone"])
-        list(db.scan("h"))
+        list(db.scan(end="i", reverse=True, limit=1))
         db.delete("gone")
         tx.get("b")
         runs.append(tx.scan("a"))

@@ -64,7 +64,7 @@ class Outside:
     """The writes that the body of one transaction makes outside of it, through the same connection."""
 
     def __init__(self, connection: object, writer: object, namespace_id: int) -> None:
-        self._connection = connection
+        self._source = connection, namespace_id or 1
         self._target = writer, namespace_id or 1
         self._written: list[tuple[Span, int, _Kind]] = []
         self._puts: list[_Overwrite] = []
@@ -160,10 +160,10 @@ class Outside:
         self._puts += puts
 
 
-def note_seen(connection: object, span: Span, newest: int) -> None:
+def note_seen(connection: object, namespace_id: int, span: Span, newest: int) -> None:
     """Reports a reply, which reflects no write above `newest`, to the transactions whose bodies have received it."""
     for outside in RUNNING.get():
-        if outside._is_running and outside._connection is connection:
+        if outside._is_running and outside._source == (connection, namespace_id or 1):
             outside.has_observed = True
             if newest > outside._snapshot_version:
                 outside._newer.append(span)
@@ -176,7 +176,7 @@ def note_outcome(connection: object, request: kv_pb2.WriteRequest, newest: int |
 
     tested = [(test.key, test.unchanged.end if test.HasField("unchanged") else test.key + b"\0") for test in request.conditions]
     for span in filter(None, [*tested, *map(_span, request.ops)]):
-        note_seen(connection, span, newest or _VERSION_MAX)
+        note_seen(connection, request.namespace_id, span, newest or _VERSION_MAX)
 
 
 def _mistake(read: Span) -> InvalidError:

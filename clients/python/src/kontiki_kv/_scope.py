@@ -43,7 +43,7 @@ class Scope:
     async def look_up(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> list[kv_pb2.Lookup]:
         lookups = list((await self.batch_get(keys, level, deadline)).lookups) if keys else []
         for key, lookup in zip(keys, lookups, strict=True):
-            note_seen(self.connection, (key, key + b"\0"), lookup.row.version or lookup.clock)
+            note_seen(self.connection, self.namespace_id, (key, key + b"\0"), lookup.row.version or lookup.clock)
         return lookups
 
     async def batch_get(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> kv_pb2.BatchGetResponse:

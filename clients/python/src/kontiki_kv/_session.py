@@ -89,7 +89,9 @@ class Writer:
                 # A clock that is far ahead in one partition must not block the writes to all others.
                 request.after_version = 0
             except Exception as error:
-                note_outcome(connection, request, error.version if isinstance(error, ConditionFailedError) else None)
+                # A later index also reveals that the earlier conditions hold, at unknown versions.
+                newest = error.version if isinstance(error, ConditionFailedError) and error.index == 0 else None
+                note_outcome(connection, request, newest)
                 raise
             finally:
                 session.in_flight.discard(sequence)

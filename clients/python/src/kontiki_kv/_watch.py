@@ -152,9 +152,9 @@ class Watch:
             for part in parts
             for event in part.events
         ]
-        newest = max((event.version for event in events), default=0)
-        self._connection.observe(newest)
-        note_seen(self._connection, (b"", b""), newest)
+        self._connection.observe(max((event.version for event in events), default=0))
+        for event in events:
+            note_seen(self._connection, self._scope.namespace_id, (event.key, event.key + b"\0"), event.version)
         self._unread = Update(events, response.mark, None, parts[0].restarts)
         self._parts, stream.head = [], stream.head.following
         self._create.mark, self._complete_at, self._has_started = response.mark, complete_at, True

@@ -93,7 +93,7 @@ class Client:
         row = row_of(response.row)
         newest = row.version if row else response.header.clock
         scope.connection.observe(newest)
-        note_seen(scope.connection, (request.key, request.key + b"\0"), newest)
+        note_seen(scope.connection, scope.namespace_id, (request.key, request.key + b"\0"), newest)
         return row
 
     async def batch_get(

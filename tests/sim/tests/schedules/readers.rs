@@ -9,7 +9,7 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
 use kontiki_testing::clock;
-use kontiki_types::{Bytes, Error, ErrorKind, NodeId, PartitionId, Version, limits};
+use kontiki_types::{Bytes, Error, ErrorKind, NodeId, PartitionId, Reject, Version, limits};
 use tokio::sync::Barrier;
 use tokio::time::sleep;
 
@@ -238,13 +238,15 @@ fn a_run_after_a_barrier_sees_what_it_writes_through_the_client() {
 #[derive(Clone, Copy)]
 enum Glimpse {
     FailedWrite,
+    EarlierCondition,
+    NestedScan,
     Get,
     GetMany,
     Scan,
 }
 
 impl Glimpse {
-    const ALL: [Self; 4] = [Self::FailedWrite, Self::Get, Self::GetMany, Self::Scan];
+    const ALL: [Self; 6] = [Self::FailedWrite, Self::EarlierCondition, Self::NestedScan, Self::Get, Self::GetMany, Self::Scan];
 
     async fn take(self, client: &Client) -> Result<(), Error> {
         let exists = match self {
@@ -252,6 +254,11 @@ impl Glimpse {
                 let written = client.write(WriteBatch::new().if_absent("b").put("b", "own")).await;
                 written.is_err_and(|error| error.kind() == ErrorKind::ConditionFailed)
             }
+            Self::EarlierCondition => {
+                let written = client.write(WriteBatch::new().if_exists("b").if_absent("a").put("c", "")).await;
+                written.is_err_and(|error| matches!(error.reject(), Some(Reject::ConditionFailed { index: 1, .. })))
+            }
+            Self::NestedScan => client.transact(async |tx| tx.scan(ScanOptions::prefix("b")).await).await?.len() == 1,
             Self::Get => client.get("b").await?.is_some(),
             Self::GetMany => client.get_many(["b"]).await?[0].is_some(),
             Self::Scan => client.scan(ScanOptions::prefix("b")).try_next().await?.is_some(),
@@ -300,7 +307,7 @@ fn a_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client() {
 
                 rival.put("hot", "").await?;
                 client.get_many(["hot", "gone"]).await?;
-                client.scan(ScanOptions::prefix("h")).try_next().await?;
+                client.scan(ScanOptions::range("", "i").reverse().limit(1)).try_next().await?;
                 client.delete("gone").await?;
 
                 tx.scan(ScanOptions::prefix("a")).await?;

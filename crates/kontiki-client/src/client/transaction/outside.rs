@@ -194,7 +194,8 @@ impl Client {
     /// Reports a rejected or ambiguous write in the same way.
     pub(in crate::client) fn note_failed_write(&self, txn: &Txn, error: &Error) {
         let newest = match error.reject() {
-            Some(Reject::ConditionFailed { version: Some(version), .. }) => *version,
+            // A later index also reveals that the earlier conditions hold, at unknown versions.
+            Some(Reject::ConditionFailed { index: 0, version: Some(version), .. }) => *version,
             _ => Version::MAX,
         };
         self.each_running(|state| state.observed.add_write(newest, txn));
