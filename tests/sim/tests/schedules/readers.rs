@@ -234,6 +234,48 @@ fn a_run_after_a_barrier_sees_what_it_writes_through_the_client() {
     });
 }
 
+#[test]
+fn a_run_after_a_barrier_misses_the_keys_of_a_lease_that_it_has_revoked() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        let lease = client.lease("c", 600 * SECOND).await?;
+        client.write(WriteBatch::new().put_with(&lease, "b", "leased")).await?;
+
+        let runs = Cell::new(0);
+        let reads = async |tx: &mut Transaction| {
+            tx.scan(ScanOptions::prefix("a")).await?;
+            if runs.replace(runs.get() + 1) < 2 {
+                return rival.put("a", "").await.map(drop);
+            }
+
+            lease.end().await?;
+            assert_eq!(read(tx, "b").await?, None);
+            Ok(())
+        };
+        Ok(client.transact(reads).await?)
+    });
+}
+
+#[test]
+fn a_reader_ends_although_it_finds_a_key_of_its_range_absent_through_the_client() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        let runs = Cell::new(0);
+        let reads = async |tx: &mut Transaction| {
+            assert!(runs.replace(runs.get() + 1) < 3);
+            rival.put("a/busy", "").await?;
+
+            client.get("a/absent").await?;
+            client.delete("a/deleted").await?;
+            client.write(WriteBatch::new().if_exists("a/lock").delete("a/lock")).await.expect_err("it is absent");
+
+            tx.scan(ScanOptions::prefix("a/")).await?;
+            rival.put("a/busy", "").await.map(drop)
+        };
+        Ok(client.transact(reads).await?)
+    });
+}
+
 /// A way in which a closure learns through the client that the key `b` exists.
 #[derive(Clone, Copy)]
 enum Glimpse {
