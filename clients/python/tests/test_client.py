@@ -240,7 +240,16 @@ def test_run_after_a_barrier_sees_the_outcome_of_its_write_through_the_client(db
     assert seen == [owner]
 
 
-@pytest.mark.parametrize("glimpse", [lambda db: db.get("b"), lambda db: db.batch_get(["b"]), lambda db: list(db.scan("b"))])
+@pytest.mark.parametrize(
+    "glimpse",
+    [
+        lambda db: db.get("b"),
+        lambda db: db.batch_get(["b"]),
+        lambda db: list(db.scan("b")),
+        lambda db: db.transact(lambda nested: nested.get("b")),
+        lambda db: db.transact(lambda nested: nested.scan("b")),
+    ],
+)
 def test_run_after_a_barrier_reads_what_it_has_seen_through_the_client(db, kontiki_node, kontiki_namespace, glimpse):
     def body(tx):
         runs.append(tx.scan("a"))
@@ -273,6 +282,37 @@ def test_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client
     db.put("b", "old")
     with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
         db.with_timeout(600).transact(body)
+
+
+def test_reader_ends_although_it_finds_a_key_of_its_range_absent_through_the_client(db, kontiki_node, kontiki_namespace):
+    def body(tx):
+        assert len(runs) < 3
+        other.put("a/busy", "")
+        db.get("a/absent")
+        db.delete("a/deleted")
+        with pytest.raises(kv.ConditionFailedError):
+            db.write(Batch().if_exists("a/lock").delete("a/lock"))
+        runs.append(tx.scan("a/"))
+        other.put("a/busy", "")
+
+    runs = []
+    with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
+        db.with_timeout(600).transact(body)
+
+
+def test_run_after_a_barrier_misses_the_keys_of_a_lease_that_it_has_revoked(db, kontiki_node, kontiki_namespace):
+    def body(tx):
+        runs.append(tx.scan("a"))
+        if len(runs) < 3:
+            other.put("a", "")
+        else:
+            lease.revoke()
+        return tx.get("b")
+
+    runs = []
+    with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other, db.lease("c", ttl=600) as lease:
+        db.put("b", "leased", lease=lease)
+        assert db.with_timeout(600).transact(body) is None
 
 
 def test_transaction_passes_on_an_exception_and_writes_nothing(db):

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from ._errors import InvalidError
 from ._proto import kv_pb2
+from ._values import bounds
 
 Span = tuple[bytes, bytes]
 """The keys in `[start, end)`. An empty end means no upper bound."""
@@ -29,6 +30,21 @@ def _span(op: kv_pb2.Op) -> Span | None:
         return op.delete_range.start, op.delete_range.end
     key = op.put.key or op.put_for.key or op.put_keeping_ttl.key or op.add.key or op.delete.key
     return (key, key + b"\0") if key else None
+
+
+def _affected(op: kv_pb2.Op) -> Span | None:
+    """Returns the keys that an operation may change. A revoked lease takes its keys with it, wherever they are."""
+    if op.HasField("end_lease"):
+        return b"", b""
+    return bounds(op.append.prefix, b"", b"") if op.HasField("append") else _span(op)
+
+
+def _is_key(span: Span) -> bool:
+    return span[1] == span[0] + b"\0"
+
+
+def _intersection(a: Span, b: Span) -> Span:
+    return max(a[0], b[0]), min(a[1] or b[1], b[1] or a[1])
 
 
 def _overlap(a: Span, b: Span) -> bool:
@@ -74,8 +90,9 @@ class Outside:
         self._partial: Span | None = None
         self._is_running = False
         self._snapshot_version = _VERSION_MAX
-        self._newer: list[Span] = []
-        """The keys that the current run may have seen in a later state than that of its snapshot."""
+        self._newer_keys: set[Span] = set()
+        """The single keys that the current run may have seen in a later state than that of its snapshot."""
+        self._newer_ranges: set[Span] = set()
         self.has_observed = False
         """Whether the current run has received any reply through the client."""
 
@@ -83,15 +100,21 @@ class Outside:
     def has_writes(self) -> bool:
         return bool(self._written)
 
-    def has_seen_newer(self, spans: list[Span]) -> bool:
-        return any(_overlap(newer, span) for newer in self._newer for span in spans)
+    def doubtful(self, wanted: list[Span]) -> list[Span]:
+        """Returns the parts of `wanted` that the current run may have seen in a later state than that of its snapshot."""
+        shared: set[Span] = set()
+        for span in wanted:
+            keys = self._newer_keys & {span} if _is_key(span) else self._newer_keys
+            shared.update(_intersection(newer, span) for newer in (*keys, *self._newer_ranges) if _overlap(newer, span))
+        return sorted(shared)
 
     @contextmanager
     def run(self, snapshot_version: int | None) -> Iterator[None]:
         enclosing = RUNNING.get()
         self._written = []
         self._snapshot_version = snapshot_version or _VERSION_MAX
-        self._newer = []
+        self._newer_keys = set()
+        self._newer_ranges = set()
         self.has_observed = False
         self._is_running = True
         try:
@@ -160,13 +183,16 @@ class Outside:
         self._puts += puts
 
 
-def note_seen(connection: object, namespace_id: int, span: Span, newest: int) -> None:
-    """Reports a reply, which reflects no write above `newest`, to the transactions whose bodies have received it."""
+def note_seen(connection: object, namespace_id: int, span: Span, newest: int, reader: Outside | None = None) -> None:
+    """Reports a reply, which reflects no write above `newest`, to the transactions whose bodies have received it.
+
+    `reader` is the transaction through which the body has read, and which therefore needs no report.
+    """
     for outside in RUNNING.get():
-        if outside._is_running and outside._source == (connection, namespace_id or 1):
+        if outside is not reader and outside._is_running and outside._source == (connection, namespace_id or 1):
             outside.has_observed = True
             if newest > outside._snapshot_version:
-                outside._newer.append(span)
+                (outside._newer_keys if _is_key(span) else outside._newer_ranges).add(span)
 
 
 def note_outcome(connection: object, request: kv_pb2.WriteRequest, newest: int | None) -> None:
@@ -175,13 +201,13 @@ def note_outcome(connection: object, request: kv_pb2.WriteRequest, newest: int |
         return
 
     tested = [(test.key, test.unchanged.end if test.HasField("unchanged") else test.key + b"\0") for test in request.conditions]
-    for span in filter(None, [*tested, *map(_span, request.ops)]):
+    for span in filter(None, [*tested, *map(_affected, request.ops)]):
         note_seen(connection, request.namespace_id, span, newest or _VERSION_MAX)
 
 
 def _mistake(read: Span) -> InvalidError:
-    start, end = read
-    what = "the key" if end == start + b"\0" else "the range that starts at"
+    start = read[0]
+    what = "the key" if _is_key(read) else "the range that starts at"
     return InvalidError(
         f"the body of a transaction has read {what} {start[:64]!r}, and then written to it outside of the transaction; "
         "that write was applied, but the transaction was not; use `tx.put` or `tx.delete` instead"

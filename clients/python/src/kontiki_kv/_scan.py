@@ -17,7 +17,7 @@ def rows_wanted(limit: int | None) -> int:
     return sys.maxsize if limit is None else integer("limit", limit)
 
 
-def _covered(request: kv_pb2.ScanRequest, page: kv_pb2.ScanResponse) -> Span:
+def covered(request: kv_pb2.ScanRequest, page: kv_pb2.ScanResponse) -> Span:
     if not page.HasField("resume"):
         return request.start, request.end
     return (page.resume, request.end) if request.reverse else (request.start, page.resume)
@@ -45,7 +45,7 @@ class Scan:
             request = copy(self._request)
             request.limit = min(self._left, self._page_rows)
             page = await self._scope.page(request, self._scope.deadline())
-            note_seen(self._scope.connection, request.namespace_id, _covered(self._request, page), page.snapshot_version)
+            note_seen(self._scope.connection, request.namespace_id, covered(self._request, page), page.snapshot_version)
             if not request.level.HasField("bounded_stale_ms"):
                 self.version = request.level.snapshot_version = page.snapshot_version
             rows = [Row(row.key, row.value, row.version) for row in page.rows]

@@ -3,12 +3,15 @@
 from dataclasses import dataclass, field
 
 from ._clock import monotonic
-from ._connection import BATCH_GET, PARTITIONS, SCAN, Connection
+from ._connection import BATCH_GET, PARTITIONS, SCAN, VALIDATE, Connection
 from ._errors import InvalidError
 from ._outside import note_seen
 from ._proto import cluster_pb2, kv_pb2
 from ._session import Writer
 from ._values import milliseconds
+
+# The reads of one validation must fit in one request.
+_VALIDATED_READS_MAX = 128
 
 
 @dataclass(frozen=True)
@@ -45,6 +48,13 @@ class Scope:
         for key, lookup in zip(keys, lookups, strict=True):
             note_seen(self.connection, self.namespace_id, (key, key + b"\0"), lookup.row.version or lookup.clock)
         return lookups
+
+    async def is_unchanged(self, reads: list[kv_pb2.ReadRange], deadline: float) -> bool:
+        for at in range(0, len(reads), _VALIDATED_READS_MAX):
+            request = kv_pb2.ValidateRequest(reads=reads[at : at + _VALIDATED_READS_MAX], namespace_id=self.namespace_id)
+            if not (await self.connection.call(VALIDATE, request, deadline)).unchanged:
+                return False
+        return True
 
     async def batch_get(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> kv_pb2.BatchGetResponse:
         request = kv_pb2.BatchGetRequest(keys=keys, level=level, namespace_id=self.namespace_id)

@@ -12,7 +12,7 @@ from typing import TypeVar
 from ._barrier import Barriers, Snapshot
 from ._batch import Batch, set_put
 from ._clock import monotonic
-from ._connection import VALIDATE, backoff
+from ._connection import backoff
 from ._errors import AmbiguousError, ConditionFailedError, ConflictError, InvalidError, UnavailableError, VersionError
 from ._lease import LeaseState
 from ._lock import LockState
@@ -25,9 +25,8 @@ from ._values import Data, Row, bounds, encode, encode_all, row_of
 
 T = TypeVar("T")
 
-# A page must fit in one range condition, and the reads of one validation in one request.
+# A page must fit in one range condition.
 _PAGE_ROWS_MAX = 1024
-_VALIDATED_READS_MAX = 128
 
 
 class Transaction:
@@ -136,11 +135,7 @@ class Transaction:
         reads += [kv_pb2.ReadRange(start=low, end=high, since_version=since) for (low, high), since in self._ranges.items()]
         if len(reads) == 1 and not self._ranges and not snapshot:
             return True
-        for at in range(0, len(reads), _VALIDATED_READS_MAX):
-            request = kv_pb2.ValidateRequest(reads=reads[at : at + _VALIDATED_READS_MAX], namespace_id=self._scope.namespace_id)
-            if not (await self._scope.connection.call(VALIDATE, request, self._deadline)).unchanged:
-                return False
-        return True
+        return await self._scope.is_unchanged(reads, self._deadline)
 
     async def _commit(self) -> bool:
         """Returns false after a conflict."""
