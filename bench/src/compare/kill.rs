@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::try_join_all;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
@@ -23,6 +24,9 @@ impl Store {
     /// Kills the leader, measures the outage, restarts the node, and waits until all three nodes are healthy. Returns the
     /// outage in milliseconds.
     pub(super) async fn kill_leader(&mut self) -> Result<f64, Failure> {
+        // Drawing the value takes milliseconds, which must not count towards the outage.
+        let value = Source::pool(0).slice(..workload::VALUE_BYTES);
+
         match &mut self.running {
             Running::Servers { servers, client } => {
                 let leader = leaders::wait_until_placed(client, servers.settings()).await?.first().copied();
@@ -35,7 +39,7 @@ impl Store {
 
                 let killed = Instant::now();
                 servers.kill(leader)?;
-                let outages_ms = try_join_all(keys.values().map(|keys| first_put(killed, &left, keys[0]))).await?;
+                let outages_ms = try_join_all(keys.values().map(|keys| first_put(killed, &left, keys[0], &value))).await?;
                 let took_ms = outages_ms.into_iter().fold(0.0, f64::max);
 
                 servers.start_node(leader)?;
@@ -50,7 +54,7 @@ impl Store {
                 }
                 let killed = Instant::now();
                 etcd.kill(leader)?;
-                let took_ms = first_put(killed, &left, 0).await?;
+                let took_ms = first_put(killed, &left, 0, &value).await?;
                 etcd.start_node(leader)?;
                 etcd.leader().await?;
                 Ok(took_ms)
@@ -62,8 +66,7 @@ impl Store {
     }
 }
 
-async fn first_put(killed: Instant, left: &[Connection], key: u64) -> Result<f64, Failure> {
-    let value = Source::pool(0).slice(..workload::VALUE_BYTES);
+async fn first_put(killed: Instant, left: &[Connection], key: u64, value: &Bytes) -> Result<f64, Failure> {
     let mut puts = JoinSet::new();
     let mut next = interval(PUT_EVERY);
     let mut last_error = String::new();
