@@ -35,7 +35,7 @@ enum Job {
     Compare,
     /// Checks the remote leases that are stored in the given partition. There is one job per such partition, so that an
     /// unavailable one does not delay the others.
-    Guests(Option<PartitionId>),
+    RemoteLeases(Option<PartitionId>),
 }
 
 /// Runs until the node stops.
@@ -115,7 +115,7 @@ fn due_jobs(
     let map = this.map_copy().current();
     remotes
         .into_iter()
-        .for_each(|remote| due.entry(Job::Guests(map.lookup(&remote.at).map(|home| home.id))).or_default().push(remote));
+        .for_each(|remote| due.entry(Job::RemoteLeases(map.lookup(&remote.at).map(|home| home.id))).or_default().push(remote));
     due
 }
 
@@ -125,7 +125,7 @@ async fn run_job(this: &ThisNode, group: Group, job: Job, remotes: Vec<LeaseRef>
         Job::Expire => jobs::expire(this, &group).await,
         Job::Walk => jobs::preload(this, &group).await,
         Job::Compare => jobs::compare(this, &group).await,
-        Job::Guests(_) => jobs::check_remote(this, &group, &remotes).await,
+        Job::RemoteLeases(_) => jobs::check_remote(this, &group, &remotes).await,
     };
     if let Err(error) = result {
         tracing::debug!(partition = %group.partition(), ?job, %error, "an expiry job has failed; it will be retried");
