@@ -17,6 +17,8 @@ use kontiki_tests::progress;
 
 /// The minimum number of acknowledged writes for a test to be meaningful.
 const ENOUGH: u64 = 1000;
+/// The writes to await before each of four kills. A slow machine acknowledges too few during the kills and restarts alone.
+const BEFORE_KILL: u64 = ENOUGH / 4;
 
 /// One group of keys per partition: partition 2 holds the keys before `b`, 3 those from `b`, and so on.
 fn groups() -> Vec<Group> {
@@ -67,6 +69,7 @@ async fn no_acknowledged_write_is_lost_and_no_retry_is_applied_twice() {
     let history = load.history();
 
     for id in 1..=3 {
+        load.writes(BEFORE_KILL).await;
         let leaders = progress::all_led(&client, &partitions, DEADLINE).await.expect("every partition is led");
         let from_us = history.now_us();
         cluster.node(id).kill().await;
@@ -78,6 +81,7 @@ async fn no_acknowledged_write_is_lost_and_no_retry_is_applied_twice() {
         println!("node {id} is back and has caught up after {} ms", (history.now_us() - from_us) / 1000);
     }
 
+    load.writes(BEFORE_KILL).await;
     let from_us = history.now_us();
     cluster.kill_all().await;
     cluster.start_all();
