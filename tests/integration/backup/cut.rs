@@ -12,6 +12,8 @@ use super::{fill, goes_on, interrupted, json, text, version};
 
 /// The number of extra rows, which make a backup take long enough to be interrupted.
 const FILL: u64 = 3000;
+/// The minimum number of writes on each side of a backup's version. The test awaits more, since those in flight may be on either.
+const ENOUGH: usize = 100;
 
 /// Returns a backup's version, and the time interval in which its commands ran.
 fn made(said: &serde_json::Value, began_us: u64, history: &History) -> Cut {
@@ -28,7 +30,7 @@ fn check(operations: &[Operation], rows: &Rows, made: &Cut) {
     let (before, after): (Vec<_>, Vec<_>) =
         operations.iter().filter(|operation| operation.is_acknowledged_write()).partition(|write| is_in(write));
     println!("version {}: {} acknowledged writes are in it, {} are not", made.version, before.len(), after.len());
-    assert!(before.len() > 100 && after.len() > 100);
+    assert!(before.len() > ENOUGH && after.len() > ENOUGH);
 }
 
 /// Restores a single-node cluster from this directory, and returns it with all its rows.
@@ -56,20 +58,20 @@ async fn what_a_backup_restores_is_one_cut_of_what_the_clients_saw() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let filled = fill(&cluster.client().await.with_timeout(DEADLINE), FILL).await;
     let load = Load::start(&cluster).await;
-    load.writes(100).await;
+    load.writes(2 * ENOUGH as u64).await;
 
     let full = cluster.folder().join("full");
     let next = cluster.folder().join("next");
     let began_us = load.history().now_us();
     let said = interrupted(&cluster, &full).await;
     let first = made(&said, began_us, load.history());
-    load.writes(100).await;
+    load.writes(2 * ENOUGH as u64).await;
     let began_us = load.history().now_us();
     let backup = ["-o", "json", "backup", "--to", &text(&next), "--base", &text(&full)];
     let said = json(program::run_at(&cluster.addrs(), &backup).await);
     let second = made(&said, began_us, load.history());
     assert!(said["rows"].as_u64() < Some(FILL), "only what has changed: {said}");
-    load.writes(100).await;
+    load.writes(2 * ENOUGH as u64).await;
     let operations = load.end_beside(&filled).await;
     cluster.kill_all().await;
 

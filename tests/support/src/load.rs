@@ -221,11 +221,11 @@ impl Load {
         operations
     }
 
-    /// Lets the clients finish, checks the history, and returns it.
+    /// Waits for enough writes, lets the clients finish, checks the history, and returns it.
     ///
     /// # Panics
     ///
-    /// If there is a violation.
+    /// If there is a violation, or the writes are not acknowledged in time.
     pub async fn end(self) -> Vec<Operation> {
         self.end_beside(&Rows::new()).await
     }
@@ -234,9 +234,11 @@ impl Load {
     ///
     /// # Panics
     ///
-    /// If there is a violation.
+    /// If there is a violation, or the writes are not acknowledged in time.
     pub async fn end_beside(self, others: &Rows) -> Vec<Operation> {
         self.serves().await;
+        self.history().written(ENOUGH as u64, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
+
         let client = self.client.clone().with_timeout(DEADLINE);
         let operations = self.stop().await;
         let mut finals = finals(&client).await;
