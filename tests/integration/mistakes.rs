@@ -348,8 +348,9 @@ fn err_and_repair(seed: u64) -> bool {
 #[test]
 fn mistakes_with_volumes_are_listed_and_their_remedies_work() {
     // In 1040 an older copy acknowledges entries before it is found out, and in 1077 and 1097 a majority is reverted. In
-    // 30356 empty members pass the existing cluster's id on to the first voter.
-    for seed in (0..2).chain([1040, 1077, 1097, 30356]) {
+    // 30356 empty members pass the existing cluster's id on to the first voter. In 1798980601203 an older copy's map lists a
+    // replica that its node has deleted.
+    for seed in (0..2).chain([1040, 1077, 1097, 30356, 1_798_980_601_203]) {
         err_and_repair(seed);
     }
 }

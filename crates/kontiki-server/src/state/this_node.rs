@@ -507,6 +507,11 @@ impl ThisNode {
             .any(|other| other.partition() != descriptor.id && other.descriptor().range.overlaps(&descriptor.range))
     }
 
+    /// Returns the partitions whose replicas could not be opened.
+    pub(crate) fn broken_partitions(&self) -> Vec<PartitionId> {
+        self.inner.broken.lock().keys().copied().collect()
+    }
+
     /// Whether a replica could not be opened.
     pub(crate) fn is_broken(&self, partition: PartitionId) -> bool {
         self.inner.broken.lock().contains_key(&partition)

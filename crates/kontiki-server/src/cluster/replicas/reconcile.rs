@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use kontiki_raft::Group;
+use kontiki_storage::machine::Machine;
 use kontiki_types::reshape::Seal;
 use kontiki_types::{Descriptor, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, ReplicaId};
 use tokio::sync::watch;
@@ -79,10 +80,7 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         remove(this, group).await;
     }
 
-    this.forget_broken_unless(|partition| {
-        let exists = map.get(partition).is_some() || this.groups().is_some_and(|all| all.broken().contains_key(&partition));
-        exists && this.replica(partition).is_none()
-    });
+    forget_outdated_failures(this, &map).await;
 
     for descriptor in &map.partitions {
         match (this.replica(descriptor.id), descriptor.replica_on(this.node())) {
@@ -96,6 +94,31 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
             _ => {}
         }
     }
+}
+
+/// Forgets the failures to open replicas that are no longer missing. Nothing opens such a replica again, so its failure would be
+/// listed as a problem until the node restarts.
+async fn forget_outdated_failures(this: &ThisNode, map: &PartitionMap) {
+    this.forget_broken_unless(|partition| {
+        let exists = map.get(partition).is_some() || this.groups().is_some_and(|all| all.broken().contains_key(&partition));
+        exists && this.replica(partition).is_none()
+    });
+
+    // The replica was moved away since, or only a stale map had assigned it to this node. If some of it is stored here, the
+    // failure still explains why that data is not deleted.
+    for partition in this.broken_partitions() {
+        let is_elsewhere = map.get(partition).is_some_and(|descriptor| descriptor.replica_on(this.node()).is_none());
+        if is_elsewhere && !may_store(this, partition).await {
+            this.note_broken(partition, None);
+        }
+    }
+}
+
+/// Returns whether the engine holds a replica of a partition, or cannot tell.
+async fn may_store(this: &ThisNode, partition: PartitionId) -> bool {
+    let Some(engine) = this.engine() else { return true };
+    let stored = this.blocking(move || Machine::list(engine.as_ref())).await.flatten();
+    stored.map_or(true, |stored| stored.contains(&partition))
 }
 
 /// Returns whether a replica is no longer part of its partition. The descriptor of a diverged one may be of another history, so

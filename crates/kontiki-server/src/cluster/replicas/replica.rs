@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use kontiki_raft::Group;
-use kontiki_types::{Descriptor, Fault, NodeId};
+use kontiki_storage::machine::Machine;
+use kontiki_types::{Descriptor, Fault, NodeId, PartitionId, ReplicaId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -35,6 +36,7 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
 
+    let wanted = descriptor.replica_on(this.node()).map(|replica| replica.id);
     match groups.create(descriptor).await {
         Ok(group) => {
             this.note_broken(partition, None);
@@ -43,10 +45,24 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
         }
         // Only this replica stays down, and its fault is reported. The others continue.
         Err(fault) => {
-            this.note_broken(partition, Some(fault.to_string()));
+            let why = match wanted {
+                Some(wanted) if matches!(fault, Fault::Invariant(_)) && was_deleted(this, partition, wanted).await => {
+                    format!("{wanted} was deleted here, and an outdated partition map still lists it")
+                }
+                _ => fault.to_string(),
+            };
+            this.note_broken(partition, Some(why));
             Err(fault)
         }
     }
+}
+
+/// Returns whether this node has deleted a replica, or a successor of it. A member that lags, or runs on an older snapshot, may
+/// still list that replica. Being asked to open it is therefore no defect.
+async fn was_deleted(this: &ThisNode, partition: PartitionId, replica: ReplicaId) -> bool {
+    let Some(engine) = this.engine() else { return false };
+    let newest = this.blocking(move || Machine::tombstone(engine.as_ref(), partition)).await.flatten();
+    newest.is_ok_and(|newest| Some(replica) <= newest)
 }
 
 /// Prompts a newly opened group to elect a leader. Only the group's first voter acts. It writes the first entry of a new
