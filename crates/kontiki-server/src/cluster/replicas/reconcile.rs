@@ -106,19 +106,16 @@ async fn forget_outdated_failures(this: &ThisNode, map: &PartitionMap) {
 
     // The replica was moved away since, or only a stale map had assigned it to this node. If some of it is stored here, the
     // failure still explains why that data is not deleted.
-    for partition in this.broken_partitions() {
-        let is_elsewhere = map.get(partition).is_some_and(|descriptor| descriptor.replica_on(this.node()).is_none());
-        if is_elsewhere && !may_store(this, partition).await {
-            this.note_broken(partition, None);
-        }
+    let mut elsewhere = this.broken_partitions();
+    elsewhere.retain(|partition| map.get(*partition).is_some_and(|listed| listed.replica_on(this.node()).is_none()));
+    if elsewhere.is_empty() {
+        return;
     }
-}
 
-/// Returns whether the engine holds a replica of a partition, or cannot tell.
-async fn may_store(this: &ThisNode, partition: PartitionId) -> bool {
-    let Some(engine) = this.engine() else { return true };
-    let stored = this.blocking(move || Machine::list(engine.as_ref())).await.flatten();
-    stored.map_or(true, |stored| stored.contains(&partition))
+    // This read fails if the disk hangs, so the loop goes on publishing maps.
+    let Some(engine) = this.engine() else { return };
+    let Ok(Ok(stored)) = this.read_blocking(move || Machine::list(engine.as_ref())).await else { return };
+    this.forget_broken_unless(|partition| !elsewhere.contains(&partition) || stored.contains(&partition));
 }
 
 /// Returns whether a replica is no longer part of its partition. The descriptor of a diverged one may be of another history, so
