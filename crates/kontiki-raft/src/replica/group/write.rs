@@ -201,12 +201,11 @@ impl Group {
     }
 }
 
-/// Returns the keys that a step locks, if it belongs to a read barrier: a write without operations whose first condition cannot
-/// hold. A barrier locks many keys at once, so overlapping transactions would starve it unless it claimed them.
+/// Returns the keys that a step locks, if it belongs to a read barrier. A barrier locks many keys at once, so overlapping
+/// transactions would starve it unless it claimed them.
 fn barrier_keys(step: &TxnStep) -> Option<Spans> {
-    let part = step.part().filter(|part| part.has_else && part.ops().next().is_none())?;
-    let cannot_hold = matches!(part.conditions().next()?, Condition::VersionBelow { version: Version::ZERO, .. });
-    cannot_hold.then(|| part.conditions().map(Condition::span).collect())
+    let part = step.part().filter(|part| part.is_read_barrier())?;
+    Some(part.conditions().map(Condition::span).collect())
 }
 
 fn is_blind_put(step: &Step<Bytes>) -> bool {
