@@ -229,10 +229,12 @@ impl Client {
 
     /// Starts a call. The returned value carries all per-call settings to the router.
     fn call(&self) -> Call {
+        self.note_outside_call();
         Call::new(self.timeout).with_attempts_of(self.attempt_max).on_behalf(self.on_behalf.clone())
     }
 
     fn observe(&self, partition: PartitionId, version: Version) {
+        self.note_outside_call();
         self.shared.token.lock().observe(partition, version);
     }
 
@@ -243,6 +245,7 @@ impl Client {
 
     /// Converts an internal error to the public error.
     fn failed(&self, error: CallError) -> Error {
+        self.note_outside_call();
         if let Some(interceptor) = &self.router().peers.interceptor {
             interceptor.call_failed(&error);
         }

@@ -29,6 +29,7 @@ enum Operation {
     ShortScanNotResumable,
     FiveReads,
     FiveReadsAndCommit,
+    BatchOfFiveAndCommit,
     FiveScansAndCommit,
     FiveAbsentKeysAndCommitBesideWriter,
     TwoPartitionsAndCommit,
@@ -38,7 +39,7 @@ enum Operation {
 }
 
 /// The round trips beside the leader of all partitions, and beside a follower.
-const EXPECTED: [(Operation, [u32; 2]); 15] = [
+const EXPECTED: [(Operation, [u32; 2]); 16] = [
     (Operation::Get, [1, 1]),
     (Operation::Put, [1, 2]),
     (Operation::BatchOverTwoPartitions, [2, 3]),
@@ -46,14 +47,15 @@ const EXPECTED: [(Operation, [u32; 2]); 15] = [
     (Operation::ScanOfOnePartition, [1, 1]),
     (Operation::ShortScan, [2, 3]),
     (Operation::ShortScanNotResumable, [1, 1]),
-    (Operation::FiveReads, [2, 3]),
-    (Operation::FiveReadsAndCommit, [2, 3]),
-    (Operation::FiveScansAndCommit, [2, 3]),
-    (Operation::FiveAbsentKeysAndCommitBesideWriter, [2, 3]),
+    (Operation::FiveReads, [2, 7]),
+    (Operation::FiveReadsAndCommit, [2, 7]),
+    (Operation::BatchOfFiveAndCommit, [2, 3]),
+    (Operation::FiveScansAndCommit, [2, 7]),
+    (Operation::FiveAbsentKeysAndCommitBesideWriter, [2, 7]),
     (Operation::TwoPartitionsAndCommit, [4, 6]),
     (Operation::FivePartitionsOldestFirst, [6, 11]),
     (Operation::VersionedPut, [2, 3]),
-    (Operation::PutWithUniqueIndex, [2, 3]),
+    (Operation::PutWithUniqueIndex, [2, 4]),
 ];
 
 async fn read(tx: &mut Transaction, keys: &[&'static str]) -> Result<(), Error> {
@@ -103,6 +105,10 @@ async fn time(client: &Client, operation: Operation, number: u64) -> Result<Dura
         Operation::ShortScanNotResumable => scan(ScanOptions::all().limit(5).not_resumable()).await?,
         Operation::FiveReads => client.transact(async |tx| read(tx, &TOGETHER).await).await?,
         Operation::FiveReadsAndCommit => read_and_commit(client, &TOGETHER).await?,
+        Operation::BatchOfFiveAndCommit => {
+            let keys = TOGETHER.map(Into::into);
+            client.transact(async |tx| tx.batch_get(keys.to_vec()).await.map(|_| tx.put("a-sum", ""))).await?;
+        }
         Operation::FiveScansAndCommit => client.transact(scan_and_put).await?,
         Operation::FiveAbsentKeysAndCommitBesideWriter => {
             since += client.transact(async |tx| read_absent_keys_beside_writer(tx, client).await).await?;

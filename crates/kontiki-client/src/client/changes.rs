@@ -18,7 +18,6 @@ use kontiki_types::{CallError, Error, KeyRange, ReadLevel, Reject, Token, Versio
 
 use super::Client;
 use super::keys::user;
-use super::scan::covered;
 use crate::router::Failure;
 
 /// A builder that selects the changes for `Client::changes`. By default it selects the changes of all keys, up to now.
@@ -153,7 +152,6 @@ impl Pager {
             return Err(CallError::unavailable("the node answered with something other than changes"));
         };
 
-        self.client.note_seen(seen, || covered(subrange.clone(), resume.clone(), false));
         self.left.range.start = resume.unwrap_or(subrange.end);
         self.done = self.left.range.start.is_empty() || self.left.range.is_empty();
         self.client.observe(partition, seen);

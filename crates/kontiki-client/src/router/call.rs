@@ -101,7 +101,7 @@ impl Call {
         Self { on_behalf, ..self }
     }
 
-    /// Makes the call a read of a transaction, which needs no quorum at the replicas that it has confirmed.
+    /// Makes the call a read of a transaction, which needs no quorum at the leaders that it has confirmed.
     pub(crate) fn trusting(self, confirmed: Arc<Confirmed>) -> Self {
         Self { confirmed: Some(confirmed), ..self }
     }

@@ -1,5 +1,5 @@
-//! Remembers which replicas have served linearizable reads to one run of a transaction. Such a replica has every write that was
-//! acknowledged before the run began, so it serves the run's further reads without a quorum.
+//! Remembers which leaders have served linearizable reads to one run of a transaction. A leader applies each write before it is
+//! acknowledged, so it serves the run's further reads without a quorum. A follower does not, and confirms each read.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use kontiki_types::command::Route;
 use kontiki_types::{NodeId, PartitionId, ReadLevel, Token, Version};
 use parking_lot::Mutex;
 
-/// The confirmed replica of each partition.
+/// The confirmed leader of each partition.
 #[derive(Default)]
 pub(crate) struct Confirmed(Mutex<BTreeMap<PartitionId, Replica>>);
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use kontiki_types::read::{Changes, ReadData, Scan};
-use kontiki_types::{CallError, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Token, Version};
+use kontiki_types::{CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Token, Version};
 
 use super::token::{level_for, suffices};
 use super::write::{locate_key, locate_partition};
@@ -41,9 +41,11 @@ fn aim_of(level: &ReadLevel) -> Aim {
 }
 
 /// Returns the level to ask of one replica.
-fn level_at(call: &Call, level: &ReadLevel, target: &Target, node: NodeId) -> ReadLevel {
+fn level_at(call: &Call, level: &ReadLevel, target: &Target) -> ReadLevel {
     let confirmed = call.confirmed.as_ref().filter(|_| *level == ReadLevel::Linearizable);
-    confirmed.and_then(|confirmed| confirmed.take(target.route, node)).unwrap_or_else(|| level_for(level, target.partition))
+    confirmed
+        .and_then(|confirmed| confirmed.take(target.route, target.node))
+        .unwrap_or_else(|| level_for(level, target.partition))
 }
 
 impl Router {
@@ -232,17 +234,15 @@ impl Router {
                 && let Some(follower) = self.follower_for(call, &target, Some(&read))
             {
                 has_tried_follower = true;
-                let node = follower.0;
-                let asked = level_at(call, level, &target, node);
-                let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, asked, read, time);
+                let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, ReadLevel::Linearizable, read, time);
                 let Some(reply) = Box::pin(self.ask_follower(call, &target, follower, send)).await else { continue };
-                return Ok(self.served(call, level, &target, node, reply));
+                return Ok(self.served(&target, reply));
             }
 
             if aim == Aim::Near && call.skips_lagging && self.is_own_follower(&target) {
                 aim = Aim::LeaderFirst;
                 let Some(reply) = Box::pin(self.ask_own_replica(call, &target, level.clone(), read)).await else { continue };
-                return Ok(self.served(call, level, &target, target.node, reply));
+                return Ok(self.served(&target, reply));
             }
 
             // After a split or merge, the token may say nothing about this partition. A linearizable read satisfies any token.
@@ -256,10 +256,16 @@ impl Router {
                 continue;
             }
 
-            let asked = level_at(call, level, &target, target.node);
+            let asked = level_at(call, level, &target);
             let send = |time| target.endpoint.read(target.route, asked, read, time);
             let error = match self.attempt(call, &target, aim, false, send).await {
-                Ok(Ok(reply)) => return Ok(self.served(call, level, &target, target.node, reply)),
+                Ok(Ok(reply)) => {
+                    // Outside of the follower's path above, only a leader answers a linearizable read.
+                    if let (Some(confirmed), ReadLevel::Linearizable) = (&call.confirmed, level) {
+                        confirmed.insert(target.route, target.node, reply.clock);
+                    }
+                    return Ok(self.served(&target, reply));
+                }
                 Ok(Err(_)) => continue,
                 Err(error) => Failure::Call(error),
             };
@@ -289,12 +295,8 @@ impl Router {
         self.peers.local() == Some(target.node) && self.map.leader(target.partition).is_some_and(|leader| leader != target.node)
     }
 
-    /// Records that `node` has answered a read.
-    fn served(&self, call: &Call, level: &ReadLevel, target: &Target, node: NodeId, reply: ReadReply) -> Served {
+    fn served(&self, target: &Target, reply: ReadReply) -> Served {
         self.named(reply.clock);
-        if let (Some(confirmed), ReadLevel::Linearizable) = (&call.confirmed, level) {
-            confirmed.insert(target.route, node, reply.clock);
-        }
         Served { partition: target.partition, reply }
     }
 

@@ -20,7 +20,7 @@ async fn read(tx: &mut Transaction, key: impl Into<Bytes>) -> Result<Option<Byte
 }
 
 #[test]
-fn a_confirmed_follower_is_not_trusted_after_a_newer_row_elsewhere() {
+fn a_lagging_follower_hides_no_part_of_a_write() {
     play(async |cluster, client| {
         let both = |value| WriteBatch::new().put("b", value).put("z", value);
         for partition in [2, 3] {
@@ -164,7 +164,7 @@ fn read_beyond_the_barrier(judge: fn(Option<Bytes>) -> Result<Option<Bytes>, Err
             judge(read(tx, "z").await?)
         };
         assert_eq!(client.transact(reads).await?, Some("new".into()));
-        assert_eq!(runs.get(), 4);
+        assert_eq!(runs.get(), 3);
         Ok(())
     });
 }
@@ -212,25 +212,6 @@ fn a_reader_of_all_partitions_ends_beside_constant_transfers() {
         assert_eq!(balances.sum::<Result<i64, _>>()?, 0);
         assert_eq!(rows.len(), 36);
         Ok(())
-    });
-}
-
-#[test]
-fn a_run_after_a_barrier_sees_what_it_writes_through_the_client() {
-    play(async |cluster, client| {
-        let rival = cluster.client().await?;
-        let runs = Cell::new(0);
-        let reads = async |tx: &mut Transaction| {
-            tx.scan(ScanOptions::prefix("a")).await?;
-            if runs.replace(runs.get() + 1) < 2 {
-                return rival.put("a", "").await.map(drop);
-            }
-
-            client.put("b", "own").await?;
-            assert_eq!(read(tx, "b").await?, Some("own".into()));
-            Ok(())
-        };
-        Ok(client.transact(reads).await?)
     });
 }
 
@@ -364,39 +345,84 @@ fn a_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client() {
     });
 }
 
-#[test]
-fn a_confirmed_follower_is_not_trusted_after_a_newer_row_through_the_client() {
-    Glimpse::ALL.into_iter().for_each(read_at_a_stalled_follower_after);
-}
-
-fn read_at_a_stalled_follower_after(glimpse: Glimpse) {
+/// A closure reads beside the leader. That node is then cut off, and the others elect a leader and write a row.
+fn read_at_a_deposed_leader(calls_client: bool) {
     play(async move |cluster, client| {
-        client.transfer_leader(PartitionId(2), NodeId(1)).await?;
+        let deposed = cluster.leader_of("a").await?;
         client.put("a", "").await?;
-        sleep(SECOND).await;
 
         let meeting = Arc::new(Barrier::new(2));
         let in_closure = Arc::clone(&meeting);
-        let reading = cluster.on(NodeId(2), async move |node| {
-            let client = node.client();
+        let reading = cluster.on(deposed, async move |node| {
+            let client = node.client().with_timeout(60 * SECOND);
+            let is_first_run = AtomicBool::new(true);
             let reads = async |tx: &mut Transaction| {
                 read(tx, "a").await?;
-                in_closure.wait().await;
-                in_closure.wait().await;
+                if is_first_run.swap(false, Relaxed) {
+                    in_closure.wait().await;
+                    in_closure.wait().await;
+                }
+                if calls_client {
+                    client.with_timeout(SECOND / 100).get("b").await.ok();
+                }
 
-                glimpse.take(&client).await?;
-                assert_eq!(read(tx, "b").await?, Some("rival".into()));
-                Ok(())
+                let row = read(tx, "b").await?;
+                assert!(row.is_some() || !calls_client, "the leader was not confirmed again");
+                row.ok_or_else(|| Error::new(ErrorKind::Invalid, "no such row"))
             };
             client.transact(reads).await
         });
         let writing = async {
             meeting.wait().await;
-            cluster.host(NodeId(2))?.applies.stall_until_us(None, clock::now_us() + 900_000);
-            client.put("b", "rival").await?;
+            cluster.isolate(deposed).await?;
+            client.with_timeout(30 * SECOND).put("b", "new").await?;
             meeting.wait().await;
+
+            sleep(SECOND).await;
+            cluster.heal().await;
             Ok(())
         };
-        Ok(tokio::try_join!(reading, writing)?.0?)
+        assert_eq!(tokio::try_join!(reading, writing)?.0?, "new");
+        Ok(())
+    });
+}
+
+#[test]
+fn no_error_comes_from_a_row_that_a_deposed_leader_lacks() {
+    read_at_a_deposed_leader(false);
+}
+
+#[test]
+fn a_leader_is_confirmed_again_after_a_call_of_the_client() {
+    read_at_a_deposed_leader(true);
+}
+
+#[test]
+fn an_error_stands_if_no_other_run_is_possible() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        let refusal = || Error::new(ErrorKind::Denied, "wrong password");
+
+        // Another run would count the attempt twice.
+        let log_in = async |tx: &mut Transaction| {
+            tx.batch_get(vec!["attempts".into(), "user".into()]).await?;
+            client.add("attempts", 1).await?;
+            Err::<(), _>(refusal())
+        };
+        assert_eq!(client.transact(log_in).await.map_err(|error| error.kind()), Err(ErrorKind::Denied));
+        assert_eq!(client.add("attempts", 0).await?, 1);
+
+        // Another run, or the check itself, would exceed the timeout.
+        for duration in [6 * SECOND, 11 * SECOND] {
+            let slow = async |tx: &mut Transaction| {
+                tx.scan(ScanOptions::prefix("a")).await?;
+                rival.add("attempts", 1).await?;
+                sleep(duration).await;
+                Err::<(), _>(refusal())
+            };
+            let ended = client.with_timeout(10 * SECOND).transact(slow).await;
+            assert_eq!(ended.map_err(|error| error.kind()), Err(ErrorKind::Denied));
+        }
+        Ok(())
     });
 }

@@ -5,8 +5,9 @@
 //! a write and lack an earlier one of another partition, because versions do not follow real time.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use kontiki_types::txn::{Spans, Txn};
+use kontiki_types::txn::{Spans, Txn, barrier_condition};
 use kontiki_types::{ClockKind, Condition, Epoch, Error, ErrorKind, KeyRange, PartitionMap, ReadLevel, Version, Write, key};
 
 use crate::client::Client;
@@ -15,6 +16,8 @@ use crate::client::Client;
 const CONFLICTS_MIN: u32 = 2;
 /// The same for a closure that a conflict has interrupted, and that may have been about to write.
 const INTERRUPTIONS_MIN: u32 = 4;
+/// After this many barriers, the next locks whole partitions. Its snapshot hides more writes, so it is the last resort.
+const NARROW_BARRIERS_MAX: u32 = 2;
 
 /// A version, and the keys for which it shows the state of one moment.
 pub(super) struct Snapshot {
@@ -46,26 +49,43 @@ pub(super) struct Barriers {
     reads: Spans,
     conflicts: u32,
     is_due: bool,
-    /// Whether an earlier barrier has committed. It was too narrow, or there would be no further conflict.
-    has_committed: bool,
+    /// Whether the transaction has no time for many more runs.
+    is_late: bool,
+    /// The timeout of the next barrier.
+    timeout: Duration,
+    /// The barriers so far. They may have been too narrow, since the conflicts go on.
+    committed: u32,
     /// Whether the caller's rights or the limits of a write allow no barrier.
     is_refused: bool,
 }
 
 impl Barriers {
-    /// Records a run. `is_late` says that the transaction has no time for many more.
-    pub(super) fn note_conflict(&mut self, reads: impl Iterator<Item = KeyRange>, has_finished: bool, is_late: bool) {
+    /// Records a run.
+    pub(super) fn note_conflict(
+        &mut self,
+        reads: impl Iterator<Item = KeyRange>,
+        has_finished: bool,
+        is_late: bool,
+        timeout: Duration,
+    ) {
         self.reads = reads.chain(self.reads.ranges().iter().cloned()).collect();
         self.conflicts += 1;
         self.is_due |= is_late || self.conflicts >= if has_finished { CONFLICTS_MIN } else { INTERRUPTIONS_MIN };
+        self.is_late = is_late;
+        self.timeout = timeout;
     }
 
-    /// Commits a barrier if one is due. After a failure, the next run reads the latest state as usual.
-    pub(super) async fn snapshot_if_due(&mut self, client: Client) -> Option<Snapshot> {
-        if !self.is_due || self.is_refused {
+    pub(super) fn is_due(&self) -> bool {
+        self.is_due && !self.is_refused
+    }
+
+    /// Commits a barrier if one is due. After a failure, the run reads the latest state as usual.
+    pub(super) async fn snapshot_if_due(&mut self, client: &Client) -> Option<Snapshot> {
+        if !self.is_due() {
             return None;
         }
 
+        let client = client.with_timeout(self.timeout);
         let map = client.map();
         let namespace = KeyRange::namespace(client.namespace);
         let first = map.lookup(&self.reads.ranges().first()?.start)?;
@@ -75,10 +95,11 @@ impl Barriers {
             return Some(Snapshot { version, keys: Spans::from_iter([namespace]) });
         }
 
-        for width in self.has_committed.then_some(Width::Partition).into_iter().chain([Width::Reads, Width::Hull]) {
+        let is_wide = self.committed >= if self.is_late { 1 } else { NARROW_BARRIERS_MAX };
+        for width in is_wide.then_some(Width::Partition).into_iter().chain([Width::Reads, Width::Hull]) {
             match commit(&client, self.ranges(&map, &namespace, width)?).await {
                 Ok(snapshot) => {
-                    self.has_committed = true;
+                    self.committed += 1;
                     return Some(snapshot);
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Denied) => {}
@@ -112,13 +133,11 @@ impl Barriers {
 }
 
 async fn commit(client: &Client, ranges: Vec<KeyRange>) -> Result<Snapshot, Error> {
-    // A partition evaluates no condition after one that fails, but locks them all for the else branch. A range may therefore
-    // have any number of rows.
     let mut conditions = Vec::new();
     for range in &ranges {
         let is_key = range.start.len() > key::NAMESPACE_PREFIX_BYTES;
         let key = if is_key { range.start.clone() } else { key::successor(&range.start) };
-        conditions.push(Condition::VersionBelow { key, version: Version::ZERO });
+        conditions.push(barrier_condition(key));
         if !range.is_one_key() {
             conditions.push(Condition::Unchanged { start: range.start.clone(), end: range.end.clone(), since: Version::MAX });
         }

@@ -1,18 +1,18 @@
-//! Notices a closure that writes through the client, instead of through its transaction, to a key that it has read. Such a
-//! transaction conflicts with itself, and every run would repeat the write.
+//! Notices the calls that a closure makes through the client, instead of through its transaction.
 //!
-//! The closure runs again, and a repetition of that write is refused before it is sent. A closure whose runs converge succeeds,
-//! such as one that creates the keys that it finds missing. Other tasks and other connections count as concurrent writers.
+//! If it writes in this way to a key that it has read, the transaction conflicts with itself, and every run would repeat the
+//! write. The closure runs again, and a repetition of that write is refused before it is sent. A closure whose runs converge
+//! succeeds, such as one that creates the keys that it finds missing. Other tasks and connections count as concurrent writers.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Condition, Error, KeyRange, Op, OpResult, Reject, Version, WriteReply, key};
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use parking_lot::Mutex;
+use tokio::task::futures::TaskLocalFuture;
 
 use super::Transaction;
-use super::observed::Observed;
 use crate::client::keys::user;
 use crate::client::{Client, Shared};
 
@@ -22,10 +22,10 @@ const MOVES_MAX: u32 = 8;
 
 tokio::task_local! {
     /// The innermost transaction whose closure is being polled.
-    pub(super) static RUNNING: Arc<Outside>;
+    static RUNNING: Option<Arc<Outside>>;
 }
 
-/// The writes that the closure of one transaction makes outside of that transaction. All keys are internal keys.
+/// The calls that the closure of one transaction makes outside of that transaction. All keys are internal keys.
 pub(super) struct Outside {
     connection: Arc<Shared>,
     /// The transaction in whose closure this one runs.
@@ -37,7 +37,8 @@ pub(super) struct Outside {
 struct State {
     /// The writes of the current run.
     written: Vec<(KeyRange, Version, Kind)>,
-    observed: Observed,
+    /// Whether the closure has used the client since its last read through the transaction.
+    has_called: bool,
     /// The overwrites of earlier runs, without the deletes.
     puts: Vec<Overwrite>,
     /// The number of runs that have [moved on](Run::has_moved).
@@ -73,6 +74,7 @@ impl Overwrite {
 /// What one run of the closure has done outside of its transaction.
 pub(super) struct Run {
     overwrites: Vec<Overwrite>,
+    pub(super) has_outside_writes: bool,
     has_writes: bool,
     /// Whether a conflict leaves the run partly applied, because it discards the run's writes to other keys.
     is_partial: bool,
@@ -80,25 +82,38 @@ pub(super) struct Run {
     has_moved: bool,
 }
 
+impl Run {
+    /// Returns whether the run has changed what it has read.
+    pub(super) fn has_overwrites(&self) -> bool {
+        !self.overwrites.is_empty()
+    }
+}
+
 impl Outside {
     pub(super) fn new(client: &Client) -> Arc<Self> {
-        let enclosing = RUNNING.try_with(Arc::clone).ok();
+        let enclosing = RUNNING.try_with(Option::clone).ok().flatten();
         Arc::new(Self { connection: Arc::clone(&client.shared), enclosing, state: Mutex::default() })
     }
 
-    /// Returns whether the current run has made such a write.
-    pub(super) fn has_writes(&self) -> bool {
-        !self.state.lock().written.is_empty()
+    /// Reports the calls of a future to `innermost`, and to the transactions that enclose it.
+    pub(super) fn watch<F: Future>(innermost: Option<Arc<Self>>, future: F) -> TaskLocalFuture<Option<Arc<Self>>, F> {
+        RUNNING.scope(innermost, future)
     }
 
-    /// Returns what the current run has learned through the client.
-    pub(super) fn observed(&self) -> MappedMutexGuard<'_, Observed> {
-        MutexGuard::map(self.state.lock(), |state| &mut state.observed)
+    /// Returns the transaction for which this one's reads are outside calls.
+    pub(super) fn enclosing(&self) -> Option<Arc<Self>> {
+        self.enclosing.clone()
+    }
+
+    /// Returns whether the closure has used the client since this was last asked.
+    pub(super) fn take_call(&self) -> bool {
+        std::mem::take(&mut self.state.lock().has_called)
     }
 
     /// Compares the writes of the run that has just ended with its reads.
     pub(super) fn end_run(&self, tx: &Transaction) -> Run {
         let mut state = self.state.lock();
+        let has_outside_writes = !state.written.is_empty();
 
         let mut overwrites = Vec::new();
         for (span, version, kind) in std::mem::take(&mut state.written) {
@@ -110,7 +125,7 @@ impl Outside {
         let is_rival = overwrites.iter().any(|one| tx.writes.keys_in(&one.read).next().is_some());
         let has_writes = tx.writes.len() > 0;
         let has_moved = state.puts.last().is_some_and(|last| tx.reads_in(&last.read).next().is_none());
-        Run { overwrites, has_writes, is_partial: has_writes && !is_rival, has_moved }
+        Run { overwrites, has_outside_writes, has_writes, is_partial: has_writes && !is_rival, has_moved }
     }
 
     /// Fails if the closure has swallowed a refusal. Also fails if its own earlier write has made it conclude that nothing is
@@ -173,8 +188,6 @@ impl Client {
     /// Reports an applied write to the transactions whose closures have made it.
     pub(in crate::client) fn note_outside_write(&self, txn: &Txn, branch: Branch, reply: &WriteReply) {
         self.each_running(|state| {
-            state.observed.add_write(reply.version, txn);
-
             let ops = txn.otherwise.as_ref().filter(|_| branch == Branch::Else).unwrap_or(&txn.write.ops);
             let kind_of_puts = if branch == Branch::Then && creates(txn) { Kind::Create } else { Kind::Update };
 
@@ -191,25 +204,15 @@ impl Client {
         });
     }
 
-    /// Reports a rejected or ambiguous write in the same way.
-    pub(in crate::client) fn note_failed_write(&self, txn: &Txn, error: &Error) {
-        let newest = match error.reject() {
-            // A later index also reveals that the earlier conditions hold, at unknown versions.
-            Some(Reject::ConditionFailed { index: 0, version: Some(version), .. }) => *version,
-            _ => Version::MAX,
-        };
-        self.each_running(|state| state.observed.add_write(newest, txn));
-    }
-
-    /// Reports a read, which reflects no write above `newest`, to the transactions whose closures have made it.
-    pub(in crate::client) fn note_seen(&self, newest: Version, keys: impl Fn() -> KeyRange) {
-        self.each_running(|state| state.observed.add(newest, std::iter::once_with(&keys)));
+    /// Reports that a call has begun, or has had a reply.
+    pub(in crate::client) fn note_outside_call(&self) {
+        self.each_running(|state| state.has_called = true);
     }
 
     fn each_running(&self, mut visit: impl FnMut(&mut State)) {
         // This fails if no closure is running, which is the usual case.
         let _ = RUNNING.try_with(|innermost| {
-            let all = std::iter::successors(Some(innermost), |outside| outside.enclosing.as_ref());
+            let all = std::iter::successors(innermost.as_ref(), |outside| outside.enclosing.as_ref());
             all.filter(|outside| Arc::ptr_eq(&outside.connection, &self.shared))
                 .for_each(|outside| visit(&mut outside.state.lock()));
         });

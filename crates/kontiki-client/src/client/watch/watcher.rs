@@ -235,7 +235,6 @@ impl Watcher {
         let (served, subrange) =
             self.client.router().page(&scan, &level, self.client.call()).await.map_err(Failure::into_call)?;
         self.client.observe(served.partition, served.seen(&level));
-        self.client.note_seen(served.seen(&level), || subrange.clone());
         let ReadData::Page { rows, resume } = served.reply.data else {
             return Err(CallError::unavailable("the node answered with something other than rows"));
         };
@@ -268,7 +267,6 @@ impl Watcher {
         if let Some(last) = events.last() {
             self.client.router().named(last.version);
             self.client.observe(partition, last.version);
-            self.client.note_seen(last.version, || self.range.clone());
         }
         let piece = &mut self.pieces[at];
         piece.reached = reached;
