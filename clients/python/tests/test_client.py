@@ -176,27 +176,6 @@ def test_transaction_with_inconsistent_reads_runs_again(db, split, ending):
     assert seen == [b"12", b"22"]
 
 
-def test_transaction_confirms_each_partition_once(db, split, monkeypatch):
-    async def spy(self, method, request, *rest):
-        if method in (_connection.BATCH_GET, _connection.SCAN):
-            confirms.append(not request.HasField("level"))
-        return await call(self, method, request, *rest)
-
-    def body(tx):
-        confirms.clear()
-        return [tx.get("a"), tx.get("b"), tx.get("y"), tx.scan("c"), tx.get("z")]
-
-    split("m")
-    db.write(Batch().add("b").add("z"))
-    confirms = []
-    call = _connection.Connection.call
-    monkeypatch.setattr(_connection.Connection, "call", spy)
-
-    # The first transaction learns of the split.
-    assert db.transact(body) == db.transact(body)
-    assert confirms == [True, False, True, False, False]
-
-
 @pytest.mark.parametrize(("moves", "ranges"), [(False, 1), (False, 20), (True, 1)])
 def test_read_only_transaction_ends_although_each_run_is_overtaken(db, split, kontiki_node, kontiki_namespace, moves, ranges):
     def overtake():
@@ -216,50 +195,7 @@ def test_read_only_transaction_ends_although_each_run_is_overtaken(db, split, ko
     with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
         overtake()
         assert db.with_timeout(600).transact(body) == heads[-1]
-    assert len(heads) == (4 if moves else 3)
-
-
-@pytest.mark.parametrize("owner", [b"own", b"rival"])
-def test_run_after_a_barrier_sees_the_outcome_of_its_write_through_the_client(db, kontiki_node, kontiki_namespace, owner):
-    def body(tx):
-        runs.append(tx.scan("a"))
-        if len(runs) < 3:
-            other.put("a", "")
-            return
-        if owner == b"rival":
-            other.put("b", owner)
-        with suppress(kv.ConditionFailedError):
-            db.write(Batch().if_absent("b").put("b", "own"))
-        row = tx.get("b")
-        seen.append(row and row.value)
-
-    runs = []
-    seen = []
-    with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
-        db.with_timeout(600).transact(body)
-    assert seen == [owner]
-
-
-@pytest.mark.parametrize(
-    "glimpse",
-    [
-        lambda db: db.get("b"),
-        lambda db: db.batch_get(["b"]),
-        lambda db: list(db.scan("b")),
-        lambda db: db.transact(lambda nested: nested.get("b")),
-        lambda db: db.transact(lambda nested: nested.scan("b")),
-    ],
-)
-def test_run_after_a_barrier_reads_what_it_has_seen_through_the_client(db, kontiki_node, kontiki_namespace, glimpse):
-    def body(tx):
-        runs.append(tx.scan("a"))
-        other.put("a" if len(runs) < 3 else "b", "rival")
-        glimpse(db)
-        return tx.get("b")
-
-    runs = []
-    with Client(kontiki_node.address, timeout=120).namespace(kontiki_namespace) as other:
-        assert db.with_timeout(600).transact(body).value == b"rival"
+    assert len(heads) == (5 if moves else 3)
 
 
 def test_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client(db, kontiki_node, kontiki_namespace):

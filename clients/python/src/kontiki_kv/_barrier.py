@@ -10,6 +10,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
+from ._clock import monotonic
 from ._errors import DeniedError, InvalidError, KontikiError
 from ._outside import Span
 from ._proto import kv_pb2
@@ -17,6 +18,8 @@ from ._scope import Scope
 
 # A barrier delays writers, so it is used only after this many conflicts.
 _CONFLICTS_MIN = 2
+# After this many barriers, the next locks whole partitions. Its snapshot hides more writes, so it is the last resort.
+_NARROW_BARRIERS_MAX = 2
 _VERSION_MAX = 2**64 - 1
 
 
@@ -39,7 +42,11 @@ class Snapshot(NamedTuple):
     spans: list[Span]
 
     def covers(self, reads: Iterable[Span]) -> bool:
-        return _union([*self.spans, *reads]) == self.spans
+        return all(self._covers(*read) for read in reads)
+
+    def _covers(self, start: bytes, end: bytes) -> bool:
+        at = bisect_right(self.spans, start, key=lambda span: span[0])
+        return bool(end and start >= end) or (at > 0 and _union([self.spans[at - 1], (start, end)]) == [self.spans[at - 1]])
 
 
 class Barriers:
@@ -49,17 +56,30 @@ class Barriers:
         self._scope = scope
         self._reads: list[Span] = []
         self._conflicts = 0
-        self._has_committed = False
+        self._committed = 0
+        self._is_late = False
+        self._timeout = 0.0
         self._refused_with: list[bytes] | None = None
         """The split keys with which the caller's rights or the limits of a write allowed no barrier."""
 
-    async def after_conflict(self, reads: Iterable[Span], is_late: bool, deadline: float) -> Snapshot | None:
-        """Commits a barrier if one is due. After a failure, the next run reads the latest state as usual."""
+    @property
+    def is_due(self) -> bool:
+        return self._conflicts >= _CONFLICTS_MIN or self._is_late
+
+    @property
+    def is_promising(self) -> bool:
+        return self.is_due and self._refused_with is None
+
+    def note_conflict(self, reads: Iterable[Span], is_late: bool, timeout: float) -> None:
+        """Records a run. `is_late` says that the transaction has no time for many more, and `timeout` limits the next barrier."""
         self._reads = _union([*self._reads, *reads])
         self._conflicts += 1
-        if self._conflicts < _CONFLICTS_MIN and not is_late:
-            return None
+        self._is_late = is_late
+        self._timeout = timeout
 
+    async def commit(self) -> Snapshot | None:
+        """Commits a barrier. After a failure, the run reads the latest state as usual."""
+        deadline = monotonic() + self._timeout
         with suppress(KontikiError):
             split_keys = await self._scope.fetch_split_keys(deadline)
             for spans in self._choices(split_keys) if split_keys != self._refused_with else []:
@@ -80,8 +100,9 @@ class Barriers:
         whole = [(bounds[at], bounds[at + 1]) for at in by_partition]
         exact = [piece for pieces in by_partition.values() for piece in pieces]
         hulls = [(pieces[0][0], pieces[-1][1]) for pieces in by_partition.values()]
-        # A conflict after a barrier shows that the body reads other keys in each run.
-        return [whole, exact, hulls] if self._has_committed else [exact, hulls]
+        # Conflicts after barriers show that the body reads other keys in each run.
+        is_wide = self._committed >= (1 if self._is_late else _NARROW_BARRIERS_MAX)
+        return [whole, exact, hulls] if is_wide else [exact, hulls]
 
     async def _commit(self, spans: list[Span], deadline: float) -> Snapshot:
         # A partition evaluates no condition after one that fails, but locks them all for the else branch. A span may therefore
@@ -93,5 +114,5 @@ class Barriers:
                 request.conditions.add(key=start, unchanged=kv_pb2.Unchanged(end=end, since_version=_VERSION_MAX))
 
         response = await self._scope.writer.write(request, deadline)
-        self._has_committed = True
+        self._committed += 1
         return Snapshot(response.version, _union(spans))

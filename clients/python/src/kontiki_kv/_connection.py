@@ -18,6 +18,7 @@ from . import _errors as errors
 from ._channels import Channels, Method, R
 from ._clock import Timeout, monotonic
 from ._credentials import read_credentials
+from ._outside import note_call
 from ._proto import cluster_pb2, kv_pb2, lease_pb2, namespace_pb2, watch_pb2
 from ._runtime import CallCancelledError, Metadata, Runtime, Signal
 from ._values import Tls
@@ -191,6 +192,7 @@ class Connection:
         while (started := monotonic()) < deadline:
             until = min(started + (TRIAL_TIMEOUT if is_trial else timeout), deadline)
             outcome = await process.runtime.in_worker(partial(self._attempt, process, node, method, payload, until, is_trial))
+            note_call(self)
             if not isinstance(outcome, errors.Failure):
                 if retries:
                     self.node = node

@@ -1,7 +1,7 @@
-"""Notices a transaction's body that writes through the client to a key that it has read, and so conflicts with itself.
+"""Notices the calls that a transaction's body makes through the client.
 
-The body runs again, and a repetition of that write is refused before it is sent. A body whose runs converge succeeds, such as one
-that creates the keys that it finds missing.
+If it writes in this way to a key that it has read, it conflicts with itself. The body runs again, and a repetition of that write
+is refused before it is sent. A body whose runs converge succeeds, such as one that creates the keys that it finds missing.
 """
 
 from collections.abc import Collection, Iterator
@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from ._errors import InvalidError
 from ._proto import kv_pb2
-from ._values import bounds
 
 Span = tuple[bytes, bytes]
 """The keys in `[start, end)`. An empty end means no upper bound."""
@@ -22,7 +21,6 @@ RUNNING: ContextVar[tuple["Outside", ...]] = ContextVar("kontiki_transactions", 
 # How often a body may create other keys instead of reading the one that it created last. A concurrent write can cause such a
 # move, but a body that invents a key in every run would never end.
 _MOVES_MAX = 8
-_VERSION_MAX = 2**64 - 1
 
 
 def _span(op: kv_pb2.Op) -> Span | None:
@@ -32,19 +30,8 @@ def _span(op: kv_pb2.Op) -> Span | None:
     return (key, key + b"\0") if key else None
 
 
-def _affected(op: kv_pb2.Op) -> Span | None:
-    """Returns the keys that an operation may change. A revoked lease takes its keys with it, wherever they are."""
-    if op.HasField("end_lease"):
-        return b"", b""
-    return bounds(op.append.prefix, b"", b"") if op.HasField("append") else _span(op)
-
-
 def _is_key(span: Span) -> bool:
     return span[1] == span[0] + b"\0"
-
-
-def _intersection(a: Span, b: Span) -> Span:
-    return max(a[0], b[0]), min(a[1] or b[1], b[1] or a[1])
 
 
 def _overlap(a: Span, b: Span) -> bool:
@@ -77,10 +64,10 @@ class _Overwrite(NamedTuple):
 
 
 class Outside:
-    """The writes that the body of one transaction makes outside of it, through the same connection."""
+    """The calls that the body of one transaction makes outside of it, through the same connection."""
 
     def __init__(self, connection: object, writer: object, namespace_id: int) -> None:
-        self._source = connection, namespace_id or 1
+        self._connection = connection
         self._target = writer, namespace_id or 1
         self._written: list[tuple[Span, int, _Kind]] = []
         self._puts: list[_Overwrite] = []
@@ -89,33 +76,13 @@ class Outside:
         self._refused: Span | None = None
         self._partial: Span | None = None
         self._is_running = False
-        self._snapshot_version = _VERSION_MAX
-        self._newer_keys: set[Span] = set()
-        """The single keys that the current run may have seen in a later state than that of its snapshot."""
-        self._newer_ranges: set[Span] = set()
-        self.has_observed = False
-        """Whether the current run has received any reply through the client."""
-
-    @property
-    def has_writes(self) -> bool:
-        return bool(self._written)
-
-    def doubtful(self, wanted: list[Span]) -> list[Span]:
-        """Returns the parts of `wanted` that the current run may have seen in a later state than that of its snapshot."""
-        shared: set[Span] = set()
-        for span in wanted:
-            keys = self._newer_keys & {span} if _is_key(span) else self._newer_keys
-            shared.update(_intersection(newer, span) for newer in (*keys, *self._newer_ranges) if _overlap(newer, span))
-        return sorted(shared)
+        self.has_called = False
+        """Whether the body has used the client since the run took its snapshot."""
 
     @contextmanager
-    def run(self, snapshot_version: int | None) -> Iterator[None]:
+    def run(self) -> Iterator[None]:
         enclosing = RUNNING.get()
         self._written = []
-        self._snapshot_version = snapshot_version or _VERSION_MAX
-        self._newer_keys = set()
-        self._newer_ranges = set()
-        self.has_observed = False
         self._is_running = True
         try:
             RUNNING.set((*enclosing, self))
@@ -123,6 +90,25 @@ class Outside:
         finally:
             self._is_running = False  # A task that the body has started keeps a copy of the context.
             RUNNING.set(tuple(other for other in RUNNING.get() if other is not self))
+
+    @contextmanager
+    def unwatched(self) -> Iterator[None]:
+        """Marks the transaction's own reads. They still count as calls of the bodies that enclose it."""
+        running = RUNNING.get()
+        try:
+            RUNNING.set(tuple(other for other in running if other is not self))
+            yield
+        finally:
+            RUNNING.set(running)
+
+    def overwrites(self, reads: dict[Span, int]) -> list[_Overwrite]:
+        """Takes the version at which each span was read, and returns the run's own writes that came after those reads."""
+        return [
+            _Overwrite(read, span, kind)
+            for read, since in reads.items()
+            for span, version, kind in self._written
+            if since < version and _overlap(read, span)
+        ]
 
     def _sees(self, writer: object, request: kv_pb2.WriteRequest) -> bool:
         return self._is_running and self._target == (writer, request.namespace_id or 1)
@@ -158,13 +144,8 @@ class Outside:
             raise _mistake(self._partial)
 
     def note_conflict(self, reads: dict[Span, int], buffered: Collection[bytes]) -> None:
-        """Takes the version at which each span was read, and raises if further runs would not converge."""
-        own = [
-            _Overwrite(read, span, kind)
-            for read, since in reads.items()
-            for span, version, kind in self._written
-            if since < version and _overlap(read, span)
-        ]
+        """Raises if further runs would not converge."""
+        own = self.overwrites(reads)
 
         # An outside write to a key that the transaction writes too plays a rival. It is no misplaced part of the work.
         if own and buffered and not any(_overlap((key, key + b"\0"), one.read) for key in buffered for one in own):
@@ -183,26 +164,11 @@ class Outside:
         self._puts += puts
 
 
-def note_seen(connection: object, namespace_id: int, span: Span, newest: int, reader: Outside | None = None) -> None:
-    """Reports a reply, which reflects no write above `newest`, to the transactions whose bodies have received it.
-
-    `reader` is the transaction through which the body has read, and which therefore needs no report.
-    """
+def note_call(connection: object) -> None:
+    """Reports a reply or a failure to the transactions whose bodies have received it."""
     for outside in RUNNING.get():
-        if outside is not reader and outside._is_running and outside._source == (connection, namespace_id or 1):
-            outside.has_observed = True
-            if newest > outside._snapshot_version:
-                (outside._newer_keys if _is_key(span) else outside._newer_ranges).add(span)
-
-
-def note_outcome(connection: object, request: kv_pb2.WriteRequest, newest: int | None) -> None:
-    """Reports the outcome of a write. Even one that changes nothing reveals something about its keys."""
-    if not RUNNING.get():
-        return
-
-    tested = [(test.key, test.unchanged.end if test.HasField("unchanged") else test.key + b"\0") for test in request.conditions]
-    for span in filter(None, [*tested, *map(_affected, request.ops)]):
-        note_seen(connection, request.namespace_id, span, newest or _VERSION_MAX)
+        if outside._is_running and outside._connection is connection:
+            outside.has_called = True
 
 
 def _mistake(read: Span) -> InvalidError:

@@ -4,7 +4,6 @@ import sys
 from collections import deque
 from copy import copy
 
-from ._outside import Span, note_seen
 from ._proto import kv_pb2
 from ._scope import Scope
 from ._values import Row, integer
@@ -15,12 +14,6 @@ PAGE_BYTES_MAX = 1 << 20
 
 def rows_wanted(limit: int | None) -> int:
     return sys.maxsize if limit is None else integer("limit", limit)
-
-
-def covered(request: kv_pb2.ScanRequest, page: kv_pb2.ScanResponse) -> Span:
-    if not page.HasField("resume"):
-        return request.start, request.end
-    return (page.resume, request.end) if request.reverse else (request.start, page.resume)
 
 
 class Scan:
@@ -45,7 +38,6 @@ class Scan:
             request = copy(self._request)
             request.limit = min(self._left, self._page_rows)
             page = await self._scope.page(request, self._scope.deadline())
-            note_seen(self._scope.connection, request.namespace_id, covered(self._request, page), page.snapshot_version)
             if not request.level.HasField("bounded_stale_ms"):
                 self.version = request.level.snapshot_version = page.snapshot_version
             rows = [Row(row.key, row.value, row.version) for row in page.rows]

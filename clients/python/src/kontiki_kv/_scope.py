@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 from ._clock import monotonic
 from ._connection import BATCH_GET, PARTITIONS, SCAN, VALIDATE, Connection
 from ._errors import InvalidError
-from ._outside import note_seen
 from ._proto import cluster_pb2, kv_pb2
 from ._session import Writer
 from ._values import milliseconds
@@ -22,8 +21,6 @@ class Scope:
     namespace_id: int = 0
     lock_heads: dict[tuple[int, bytes], bytes] = field(default_factory=dict)
     """For recently held locks, a key before which the wait queue has only tombstones, which a scan need not step over."""
-    split_keys: dict[int, list[bytes]] = field(default_factory=dict)
-    """For each namespace, the last result of `fetch_split_keys`."""
 
     def __post_init__(self) -> None:
         if not milliseconds("timeout", self.timeout):
@@ -39,15 +36,7 @@ class Scope:
         """Returns the keys at which the namespace's partitions meet, in order."""
         partitions = (await self.connection.call(PARTITIONS, cluster_pb2.PartitionsRequest(), deadline)).partitions
         namespace = (self.namespace_id or 1).to_bytes(4, "big")
-        keys = [one.start[4:] for one in partitions if one.start.startswith(namespace) and one.start != namespace]
-        self.split_keys[self.namespace_id] = keys
-        return keys
-
-    async def look_up(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> list[kv_pb2.Lookup]:
-        lookups = list((await self.batch_get(keys, level, deadline)).lookups) if keys else []
-        for key, lookup in zip(keys, lookups, strict=True):
-            note_seen(self.connection, self.namespace_id, (key, key + b"\0"), lookup.row.version or lookup.clock)
-        return lookups
+        return [one.start[4:] for one in partitions if one.start.startswith(namespace) and one.start != namespace]
 
     async def is_unchanged(self, reads: list[kv_pb2.ReadRange], deadline: float) -> bool:
         for at in range(0, len(reads), _VALIDATED_READS_MAX):
@@ -56,7 +45,9 @@ class Scope:
                 return False
         return True
 
-    async def batch_get(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> kv_pb2.BatchGetResponse:
+    async def look_up(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> list[kv_pb2.Lookup]:
+        if not keys:
+            return []
         request = kv_pb2.BatchGetRequest(keys=keys, level=level, namespace_id=self.namespace_id)
         response = await self.connection.call(BATCH_GET, request, deadline)
         clocks = response.header.token.seen.values()
@@ -64,7 +55,7 @@ class Scope:
         for lookup in response.lookups:
             if not lookup.clock:  # An older node omits it, and a lower bound is safe.
                 lookup.clock = max(lookup.row.version, min(clocks, default=0))
-        return response
+        return list(response.lookups)
 
     async def page(self, request: kv_pb2.ScanRequest, deadline: float) -> kv_pb2.ScanResponse:
         """Reads one page, and narrows the request to the rest of its range.

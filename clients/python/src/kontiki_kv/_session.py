@@ -5,8 +5,8 @@ import threading
 
 from ._clock import monotonic
 from ._connection import OPEN_SESSION, WRITE, Connection, backoff
-from ._errors import ConditionFailedError, FutureVersionError, SessionExpiredError
-from ._outside import RUNNING, note_outcome
+from ._errors import FutureVersionError, SessionExpiredError
+from ._outside import RUNNING
 from ._proto import kv_pb2
 
 
@@ -75,7 +75,6 @@ class Writer:
             try:
                 response = await connection.call(WRITE, request, deadline)
                 connection.observe(response.version)
-                note_outcome(connection, request, response.version)
                 for outside in running:
                     outside.note_write(self, request, response)
                 return response
@@ -88,11 +87,6 @@ class Writer:
                     raise
                 # A clock that is far ahead in one partition must not block the writes to all others.
                 request.after_version = 0
-            except Exception as error:
-                # A later index also reveals that the earlier conditions hold, at unknown versions.
-                newest = error.version if isinstance(error, ConditionFailedError) and error.index == 0 else None
-                note_outcome(connection, request, newest)
-                raise
             finally:
                 session.in_flight.discard(sequence)
 

@@ -9,7 +9,7 @@ from itertools import pairwise
 from traceback import walk_tb
 from typing import TypeVar
 
-from ._barrier import Barriers, Snapshot
+from ._barrier import Barriers
 from ._batch import Batch, set_put
 from ._clock import monotonic
 from ._connection import backoff
@@ -18,7 +18,7 @@ from ._lease import LeaseState
 from ._lock import LockState
 from ._outside import Outside, Span
 from ._proto import kv_pb2
-from ._reader import Reader
+from ._reader import Reader, covered
 from ._scan import PAGE_BYTES_MAX, rows_wanted
 from ._scope import Scope
 from ._values import Data, Row, bounds, encode, encode_all, row_of
@@ -32,10 +32,10 @@ _PAGE_ROWS_MAX = 1024
 class Transaction:
     """One run of the function passed to `transact`. Reads see the transaction's own writes, as rows with version 0."""
 
-    def __init__(self, scope: Scope, deadline: float, outside: Outside, snapshot: Snapshot | None) -> None:
+    def __init__(self, scope: Scope, deadline: float, outside: Outside, barriers: Barriers) -> None:
         self._scope, self._deadline, self._is_over = scope, deadline, False
         self._outside = outside
-        self._reader = Reader(scope, deadline, outside, snapshot)
+        self._reader = Reader(scope, deadline, outside, barriers)
         self._keys: dict[bytes, kv_pb2.Lookup] = {}
         self._ranges: dict[tuple[bytes, bytes], int] = {}
         self._writes: dict[bytes, tuple[Row | None, list[kv_pb2.Op]]] = {}
@@ -50,7 +50,7 @@ class Transaction:
         self._check_running()
         asked = encode_all(keys)
         unknown = [key for key in asked if key not in self._writes and key not in self._keys]
-        for key, lookup in zip(unknown, await self._reader.look_up(unknown), strict=True):
+        for key, lookup in zip(unknown, await self._reader.look_up(asked, unknown), strict=True):
             self._keys.setdefault(key, lookup)
         return [self._writes[key][0] if key in self._writes else row_of(self._keys[key].row) for key in asked]
 
@@ -71,10 +71,12 @@ class Transaction:
             low, high = unread
             deleted = sum(row is None for row in self._own_rows(low, high).values())
             missing = wanted - len(rows) + deleted
-            page = await self._reader.page(low, high, min(missing, room or _PAGE_ROWS_MAX), reverse, missing <= _PAGE_ROWS_MAX)
+            request = kv_pb2.ScanRequest(start=low, end=high, limit=min(missing, room or _PAGE_ROWS_MAX), reverse=reverse)
+            request.not_resumable = missing <= _PAGE_ROWS_MAX
+            page = await self._reader.page(request)
             if has_more := page.HasField("resume"):
                 unread = (low, page.resume) if reverse else (page.resume, high)
-                low, high = (page.resume, high) if reverse else (low, page.resume)
+            low, high = covered(low, high, page, reverse)
 
             since = page.snapshot_version
             if last and (room or not page.rows):
@@ -121,19 +123,15 @@ class Transaction:
     def _read_set(self) -> dict[Span, int]:
         return {(key, key + b"\0"): lookup.clock for key, lookup in self._keys.items()} | self._ranges
 
-    def _suits_snapshot(self) -> bool:
-        return not self._outside.has_writes and not self._reader.has_left_snapshot
-
     async def _validate(self) -> bool:
-        if self._reader.has_lost_snapshot:
-            return False
         snapshot = self._reader.snapshot
-        if snapshot and snapshot.covers(self._read_set()) and self._suits_snapshot():
+        spans = self._read_set()
+        if snapshot and snapshot.covers(spans) and not self._outside.overwrites(spans):
             return True
 
         reads = [kv_pb2.ReadRange(start=key, since_version=lookup.clock) for key, lookup in self._keys.items()]
         reads += [kv_pb2.ReadRange(start=low, end=high, since_version=since) for (low, high), since in self._ranges.items()]
-        if len(reads) == 1 and not self._ranges and not snapshot:
+        if len(reads) == 1 and not self._ranges:
             return True
         return await self._scope.is_unchanged(reads, self._deadline)
 
@@ -175,13 +173,13 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
     runs = 0
     outside = Outside(scope.connection, scope.writer, scope.namespace_id)
     barriers = Barriers(scope)
-    snapshot = None
     while True:
         started = monotonic()
-        tx = Transaction(scope, deadline, outside, snapshot)
+        tx = Transaction(scope, deadline, outside, barriers)
+        is_reader = True
         try:
             try:
-                with outside.run(snapshot.version if snapshot else None):
+                with outside.run():
                     if not inspect.isawaitable(running := body(tx)):
                         raise TypeError("the transaction's body is not async; define it with `async def`")
                     result = await running
@@ -192,6 +190,7 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
             if isinstance(error, (AmbiguousError, UnavailableError)) or _is_from_signal_handler(error) or await tx._validate():
                 raise
         else:
+            is_reader = not tx._writes and not tx._guards._request.conditions
             outside.check_commit(bool(tx._writes))
             if await tx._commit():
                 return result
@@ -204,14 +203,12 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
         if delay >= spare:
             raise ConflictError(
                 f"other writes changed what the transaction read, in each of {runs} runs within {scope.timeout} s; "
-                "read fewer keys, or allow more time"
+                "read fewer keys, allow more time, or do not call the client between two reads"
             )
 
-        snapshot = None
-        if tx._writes or tx._guards._request.conditions or not tx._suits_snapshot():
-            barriers = Barriers(scope)
+        if is_reader and not outside.overwrites(reads):
+            barriers.note_conflict(reads, is_late=deadline - now < 0.9 * scope.timeout, timeout=spare / 2)
         else:
-            is_late = deadline - now < 0.9 * scope.timeout
-            snapshot = await barriers.after_conflict(reads, is_late, now + spare / 2)
-        if not snapshot:
+            barriers = Barriers(scope)
+        if not barriers.is_promising:
             await scope.connection.runtime.sleep(delay)

@@ -6,7 +6,7 @@ Invariant: the request always resumes after the last update that was received in
 from ._clock import monotonic
 from ._connection import TRIAL_TIMEOUT, TRIALS, Retries
 from ._errors import Failure, UnavailableError, from_status
-from ._outside import note_seen
+from ._outside import note_call
 from ._proto import watch_pb2
 from ._scope import Scope
 from ._stream import Stream
@@ -153,8 +153,7 @@ class Watch:
             for event in part.events
         ]
         self._connection.observe(max((event.version for event in events), default=0))
-        for event in events:
-            note_seen(self._connection, self._scope.namespace_id, (event.key, event.key + b"\0"), event.version)
+        note_call(self._connection)
         self._unread = Update(events, response.mark, None, parts[0].restarts)
         self._parts, stream.head = [], stream.head.following
         self._create.mark, self._complete_at, self._has_started = response.mark, complete_at, True

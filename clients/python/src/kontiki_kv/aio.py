@@ -10,7 +10,6 @@ from ._connection import GET, NAMESPACES, Connection
 from ._errors import InvalidError
 from ._lease import Lease, LeaseState
 from ._lock import Lock
-from ._outside import note_seen
 from ._proto import kv_pb2, namespace_pb2, watch_pb2
 from ._runtime import Runtime, Tasks
 from ._scan import Scan
@@ -91,9 +90,7 @@ class Client:
         request = kv_pb2.GetRequest(key=encode(key), level=_level(at_version, max_staleness), namespace_id=scope.namespace_id)
         response = await scope.connection.call(GET, request, scope.deadline())
         row = row_of(response.row)
-        newest = row.version if row else response.header.clock
-        scope.connection.observe(newest)
-        note_seen(scope.connection, scope.namespace_id, (request.key, request.key + b"\0"), newest)
+        scope.connection.observe(row.version if row else response.header.clock)
         return row
 
     async def batch_get(
