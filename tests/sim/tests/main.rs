@@ -8,6 +8,7 @@ mod health;
 mod leaving;
 mod older_copy;
 mod overload;
+mod programs;
 mod replica_checks;
 mod round_trips;
 mod schedules;
