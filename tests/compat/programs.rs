@@ -31,6 +31,7 @@ macro_rules! implements {
     };
 }
 
+mod after_0_1_10;
 mod at_0_1_10;
 mod at_0_1_3;
 mod at_0_1_5;

@@ -1,7 +1,6 @@
 //! The Kontiki client: the API that applications use to access a remote cluster or a node embedded in their own process.
 //!
 //! ```no_run
-//! use futures::TryStreamExt;
 //! use kontiki_client::{Client, Error, ScanOptions, WriteBatch};
 //!
 //! # async fn example() -> Result<(), Error> {
@@ -12,8 +11,9 @@
 //!     let rename = WriteBatch::new().if_version("user/7", row.version).put("user/7", "Anne").put("user/7/was", row.value);
 //!     client.write(rename).await?;
 //! }
-//! let users: Vec<_> = client.scan(ScanOptions::prefix("user/").limit(100)).try_collect().await?;
-//! # let _ = users;
+//! for user in client.scan(ScanOptions::prefix("user/").limit(100)).fetch().await? {
+//!     println!("{} is {}", user.key_str()?, user.value_str()?);
+//! }
 //! # Ok(())
 //! # }
 //! ```

@@ -331,7 +331,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     pub fn watch_with(&self, options: impl FnOnce(WatchOptions) -> WatchOptions) -> TableStream<TableUpdate<K, V>> {
         let table = Arc::clone(&self.0);
         let updates = table.raw.client.watch(options(table.raw.watch_options()));
-        TableStream(updates.map_ok(move |update| TableUpdate::decode(&table, update)).boxed())
+        TableStream::new(updates.map_ok(move |update| TableUpdate::decode(&table, update)).boxed())
     }
 
     /// Loads the whole table into memory, and keeps that copy up to date.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::str::FromStr;
+use std::str::{FromStr, Utf8Error};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::error::Reject;
+use crate::error::{Error, ErrorKind, Reject};
 use crate::id::{ClusterId, PartitionId};
 use crate::key::{self, KeyRange};
 use crate::version::Version;
@@ -102,6 +102,31 @@ pub struct Row {
     pub value: Bytes,
     /// The version of the write that set it.
     pub version: Version,
+}
+
+impl Row {
+    /// Returns the key as text. Fails with `ErrorKind::Invalid` if it is not UTF-8.
+    pub fn key_str(&self) -> Result<&str, Error> {
+        key_text(&self.key)
+    }
+
+    /// Returns the value as text. Fails with `ErrorKind::Invalid` if it is not UTF-8.
+    pub fn value_str(&self) -> Result<&str, Error> {
+        value_text(&self.key, &self.value)
+    }
+}
+
+pub(crate) fn key_text(key: &[u8]) -> Result<&str, Error> {
+    str::from_utf8(key).map_err(|error| not_text("the key", key, error))
+}
+
+pub(crate) fn value_text<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a str, Error> {
+    str::from_utf8(value).map_err(|error| not_text("the value of", key, error))
+}
+
+fn not_text(part: &str, key: &[u8], error: Utf8Error) -> Error {
+    let message = format!("{part} `{}` is not UTF-8 at byte {}; use it as bytes", key::display(key), error.valid_up_to());
+    Error::with_source(ErrorKind::Invalid, message, error)
 }
 
 /// A replica's answer to a read.

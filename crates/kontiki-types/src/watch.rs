@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 pub use self::frontier::Frontier;
 pub use self::resume_token::Mark;
-use crate::{KeyRange, Row, Version};
+use crate::read::{key_text, value_text};
+use crate::{Error, KeyRange, Row, Version};
 
 /// The fixed overhead per event that counts towards size limits, in addition to the event's key and values.
 const EVENT_BYTES: usize = 64;
@@ -32,6 +33,16 @@ impl Event {
     /// Creates the event for a caller's put or delete.
     pub fn new(key: Bytes, value: Option<Bytes>, version: Version) -> Self {
         Self { key, value, version, expired: false, previous: None }
+    }
+
+    /// Returns the key as text. Fails with `ErrorKind::Invalid` if it is not UTF-8.
+    pub fn key_str(&self) -> Result<&str, Error> {
+        key_text(&self.key)
+    }
+
+    /// Returns the new value as text, or `None` if the key was deleted. Fails with `ErrorKind::Invalid` if it is not UTF-8.
+    pub fn value_str(&self) -> Result<Option<&str>, Error> {
+        self.value.as_ref().map(|value| value_text(&self.key, value)).transpose()
     }
 
     /// Returns the size that counts towards limits.

@@ -4,7 +4,7 @@
 //!
 //!     cargo run --example embedded
 
-use futures::{StreamExt, TryStreamExt};
+use futures::StreamExt;
 use kontiki::{Client, Error, ErrorKind, Node, ScanOptions, WriteBatch};
 
 /// The jobs in the store: `open/<name>` is a waiting job, `claimed/<name>` is assigned to a worker, and `done/<name>` holds
@@ -23,11 +23,12 @@ impl Jobs {
     async fn claim(&self, worker: &str) -> Result<Option<(String, String)>, Error> {
         let mut open = self.0.scan(ScanOptions::prefix("open/"));
         while let Some(row) = open.next().await.transpose()? {
-            let name = String::from_utf8_lossy(&row.key["open/".len()..]).into_owned();
+            let name = row.key_str()?["open/".len()..].to_owned();
+            let what = row.value_str()?.to_owned();
             let claimed = format!("claimed/{name}");
             let take = WriteBatch::new().if_version(row.key.clone(), row.version).delete(row.key).put(claimed, worker.to_owned());
             if held(self.0.write(take).await)? {
-                return Ok(Some((name, String::from_utf8_lossy(&row.value).into_owned())));
+                return Ok(Some((name, what)));
             }
         }
         Ok(None)
@@ -70,9 +71,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert!(!jobs.submit("07", "again").await?, "a job is submitted once");
     let workers = (1..=3).map(|worker| work(jobs.clone(), format!("worker-{worker}")));
     let finished = futures::future::try_join_all(workers).await?;
-    let done: Vec<_> = node.client().scan(ScanOptions::prefix("done/")).try_collect().await?;
+    let done = node.client().scan(ScanOptions::prefix("done/")).fetch().await?;
     assert_eq!((finished.iter().sum::<usize>(), done.len()), (20, 20), "each job is done once");
-    println!("{} jobs done, by worker {finished:?}; the last: {}", done.len(), String::from_utf8_lossy(&done[19].value));
+    println!("{} jobs done, by worker {finished:?}; the last: {}", done.len(), done[19].value_str()?);
     node.stop().await;
     Ok(())
 }

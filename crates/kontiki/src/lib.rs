@@ -3,7 +3,6 @@
 //! that survives the loss of any one of them.
 //!
 //! ```
-//! use futures::TryStreamExt;
 //! use kontiki::{ErrorKind, Node, ScanOptions, WriteBatch};
 //!
 //! # #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -23,9 +22,9 @@
 //! assert_eq!(error.kind(), ErrorKind::ConditionFailed);
 //!
 //! // A scan reads a consistent snapshot of all partitions, even while other clients write.
-//! let users: Vec<_> = client.scan(ScanOptions::prefix("user/")).try_collect().await?;
-//! let names: Vec<_> = users.iter().map(|row| row.value.as_ref()).collect();
-//! assert_eq!(names, [b"Anne".as_slice(), b"Bo"]);
+//! let users = client.scan(ScanOptions::prefix("user/")).fetch().await?;
+//! assert_eq!(users[0].value_str()?, "Anne");
+//! assert_eq!(users[1].value_str()?, "Bo");
 //!
 //! node.stop().await;
 //! # Ok(())
@@ -42,6 +41,8 @@
 //! | pass a borrowed key or value | [`copied`] |
 //! | build ordered keys from tuples | [`Key`] |
 //! | read, decide and write atomically | [`Client::update`], [`Client::transact`], [`Transaction::also`] |
+//! | end a transaction with your own error | [`Error::other`], [`Error::downcast_ref`] |
+//! | read a range page by page | [`ScanOptions::after`] |
 //! | store typed rows, take a lock or queue a job | the module `recipes`, with the feature of that name |
 //! | decide whether to repeat a call | [`Error::is_retryable`], [`Error::may_have_applied`] |
 //! | serve metrics from your own endpoint | [`Node::metrics`] |

@@ -2,12 +2,12 @@
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Page, ScanOptions, WriteBatch};
-use kontiki_types::{ReadLevel, Row, Version};
+use kontiki_types::{ErrorKind, ReadLevel, Row, Version};
 
-use super::case::Case;
+use super::case::{Case, refused};
 use super::setups::with_every_client;
 
-with_every_client!(directions_and_pages, limits_and_keys_only, nothing, resume, one_version);
+with_every_client!(directions_and_pages, limits_and_keys_only, nothing, resume, after_a_key, one_version);
 
 /// Writes `each` rows in each of the three partitions, with a tag in their names. Returns the names in order.
 async fn fill(case: &Case, tag: &str, each: usize) -> Vec<String> {
@@ -120,6 +120,36 @@ async fn resume(case: &Case) {
         }
     }
     assert_eq!(found, names);
+}
+
+/// `after` pages through a range in both directions, and never leaves the range.
+async fn after_a_key(case: &Case) {
+    let names = fill(case, "after", 2).await;
+    let range = || whole(case, "after");
+    for (options, expected) in [(range(), names.clone()), (range().reverse(), backwards(&names))] {
+        let mut found = Vec::new();
+        let mut page = case.client.scan(options.clone().limit(4)).fetch().await.expect("the first page");
+        while let Some(last) = page.last() {
+            found.extend(page.iter().map(|row| row.key_str().expect("text")[case.prefix.len()..].to_owned()));
+            assert!(found.len() <= expected.len(), "{found:?}");
+            page = case.client.scan(options.clone().limit(4).after(&last.key)).fetch().await.expect("the next page");
+        }
+        assert_eq!(found, expected);
+    }
+
+    let middle = case.key(&names[3]);
+    assert_eq!(case.names(range().after(&middle).reverse()).await, backwards(&names[..3]));
+    let in_transaction = case.client.transact(async |tx| tx.scan(range().after(&middle)).await).await;
+    assert_eq!(in_transaction.expect("a scan"), case.rows(range()).await[4..]);
+
+    let inner = || case.starting("k/after/");
+    assert_eq!(case.names(inner().after("")).await, names[2..4]);
+    assert_eq!(case.names(inner().after(case.key("z")).reverse()).await, backwards(&names[2..4]));
+    assert_eq!(case.rows(inner().after("").reverse()).await, vec![]);
+    assert_eq!(case.rows(inner().after(case.key("z"))).await, vec![]);
+
+    let reversed = ScanOptions::range(case.key("q"), case.key("a")).after(&middle);
+    refused(case.client.scan(reversed).fetch().await, ErrorKind::Invalid, "*the range is reversed*");
 }
 
 /// Repeatedly increments `first` and then `last`, which are in different partitions, until `stopped` fires.

@@ -11,7 +11,7 @@ use kontiki::{Branch, Bytes, Error, ErrorKind, OpResult, ReadLevel, RequestId, R
 use super::case::{Case, refused};
 use super::setups::with_every_client;
 
-with_every_client!(any_keys, conditions_anywhere, own_writes, conflicts, contended, at_the_limits);
+with_every_client!(any_keys, conditions_anywhere, own_writes, own_errors, conflicts, contended, at_the_limits);
 
 fn puts(case: &Case, names: &[&str], value: &'static str) -> WriteBatch {
     names.iter().fold(WriteBatch::new(), |batch, name| batch.put(case.key(name), value))
@@ -82,6 +82,25 @@ async fn own_writes(case: &Case) {
         .await;
     refused(given_up, ErrorKind::ConditionFailed, "the caller's own");
     assert_eq!(names(case.rows(everything(case)).await), "bciq");
+}
+
+async fn own_errors(case: &Case) {
+    // Even an error that looks like the store's conflict ends the transaction after one run.
+    let runs = AtomicU32::new(0);
+    let given_up = case.client.transact(async |tx| {
+        runs.fetch_add(1, Relaxed);
+        tx.get(case.key("q")).await?;
+        tx.put(case.key("b"), "discarded");
+        Err::<(), _>(Error::other(Error::new(ErrorKind::Conflict, "the caller's own")))
+    });
+    let error = refused(given_up.await, ErrorKind::Other, "the caller's own");
+    assert_eq!(error.downcast_ref().map(Error::kind), Some(ErrorKind::Conflict));
+    assert_eq!(runs.load(Relaxed), 1);
+    assert_eq!(case.get("b").await, None);
+
+    case.put("i", &b"ok\xff"[..]).await;
+    let row = case.client.get(case.key("i")).await.expect("read").expect("present");
+    refused(row.value_str(), ErrorKind::Invalid, "the value of `*i` is not UTF-8 at byte 2; use it as bytes");
 }
 
 async fn conflicts(case: &Case) {

@@ -20,6 +20,7 @@ use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _};
 use kontiki_types::Error;
 use kontiki_types::watch::{Event, Mark};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 pub use self::options::WatchOptions;
@@ -50,7 +51,10 @@ pub struct Update {
 
 /// A stream that yields at least one update per second. It ends only after an error. Dropping it cancels the watch.
 #[must_use = "a watch begins when it is polled"]
-pub struct Watch(BoxStream<'static, Result<Update, Error>>);
+pub struct Watch {
+    /// The mutex is never locked. It only makes the watch `Sync`.
+    updates: Mutex<BoxStream<'static, Result<Update, Error>>>,
+}
 
 impl std::fmt::Debug for Watch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -61,7 +65,7 @@ impl std::fmt::Debug for Watch {
 impl Watch {
     /// Waits for the next update. This is cancel safe: dropping the future loses no update.
     pub async fn next(&mut self) -> Option<Result<Update, Error>> {
-        self.0.next().await
+        self.updates.get_mut().next().await
     }
 }
 
@@ -69,7 +73,7 @@ impl Stream for Watch {
     type Item = Result<Update, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.0.poll_next_unpin(context)
+        self.updates.get_mut().poll_next_unpin(context)
     }
 }
 
@@ -136,6 +140,6 @@ impl Client {
             });
             Some((update, (raw, last)))
         });
-        Watch(updates.fuse().boxed())
+        Watch { updates: Mutex::new(updates.fuse().boxed()) }
     }
 }

@@ -100,7 +100,7 @@ impl Shop {
 }
 
 async fn taken(client: &Client) -> Result<u64, Error> {
-    Ok(client.get(TAKEN).await?.and_then(|row| str::from_utf8(&row.value).ok()?.parse().ok()).unwrap_or(0))
+    Ok(client.get(TAKEN).await?.and_then(|row| row.value_str().ok()?.parse().ok()).unwrap_or(0))
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -9,10 +9,8 @@ use axum::http::StatusCode;
 use axum::http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE};
 use axum::response::{Html, IntoResponse};
 use axum::routing::get;
-use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions};
 use kontiki_recipes::{Instance, JobError, Leader, Live, Registry, Watched};
-use kontiki_types::Row;
 use serde_json::json;
 use tokio::net::TcpListener;
 
@@ -47,7 +45,7 @@ async fn state(State(page): State<Arc<Page>>) -> impl IntoResponse {
 
 impl Page {
     async fn state(&self) -> Result<String, JobError> {
-        let rows: Vec<Row> = self.client.scan(ScanOptions::prefix(SERVED).reverse().limit(20)).try_collect().await?;
+        let rows = self.client.scan(ScanOptions::prefix(SERVED).reverse().limit(20)).fetch().await?;
         let served: Vec<Receipt> = rows.iter().filter_map(|row| serde_json::from_slice(&row.value).ok()).collect();
         let taken = taken(&self.client).await?;
         // Sent as a string, because a term number is too large for a JavaScript number.

@@ -9,6 +9,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use kontiki_client::{EncodeKey, Key, Transaction};
 use kontiki_types::Error;
+use parking_lot::Mutex;
 
 use super::codec::Typed;
 use super::layout::{RawIndex, Span};
@@ -71,7 +72,7 @@ impl<K: 'static, V: 'static> Query<K, V> {
     pub fn stream(self) -> TableStream<(K, V)> {
         let Self { table, index, span, after } = self;
         let rows = Arc::clone(&table.raw).stream(index, after.iter().fold(span, Span::after));
-        TableStream(rows.map(move |row| row.and_then(|row| table.row(&row.key, &row.value))).boxed())
+        TableStream::new(rows.map(move |row| row.and_then(|row| table.row(&row.key, &row.value))).boxed())
     }
 
     async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {
@@ -82,7 +83,10 @@ impl<K: 'static, V: 'static> Query<K, V> {
 
 /// A stream of the rows of a query, or of the updates of a watch.
 #[must_use = "a stream does nothing until it is polled"]
-pub struct TableStream<T>(pub(super) BoxStream<'static, Result<T, Error>>);
+pub struct TableStream<T> {
+    /// The mutex is never locked. It only makes the stream `Sync`.
+    items: Mutex<BoxStream<'static, Result<T, Error>>>,
+}
 
 impl<T> fmt::Debug for TableStream<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -91,9 +95,13 @@ impl<T> fmt::Debug for TableStream<T> {
 }
 
 impl<T> TableStream<T> {
+    pub(super) fn new(items: BoxStream<'static, Result<T, Error>>) -> Self {
+        Self { items: Mutex::new(items) }
+    }
+
     /// Waits for the next item. This is cancel safe.
     pub async fn next(&mut self) -> Option<Result<T, Error>> {
-        self.0.next().await
+        self.items.get_mut().next().await
     }
 }
 
@@ -101,6 +109,6 @@ impl<T> Stream for TableStream<T> {
     type Item = Result<T, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.0.poll_next_unpin(context)
+        self.items.get_mut().poll_next_unpin(context)
     }
 }
