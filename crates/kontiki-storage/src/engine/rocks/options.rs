@@ -1,12 +1,16 @@
 //! RocksDB's configuration: applies the tunable options, and the fixed ones that follow from the key layout and the
 //! durability design.
 
-use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, LruCacheOptions, Options, SliceTransform};
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, DBCompressionType, LruCacheOptions, Options, SliceTransform,
+};
 
 use super::level0::STOP_TABLES;
 use crate::engine::RocksOptions;
 use crate::{open_files, schema};
 
+/// The version of RocksDB's table format.
+const TABLE_FORMAT_VERSION: i32 = 7;
 /// Bits of the bloom filter per key: about 1 % false positives.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// The size of a memtable's bloom filter, as a fraction of the memtable: 50 bits per key with 256-byte values.
@@ -95,6 +99,9 @@ pub(super) fn compaction_threads(options: &RocksOptions) -> u32 {
 
 fn table_options(options: &RocksOptions) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
+    // `kontiki recover` parses the tables itself, so a newer RocksDB must not change these two with its defaults.
+    table.set_format_version(TABLE_FORMAT_VERSION);
+    table.set_checksum_type(ChecksumType::XXH3);
     table.set_block_cache(&block_cache(options.block_cache_bytes));
     table.set_block_size(BLOCK_BYTES);
     table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
