@@ -40,11 +40,16 @@ impl CallAges {
 
     /// Increments the age of all calls in progress, and returns how many whole check intervals the oldest one has lasted.
     pub fn check(&self) -> u32 {
-        let older = |age: u32| (age > 0).then(|| age.saturating_add(1));
         let slots = self.slots.lock();
-        let ages = slots.iter().filter_map(|slot| slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, older).ok());
+        let ages = slots.iter().filter_map(|slot| increment_age(slot));
         ages.max().map_or(0, |age| age - 1)
     }
+}
+
+/// Returns the earlier age of a slot's call, unless there is no call, or it has ended meanwhile.
+fn increment_age(slot: &AtomicU32) -> Option<u32> {
+    let age = Some(slot.load(Ordering::Relaxed)).filter(|age| *age > 0)?;
+    slot.compare_exchange(age, age.saturating_add(1), Ordering::Relaxed, Ordering::Relaxed).ok()
 }
 
 impl CallSlot {
