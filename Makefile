@@ -12,7 +12,7 @@ export PATH := $(CURDIR)/scripts/cxx:/usr/lib/ccache:$(PATH):/usr/sbin:/sbin
 
 CARGO ?= cargo
 OPTIMISED := $(CARGO) --config .cargo/optimised.toml
-TARGET := "$${CARGO_TARGET_DIR:-target}"
+TARGET := "$$(scripts/cargo-directory target)"
 
 SEED ?= 1
 ARGS ?=

@@ -22,8 +22,9 @@ from collections import Counter, deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from functools import cache
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 ROOT = Path(__file__).resolve().parent.parent
 SCHEDULE = ROOT / "tests/schedule.txt"
@@ -31,6 +32,7 @@ TIERS = ROOT / "tests/tiers.txt"
 # The variable is removed because a test that sees it builds the programs that it needs.
 CARGO = os.environ.pop("CARGO", "cargo")
 OPTIMISED = [CARGO, "--config", ".cargo/optimised.toml"]
+LIBRARY_PATH = "DYLD_FALLBACK_LIBRARY_PATH" if sys.platform == "darwin" else "LD_LIBRARY_PATH"
 PROCESSORS = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 # The share of a processor, in thirds, that a test of each class is given. tests/schedule.txt explains the classes.
@@ -102,6 +104,17 @@ class Queue:
             self.running.append(start(self.waiting.popleft()))
 
 
+@cache
+def metadata() -> Any:
+    return json.loads(subprocess.check_output([CARGO, "metadata", "--no-deps", "--format-version=1"], cwd=ROOT))
+
+
+def test_environment() -> dict[str, str]:
+    """Returns an environment with the folder of the programs on the library path. Tests find them there, as under cargo."""
+    folders = [f"{metadata()['target_directory']}/debug", os.environ.get(LIBRARY_PATH, "")]
+    return {**os.environ, LIBRARY_PATH: os.pathsep.join(filter(None, folders))}
+
+
 def listed(program: str, *options: str) -> list[str]:
     lines = subprocess.check_output([program, "--list", "--format", "terse", *options], text=True).splitlines()
     return [line.removesuffix(": test") for line in lines if line.endswith(": test")]
@@ -123,8 +136,7 @@ def first_tier_build(programs: Collection[str]) -> list[str]:
     for program in sorted(programs):
         command += [] if program.endswith("-lib") else ["--test", program]
 
-    metadata = json.loads(subprocess.check_output([CARGO, "metadata", "--no-deps", "--format-version=1"], cwd=ROOT))
-    for package in metadata["packages"]:
+    for package in metadata()["packages"]:
         folder = Path(package["manifest_path"]).parent
         is_needed = any(program_name(target, folder) in programs for target in package["targets"])
         command += [] if is_needed else ["--exclude", package["name"]]
@@ -216,6 +228,7 @@ def start(test: Test) -> Running:
     process = subprocess.Popen(
         test.command,
         cwd=test.folder,
+        env=test_environment(),
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
@@ -281,7 +294,7 @@ def run(queues: list[Queue], show: bool) -> list[Result]:
 
 def summarise(tier: str, results: list[Result], wall_s: float) -> bool:
     """Records the times, lists the failures, and returns whether no test failed."""
-    times = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / f"test-times-{tier}.tsv"
+    times = Path(metadata()["target_directory"]) / f"test-times-{tier}.tsv"
     slowest_first = sorted(results, key=lambda result: -result.wall_s)
     rows = [f"{result.wall_s:.2f}\t{result.cpu_s:.2f}\t{result.test.kind}\t{result.test.name}\n" for result in slowest_first]
     times.write_text("".join(["wall_s\tcpu_s\tclass\ttest\n", *rows]))

@@ -165,12 +165,7 @@ impl Search {
 
     /// Saves a page in cargo's target directory.
     fn save(&self, trial: &Trial, page: &str) -> io::Result<PathBuf> {
-        let mut folder = std::env::current_exe()?;
-        folder.pop();
-        if folder.ends_with("deps") {
-            folder.pop();
-        }
-        folder.push("chaos-reports");
+        let folder = output_folder()?.join("chaos-reports");
         std::fs::create_dir_all(&folder)?;
 
         let name = self.name().replace(|char: char| !char.is_alphanumeric() && char != '_', "-");
@@ -179,6 +174,20 @@ impl Search {
         std::fs::write(&path, page)?;
         Ok(path)
     }
+}
+
+/// Returns the folder such as `target/debug`, or else this program's own. Cargo puts the former on a test's library path, whereas
+/// the place of the test itself differs between its versions and settings.
+fn output_folder() -> io::Result<PathBuf> {
+    let mut own = std::env::current_exe()?;
+    own.pop();
+
+    let variable = if cfg!(target_os = "macos") { "DYLD_FALLBACK_LIBRARY_PATH" } else { "LD_LIBRARY_PATH" };
+    let library_path = std::env::var_os(variable).unwrap_or_default();
+    let found = std::env::split_paths(&library_path)
+        .chain(own.ancestors().map(PathBuf::from))
+        .find(|folder| folder.join(".cargo-lock").exists());
+    Ok(found.unwrap_or(own))
 }
 
 fn seed_override() -> Result<Option<u64>, Report> {

@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
+/// The variable in which cargo, and `scripts/run_tests.py` like it, lists the folder of the programs, such as `target/debug`.
+const LIBRARY_PATH: &str = if cfg!(target_os = "macos") { "DYLD_FALLBACK_LIBRARY_PATH" } else { "LD_LIBRARY_PATH" };
+
 /// Returns the path of a program, such as `kontiki` or `examples/saga`.
 ///
 /// # Panics
@@ -13,17 +16,27 @@ use std::sync::{Mutex, PoisonError};
 /// If the program is missing or does not compile.
 pub fn built(name: &str) -> PathBuf {
     let own = std::env::current_exe().expect("invariant: a running program has a path");
-    let mut folder = own.parent().expect("invariant: a program is in a folder");
-    // Tests run from target/PROFILE/deps, and programs from target/PROFILE.
-    if folder.ends_with("deps") {
-        folder = folder.parent().expect("invariant: deps is in a folder");
-        if !cfg!(optimised) {
-            build_once(name, folder);
-        }
+    let beside = own.with_file_name(name);
+    if beside.is_file() {
+        return beside;
+    }
+
+    let folder = output_folder(name, &own);
+    if !cfg!(optimised) {
+        build_once(name, &folder);
     }
     let path = folder.join(name);
     assert!(path.is_file(), "there is no {}: run `make build` first", path.display());
     path
+}
+
+/// Returns the folder that has the program, or will have it. Where cargo keeps a test depends on its version and settings, so the
+/// folders above the test serve only one that was started by hand.
+fn output_folder(name: &str, own: &Path) -> PathBuf {
+    let library_path = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
+    let mut candidates = std::env::split_paths(&library_path).chain(own.ancestors().map(PathBuf::from));
+    let found = candidates.find(|folder| folder.join(name).is_file() || folder.join(".cargo-lock").exists());
+    found.unwrap_or_else(|| panic!("there is no {name} on {LIBRARY_PATH} or above {}: use cargo or make", own.display()))
 }
 
 fn build_once(name: &str, folder: &Path) {
