@@ -35,6 +35,23 @@ jobs:
       - run: .ci/run
       - run: make drill NAME=features
 
+  # What a newcomer runs, and the lints, with the newest compiler and cargo.
+  latest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt && rustup default stable
+      - run: make demo
+      - run: make test
+      - run: make check
+
   seeds:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
