@@ -5,7 +5,7 @@
 //!   document ── blocks ── shell      finds a page's code blocks; names those that drills use; pastes them
 //!   client                           keys, leases, watches, partitions and namespaces, on one node
 //!   operations, backup               clusters that grow, shrink and lose disks
-//!   repair                           the commands within the sentences of the page for outages
+//!   repair                           the commands within the sentences of the pages for outages
 //!   remedies                         the commands that problems and `recover` print
 //!   snapshots                        volume snapshots: started as they are, cloned and restored
 //!   etcd, security, settings         etcdctl; certificates; settings files and options of a server
