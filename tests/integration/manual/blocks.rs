@@ -69,10 +69,8 @@ blocks! {
         READMIT = "Readmit a node", 1;
         MOVE = "Move a node to another address", 1;
     }
-    "docs/operate/monitoring.md" {
+    "docs/operate/console.md" {
         CONSOLE = "On your machine", 1;
-        EXPLAIN = "Explain one call", 1;
-        TRACES = "Traces", 1;
     }
     "docs/operate/namespaces.md" {
         NAMESPACES = "Namespaces", 1;
@@ -94,6 +92,10 @@ blocks! {
         CERTIFICATES = "Use certificate files", 1;
         VERIFY_CHAIN = "Which chains are accepted", 1;
         METRICS = "Other tools", 1;
+    }
+    "docs/operate/traces.md" {
+        EXPLAIN = "Explain one call", 1;
+        TRACES = "Traces", 1;
     }
     "docs/operate/upgrade.md" {
         UPGRADE = "Update node by node", 1;

@@ -5,13 +5,9 @@ use super::document::{Fence, fences, path, read};
 
 /// The blocks that no test runs, as (page, text that the blocks contain, reason).
 const EXEMPT: &[(&str, &str, &str)] = &[
-    ("README.md", "scripts/local-cluster", "builds the workspace; the command line's tests run the script"),
-    ("README.md", "cargo run --example", "builds the workspace; `recipes::examples` runs the examples"),
-    ("README.md", "make chaos", "builds the workspace; the chaos tests run the program"),
+    ("README.md", "kontiki local", "runs until it is stopped; a drill pastes the commands of the local cluster's page"),
     ("README.md", "make demo", "builds the workspace and runs these tests"),
-    ("README.md", "cargo install", "compiles RocksDB; see `tests/external/install-test`"),
-    ("README.md", "cargo add", "needs a package registry; see `tests/external/install-test`"),
-    ("docs/develop/embedding.md", "S3::new()", "needs S3, so it is only compiled; see `make drill NAME=backup`"),
+    ("docs/develop/production.md", "S3::new()", "needs S3, so it is only compiled; see `make drill NAME=backup`"),
     ("docs/develop/grpc.md", "grpcurl", "needs grpcurl, which Debian 12 lacks; the module `grpc` checks the requests"),
     ("docs/develop/grpc.md", "pip install", "needs a package registry; the Python tests generate the same stubs"),
     ("docs/develop/python.md", "pip install", "needs a package registry; see `scripts/python install`"),
@@ -26,6 +22,8 @@ const EXEMPT: &[(&str, &str, &str)] = &[
     ("docs/operate/deploy.md", "kubectl", "needs Kubernetes; see `make drill NAME=chart` and `make drill NAME=pods`"),
     ("docs/operate/deploy.md", "kontiki_kv", "needs the chart's pods; `make drill NAME=pods` runs it"),
     ("docs/reference/performance.md", "make bench", "needs an optimised build and an idle machine"),
+    ("docs/start/install.md", "cargo add", "needs a package registry; see `tests/external/install-test`"),
+    ("docs/start/install.md", "cargo install", "compiles RocksDB; see `tests/external/install-test`"),
     ("docs/start/install.md", "profile.dev.package.librocksdb-sys", "takes effect only when RocksDB is compiled"),
     ("docs/start/install.md", "micromamba create", "needs conda-forge"),
     ("docs/start/install.md", "apple_darwin", "needs macOS"),

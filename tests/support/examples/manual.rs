@@ -15,10 +15,11 @@ macro_rules! example {
 type Program = fn() -> Result<(), kontiki::Error>;
 
 /// The examples that end by themselves.
-const PROGRAMS: [(&str, Program); 7] = [
+const PROGRAMS: [(&str, Program); 8] = [
     ("one_node", one_node::run),
     ("three_nodes", three_nodes::run),
     ("first_link", first_link::run),
+    ("first_put", first_put::run),
     ("replaced", replaced::run),
     ("remote_client", remote_client::run),
     ("secret", secret::run),
@@ -82,8 +83,16 @@ mod links {
     }
 }
 
-mod member {
+mod first_put {
     example!("docs/develop/embedding.md", 1);
+
+    pub(crate) fn run() -> Result<(), Error> {
+        main()
+    }
+}
+
+mod member {
+    example!("docs/develop/embedding.md", 2);
 
     pub(crate) async fn start_three() -> Result<(Node, Node, Node), Error> {
         let members = ["10.0.0.1:7601", "10.0.0.2:7601", "10.0.0.3:7601"];
@@ -93,7 +102,7 @@ mod member {
 }
 
 mod replaced {
-    example!("docs/develop/embedding.md", 2);
+    example!("docs/develop/production.md", 1);
 
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), Error> {
@@ -126,7 +135,7 @@ mod secret {
 }
 
 mod console {
-    example!("docs/develop/embedding.md", 4);
+    example!("docs/develop/production.md", 2);
 
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), kontiki::Error> {

@@ -7,6 +7,9 @@ struct Readme;
 #[doc = include_str!("../../../docs/develop/embedding.md")]
 struct Embedding;
 
+#[doc = include_str!("../../../docs/develop/production.md")]
+struct Production;
+
 #[doc = include_str!("../../../docs/develop/keys.md")]
 struct Keys;
 

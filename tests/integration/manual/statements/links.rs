@@ -109,9 +109,13 @@ fn the_common_tasks_are_two_links_from_the_readme() {
     assert!(links(&readme).contains(&"docs/README.md"));
     for task in [
         "develop/embedding.md#start-one-node-or-three",
+        "develop/transactions.md#compare-and-swap",
+        "develop/production.md#deploy-a-new-version",
         "develop/testing.md",
+        "develop/chaos.md",
         "operate/upgrade.md",
         "operate/backup.md#restore-a-point-in-time",
+        "operate/repair.md#replace-a-dead-node",
         "operate/repair.md#a-disk-is-full",
         "etcd/migrate.md#import-from-a-protected-etcd",
         "reference/settings.md#all-settings",
