@@ -110,6 +110,7 @@ fn the_common_tasks_are_two_links_from_the_readme() {
     for task in [
         "develop/embedding.md#start-one-node-or-three",
         "develop/transactions.md#compare-and-swap",
+        "develop/keys.md#page-through-a-prefix",
         "develop/production.md#deploy-a-new-version",
         "develop/testing.md",
         "develop/chaos.md",
