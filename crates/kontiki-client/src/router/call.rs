@@ -186,7 +186,7 @@ impl Call {
     }
 
     /// The time that has passed.
-    pub(super) fn elapsed(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         self.timeout.saturating_sub(self.left())
     }
 

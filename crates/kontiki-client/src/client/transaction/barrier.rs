@@ -5,7 +5,6 @@
 //! a write and lack an earlier one of another partition, because versions do not follow real time.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use kontiki_types::txn::{Spans, Txn, barrier_condition};
 use kontiki_types::{ClockKind, Condition, Epoch, Error, ErrorKind, KeyRange, PartitionMap, ReadLevel, Version, Write, key};
@@ -49,10 +48,7 @@ pub(super) struct Barriers {
     reads: Spans,
     conflicts: u32,
     is_due: bool,
-    /// Whether the transaction has no time for many more runs.
-    is_late: bool,
-    /// The timeout of the next barrier.
-    timeout: Duration,
+    is_wide: bool,
     /// The barriers so far. They may have been too narrow, since the conflicts go on.
     committed: u32,
     /// Whether the caller's rights or the limits of a write allow no barrier.
@@ -60,19 +56,12 @@ pub(super) struct Barriers {
 }
 
 impl Barriers {
-    /// Records a run.
-    pub(super) fn note_conflict(
-        &mut self,
-        reads: impl Iterator<Item = KeyRange>,
-        has_finished: bool,
-        is_late: bool,
-        timeout: Duration,
-    ) {
+    /// Records a run. `is_late` says that the transaction has no time for many more.
+    pub(super) fn note_conflict(&mut self, reads: impl Iterator<Item = KeyRange>, has_finished: bool, is_late: bool) {
         self.reads = reads.chain(self.reads.ranges().iter().cloned()).collect();
         self.conflicts += 1;
         self.is_due |= is_late || self.conflicts >= if has_finished { CONFLICTS_MIN } else { INTERRUPTIONS_MIN };
-        self.is_late = is_late;
-        self.timeout = timeout;
+        self.is_wide = self.committed >= if is_late { 1 } else { NARROW_BARRIERS_MAX };
     }
 
     pub(super) fn is_due(&self) -> bool {
@@ -80,12 +69,11 @@ impl Barriers {
     }
 
     /// Commits a barrier if one is due. After a failure, the run reads the latest state as usual.
-    pub(super) async fn snapshot_if_due(&mut self, client: &Client) -> Option<Snapshot> {
+    pub(super) async fn snapshot_if_due(&mut self, client: Client) -> Option<Snapshot> {
         if !self.is_due() {
             return None;
         }
 
-        let client = client.with_timeout(self.timeout);
         let map = client.map();
         let namespace = KeyRange::namespace(client.namespace);
         let first = map.lookup(&self.reads.ranges().first()?.start)?;
@@ -95,8 +83,7 @@ impl Barriers {
             return Some(Snapshot { version, keys: Spans::from_iter([namespace]) });
         }
 
-        let is_wide = self.committed >= if self.is_late { 1 } else { NARROW_BARRIERS_MAX };
-        for width in is_wide.then_some(Width::Partition).into_iter().chain([Width::Reads, Width::Hull]) {
+        for width in self.is_wide.then_some(Width::Partition).into_iter().chain([Width::Reads, Width::Hull]) {
             match commit(&client, self.ranges(&map, &namespace, width)?).await {
                 Ok(snapshot) => {
                     self.committed += 1;

@@ -28,8 +28,8 @@ tokio::task_local! {
 /// The calls that the closure of one transaction makes outside of that transaction. All keys are internal keys.
 pub(super) struct Outside {
     connection: Arc<Shared>,
-    /// The transaction in whose closure this one runs.
-    enclosing: Option<Arc<Outside>>,
+    /// The transaction in whose closure this one runs. This one's reads are outside calls for it.
+    pub(super) enclosing: Option<Arc<Outside>>,
     state: Mutex<State>,
 }
 
@@ -58,7 +58,7 @@ enum Kind {
 }
 
 /// An outside write to `span` that has invalidated `read`.
-struct Overwrite {
+pub(super) struct Overwrite {
     read: KeyRange,
     span: KeyRange,
     kind: Kind,
@@ -73,20 +73,13 @@ impl Overwrite {
 
 /// What one run of the closure has done outside of its transaction.
 pub(super) struct Run {
-    overwrites: Vec<Overwrite>,
+    pub(super) overwrites: Vec<Overwrite>,
     pub(super) has_outside_writes: bool,
     has_writes: bool,
     /// Whether a conflict leaves the run partly applied, because it discards the run's writes to other keys.
     is_partial: bool,
     /// Whether the run has not read what the last put of the earlier runs has overwritten.
     has_moved: bool,
-}
-
-impl Run {
-    /// Returns whether the run has changed what it has read.
-    pub(super) fn has_overwrites(&self) -> bool {
-        !self.overwrites.is_empty()
-    }
 }
 
 impl Outside {
@@ -98,11 +91,6 @@ impl Outside {
     /// Reports the calls of a future to `innermost`, and to the transactions that enclose it.
     pub(super) fn watch<F: Future>(innermost: Option<Arc<Self>>, future: F) -> TaskLocalFuture<Option<Arc<Self>>, F> {
         RUNNING.scope(innermost, future)
-    }
-
-    /// Returns the transaction for which this one's reads are outside calls.
-    pub(super) fn enclosing(&self) -> Option<Arc<Self>> {
-        self.enclosing.clone()
     }
 
     /// Returns whether the closure has used the client since this was last asked.
