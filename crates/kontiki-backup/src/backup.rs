@@ -20,6 +20,7 @@ pub(crate) mod snapshot;
 use std::fmt;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kontiki_client::Client;
 use kontiki_types::{ClusterId, Error};
@@ -130,7 +131,7 @@ impl Backup {
         }?;
         let target = Target::claim(to, lineage.is_some(), reporter.clone()).await?;
         let job = Job { client, cluster, only, base, checks_chain, target, part_bytes, reporter, pace, lineage };
-        let made = job.run(cancel).await;
+        let made = job.run(cancel).boxed().await;
         job.target.release().await;
         made
     }

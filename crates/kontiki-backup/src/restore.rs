@@ -10,6 +10,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use futures::FutureExt as _;
 use kontiki_client::Client;
 use kontiki_types::{Error, ErrorKind, NamespaceId, key};
 
@@ -119,7 +120,8 @@ impl Restore {
             )));
         }
 
-        let tally = compare(client, &chain, Depth::Values, Pace::default(), None).await.map_err(|error| match error.kind() {
+        let comparing = compare(client, &chain, Depth::Values, Pace::default(), None).boxed();
+        let tally = comparing.await.map_err(|error| match error.kind() {
             ErrorKind::Version => error.with_advice("compare a backup that is younger than the servers' --retention"),
             _ => error,
         })?;

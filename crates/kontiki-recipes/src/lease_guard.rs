@@ -30,7 +30,7 @@ impl LeaseGuard {
 
     /// Revokes the lease and deletes its keys. If this fails, the lease expires after its TTL.
     pub(crate) async fn end(mut self) -> Result<(), Error> {
-        let ended = self.lease.end().await;
+        let ended = self.lease.end().boxed().await;
         self.is_over = true;
         ended
     }

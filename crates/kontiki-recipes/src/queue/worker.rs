@@ -79,7 +79,7 @@ impl Worker {
                     let handled = async { handler(run.stored.job.clone()).await.map_err(|error| error.to_string()) };
                     let result =
                         AssertUnwindSafe(handled).catch_unwind().await.unwrap_or_else(|panic| Err(panics::describe(panic)));
-                    (run.settle(result).await, run)
+                    (run.settle(result).boxed().await, run)
                 });
             }
 
@@ -110,7 +110,7 @@ impl Worker {
 
     /// Writes a batch that claims or releases lanes. The worker learns the outcome from its watch on the workers' keys.
     async fn claim(&self, batch: WriteBatch) -> Result<(), Error> {
-        match self.client.write(batch).await {
+        match self.client.write(batch).boxed().await {
             Err(error) if !error.is_retryable() && error.kind() != ErrorKind::ConditionFailed => Err(error),
             _ => after(CLAIMS_SHOW_AFTER, Ok(())).await,
         }
