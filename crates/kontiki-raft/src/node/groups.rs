@@ -314,10 +314,9 @@ impl Groups {
         self.rules_version.get_or_init(|| version);
     }
 
-    /// Lets the readers of a sole voter check its leadership in their own tasks, because they run on another runtime.
-    pub fn expect_readers_on_other_threads(&self) {
-        self.rounds.run_elsewhere.store(true, std::sync::atomic::Ordering::Relaxed);
-    }
+    /// Does nothing: the readers of a sole voter always check its leadership in their own tasks. The name is released.
+    #[doc(hidden)]
+    pub fn expect_readers_on_other_threads(&self) {}
 
     pub(crate) fn rules_version(&self) -> u64 {
         self.rules_version.get().map_or(0, |version| *version.borrow())

@@ -164,7 +164,6 @@ fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
     this.transactions().client.store(Some(Arc::new(steps.clone())));
     let Some(own) = own else { return Clients { host: services.clone(), endpoint: local, services, steps } };
     let endpoint: Arc<dyn Endpoint> = Arc::new(Handoff { local, runtime: own.handle.clone() });
-    this.groups().inspect(|groups| groups.expect_readers_on_other_threads());
     let host = embedded(3, &endpoint);
     host.renew_leases_on(own.handle.clone(), own.users.clone(), services.clone());
     Clients { host, endpoint, services, steps }

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -35,8 +34,6 @@ type Read = (Arc<ReadIndex>, oneshot::Sender<Outcome>);
 pub(crate) struct Rounds {
     as_leader: mpsc::Sender<Read>,
     pub(super) as_follower: FollowerRounds,
-    /// Whether the rounds run on another runtime than most readers.
-    pub(crate) run_elsewhere: Arc<AtomicBool>,
 }
 
 impl Rounds {
@@ -45,7 +42,7 @@ impl Rounds {
         let level = identity.level.clone();
         let peers = Arc::new(Peers { identity, transport });
         tokio::spawn(run(peers.clone(), queue));
-        Self { as_leader, as_follower: FollowerRounds::start(peers, level), run_elsewhere: Arc::default() }
+        Self { as_leader, as_follower: FollowerRounds::start(peers, level) }
     }
 
     /// Adds a read to the next round.
