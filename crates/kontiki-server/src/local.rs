@@ -16,6 +16,7 @@ mod leader;
 mod lease;
 mod membership;
 mod namespace;
+mod page;
 mod pinned;
 mod report;
 mod reshape;
@@ -55,6 +56,7 @@ use self::report::Timed;
 use crate::cluster::access::access_change;
 use crate::cluster::members::changes;
 use crate::cluster::namespaces::{pinning, usage};
+use crate::state::admission::SMALL_ROWS_MAX;
 use crate::state::origin::Origin;
 use crate::state::paused::InlineShare;
 use crate::state::tenants::Demand;
@@ -343,15 +345,22 @@ impl Endpoint for Local {
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         let is_page = matches!(read, Read::Scan(_) | Read::Changes(_));
-        let (operation, share) = if is_page { ("scan", None) } else { ("read", self.inline_read()) };
-        self.admitted(share, CallError::unavailable, |mut local, share| {
+        let is_small_page = matches!(&read, Read::Scan(scan) if scan.rows_max <= SMALL_ROWS_MAX);
+        let operation = if is_page { "scan" } else { "read" };
+        let call = |mut local: Self, share| -> Answer<ReadReply> {
             local.is_unconfirmed = level != ReadLevel::Linearizable;
             Box::pin(async move {
-                let _share = share;
+                let _share: Option<InlineShare> = share;
                 let work = pin!(local.read_now(route, &level, &read, timeout));
                 local.serve(operation, Some(route.partition), timeout, work, CallError::unavailable).await
             })
-        })
+        };
+
+        if is_small_page {
+            return self.begun_inline(call(self.clone(), None));
+        }
+        let share = if is_page { None } else { self.inline_read() };
+        self.admitted(share, CallError::unavailable, call)
     }
 
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {

@@ -3,6 +3,7 @@
 
 mod growing;
 mod hosts;
+mod inline;
 mod keys;
 mod logs;
 mod node;

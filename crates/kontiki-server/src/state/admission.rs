@@ -18,7 +18,7 @@ const RETRY_AFTER_MS: u64 = 50;
 
 /// A large scan page counts as this many small ones, which have at most `SMALL_ROWS_MAX` rows.
 const SMALL_PAGES: usize = 16;
-const SMALL_ROWS_MAX: u32 = SCAN_ROWS_MAX / SMALL_PAGES as u32;
+pub(crate) const SMALL_ROWS_MAX: u32 = SCAN_ROWS_MAX / SMALL_PAGES as u32;
 
 /// A forwarded call's admission slots: one in the node's limit, and one in its namespace's limit.
 pub(crate) type ForwardPlace = (OwnedSemaphorePermit, Option<Arc<()>>);
