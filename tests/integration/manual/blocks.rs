@@ -110,6 +110,8 @@ blocks! {
     }
     "docs/start/local-cluster.md" {
         LOCAL_CLUSTER = "Start it, and break it", 1;
+        LOCAL_MEMBERS = "Add and retire nodes", 1;
+        LOCAL_SETTINGS = "Settings", 1;
     }
     "docs/start/tutorial.md" {
         LINKS_START = "4. Serve it from three processes", 1;

@@ -34,4 +34,6 @@ async fn the_local_cluster_is_broken_and_healed() {
     let Some(mut shell) = Shell::open().await else { return };
     shell.allow_a_slow_start().await;
     shell.paste(blocks::LOCAL_CLUSTER).await;
+    shell.paste(blocks::LOCAL_MEMBERS).await;
+    shell.paste(blocks::LOCAL_SETTINGS).await;
 }

@@ -85,7 +85,9 @@ fn obeyed(task: &Task) -> Vec<Options> {
 
         Task::Server(_) => vec![SECRET, CERTIFICATES, NODE_NAMES, ENCODING],
         Task::Local(local) => match local.command {
-            None | Some(LocalCommand::Run(_) | LocalCommand::Status | LocalCommand::Write { .. }) => vec![TIMEOUT],
+            None | Some(LocalCommand::Run(_) | LocalCommand::Status | LocalCommand::Retire(_) | LocalCommand::Write { .. }) => {
+                vec![TIMEOUT]
+            }
             Some(_) => Vec::new(),
         },
         // Any credential makes the new cluster a closed one.

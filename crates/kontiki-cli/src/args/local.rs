@@ -64,15 +64,22 @@ pub enum LocalCommand {
     Status,
     /// End a node at once (SIGKILL), as a crash would
     Kill(OneNode),
-    /// Start a node again
+    /// Stop a node cleanly (SIGTERM): it first transfers its leaderships
+    Stop(OneNode),
+    /// Start a node again; one that has left the cluster returns as a new member
     Start {
         /// The node.
         #[command(flatten)]
         node: OneNode,
-        /// The kontiki program that the node runs [default: the one that it ran before]
-        #[arg(long, env = "KONTIKI_BIN", hide_env_values = true, value_parser = paths::parser(), value_name = "FILE")]
-        program: Option<PathBuf>,
+        /// How it runs.
+        #[command(flatten)]
+        server: NodeArgs,
     },
+    /// Add a node, and return when it serves
+    Add(NodeArgs),
+    /// Move all replicas off a node, and then stop it
+    #[command(visible_alias = "decommission")]
+    Retire(OneNode),
     /// Freeze a node (SIGSTOP); its connections stay open
     Pause(OneNode),
     /// Let a paused node continue
@@ -121,7 +128,7 @@ pub struct RunArgs {
     pub write: bool,
 }
 
-/// The shape of a cluster. An existing cluster keeps its shape and its ports.
+/// The shape of a cluster, and the options of its nodes. An existing cluster keeps its shape and its ports.
 #[derive(Debug, Default, Args)]
 pub struct ClusterArgs {
     /// The number of nodes of a new cluster, up to 9 [default: 3]
@@ -136,6 +143,26 @@ pub struct ClusterArgs {
     /// The kontiki program that the nodes run [default: this one]
     #[arg(long, env = "KONTIKI_BIN", hide_env_values = true, value_parser = paths::parser(), value_name = "FILE")]
     pub program: Option<PathBuf>,
+    /// Serve etcd's API: node 1 on this port, and the other nodes on the next ones; kept for later starts [without a port: 2379]
+    #[arg(long, num_args = 0..=1, default_missing_value = "2379", value_parser = etcd_port, value_name = "PORT")]
+    pub etcd: Option<u16>,
+    /// Forget --etcd and the server options of earlier starts
+    #[arg(long)]
+    pub forget_options: bool,
+    /// Options of `kontiki server` for all nodes, such as `-- --memory 256MiB`; kept until others are given
+    #[arg(last = true, value_name = "SERVER_OPTIONS")]
+    pub options: Vec<String>,
+}
+
+/// How one node runs.
+#[derive(Debug, Args)]
+pub struct NodeArgs {
+    /// The kontiki program that the node runs [default: the one that it ran before, or this one]
+    #[arg(long, env = "KONTIKI_BIN", hide_env_values = true, value_parser = paths::parser(), value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// Options of `kontiki server` for this node, instead of the cluster's, such as `-- --zone b`; kept until others are given
+    #[arg(last = true, value_name = "SERVER_OPTIONS")]
+    pub options: Vec<String>,
 }
 
 /// The argument that names a node.
@@ -149,6 +176,12 @@ pub struct OneNode {
 fn node(typed: &str) -> Result<u8, String> {
     let number = typed.strip_prefix('n').unwrap_or(typed).parse();
     number.map_err(|_| "give the number of a node, such as 2".to_owned())
+}
+
+fn etcd_port(typed: &str) -> Result<u16, String> {
+    let port = ["127.0.0.1:", "localhost:"].iter().find_map(|host| typed.strip_prefix(host)).unwrap_or(typed);
+    let port = port.parse().ok().filter(|port| (1..=65_527).contains(port));
+    port.ok_or_else(|| "give a port from 1 to 65527; a local cluster listens only on loopback".to_owned())
 }
 
 fn delay(typed: &str) -> Result<Duration, String> {

@@ -52,7 +52,8 @@ impl LowArgs {
 
         if let (Task::Local(args), Some(local)) = (&mut low.command, matches.subcommand_matches("local")) {
             let is_typed = |name| local.value_source(name) == Some(ValueSource::CommandLine);
-            args.has_early_options = ["nodes", "partitions", "base_port", "program", "write"].into_iter().any(is_typed);
+            let names = ["nodes", "partitions", "base_port", "program", "etcd", "forget_options", "write"];
+            args.has_early_options = names.into_iter().any(is_typed);
         }
 
         if let (Task::Server(args), Some(server)) = (&mut low.command, server) {

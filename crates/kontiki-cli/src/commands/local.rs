@@ -14,7 +14,9 @@ mod control;
 mod launch;
 mod layout;
 mod logs;
+mod members;
 mod node;
+mod options;
 mod relay;
 mod strays;
 mod supervisor;
@@ -24,12 +26,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_client::{Client, ClientOptions};
 use serde_json::json;
 use tokio::time::sleep;
 
 use self::control::{Lock, NodeState, Request};
+use self::launch::Launch;
 use self::layout::Layout;
+use self::members::connect;
 pub use self::node::stop_with_supervisor;
 pub use self::relay::dial;
 use self::supervisor::Supervisor;
@@ -40,10 +43,10 @@ use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
 
-/// Runs a `local` subcommand. `timeout` applies to the calls of `status`, and to the writer's final reads.
+/// Runs a `local` subcommand. `timeout` applies to the calls of `status` and `retire`, and to the writer's final reads.
 pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(), Stop> {
     let dir = std::path::absolute(&args.dir).map_err(|error| Failure::file(format!("finding {}", args.dir.display()), &error))?;
-    let of_node = |node| Layout::open(&dir).and_then(|layout| layout.check_node(node).map(|()| layout));
+    let of_node = |node| Layout::open(&dir).and_then(|layout| layout.check_known(node).map(|()| layout));
 
     match args.into_command()? {
         LocalCommand::Run(asked) => run_in_foreground(&dir, asked, timeout, output).await,
@@ -55,13 +58,16 @@ pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(
         }
         LocalCommand::Wipe => wipe(&dir, output).await,
         LocalCommand::Status => status(&Layout::open(&dir)?, timeout, output).await,
-        LocalCommand::Start { node, program } => {
+        LocalCommand::Start { node, server } => {
             let layout = of_node(node.node)?;
-            let program = launch::program(program.as_deref())?;
+            let launch = Launch::of_node(&server)?;
             strays::refuse(&layout)?;
             launch::ensure_supervisor(&layout).await?;
-            launch::start_node(&layout, node.node, program, output).await
+            launch::start_node(&layout, node.node, launch, output).await
         }
+        LocalCommand::Add(server) => launch::add_node(&Layout::open(&dir)?, Launch::of_node(&server)?, output).await,
+        LocalCommand::Retire(one) => retire(&Layout::open(&dir)?, one.node, timeout, output).await,
+        LocalCommand::Stop(one) => change(&dir, Request::Stop(one.node), output).await,
         LocalCommand::Kill(one) => change(&dir, Request::Kill(one.node), output).await,
         LocalCommand::Pause(one) => change(&dir, Request::Pause(one.node), output).await,
         LocalCommand::Resume(one) => change(&dir, Request::Resume(one.node), output).await,
@@ -73,19 +79,15 @@ pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(
     }
 }
 
-async fn connect(layout: &Layout, timeout: Duration) -> Result<Client, Failure> {
-    Ok(Client::connect_with(layout.endpoints(), ClientOptions { timeout, ..ClientOptions::default() }).await?)
-}
-
 async fn run_in_foreground(dir: &Path, asked: RunArgs, timeout: Duration, output: Output) -> Result<(), Stop> {
-    let program = launch::program(asked.cluster.program.as_deref())?;
+    let launch = Launch::of_cluster(&asked.cluster)?;
     let layout = launch::layout(dir, &asked.cluster)?;
     let mut signals = Signals::listen();
     let mut supervisor = tokio::spawn(Supervisor::open(&layout).await?.serve());
 
     let session = async {
         let state = tokio::select! {
-            state = launch::start_all(&layout, program.as_deref()) => state?,
+            state = launch::start_all(&layout, &asked.cluster, launch) => state?,
             _ = signals.next() => return Ok(()),
         };
         launch::welcome(&layout, &state, "Ctrl-C", output)?;
@@ -110,11 +112,11 @@ async fn run_in_foreground(dir: &Path, asked: RunArgs, timeout: Duration, output
 }
 
 async fn up(dir: &Path, asked: &ClusterArgs, output: Output) -> Result<(), Stop> {
-    let program = launch::program(asked.program.as_deref())?;
+    let launch = Launch::of_cluster(asked)?;
     let layout = launch::layout(dir, asked)?;
     let is_new_supervisor = launch::ensure_supervisor(&layout).await?;
 
-    let started = launch::start_all(&layout, program.as_deref()).await;
+    let started = launch::start_all(&layout, asked, launch).await;
     if started.is_err() && is_new_supervisor {
         // The first error is the one to report.
         let _ = control::ask(&layout, Request::Down).await;
@@ -172,7 +174,7 @@ async fn change(dir: &Path, request: Request, output: Output) -> Result<(), Stop
     let layout = Layout::open(dir)?;
     strays::refuse(&layout)?;
     let undo = match request {
-        Request::Kill(node) => Some(format!("start {node}")),
+        Request::Kill(node) | Request::Stop(node) | Request::Retire(node) => Some(format!("start {node}")),
         Request::Pause(node) => Some(format!("resume {node}")),
         Request::Isolate(_) | Request::Slow(..) => Some("heal".to_owned()),
         _ => None,
@@ -181,6 +183,15 @@ async fn change(dir: &Path, request: Request, output: Output) -> Result<(), Stop
     let (done, state) = control::ask(&layout, request).await?;
     let hint = undo.map(|verb| format!("; to undo that: {} {verb}", launch::typed_command(&layout))).unwrap_or_default();
     output.confirm(|| format!("{done}{hint}"), || json!({ "message": done, "nodes": state.nodes }))
+}
+
+async fn retire(layout: &Layout, node: u8, timeout: Duration, output: Output) -> Result<(), Stop> {
+    layout.check_node(node)?;
+    // Without this cluster's supervisor, another cluster might answer at its ports.
+    control::ask(layout, Request::State).await?;
+
+    members::decommission(layout, node, timeout).await?;
+    change(&layout.dir, Request::Retire(node), output).await
 }
 
 fn describe(one: &NodeState) -> String {
@@ -203,7 +214,7 @@ async fn status(layout: &Layout, timeout: Duration, output: Output) -> Result<()
     let nodes = if control::is_supervised(layout) {
         control::ask(layout, Request::State).await?.1.nodes
     } else {
-        layout.all().map(|node| strays::state(layout, node)).collect()
+        layout.all().into_iter().map(|node| strays::state(layout, node)).collect()
     };
     output.print(|| nodes.iter().map(describe).collect::<Vec<_>>().join("\n"), || json!({ "nodes": nodes }))?;
 
@@ -211,10 +222,11 @@ async fn status(layout: &Layout, timeout: Duration, output: Output) -> Result<()
     if nodes.iter().all(|one| one.pid.is_none()) {
         return unavailable("no node runs".to_owned());
     }
-    cluster::status(&connect(layout, timeout).await?, output).await?;
+    let client = connect(layout, timeout).await?;
+    cluster::status(&client, output).await?;
 
     // A node that has just been cut off still answers, and has not noticed yet.
-    match nodes.iter().find(|one| !one.takes_part()) {
+    match nodes.iter().find(|one| !one.takes_part() && !members::has_left(&client.map(), layout, one.node)) {
         Some(one) => unavailable(describe(one)),
         None => Ok(()),
     }

@@ -7,7 +7,7 @@ use kontiki_launcher::ports::free_port;
 use kontiki_launcher::{DEADLINE, ensure, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -26,7 +26,7 @@ impl Local {
         static ALONE: std::sync::Mutex<()> = std::sync::Mutex::new(());
         let _alone = ALONE.lock().expect("nothing panics under it");
         let base = loop {
-            let ports: Vec<u16> = (0..13).map(|_| free_port()).collect();
+            let ports: Vec<u16> = (0..20).map(|_| free_port()).collect();
             if ports.windows(2).all(|pair| pair[1] == pair[0] + 1) {
                 break ports[0];
             }
@@ -82,6 +82,14 @@ impl Local {
         let mut page = String::new();
         stream.read_to_string(&mut page).await.expect("read");
         page
+    }
+
+    async fn await_console_with(&self, node: u16) {
+        eventually("the console shows the node", || async {
+            let page = self.console().await;
+            ensure(page.starts_with("HTTP/1.1 200") && page.contains(&format!("127.0.0.1:{}", self.base + node - 1)), page)
+        })
+        .await;
     }
 }
 
@@ -139,6 +147,94 @@ async fn each_fault_takes_a_node_out_and_the_writer_loses_nothing() {
     assert!(verdict["acknowledged"].as_u64() > Some(0) && verdict["longest_pause_ms"].as_u64() >= Some(1000), "{verdict}");
     assert!(timeout(DEADLINE, child.wait()).await.expect("in time").expect("its own child").success());
     assert_eq!(local.listening_nodes(), 0);
+}
+
+#[tokio::test]
+async fn the_cluster_grows_and_shrinks_and_the_writer_loses_nothing() {
+    let local = Local::new();
+    let (mut child, mut lines) = local.in_foreground(&["--write"]).await;
+    await_rate(&mut lines, true).await;
+    local.await_console_with(1).await;
+    local.refuses(&["retire", "1"], "`add` starts another node").await;
+
+    for node in ["4", "5"] {
+        assert!(local.ok(&["add"]).await.contains(&format!("node {node} serves")));
+    }
+    local.ok(&["retire", "1"]).await;
+    local.ok(&["stop", "2"]).await;
+    local.ok(&["retire", "2"]).await;
+    assert_eq!(local.listening_nodes(), 1);
+    local.refuses(&["kill", "2"], "has left the cluster").await;
+    local.await_console_with(5).await;
+
+    send(&child, Signal::SIGINT);
+    while next(&mut lines).await["lost"] != 0 {}
+    assert!(timeout(DEADLINE, child.wait()).await.expect("in time").expect("its own child").success());
+
+    let again: Value = serde_json::from_str(&local.ok(&["--output", "json", "up"]).await).expect("JSON");
+    assert_eq!(again["endpoints"], json!([2, 3, 4].map(|offset| format!("127.0.0.1:{}", local.base + offset))));
+    assert!(local.ok(&["start", "1"]).await.contains("the cluster calls it n6"));
+    local.ok(&["wipe"]).await;
+    assert!(!local.dir().exists());
+}
+
+#[tokio::test]
+async fn the_cluster_starts_again_after_a_node_was_removed() {
+    let local = Local::new();
+    local.ok(&["up", "--partitions", "1"]).await;
+    local.ok(&["kill", "1"]).await;
+    let survivor = format!("127.0.0.1:{}", local.base + 1);
+    eventually("the dead node is removed", || async {
+        let (code, _, err) = run(&mut command(&["--endpoints", &survivor, "node", "remove", "1"])).await;
+        ensure(code == Some(0), err)
+    })
+    .await;
+
+    local.ok(&["down"]).await;
+    local.ok(&["up"]).await;
+    assert_eq!(local.listening_nodes(), 2);
+    assert!(local.writes_within("50s").await);
+    assert!(local.ok(&["start", "1"]).await.contains("the cluster calls it n4"));
+    local.ok(&["wipe"]).await;
+}
+
+#[tokio::test]
+async fn options_reach_the_nodes_and_are_kept_unless_they_fail() {
+    let local = Local::new();
+    // These are the HTTP ports of nodes that this test does not have.
+    let etcd = local.base + 17;
+    let serves_etcd = || TcpStream::connect(("127.0.0.1", etcd)).is_ok();
+    let last_budget = || {
+        let log = std::fs::read_to_string(local.dir().join("node-1.log")).expect("a log");
+        log.rsplit("the memory budget is ").next().expect("a part")[..7].to_owned()
+    };
+
+    for (option, why) in [("--listen=127.0.0.1:1", "use --base-port"), ("--memroy=1GiB", "'--memroy'")] {
+        let (code, _, err) = run(&mut local.command(&["up", "--", option])).await;
+        assert!(code == Some(2) && err.contains(why) && !local.dir().exists(), "{option}: {err}");
+    }
+
+    let mut up = local.command(&["up", "--nodes=1", "--partitions=1", "--etcd", &etcd.to_string(), "--", "--memory", "200MiB"]);
+    let (code, out, err) = run(up.env("KONTIKI_ZONE", "a")).await;
+    assert!(code == Some(0) && err.contains("the nodes ignore KONTIKI_ZONE"), "{out}{err}");
+    local.refuses(&["up", "--", "--memory", "300MiB"], "runs with other options").await;
+    local.refuses(&["add", "--", "--memory", "1"], "ended before it served").await;
+    local.refuses(&["kill", "2"], "there is no node 2").await;
+
+    local.ok(&["down"]).await;
+    local.refuses(&["up", "--", "--memory", "1"], "ended before it served").await;
+    local.ok(&["up"]).await;
+    assert_eq!(last_budget(), "200 MiB");
+    assert!(serves_etcd());
+
+    local.ok(&["stop", "1"]).await;
+    local.ok(&["start", "1", "--", "--memory", "300MiB"]).await;
+    assert_eq!(last_budget(), "300 MiB");
+
+    local.ok(&["down"]).await;
+    assert!(!local.ok(&["up", "--forget-options"]).await.contains("--memory"));
+    assert!(!serves_etcd());
+    local.ok(&["wipe"]).await;
 }
 
 #[tokio::test]

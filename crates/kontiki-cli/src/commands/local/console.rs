@@ -12,9 +12,9 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use kontiki::console::Console;
-use kontiki_client::{Client, ClientOptions};
+use kontiki_client::{Client, ClientOptions, Error, ErrorKind};
 use tokio::net::TcpListener;
-use tokio::sync::OnceCell;
+use tokio::sync::Mutex;
 
 use super::layout::Layout;
 
@@ -22,8 +22,25 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A console that connects on first use, because no node runs when the supervisor starts.
 struct Lazy {
-    endpoints: Vec<String>,
-    console: OnceCell<Console>,
+    layout: Layout,
+    /// The console, and the endpoints that it was given.
+    connected: Mutex<Option<(Console, Vec<String>)>>,
+}
+
+impl Lazy {
+    /// Returns the console. It connects again if the nodes have changed, because all that it knows may be gone.
+    async fn console(&self) -> Result<Console, Error> {
+        let endpoints = self.layout.endpoints();
+        let mut connected = self.connected.lock().await;
+        if let Some((console, _)) = connected.as_ref().filter(|(_, given)| *given == endpoints) {
+            return Ok(console.clone());
+        }
+
+        let options = ClientOptions { timeout: CONNECT_TIMEOUT, ..ClientOptions::default() };
+        let console = Console::new(Client::connect_with(endpoints.clone(), options).await?);
+        *connected = Some((console.clone(), endpoints));
+        Ok(console)
+    }
 }
 
 /// Starts to serve the console, and returns its address.
@@ -34,7 +51,7 @@ pub async fn start(layout: &Layout) -> io::Result<SocketAddr> {
     };
     let address = listener.local_addr()?;
 
-    let lazy = Lazy { endpoints: layout.endpoints(), console: OnceCell::new() };
+    let lazy = Lazy { layout: layout.clone(), connected: Mutex::default() };
     let routes = Router::new().fallback(answer).with_state(Arc::new(lazy));
     tokio::spawn(axum::serve(listener, routes).into_future());
     Ok(address)
@@ -42,13 +59,12 @@ pub async fn start(layout: &Layout) -> io::Result<SocketAddr> {
 
 async fn answer(State(lazy): State<Arc<Lazy>>, request: Request) -> Response {
     let request = request.map(drop);
-    let connect = || async {
-        let options = ClientOptions { timeout: CONNECT_TIMEOUT, ..ClientOptions::default() };
-        Client::connect_with(lazy.endpoints.clone(), options).await.map(Console::new)
-    };
-
-    match lazy.console.get_or_try_init(connect).await {
+    match lazy.console().await {
         Ok(console) => console.respond(&request).await.map(Body::from),
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            let why = format!("this console has no credentials; give them to `kontiki console` ({error})\n");
+            (StatusCode::FORBIDDEN, why).into_response()
+        }
         Err(error) => {
             let why = format!("no node answers; `kontiki local status` shows which nodes run ({error})\n");
             (StatusCode::SERVICE_UNAVAILABLE, why).into_response()

@@ -40,6 +40,10 @@ pub enum Request {
     Start(u8, Option<PathBuf>),
     /// Kill a node.
     Kill(u8),
+    /// Stop a node cleanly.
+    Stop(u8),
+    /// Stop a node that is no member, and leave it out from now on.
+    Retire(u8),
     /// Pause a node.
     Pause(u8),
     /// Resume a node.
@@ -59,8 +63,15 @@ pub enum Request {
 pub struct State {
     /// The console's address.
     pub console: SocketAddr,
-    /// The nodes, in order.
+    /// The current nodes, in order.
     pub nodes: Vec<NodeState>,
+}
+
+impl State {
+    /// Returns a node's state, if its process runs.
+    pub fn running(&self, node: u8) -> Option<&NodeState> {
+        self.nodes.iter().find(|one| one.node == node && one.pid.is_some())
+    }
 }
 
 /// One node's process and faults.

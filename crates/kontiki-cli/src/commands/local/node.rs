@@ -14,6 +14,7 @@ use nix::unistd::Pid;
 use tokio::process::{Child, ChildStdin, Command};
 
 use super::layout::Layout;
+use super::options::{Options, ServerOptions};
 use super::relay::{ROUTE_VARIABLE, Route};
 
 /// Makes this process stop when its supervisor is gone, if it is a node of a local cluster.
@@ -61,15 +62,39 @@ impl Node {
         self.process.as_ref().is_some_and(|process| process.is_paused)
     }
 
+    /// Returns the arguments with which the node finds its cluster.
+    fn cluster_arguments(&self, options: &ServerOptions) -> Vec<String> {
+        let Self { layout, number, .. } = self;
+        let current = layout.all();
+        if current.iter().copied().eq(layout.initial()) {
+            let members: Vec<_> = layout.initial().map(|node| format!("{node}={}", layout.grpc(node))).collect();
+            let mut arguments = vec!["--node-id".to_owned(), number.to_string(), "--members".to_owned(), members.join(",")];
+            if !options.has("--boundaries") {
+                arguments.extend(["--partitions".to_owned(), layout.partitions.to_string()]);
+            }
+            return arguments;
+        }
+
+        // The initial nodes may all be gone, so a node without data must not rely on them.
+        let others: Vec<_> = current.iter().filter(|node| *node != number).map(|node| layout.grpc(*node).to_string()).collect();
+        if others.is_empty() { Vec::new() } else { vec!["--join".to_owned(), others.join(",")] }
+    }
+
     /// Starts the process.
-    pub fn start(&mut self, program: PathBuf) -> io::Result<()> {
+    pub fn start(&mut self, program: PathBuf, options: &Options) -> io::Result<()> {
         let Self { layout, number, .. } = &*self;
-        let members: Vec<_> = layout.all().map(|node| format!("{node}={}", layout.grpc(node))).collect();
+        let given = options.of(*number);
         let mut command = std::process::Command::new(&program);
         command.arg("server").arg("--data").arg(layout.data(*number));
-        command.args(["--node-id", &number.to_string(), "--members", &members.join(",")]);
         command.args(["--listen", &layout.grpc(*number).to_string(), "--http", &layout.http(*number).to_string()]);
-        command.args(["--partitions", &layout.partitions.to_string(), "--cluster-name", "local"]);
+        command.args(self.cluster_arguments(given)).args(["--cluster-name", "local"]);
+        if let Some(address) = options.etcd(*number) {
+            command.args(["--etcd", &address.to_string()]);
+        }
+        command.args(&given.words);
+        if given.working_dir.is_dir() {
+            command.current_dir(&given.working_dir);
+        }
 
         // The user's settings are meant for a server of their own.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KONTIKI_")) {

@@ -38,7 +38,7 @@ pub fn state(layout: &Layout, node: u8) -> NodeState {
 
 /// Fails if there are such nodes, because a new supervisor would stop them.
 pub fn refuse(layout: &Layout) -> Result<(), Failure> {
-    if is_supervised(layout) || !layout.all().any(|node| is_in_use(layout, node)) {
+    if is_supervised(layout) || !layout.all().into_iter().any(|node| is_in_use(layout, node)) {
         return Ok(());
     }
     let why =
@@ -48,7 +48,7 @@ pub fn refuse(layout: &Layout) -> Result<(), Failure> {
 
 /// Stops these nodes, and returns how many ran. The caller holds the supervisor's lock.
 pub async fn stop(layout: &Layout) -> Result<usize, Failure> {
-    let running: Vec<u8> = layout.all().filter(|node| is_in_use(layout, *node)).collect();
+    let running: Vec<u8> = layout.all().into_iter().filter(|node| is_in_use(layout, *node)).collect();
     for pid in running.iter().filter_map(|node| process_of(layout, *node)) {
         // An error shows below, as a directory that stays in use.
         let _ = kill(pid, Signal::SIGCONT).and_then(|()| kill(pid, Signal::SIGTERM));

@@ -15,8 +15,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::control::{Caller, Lock, NodeState, Request, State};
-use super::layout::Layout;
+use super::layout::{Layout, NUMBERS, check_port};
 use super::node::Node;
+use super::options::Options;
 use super::relay::{self, Faults, Route};
 use super::{console, strays};
 use crate::failure::Failure;
@@ -30,6 +31,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// A supervisor.
 pub struct Supervisor {
     layout: Layout,
+    /// One for each possible number, so that the nodes' routes stay valid when a node is added.
     nodes: Vec<Node>,
     faults: watch::Sender<Vec<Faults>>,
     console: SocketAddr,
@@ -49,11 +51,12 @@ impl Supervisor {
 
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             let relay = listener.local_addr()?;
-            let faults = watch::Sender::new(vec![Faults::default(); layout.nodes.into()]);
-            tokio::spawn(relay::serve(listener, layout.all().map(|node| layout.grpc(node)).collect(), faults.subscribe()));
+            let faults = watch::Sender::new(vec![Faults::default(); NUMBERS.count()]);
+            tokio::spawn(relay::serve(listener, NUMBERS.map(|node| layout.grpc(node)).collect(), faults.subscribe()));
 
-            let route = |node: u8| Route { relay, nodes: layout.endpoints(), own: node - 1 };
-            let nodes = layout.all().map(|node| Node::new(layout, node, program.clone(), route(node))).collect();
+            let addresses: Vec<_> = NUMBERS.map(|node| layout.grpc(node).to_string()).collect();
+            let route = |node: u8| Route { relay, nodes: addresses.clone(), own: node - 1 };
+            let nodes = NUMBERS.map(|node| Node::new(layout, node, program.clone(), route(node))).collect();
             let console = console::start(layout).await?;
             let calls = lock.listen().await?;
             Ok(Self { layout: layout.clone(), nodes, faults, console, calls, _lock: lock })
@@ -98,7 +101,8 @@ impl Supervisor {
 
     fn state(&self) -> State {
         let faults = self.faults.borrow();
-        let nodes = self.nodes.iter().zip(faults.iter());
+        let current = self.layout.all();
+        let nodes = self.nodes.iter().zip(faults.iter()).filter(|(node, _)| current.contains(&node.number));
         let nodes =
             nodes.map(|(node, &faults)| NodeState { node: node.number, pid: node.pid(), is_paused: node.is_paused(), faults });
         State { console: self.console, nodes: nodes.collect() }
@@ -112,6 +116,19 @@ impl Supervisor {
             Request::Kill(number) => {
                 self.signal(number, Signal::SIGKILL)?.exited().await;
                 Ok(format!("node {number} was killed"))
+            }
+            Request::Stop(number) => {
+                let node = self.node(number)?;
+                refuse_if(node.pid().is_none(), format!("node {number} does not run"))?;
+                let trouble = stop_nodes(std::slice::from_mut(node)).await?;
+                Ok(trouble.into_iter().next().unwrap_or_else(|| format!("node {number} has stopped")))
+            }
+            Request::Retire(number) => {
+                let mut lines = stop_nodes(std::slice::from_mut(self.node(number)?)).await?;
+                self.set_faults(number, Faults::default());
+                self.layout.set_retired(number, true).map_err(|failure| failure.message)?;
+                lines.push(format!("node {number} has left the cluster, and is stopped"));
+                Ok(lines.join("\n"))
             }
             Request::Pause(number) => {
                 refuse_if(self.node(number)?.is_paused(), format!("node {number} is paused already"))?;
@@ -158,17 +175,24 @@ impl Supervisor {
         let advice = "stop that (the cluster keeps its ports; wipe it to choose others)";
         self.layout.check_ports(number, advice).map_err(|failure| failure.message)?;
 
+        let options = Options::load(&self.layout).map_err(|failure| failure.message)?;
+        if let Some(address) = options.etcd(number) {
+            check_port(address, number, "stop that, or choose other ports with `up --etcd PORT`")
+                .map_err(|failure| failure.message)?;
+        }
+
         let node = self.node(number)?;
         let program = program.unwrap_or_else(|| node.program.clone());
-        node.start(program.clone()).map_err(|error| format!("starting {} failed: {error}", program.display()))?;
+        node.start(program.clone(), &options).map_err(|error| format!("starting {} failed: {error}", program.display()))?;
         Ok(format!("node {number} was started as process {}", node.pid().unwrap_or_default()))
     }
 
     /// Returns the faults on a node's links, or why its links cannot be changed.
     async fn faults_of(&mut self, number: u8) -> Result<Faults, String> {
         self.node(number)?;
-        refuse_if(self.nodes.len() == 1, "a single node has no links".to_owned())?;
-        for node in &self.nodes {
+        let current = self.layout.all();
+        refuse_if(current.len() == 1, "a single node has no links".to_owned())?;
+        for node in self.nodes.iter().filter(|node| current.contains(&node.number)) {
             let why = format!("node {} runs {}, which is too old for faults on links", node.number, node.program.display());
             refuse_if(!node.uses_relay().await, why)?;
         }
@@ -202,33 +226,38 @@ impl Supervisor {
         Ok(lines.join("\n"))
     }
 
-    /// Stops all nodes, and kills those that take too long.
     async fn stop(&mut self) -> Result<String, String> {
         self.faults.send_modify(|all| all.fill(Faults::default()));
-        for node in &mut self.nodes {
-            // An error shows below, as a node that does not exit.
-            let _ = node.signal(Signal::SIGCONT).and_then(|()| node.signal(Signal::SIGTERM));
-        }
-
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        let mut lines = Vec::new();
-        for node in &mut self.nodes {
-            match timeout_at(deadline, node.exited()).await {
-                // A node that has only just started ends by the signal itself.
-                Ok(Some(status)) if !status.success() && status.signal() != Some(Signal::SIGTERM as i32) => {
-                    lines.push(format!("node {} did not stop cleanly ({status})", node.number));
-                }
-                Ok(_) => {}
-                Err(_) => {
-                    node.signal(Signal::SIGKILL).map_err(|error| format!("node {} cannot be stopped: {error}", node.number))?;
-                    node.exited().await;
-                    lines.push(format!("node {} did not stop within {STOP_TIMEOUT:?}, and was killed", node.number));
-                }
-            }
-        }
+        let mut lines = stop_nodes(&mut self.nodes).await?;
         lines.push(format!("stopped; the data stays in {}", self.layout.dir.display()));
         Ok(lines.join("\n"))
     }
+}
+
+/// Stops nodes, and kills those that take too long. Returns a sentence for each node that did not stop cleanly.
+async fn stop_nodes(nodes: &mut [Node]) -> Result<Vec<String>, String> {
+    for node in &mut *nodes {
+        // An error shows below, as a node that does not exit.
+        let _ = node.signal(Signal::SIGCONT).and_then(|()| node.signal(Signal::SIGTERM));
+    }
+
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    let mut lines = Vec::new();
+    for node in nodes {
+        match timeout_at(deadline, node.exited()).await {
+            // A node that has only just started ends by the signal itself.
+            Ok(Some(status)) if !status.success() && status.signal() != Some(Signal::SIGTERM as i32) => {
+                lines.push(format!("node {} did not stop cleanly ({status})", node.number));
+            }
+            Ok(_) => {}
+            Err(_) => {
+                node.signal(Signal::SIGKILL).map_err(|error| format!("node {} cannot be stopped: {error}", node.number))?;
+                node.exited().await;
+                lines.push(format!("node {} did not stop within {STOP_TIMEOUT:?}, and was killed", node.number));
+            }
+        }
+    }
+    Ok(lines)
 }
 
 fn refuse_if(is_refused: bool, why: String) -> Result<(), String> {
