@@ -11,10 +11,11 @@ pub(crate) const NAME_BYTES_MAX: usize = 1024;
 /// The delay before repeating a call that failed for lack of a quorum. The client has already retried for its whole timeout.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// Returns `NAME/.KIND/`, the prefix of a recipe's keys. Rejects a name whose keys could overlap with those of another
-/// name.
-pub(crate) fn home(name: &[u8], kind: &str) -> Result<Bytes, Error> {
-    let reserved = format!("/.{kind}");
+/// Returns the prefix of a recipe's keys: its name and a marker of the form `/.KIND/`. Rejects a name whose keys could overlap
+/// with those of another name.
+pub(crate) fn home(name: &[u8], marker: &str) -> Result<Bytes, Error> {
+    let reserved = marker.trim_end_matches('/');
+    let kind = reserved.trim_start_matches("/.");
     limits::at_most(&format!("size in bytes of the name of a {kind}"), name.len(), NAME_BYTES_MAX)?;
     if name.is_empty() {
         return Err(Reject::invalid(format!("the name of the {kind} is empty; give one such as `reports/daily`")).into());
@@ -24,7 +25,7 @@ pub(crate) fn home(name: &[u8], kind: &str) -> Result<Bytes, Error> {
             format!("the name `{}` contains `{reserved}`, which marks the keys of a {kind}; choose another", key::display(name));
         return Err(Reject::invalid(why).into());
     }
-    Ok([name, reserved.as_bytes(), b"/"].concat().into())
+    Ok([name, marker.as_bytes()].concat().into())
 }
 
 /// Retries a call until it succeeds or fails permanently. The call must be idempotent.

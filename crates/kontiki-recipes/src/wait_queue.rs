@@ -50,7 +50,7 @@ impl WaitQueue {
 
     /// Returns the key prefix of all entries.
     pub(crate) fn prefix(&self) -> Result<Bytes, Error> {
-        home(&self.name, "lock")
+        home(&self.name, key::LOCK_MARKER)
     }
 
     /// Appends an entry to the queue, with a single write.

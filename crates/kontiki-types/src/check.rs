@@ -12,6 +12,11 @@ use crate::partition::{Descriptor, Epoch, Replica, Role, Route};
 /// The value of [`CheckState::done_ppm`] for a complete round.
 pub const ROUND_PPM: u32 = 1_000_000;
 
+/// The error text with which a diverged replica answers a check. The fault in its status contains the same words. Nodes of all
+/// releases recognise divergence by them, so they must not change.
+#[doc(hidden)]
+pub const DIVERGED: &str = "it has diverged from the majority";
+
 /// The log entries of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckCommand {

@@ -12,6 +12,10 @@ use crate::id::NamespaceId;
 /// The size of an internal key's namespace prefix in bytes.
 pub const NAMESPACE_PREFIX_BYTES: usize = 4;
 
+/// What follows the name of a lock or an election in the keys of its candidates, and ends the home key of their leases.
+#[doc(hidden)]
+pub const LOCK_MARKER: &str = "/.lock/";
+
 /// The internal key of a user key: `namespace (u32, big endian) ++ user`.
 pub fn internal(namespace: NamespaceId, user: &[u8]) -> Bytes {
     let mut key = BytesMut::with_capacity(NAMESPACE_PREFIX_BYTES + user.len());

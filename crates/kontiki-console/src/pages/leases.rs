@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use kontiki_client::{Client, Error, LeaseStatus, ScanOptions, Version};
+use kontiki_types::key::LOCK_MARKER;
 use kontiki_types::lease::{Listing, page_of};
 use maud::{Markup, html};
 
@@ -16,9 +17,6 @@ use crate::text;
 
 /// The maximum number of rows in each table: of leases, of locks, and of the keys of one lease.
 const ROWS_MAX: usize = 100;
-/// `kontiki-recipes` stores the candidates of a lock or an election under a prefix that consists of the lock's or election's name
-/// and this suffix. That prefix is also the home key of the candidates' leases.
-const LOCK_SUFFIX: &[u8] = b"/.lock/";
 
 pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error> {
     // Fetch only one page of leases. `Client::leases` would fetch all pages.
@@ -62,7 +60,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
 /// Lists the locks that the leases belong to, those with the most candidates first.
 async fn locks(client: &Client, query: &Query, leases: &[LeaseStatus], are_more: bool) -> Markup {
     let mut candidates = BTreeMap::<Bytes, u64>::new();
-    for lease in leases.iter().filter(|lease| lease.at.ends_with(LOCK_SUFFIX) && lease.key_count > 0) {
+    for lease in leases.iter().filter(|lease| lease.at.ends_with(LOCK_MARKER.as_bytes()) && lease.key_count > 0) {
         *candidates.entry(lease.at.clone()).or_default() += 1;
     }
 
@@ -77,7 +75,7 @@ async fn locks(client: &Client, query: &Query, leases: &[LeaseStatus], are_more:
         @for ((prefix, candidates), holder) in locks.iter().zip(holders) {
             tr {
                 td.wide {
-                    a href=(query.link("keys").with("key", prefix)) { (layout::key(&prefix[..prefix.len() - LOCK_SUFFIX.len()])) }
+                    a href=(query.link("keys").with("key", prefix)) { (layout::key(&prefix[..prefix.len() - LOCK_MARKER.len()])) }
                 }
                 td.number { (candidates - 1) }
                 td { (holder.map_or_else(|| "–".to_owned(), text::time_of)) }

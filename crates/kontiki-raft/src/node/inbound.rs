@@ -5,6 +5,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use kontiki_storage::machine::Machine;
 use kontiki_types::NodeId;
+use kontiki_types::check::DIVERGED;
 
 use crate::base::codec::{self, batched, kind};
 use crate::base::identity::Suspicion;
@@ -116,7 +117,7 @@ impl Groups {
         }
         // A stopped Raft core is not enough, because leadership checks are answered from the stored vote.
         if group.has_diverged() {
-            return Err(stopped(&"it has diverged from the majority"));
+            return Err(stopped(&DIVERGED));
         }
         match group.descriptor().node_of(address.from) {
             Some(node) if node != from => {

@@ -56,7 +56,7 @@ pub(super) struct Keys(Bytes);
 
 impl Keys {
     pub(super) fn of(name: &[u8]) -> Result<Self, Error> {
-        home(name, "queue").map(Self)
+        home(name, "/.queue/").map(Self)
     }
 
     fn below(&self, rest: &str) -> Bytes {

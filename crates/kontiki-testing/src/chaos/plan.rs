@@ -25,7 +25,7 @@ const AFTERMATH_MS: u64 = 1_500;
 /// How much later the faults come in each further variation of a trial.
 const VARIATION_MS: u64 = 335;
 /// What the recipes put between the name of a lock and its wait queue.
-pub(super) const LOCK_INFIX: &str = "/.lock/";
+pub(super) const LOCK_INFIX: &str = kontiki_types::key::LOCK_MARKER;
 
 /// The faults that take a node out of service. They mostly follow each other, because little happens without a quorum.
 const OUTAGES: [Fault; 5] = [Fault::Pause, Fault::Crash, Fault::PowerCut, Fault::Restart, Fault::Partition];

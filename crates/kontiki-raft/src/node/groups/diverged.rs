@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use kontiki_storage::disk::Disk;
+use kontiki_types::check::DIVERGED;
 use kontiki_types::{Fault, PartitionId};
 
 use super::Groups;
@@ -46,7 +47,7 @@ fn write_mark(disk: &dyn Disk, name: &str) -> io::Result<()> {
 /// Makes a replica refuse all messages and report the reason. Returns false if it does so already.
 fn set_diverged(group: &Group, why: &str) -> bool {
     let place = format!("replica {} of {}", group.replica(), group.partition());
-    group.progress().set_stopped_by(&Fault::corrupt(place, format!("it has diverged from the majority: {why}")));
+    group.progress().set_stopped_by(&Fault::corrupt(place, format!("{DIVERGED}: {why}")));
     group.divergence().set_diverged()
 }
 

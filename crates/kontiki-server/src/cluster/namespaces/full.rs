@@ -28,7 +28,7 @@ const FRAMING_BYTES: usize = 18;
 const READS_AT_ONCE: usize = 8;
 /// The substrings that identify the keys of a lock's candidates, a queue's workers and a queue's jobs. The name of a lock or
 /// queue may not contain them.
-const LOCK: &[u8] = b"/.lock/";
+const LOCK: &[u8] = key::LOCK_MARKER.as_bytes();
 const CREW: &[u8] = b"/.queue/crew/";
 const JOBS: &[u8] = b"/.queue/jobs/";
 

@@ -14,12 +14,11 @@ use std::time::Duration;
 use kontiki_client::{Endpoint as _, backoff};
 use kontiki_placement::change;
 use kontiki_raft::Group;
-use kontiki_types::check::{CheckState, ROUND_PPM};
+use kontiki_types::check::{CheckState, DIVERGED, ROUND_PPM};
 use kontiki_types::{CallError, Descriptor, Error, ErrorKind, Level, NodeId, PartitionId, ReplicaId, Role};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::span::{PAGE_PAUSE, Pace, is_urgent};
-use crate::cluster::system::survey::DIVERGED;
 use crate::state::this_node::ThisNode;
 
 /// The polling interval of all loops.

@@ -4,11 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_client::{NodeStatus, PartitionStatus};
+use kontiki_types::check::DIVERGED;
 use kontiki_types::partition::Replica;
 use kontiki_types::{Descriptor, Error, ErrorKind, NodeId, NodeInfo, PartitionId, PartitionMap};
-
-/// The error text with which a diverged replica answers a check. The fault in its status contains the same words.
-pub(crate) const DIVERGED: &str = "it has diverged from the majority";
 
 /// The members, each with its status or the reason why there is none.
 pub(crate) type Statuses = Vec<(NodeInfo, Result<NodeStatus, Error>)>;

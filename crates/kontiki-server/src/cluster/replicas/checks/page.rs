@@ -3,11 +3,10 @@
 use std::io;
 
 use kontiki_storage::machine::Machine;
-use kontiki_types::check::{PageReply, PageRequest};
+use kontiki_types::check::{DIVERGED, PageReply, PageRequest};
 use kontiki_types::{CallError, Fault};
 
 use crate::base::env::DataDir;
-use crate::cluster::system::survey::DIVERGED;
 use crate::state::this_node::ThisNode;
 
 /// The file name prefix of saved pages. A timestamp follows it, so that the names sort by age.

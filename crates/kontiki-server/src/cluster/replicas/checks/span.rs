@@ -11,13 +11,12 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use kontiki_raft::Group;
 use kontiki_storage::machine::{describe_span, share_before};
-use kontiki_types::check::{CheckState, CheckedSpan, Finding, PageReply, PageRequest, ROUND_PPM};
+use kontiki_types::check::{CheckState, CheckedSpan, DIVERGED, Finding, PageReply, PageRequest, ROUND_PPM};
 use kontiki_types::{Bytes, CallError, Descriptor, Replica, Role};
 use tokio::time::{Instant, sleep};
 
 use super::page::{BACKGROUND_PAGE_BYTES, MALFORMED_RECORD, SLACK};
 use super::verdict::{Verdict, compare};
-use crate::cluster::system::survey::DIVERGED;
 use crate::state::this_node::ThisNode;
 
 /// The longest timeout of the request for one page.

@@ -1,10 +1,9 @@
 //! Compares the replicas' digests of one page.
 
 use kontiki_types::Replica;
-use kontiki_types::check::{Digest, PageReply};
+use kontiki_types::check::{DIVERGED, Digest, PageReply};
 
 use super::page::MALFORMED_RECORD;
-use crate::cluster::system::survey::DIVERGED;
 
 /// The result of a comparison.
 #[derive(Debug, PartialEq, Eq)]
