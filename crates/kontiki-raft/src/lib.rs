@@ -41,6 +41,7 @@ mod snapshot;
 mod upkeep;
 
 pub use base::identity::{Member, Members, Suspicion};
+pub use base::loops::Loops;
 pub use base::options::{HistoryOptions, LogRetention, RaftOptions};
 pub use base::transport::{Envelope, Refusal, Transport, TransportError};
 pub use log::disk_watch::DiskHang;

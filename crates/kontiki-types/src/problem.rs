@@ -129,6 +129,7 @@ pub mod code {
     pub const NODE_DOWN: &str = "node-down";
     pub const NODE_FAULT: &str = "node-fault";
     pub const REPLICA_STOPPED: &str = "replica-stopped";
+    pub const LOOP_STOPPED: &str = "loop-stopped";
     pub const NODE_NOT_READY: &str = "node-not-ready";
     pub const NODE_DISTRUSTED: &str = "node-distrusted";
     pub const NODE_LEAVING: &str = "node-leaving";
@@ -167,6 +168,7 @@ pub mod code {
         (NODE_DOWN, "a-node-is-down"),
         (NODE_FAULT, "a-node-reports-a-fault"),
         (REPLICA_STOPPED, "a-node-reports-a-fault"),
+        (LOOP_STOPPED, "a-node-reports-a-fault"),
         (NODE_NOT_READY, "a-node-is-not-ready"),
         (NODE_DISTRUSTED, "a-node-is-rejected"),
         (NODE_LEAVING, "a-change-is-under-way"),

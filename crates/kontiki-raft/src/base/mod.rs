@@ -6,6 +6,7 @@
 pub(crate) mod codec;
 pub(crate) mod identity;
 pub(crate) mod latency;
+pub(crate) mod loops;
 pub(crate) mod options;
 pub(crate) mod runtime;
 pub(crate) mod transport;

@@ -29,6 +29,7 @@ use crate::adapter::applier::Applier;
 use crate::adapter::link::Links;
 use crate::adapter::state_machine::EffectSink;
 use crate::base::identity::{Identity, Members};
+use crate::base::loops::Loops;
 use crate::base::options::{HistoryOptions, LogRetention, RaftOptions};
 use crate::base::transport::Transport;
 use crate::base::worker::Worker;
@@ -121,6 +122,7 @@ pub struct Groups {
     identity: Identity,
     raft_config: Arc<Config>,
     worker: Worker,
+    loops: Loops,
     links: Arc<Links>,
     rounds: Rounds,
     elected: Elected,
@@ -185,7 +187,8 @@ impl Groups {
         let (held, (log, recovered), diverged_marks, engine_stats): (_, (Log, Recovered), _, _) = opened.await?;
         let reader = log.reader();
         let (queue, writer, preallocator) = log_queue(log, config.exec.clone());
-        tokio::spawn(preallocator.run(config.exec.clone()));
+        let loops = Loops::default();
+        loops.spawn("preallocating log segments", preallocator.run(config.exec.clone()));
         config.exec.spawn_log_writer(writer).map_err(|error| Fault::io("starting the log writer", error))?;
 
         let identity = Identity {
@@ -208,7 +211,8 @@ impl Groups {
         let groups = Arc::new(Self {
             worker: Worker::start(config.options.tick()),
             links: Arc::new(Links::new(identity.clone(), config.transport.clone())),
-            rounds: Rounds::start(identity.clone(), config.transport.clone()),
+            rounds: Rounds::start(&loops, identity.clone(), config.transport.clone()),
+            loops,
             elected: Elected::new(kontiki_types::limits::PARTITIONS_MAX as usize),
             range_memory: Arc::default(),
             rules_version: OnceLock::new(),
@@ -485,6 +489,11 @@ impl Groups {
     async fn open_machine(&self, partition: PartitionId) -> Result<Option<Machine>, Fault> {
         let engine = self.engine().clone();
         try_blocking(self.exec(), "opening a replica", move || Machine::open(engine, partition)).await
+    }
+
+    /// Returns the node's background loops.
+    pub fn loops(&self) -> &Loops {
+        &self.loops
     }
 
     /// The worker that runs the tasks of all groups.

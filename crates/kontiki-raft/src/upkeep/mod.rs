@@ -36,16 +36,17 @@ impl Groups {
 
     async fn recover_and_run(config: GroupsConfig) -> Result<Arc<Self>, Fault> {
         let groups = Self::recover(config).await?;
+        let loops = groups.loops();
         let weak = || Arc::downgrade(&groups);
         let stopping = || groups.stopping().clone();
-        tokio::spawn(Self::follow_range_changes(weak(), stopping()));
-        tokio::spawn(compaction::run(weak(), stopping()));
-        tokio::spawn(history::run(weak(), stopping()));
-        tokio::spawn(tombstones::run(weak(), stopping()));
-        tokio::spawn(disk_hang::run(weak(), stopping()));
-        tokio::spawn(disk_probe::run(weak(), stopping()));
-        tokio::spawn(heartbeat::run(weak(), stopping()));
-        tokio::spawn(file_deletion::run(weak(), stopping()));
+        loops.spawn("following splits and merges", Self::follow_range_changes(weak(), stopping()));
+        loops.spawn("trimming the log", compaction::run(weak(), stopping()));
+        loops.spawn("removing old versions", history::run(weak(), stopping()));
+        loops.spawn("removing deleted keys", tombstones::run(weak(), stopping()));
+        loops.spawn("detecting disk hangs", disk_hang::run(weak(), stopping()));
+        loops.spawn("probing the disk", disk_probe::run(weak(), stopping()));
+        loops.spawn("heartbeats of idle partitions", heartbeat::run(weak(), stopping()));
+        loops.spawn("deleting obsolete files", file_deletion::run(weak(), stopping()));
         Ok(groups)
     }
 }

@@ -238,7 +238,7 @@ impl Assembled {
         if !sockets.etcd.is_empty() {
             let front =
                 super::etcd::start(&settings.env, options, this, client, settings.more.etcd_snapshots, (sockets.etcd, places))?;
-            self.run([tokio::spawn(front)]);
+            self.run([this.loops().spawn("serving etcd's API", front)]);
         }
 
         if options.network {
@@ -248,8 +248,9 @@ impl Assembled {
             let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting().clone());
             this.monitor_port(incoming.limit.clone());
             self.run([
-                tokio::spawn(grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)),
-                tokio::spawn(services.serve(incoming, this.stopping().clone())),
+                this.loops()
+                    .spawn("reporting health over gRPC", grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)),
+                this.loops().spawn_vital("serving gRPC", services.serve(incoming, this.stopping().clone())),
             ]);
         }
 

@@ -192,9 +192,9 @@ pub(super) fn start(
     let own_guard = guard.filter(|_| options.etcd.certificates.is_some());
     Ok(async move {
         let mut tasks = JoinSet::new();
-        tasks.spawn(front.clone().run());
+        tasks.spawn(this.loops().watched("maintaining the etcd namespace", front.clone().run()));
         let watching = this.stopping().clone().run_until_cancelled_owned(watch_port(this.clone(), front.clone(), own_guard));
-        tasks.spawn(async move { watching.await.unwrap_or_default() });
+        tasks.spawn(this.loops().watched("watching etcd's ports", async move { watching.await.unwrap_or_default() }));
 
         let mut incoming = std::pin::pin!(incoming.take_until(this.stopping().cancelled()));
         while let Some(Ok((connection, served))) = incoming.next().await {

@@ -1,4 +1,5 @@
-//! The list of a node's background loops. Each runs until the node stops, or until its work is done.
+//! The list of a node's background loops. Each runs until the node stops, or until its work is done. One that panics is listed as
+//! a problem under its name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +7,6 @@ use std::time::Duration;
 use kontiki_client::{Client, Endpoint};
 use kontiki_placement::LeaderPolicy;
 use kontiki_types::NodeId;
-use tokio::spawn;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -70,30 +70,49 @@ impl Loops<'_> {
         exposed: Option<String>,
     ) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, links: Links { peers, changes, .. } } = *self;
+        let loops = this.loops();
         let env = &settings.env;
         let options = &settings.options;
         let dir = &member.dir;
         vec![
-            spawn(failure_detector::run(this.clone(), member.bare_dial.clone(), ended)),
-            spawn(rules::run(this.clone(), peers.clone(), dir.clone(), exposed)),
-            spawn(audit::run(this.clone(), peers.clone(), audit_rows)),
-            spawn(level::follow(this.clone(), env.clone(), dir.clone())),
-            spawn(map_sync::keep_members(this.clone(), dir.clone(), member.last_members.clone())),
-            spawn(measure::run(this.clone(), env.data_dirs.clone())),
-            spawn(disk_space::run(this.clone(), dir.clone(), settings.more.explicit.disk_reserve_bytes(options))),
-            spawn(namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
-            spawn(watchdog::run(this.clone(), dir.clone(), settings.finds_itself)),
-            spawn(readmission::run(this.clone(), dir.clone())),
-            spawn(own_address::run(this.clone(), [clients.host.clone(), clients.services.clone()])),
-            spawn(map_sync::run(this.clone())),
-            spawn(map_sync::inform(this.clone(), [clients.host.clone(), clients.services.clone(), clients.steps.clone()])),
-            spawn(ping::run(this.clone(), peers.clone(), Duration::from_millis(options.raft.election_max_ms))),
-            spawn(map_sync::inform_of_leaders(
-                this.clone(),
-                [clients.host.clone(), clients.services.clone(), clients.steps.clone()],
-            )),
-            spawn(membership::run(this.clone(), peers.clone(), changes.clone())),
-            spawn(checks::run(this.clone(), settings.check_period)),
+            loops.spawn("detecting failed peers", failure_detector::run(this.clone(), member.bare_dial.clone(), ended)),
+            loops.spawn("following the access rules", rules::run(this.clone(), peers.clone(), dir.clone(), exposed)),
+            loops.spawn("writing the audit log", audit::run(this.clone(), peers.clone(), audit_rows)),
+            loops.spawn("following the cluster level", level::follow(this.clone(), env.clone(), dir.clone())),
+            loops.spawn(
+                "storing the members' addresses",
+                map_sync::keep_members(this.clone(), dir.clone(), member.last_members.clone()),
+            ),
+            loops.spawn("measuring partitions", measure::run(this.clone(), env.data_dirs.clone())),
+            loops.spawn(
+                "measuring disk space",
+                disk_space::run(this.clone(), dir.clone(), settings.more.explicit.disk_reserve_bytes(options)),
+            ),
+            loops.spawn("maintaining namespaces", namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
+            loops.spawn("watching the data directory", watchdog::run(this.clone(), dir.clone(), settings.finds_itself)),
+            loops.spawn("awaiting readmission", readmission::run(this.clone(), dir.clone())),
+            loops.spawn(
+                "verifying this node's address",
+                own_address::run(this.clone(), [clients.host.clone(), clients.services.clone()]),
+            ),
+            loops.spawn("fetching the map", map_sync::run(this.clone())),
+            loops.spawn(
+                "notifying clients of splits",
+                map_sync::inform(this.clone(), [clients.host.clone(), clients.services.clone(), clients.steps.clone()]),
+            ),
+            loops.spawn(
+                "pinging peers",
+                ping::run(this.clone(), peers.clone(), Duration::from_millis(options.raft.election_max_ms)),
+            ),
+            loops.spawn(
+                "notifying clients of leaders",
+                map_sync::inform_of_leaders(
+                    this.clone(),
+                    [clients.host.clone(), clients.services.clone(), clients.steps.clone()],
+                ),
+            ),
+            loops.spawn("changing the members of partitions", membership::run(this.clone(), peers.clone(), changes.clone())),
+            loops.spawn("replica checks", checks::run(this.clone(), settings.check_period)),
         ]
     }
 
@@ -101,6 +120,7 @@ impl Loops<'_> {
     pub(super) fn of_the_cluster(&self, opens_system: bool) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, links } = *self;
         let options = &settings.options;
+        let loops = this.loops();
         let own = Arc::new(Local::new(this.clone()));
         let dirs = &settings.env.data_dirs;
         let spreads_leaders = settings.more.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());
@@ -116,20 +136,29 @@ impl Loops<'_> {
         };
 
         vec![
-            spawn(bootstrap::run(this.clone(), member.dir.clone(), plan, opens_system)),
-            spawn(reconcile::run(this.clone(), links.changes.clone())),
-            spawn(disk_recovery::run(this.clone())),
-            spawn(readiness::run(this.clone(), options.balance)),
-            spawn(announce::run(this.clone())),
-            spawn(restored::invite(this.clone(), options.members.clone(), options.node_id)),
-            spawn(rivals::watch(this.clone(), address_discovery::configured_addrs(options))),
-            spawn(this.clone().survey_for_scrapes()),
-            spawn(unfit::run(this.clone())),
-            spawn(progress::run(this.clone())),
-            spawn(resolver::run(this.clone())),
-            spawn(expiry_loop::run(this.clone())),
-            spawn(address_discovery::run(this.clone(), address_discovery::configured_addrs(options))),
-            spawn(driver::run(this.clone(), own, clients.services.clone(), options.balance, options.dead_after, policy)),
+            loops.spawn("creating the cluster", bootstrap::run(this.clone(), member.dir.clone(), plan, opens_system)),
+            loops.spawn("opening and deleting replicas", reconcile::run(this.clone(), links.changes.clone())),
+            loops.spawn("recovering from disk faults", disk_recovery::run(this.clone())),
+            loops.spawn("deciding readiness", readiness::run(this.clone(), options.balance)),
+            loops.spawn("announcing this node's address", announce::run(this.clone())),
+            loops.spawn(
+                "inviting members after a restore",
+                restored::invite(this.clone(), options.members.clone(), options.node_id),
+            ),
+            loops.spawn("detecting second clusters", rivals::watch(this.clone(), address_discovery::configured_addrs(options))),
+            loops.spawn("listing problems for the metrics", this.clone().survey_for_scrapes()),
+            loops.spawn("replacing unfit replicas", unfit::run(this.clone())),
+            loops.spawn("detecting stalled writes", progress::run(this.clone())),
+            loops.spawn("resolving abandoned transactions", resolver::run(this.clone())),
+            loops.spawn("expiring leases and keys", expiry_loop::run(this.clone())),
+            loops.spawn(
+                "finding moved members",
+                address_discovery::run(this.clone(), address_discovery::configured_addrs(options)),
+            ),
+            loops.spawn(
+                "placement",
+                driver::run(this.clone(), own, clients.services.clone(), options.balance, options.dead_after, policy),
+            ),
         ]
     }
 }

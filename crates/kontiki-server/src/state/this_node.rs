@@ -17,7 +17,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use kontiki_client::{Client, Dial};
 use kontiki_placement::View;
-use kontiki_raft::{DiskHang, Exec, Group, Groups};
+use kontiki_raft::{DiskHang, Exec, Group, Groups, Loops};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::Machine;
 use kontiki_storage::system::access::read_policy;
@@ -66,6 +66,7 @@ struct Inner {
     /// `None` once the node has stopped, so that a client that the application still holds keeps no files open.
     serving: ArcSwapOption<Serving>,
     started: Instant,
+    loops: Loops,
     /// Replicas that could not be opened, and why.
     broken: Mutex<BTreeMap<PartitionId, String>>,
     /// Why this node must not take part in the cluster, if it is excluded.
@@ -162,6 +163,7 @@ pub(crate) struct Parts {
 impl ThisNode {
     /// A node that serves these replicas.
     pub(crate) fn new(parts: Parts, groups: Arc<Groups>, engine: Arc<dyn Engine>) -> Self {
+        let loops = groups.loops().clone();
         let serving = ArcSwapOption::from_pointee(Serving { groups, engine });
         let starts = parts.lineage.newest().starts;
         let inner = Inner {
@@ -169,6 +171,7 @@ impl ThisNode {
             founded: OnceLock::new(),
             serving,
             started: Instant::now(),
+            loops,
             broken: Mutex::default(),
             counted: AtomicU64::new(starts),
             excluded: Mutex::default(),
@@ -234,6 +237,11 @@ impl ThisNode {
             incarnation: self.incarnation(),
             state: self.map_copy().current().node(self.node()).map(|known| known.state).unwrap_or_default(),
         }
+    }
+
+    /// The node's background loops.
+    pub(crate) fn loops(&self) -> &Loops {
+        &self.inner.loops
     }
 
     /// The node's transaction state.

@@ -42,7 +42,7 @@ pub(super) fn subscribe(
     }
     let subscription = feed.subscribe(asked);
     drop(all);
-    this.feeds().runtime.spawn(dispatcher.run());
+    this.feeds().runtime.spawn(this.loops().watched("dispatching watch events", dispatcher.run()));
     (feed, subscription)
 }
 

@@ -25,6 +25,7 @@ mod memory;
 mod metrics;
 mod monitoring;
 mod moved_map;
+mod panics;
 mod paused;
 mod queue;
 mod quotas;

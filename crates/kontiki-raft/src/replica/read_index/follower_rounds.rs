@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::peers::{Peers, SLOW_ROUND_AFTER};
 use crate::base::codec::batched::{self, LeaderIndex};
 use crate::base::codec::kind;
+use crate::base::loops::Loops;
 use crate::base::transport::Address;
 
 /// A leader's read index, and the version of the access rules on its node.
@@ -36,9 +37,9 @@ pub(super) struct FollowerRounds {
 }
 
 impl FollowerRounds {
-    pub(super) fn start(peers: Arc<Peers>, level: ClusterLevel) -> Self {
+    pub(super) fn start(loops: &Loops, peers: Arc<Peers>, level: ClusterLevel) -> Self {
         let (queue, queued) = mpsc::channel(limits::READS_QUEUED_MAX);
-        tokio::spawn(run(peers, queued));
+        loops.spawn("reads on followers", run(peers, queued));
         Self { queue, level }
     }
 

@@ -22,6 +22,7 @@ use super::peers::{Peers, SLOW_ROUND_AFTER};
 use super::{Check, Outcome, ReadIndex, overloaded};
 use crate::base::codec::batched::Voted;
 use crate::base::identity::Identity;
+use crate::base::loops::Loops;
 use crate::base::transport::{Address, Transport};
 
 /// One in this many rounds contacts all peers at once, to find the fastest.
@@ -37,12 +38,12 @@ pub(crate) struct Rounds {
 }
 
 impl Rounds {
-    pub(crate) fn start(identity: Identity, transport: Arc<dyn Transport>) -> Self {
+    pub(crate) fn start(loops: &Loops, identity: Identity, transport: Arc<dyn Transport>) -> Self {
         let (as_leader, queue) = mpsc::channel(limits::READS_QUEUED_MAX);
         let level = identity.level.clone();
         let peers = Arc::new(Peers { identity, transport });
-        tokio::spawn(run(peers.clone(), queue));
-        Self { as_leader, as_follower: FollowerRounds::start(peers, level) }
+        loops.spawn_vital("confirming reads", run(peers.clone(), queue));
+        Self { as_leader, as_follower: FollowerRounds::start(loops, peers, level) }
     }
 
     /// Adds a read to the next round.

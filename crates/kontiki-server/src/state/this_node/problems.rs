@@ -87,6 +87,7 @@ impl ThisNode {
         let mut problems: Vec<_> = self.inner.problems.by_finder.lock().values().flatten().cloned().collect();
         problems.extend(self.too_few_replicas());
         problems.extend(self.stale_rules());
+        problems.extend(self.stopped_loops());
         problems.extend(self.inner.problems.ports.lock().iter().filter_map(|port| port.problem(self.node())));
 
         let backups = self.metrics().backups();
@@ -98,6 +99,14 @@ impl ThisNode {
         let recent = elections.iter().take_while(|(.., at)| at.elapsed() < ELECTIONS_WINDOW);
         own.elections = recent.map(|(partition, term, at)| ((*partition, *term), at.elapsed().as_millis() as u64)).collect();
         own
+    }
+
+    /// The message of a panic may quote a key, so only the log has it.
+    fn stopped_loops(&self) -> Option<Problem> {
+        let names = Some(self.loops().stopped()).filter(|names| !names.is_empty())?;
+        let summary = format!("a panic has ended background work on {}: {}", self.node(), names.join(", "));
+        let remedy = "restart the node, and report the panic in its log as a bug";
+        Some(Problem::new(code::LOOP_STOPPED, Severity::Warning, summary, remedy).on(self.node()))
     }
 
     fn stale_rules(&self) -> Option<Problem> {

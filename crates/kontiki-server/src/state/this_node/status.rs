@@ -19,7 +19,11 @@ impl ThisNode {
     pub(crate) fn fault(&self) -> Option<String> {
         let log =
             self.log_fault().map(|fault| format!("the raft log is broken, this node neither votes nor acknowledges: {fault}"));
-        log.or_else(|| self.inner.excluded.lock().clone())
+        log.or_else(|| self.inner.excluded.lock().clone()).or_else(|| self.vital_panic())
+    }
+
+    fn vital_panic(&self) -> Option<String> {
+        self.loops().stopped_vital().map(|name| format!("the background loop for {name} has panicked; restart the node"))
     }
 
     /// Like [`ThisNode::fault`], but also reports a hanging disk. The placement driver gives such a node neither leaderships nor
@@ -28,11 +32,15 @@ impl ThisNode {
         self.fault().or_else(|| self.disk_hang().map(|hang| hang.to_string()))
     }
 
-    /// Why a scheduler should restart the node, if it should: its log is broken, its directory is gone, or its disk has
-    /// not answered for a long time.
+    /// Why a scheduler should restart the node, if it should: its log is broken, its directory is gone, its disk has
+    /// not answered for a long time, or a loop that it needs to serve has panicked.
     pub(crate) fn not_live(&self) -> Option<String> {
         let stuck = || self.disk_hang().filter(DiskHang::is_stuck).map(|hang| hang.to_string());
-        self.log_fault().map(|fault| fault.to_string()).or_else(|| self.lost().now_or_never()).or_else(stuck)
+        self.log_fault()
+            .map(|fault| fault.to_string())
+            .or_else(|| self.lost().now_or_never())
+            .or_else(stuck)
+            .or_else(|| self.vital_panic())
     }
 
     /// Whether the engine's files are damaged, or a replica check has stopped one of the node's current replicas.
