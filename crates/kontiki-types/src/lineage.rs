@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::partition::Incarnation;
 
-/// The maximum number of node starts that are remembered. If more occur before the cluster registers one of them, the oldest are
-/// dropped.
+/// The maximum number of node starts that are remembered. If more occur before the node learns that one of them is registered,
+/// those in the middle are forgotten.
 const STARTS_MAX: usize = 1024;
 
 /// The sequence of node startups on one data directory, from the last startup that the cluster has registered to the newest.
@@ -53,8 +53,8 @@ impl Lineage {
             self.before.push(self.newest);
         }
         if self.before.len() >= STARTS_MAX {
-            // The first start is kept, because the cluster has registered it.
-            self.before.remove(1);
+            // If this directory is a copy, the earliest starts show where it has parted from its original.
+            self.before.remove(STARTS_MAX / 2);
         }
         Self { newest: next, ..self }
     }
@@ -69,7 +69,7 @@ impl Lineage {
     /// Returns whether this lineage belongs to an outdated copy of the data directory. `known` is the start that the cluster has
     /// registered for that directory. Returns false if `known` or this lineage's newest start is unknown. Also returns false if
     /// `known` is older than all starts in this lineage, which means that the node that reported `known` has not yet learned of
-    /// the later starts.
+    /// the later starts. And it returns false if `known` may be a forgotten start, so that no number of starts locks a directory.
     pub fn is_older_copy_of(&self, known: Incarnation) -> bool {
         if self.newest.starts == 0 || known.starts == 0 || self.newest.nonce == known.nonce {
             return false;
@@ -78,8 +78,14 @@ impl Lineage {
             // The directory is an older copy if the node on the original directory kept incrementing the count of the registered
             // start after the copy was taken.
             Some(start) => start.starts < known.starts,
-            None => self.starts().next().is_some_and(|oldest| oldest.starts <= known.starts),
+            None => self.starts().next().is_some_and(|oldest| oldest.starts <= known.starts) && !self.has_forgotten(known),
         }
+    }
+
+    /// Returns whether the start with the count of `known` was dropped for lack of room.
+    fn has_forgotten(&self, known: Incarnation) -> bool {
+        let is_full = self.before.len() + 1 >= STARTS_MAX;
+        is_full && self.before.windows(2).any(|pair| pair[0].starts < known.starts && known.starts < pair[1].starts)
     }
 }
 
@@ -130,6 +136,20 @@ mod tests {
             let this = start(this.0, this.1);
             let known = start(known.0, known.1);
             assert_eq!(Lineage::of(this).is_older_copy_of(known), this.is_older_copy_of(known), "{this:?} {known:?}");
+        }
+    }
+
+    #[test]
+    fn no_number_of_starts_makes_a_directory_an_older_copy() {
+        let mut lineage = Lineage::of(start(5, 5));
+        for nonce in 6..3000 {
+            lineage = lineage.next(nonce);
+        }
+        for registered in 1..3000 {
+            assert!(!lineage.is_older_copy_of(start(registered, registered)), "start {registered}");
+        }
+        for of_the_original in [6, 500, 2500, 2999, 4000] {
+            assert!(lineage.is_older_copy_of(start(of_the_original, 0)), "start {of_the_original}");
         }
     }
 

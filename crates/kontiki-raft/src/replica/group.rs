@@ -207,6 +207,11 @@ impl Group {
         self.shared().reader.descriptor()
     }
 
+    /// Returns whether the partition has no other replica, not even a joining one.
+    pub fn is_sole_replica(&self) -> bool {
+        matches!(&self.descriptor().replicas[..], [only] if only.id == self.replica())
+    }
+
     /// The reader of the state machine.
     pub fn reader(&self) -> &MachineReader {
         &self.shared().reader

@@ -5,6 +5,7 @@
 //!   every 20 seconds: STARTS is incremented ── the cluster learns of it from the node's next status
 //!   the cluster has registered this incarnation: LINEAGE is removed
 //!   the cluster knows a newer incarnation: STARTS is reset at once ── every later start of this directory is refused
+//!   a single node's own map has a higher count: STARTS is raised above it
 //!   the cluster has this founding member with another store, and this one is new: a restart joins as a new node
 //! ```
 //!
@@ -56,7 +57,9 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
             () = sleep(POLL_EVERY) => {}
         }
 
-        let known = this.map_copy().current().node(this.node()).map_or(Incarnation::UNKNOWN, |known| known.incarnation);
+        let map = this.map_copy().current();
+        this.adopt_start_if_alone(&map);
+        let known = map.node(this.node()).map_or(Incarnation::UNKNOWN, |known| known.incarnation);
         let due = due(written, known, this.is_older_copy_of(known), written_at.elapsed());
         if !is_registered && known.nonce == written.nonce {
             let of = dir.clone();
@@ -121,6 +124,10 @@ fn due(written: Incarnation, known: Incarnation, is_older: bool, ago: Duration) 
     if is_older {
         return (written != Incarnation::UNKNOWN).then_some(Incarnation::UNKNOWN);
     }
+    // Only a node that has adopted the registered start can be behind it without being an older copy.
+    if written.is_older_copy_of(known) {
+        return Some(Incarnation { starts: known.starts + 1, ..written });
+    }
     let counts = written != Incarnation::UNKNOWN && written == known && ago >= COUNT_EVERY;
     counts.then(|| Incarnation { starts: written.starts + 1, ..written })
 }
@@ -167,6 +174,7 @@ mod tests {
         assert_eq!(due(start(5, 1), Incarnation::UNKNOWN, false, late), None);
         assert_eq!(due(start(6, 2), start(5, 1), false, late), None, "this start is not registered yet");
         assert_eq!(due(start(5, 2), start(5, 1), true, soon), Some(Incarnation::UNKNOWN));
+        assert_eq!(due(start(1, 2), start(5, 1), false, soon), Some(start(6, 2)), "a single node has adopted start 5");
         assert_eq!(due(Incarnation::UNKNOWN, start(5, 1), true, late), None);
     }
 }

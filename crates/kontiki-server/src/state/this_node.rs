@@ -24,7 +24,8 @@ use kontiki_storage::system::access::read_policy;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::partitioning::{Figures, PartitionSettings};
 use kontiki_types::{
-    CallError, ClusterId, ClusterLevel, Descriptor, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, Reject, Version,
+    CallError, ClusterId, ClusterLevel, Descriptor, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, PartitionMap, Reject,
+    Version,
 };
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -76,6 +77,8 @@ struct Inner {
     leave_calls: TaskTracker,
     /// The current value of the incarnation's start counter, which also grows while the node runs.
     counted: AtomicU64,
+    /// A registered start that is this directory's own, although the lineage lacks it.
+    adopted_start: OnceLock<Incarnation>,
     /// Set when the data directory has been deleted, moved or replaced.
     lost: CancellationToken,
     /// Whether a restart recovers from the loss of the data directory, by joining as a new node.
@@ -174,6 +177,7 @@ impl ThisNode {
             loops,
             broken: Mutex::default(),
             counted: AtomicU64::new(starts),
+            adopted_start: OnceLock::new(),
             excluded: Mutex::default(),
             refused: CancellationToken::new(),
             leave_calls: TaskTracker::new(),
@@ -333,12 +337,23 @@ impl ThisNode {
 
     /// Whether this data directory is an older copy of the directory that the cluster has registered with incarnation `known`.
     pub(crate) fn is_older_copy_of(&self, known: Incarnation) -> bool {
-        self.inner.parts.lineage.is_older_copy_of(known)
+        self.inner.adopted_start.get() != Some(&known) && self.inner.parts.lineage.is_older_copy_of(known)
     }
 
-    /// Returns the earlier starts that led to this incarnation, if the cluster level allows reporting them.
+    /// Accepts the registered start as an earlier start of this directory, if this node is the only member and the only replica
+    /// of the system partition. The record is then part of the same directory, which cannot be older than itself.
+    pub(crate) fn adopt_start_if_alone(&self, map: &PartitionMap) {
+        let Some(known) = map.node(self.node()).filter(|known| self.is_older_copy_of(known.incarnation)) else { return };
+        let is_sole_replica = self.replica(PartitionId::SYSTEM).is_some_and(|system| system.is_sole_replica());
+        if is_sole_replica && self.is_sole_node(map) {
+            self.inner.adopted_start.get_or_init(|| known.incarnation);
+        }
+    }
+
+    /// Returns the earlier starts that led to this incarnation, if the cluster level allows reporting them. A node that has adopted
+    /// a start reports none, so this incarnation is registered once the watchdog has raised its count above that start's.
     fn earlier_starts(&self) -> Vec<Incarnation> {
-        if !self.level().allows(Level::STATED) {
+        if !self.level().allows(Level::STATED) || self.inner.adopted_start.get().is_some() {
             return Vec::new();
         }
         let newest = self.incarnation().nonce;

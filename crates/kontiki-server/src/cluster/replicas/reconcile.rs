@@ -189,6 +189,7 @@ fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
         return;
     }
     let Some(known) = map.node(this.node()) else { return };
+    this.adopt_start_if_alone(map);
     let has_left_by_itself = known.state == NodeState::Gone && !this.leave_calls().is_empty();
     if let Some(why) = not_as_known(this, known) {
         this.note_rejected(why);

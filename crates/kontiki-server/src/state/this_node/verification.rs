@@ -59,7 +59,7 @@ impl ThisNode {
         Some(if self.is_sole_node(map) { &self.inner.parts.addr } else { &listed.addr })
     }
 
-    fn is_sole_node(&self, map: &PartitionMap) -> bool {
+    pub(super) fn is_sole_node(&self, map: &PartitionMap) -> bool {
         map.nodes.iter().all(|node| node.id == self.node() || node.state == NodeState::Gone)
     }
 
