@@ -19,8 +19,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// deletion may make the disk discard 64 MiB, and a busy log can reuse the remaining ones in the meantime.
 const SURPLUS_PAUSE: Duration = Duration::from_secs(2);
 
-/// Up to this many spare segments are kept while the log takes or returns one within the given time. An idle group pins the log
-/// until it has half of its size limit, so a busy log frees that many at once, and would have to fill new ones with zeros.
+/// Up to this many spare segments are kept while the log takes or returns one within the given time. A log that many groups
+/// fill is trimmed at half of its size limit. It frees that many at once, and would have to fill new ones with zeros.
 const REUSED_SPARES_MAX: usize = 8;
 const REUSED_WITHIN: Duration = Duration::from_secs(30);
 

@@ -119,6 +119,13 @@ impl LogQueue {
         result.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
+    /// Removes the segments that hold no live entry once the requests queued so far are durable.
+    pub(crate) async fn shrink(&self) -> Result<(), Fault> {
+        let (done, result) = oneshot::channel();
+        self.push(Vec::new(), Completion::Shrink(done)).await?;
+        result.await.unwrap_or_else(|_| Err(self.stopped()))
+    }
+
     /// Waits until all requests up to the sequence number `ticket` are durable.
     pub(crate) async fn wait_durable(&self, ticket: u64) -> Result<(), Fault> {
         let mut progress = self.progress.clone();

@@ -38,6 +38,8 @@ pub(crate) enum Completion {
     Ignore,
     /// Resume the log after a transient fault.
     Resume(oneshot::Sender<Result<(), Fault>>),
+    /// Remove the segments that hold no live entry.
+    Shrink(oneshot::Sender<Result<(), Fault>>),
 }
 
 /// A batch that has been written and is waiting for its fsync.
@@ -149,10 +151,17 @@ impl LogWriter {
                 // Resuming here is safe: the other requests of this batch either came earlier or belong to replicas that have
                 // stopped.
                 Completion::Resume(done) => drop(done.send(self.resume())),
+                Completion::Shrink(done) => drop(done.send(result.clone().and_then(|()| self.shrink()))),
                 completion => completion.fire(&result),
             }
         }
         self.ask_for_spare();
+    }
+
+    /// If this poisons the log, the next write reports it.
+    fn shrink(&mut self) -> Result<(), Fault> {
+        let _under_way = self.turns.begin();
+        self.log.shrink()
     }
 
     fn resume(&self) -> Result<(), Fault> {
@@ -195,7 +204,7 @@ impl Completion {
     fn fire(self, result: &Result<(), Fault>) {
         match self {
             Self::Append(flushed) => flushed.io_completed(result.clone().map_err(io::Error::from)),
-            Self::Wait(done) | Self::Resume(done) => {
+            Self::Wait(done) | Self::Resume(done) | Self::Shrink(done) => {
                 let _ = done.send(result.clone());
             }
             Self::Ignore => {}

@@ -48,6 +48,13 @@ impl Trimmer {
         raft.trigger().purge_log(last).await.map_err(|fatal| self.shared.stopped(&fatal))
     }
 
+    /// Waits until the purge of the entries before `next` is queued for the log. openraft carries it out in the background.
+    pub(crate) async fn until_forgotten(&self, next: u64) -> Result<(), CallError> {
+        let waiting = self.shared.raft.wait(Some(TRIM_TIMEOUT));
+        let purged = waiting.metrics(|metrics| metrics.purged.is_some_and(|last| last.index + 1 >= next), "a purge").await;
+        purged.map(drop).map_err(|_| CallError::unavailable(format!("the log of {} is not purged yet", self.shared.partition)))
+    }
+
     /// Ensures that at least the log's first entry is purged.
     pub(super) async fn ensure_trimmed(&self) -> Result<(), CallError> {
         let purged = |metrics: &RaftMetrics<TypeConfig>| metrics.purged.is_some();

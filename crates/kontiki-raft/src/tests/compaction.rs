@@ -182,6 +182,39 @@ async fn an_idle_group_does_not_keep_the_log_from_being_recycled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_group_is_trimmed_with_a_busy_one_unless_a_replica_is_absent() {
+    let retention = LogRetention { bytes_per_group: 1 << 20, every_ms: 5, ..LogRetention::default() };
+    let cluster = Cluster::start_with(3, retention).await;
+    let groups = cluster.groups(0);
+    let idle = PartitionId(2);
+    cluster.write("idle", "v").await;
+
+    let busy = Descriptor { id: PartitionId(3), range: KeyRange::namespace(NamespaceId(9)), ..descriptor_on(1) };
+    let busy = groups.create(busy).await.expect("creates");
+    busy.initialize().await.expect("initialises");
+    tokio::time::timeout(WAIT, busy.leadership().wait_for(Option::is_some)).await.expect("in time").expect("runs");
+    let mut large = put("k", "v", None);
+    large.ops = vec![Op::Put { key: key::internal(NamespaceId(9), b"k"), value: vec![0; 200_000].into() }];
+    let oldest_segment = |partition| groups.log_reader().footprint(partition).map(|kept| kept.segment);
+
+    groups.note_peer_disks(&[(NodeId(2), 1), (NodeId(3), 0)]);
+    eventually("the busy group has left the first segments", async || {
+        busy.write(large.clone()).await.expect("writes");
+        oldest_segment(busy.partition()) > Some(2)
+    })
+    .await;
+    assert_eq!(oldest_segment(idle), Some(1), "n3 may lack these entries");
+
+    groups.note_peer_disks(&[(NodeId(2), 1), (NodeId(3), 1)]);
+    eventually("the idle group has left them too", async || {
+        busy.write(large.clone()).await.expect("writes");
+        assert!(groups.log_stats().size_bytes < 100 << 20, "the log is far from its size limit");
+        oldest_segment(idle) != Some(1)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_replicas_of_a_child_vote_for_its_first_without_any_message() {
     let cluster = Cluster::start_patient().await;
     let leader = cluster.leader().await;

@@ -12,10 +12,10 @@
 //! **Invariant:** an entry is purged only if it is both applied and flushed here (`purged <= durable <= applied`), so a
 //! restart can replay from the log whatever the engine has lost.
 //!
-//! **Invariant:** an idle group does not prevent the node's log segments from being recycled. Its entries are trimmed when
-//! their segment is among the oldest of a log that is growing too large.
+//! **Invariant:** an idle group does not prevent the node's log segments from being recycled. Its entries are trimmed when a
+//! busy group gives up their segment, or when that segment is among the oldest of a log that is growing too large.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ use crate::log::exec::discard;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
 use crate::upkeep::ages::Ages;
-use crate::upkeep::catch_up::{CatchUp, Holds, Trim};
+use crate::upkeep::catch_up::{CatchUp, Trim};
 
 /// A log that exceeds a limit is trimmed to that limit divided by this number.
 const KEEP_FRACTION: u64 = 4;
@@ -65,7 +65,7 @@ impl Pressure {
 struct Kept {
     group: Group,
     footprint: Footprint,
-    /// The entries before this index are older than the retention's age limit.
+    /// The entries before this index are older than the retention's age limit, or in segments that should be recycled.
     old: u64,
 }
 
@@ -90,22 +90,31 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 }
 
 async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
-    let retention = &groups.fit_log().await;
+    let mut retention = groups.fit_log().await;
     let look = |group: Group| {
         let footprint = groups.log_reader().footprint(group.partition())?;
         let next = footprint.first + footprint.entries;
         let old = ages.older_than(group.partition(), next, Instant::now(), Duration::from_millis(retention.age_ms));
         Some(Kept { group, footprint, old })
     };
-    let logs: Vec<Kept> = groups.all().into_iter().filter_map(look).collect();
-    let mut trims = plan(groups, &logs, retention, &BTreeMap::new());
-    let holds = catch_up.holds(groups, retention, &trims).await;
+    let mut logs: Vec<Kept> = groups.all().into_iter().filter_map(look).collect();
+    let mut floors = BTreeMap::new();
+    let mut trims = plan(groups, &logs, &retention, &floors);
+    let holds = catch_up.holds(groups, &retention, &trims).await;
     groups.laggards().lock().raised_bytes = holds.as_ref().map(|holds| holds.node_bytes);
 
-    if let Some(Holds { floors, node_bytes }) = holds {
+    if let Some(holds) = holds {
         // Plan again with the raised size limit, so that the segments kept for one group do not make all other groups trim at
         // every check.
-        trims = plan(groups, &logs, &LogRetention { node_bytes, ..retention.clone() }, &floors);
+        retention.node_bytes = holds.node_bytes;
+        floors = holds.floors;
+        trims = plan(groups, &logs, &retention, &floors);
+    }
+
+    // The flush for a busy group serves the others too.
+    if let Some(segment) = oldest_of_busy(groups, &logs, &retention, &trims) {
+        give_up_before(groups, &mut logs, segment);
+        trims = plan(groups, &logs, &retention, &floors);
     }
     drop(logs);
     ages.keep_only(groups);
@@ -120,6 +129,50 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
         match trimmed {
             Ok(()) => groups.note_trim(),
             Err(error) => tracing::warn!(%error, "a log was not trimmed; it is tried again"),
+        }
+    }
+}
+
+/// Trims all logs to their ends, and removes the segments that this frees. Use it only if no other replica needs the entries.
+pub(super) async fn trim_all(groups: &Groups) -> Result<(), CallError> {
+    let look = |group: Group| {
+        let footprint = groups.log_reader().footprint(group.partition())?;
+        Some(Kept { group, footprint, old: footprint.first + footprint.entries })
+    };
+    let logs: Vec<Kept> = groups.all().into_iter().filter_map(look).collect();
+    let trims = plan(groups, &logs, &groups.config().retention, &BTreeMap::new());
+    let ends: Vec<_> = trims.iter().map(|trim| (trim.group.clone(), trim.upto)).collect();
+
+    for trimmed in trim(groups, trims).await {
+        trimmed?;
+        groups.note_trim();
+    }
+    for (group, upto) in ends {
+        group.trimmer().until_forgotten(upto).await?;
+    }
+    Ok(groups.log_queue().shrink().await?)
+}
+
+/// Returns the oldest segment that the groups which are trimmed for their own size still need, if there are such groups.
+fn oldest_of_busy(groups: &Groups, logs: &[Kept], retention: &LogRetention, trims: &[Trim]) -> Option<u64> {
+    let log = groups.log_reader();
+    let (_, newest) = log.segment_range()?;
+    let is_busy =
+        |kept: &&Kept| kept.footprint.bytes > retention.bytes_per_group || kept.footprint.entries > retention.entries_per_group;
+    let busy: BTreeSet<_> = logs.iter().filter(is_busy).map(|kept| kept.group.partition()).collect();
+
+    let of_busy = trims.iter().filter(|trim| busy.contains(&trim.group.partition()));
+    of_busy.map(|trim| log.segment_of(trim.group.partition(), trim.upto).unwrap_or(newest)).min()
+}
+
+/// Marks the entries in the segments before `segment` as old. A group with an absent replica keeps them, because that replica
+/// would otherwise need a snapshot of a partition that has hardly changed.
+fn give_up_before(groups: &Groups, logs: &mut [Kept], segment: u64) {
+    let absent = groups.laggards().lock().absent.clone();
+    for Kept { group, old, .. } in logs {
+        if group.descriptor().replicas.iter().all(|replica| !absent.contains(&replica.node)) {
+            let first = groups.log_reader().first_index_from(group.partition(), segment);
+            *old = first.unwrap_or_default().max(*old);
         }
     }
 }

@@ -74,7 +74,12 @@ impl Compactor {
 
         let share = self.parts.len().div_ceil(rounds_per_pass.max(1)).max(PARTS_PER_ROUND_MIN);
         let mut due: Vec<_> = self.parts.values_mut().filter(|(_, samples)| *samples > 0).collect();
-        let passed = due.partition_point(|(candidate, _)| candidate.part.from < self.resume);
+        let passed = if self.resume.is_empty() {
+            // Each process begins at another part, or processes that end early would never reach the last ones.
+            groups.wall_ms().checked_rem(due.len() as u64).unwrap_or_default() as usize
+        } else {
+            due.partition_point(|(candidate, _)| candidate.part.from < self.resume)
+        };
         due.rotate_left(passed);
         due.truncate(if groups.is_disk_full() { usize::MAX } else { share });
 

@@ -76,6 +76,19 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     }
 }
 
+/// Runs a round now, if a horizon lags by more than the interval between rounds. The horizons are stored, so they show when a round
+/// is due even if no process lives long enough for its first one.
+pub(super) async fn run_if_overdue(groups: &Groups) {
+    let interval = round(&groups.config().history);
+    let lag = |group: &Group| Duration::from_millis(retention_limit(groups).ms().saturating_sub(group.reader().horizon().ms()));
+
+    let mut reclaimer = Reclaimer::default();
+    let due = reclaimer.due_horizons(groups).await;
+    if due.iter().any(|(_, group)| lag(group) >= interval) {
+        reclaimer.advance_and_reclaim(groups, due).await;
+    }
+}
+
 /// The state that is carried from one round to the next.
 #[derive(Default)]
 struct Reclaimer {
@@ -86,6 +99,12 @@ struct Reclaimer {
 
 impl Reclaimer {
     async fn round(&mut self, groups: &Groups) {
+        let due = self.due_horizons(groups).await;
+        self.advance_and_reclaim(groups, due).await;
+    }
+
+    /// Returns the groups whose horizons should advance, each after its next horizon.
+    async fn due_horizons(&mut self, groups: &Groups) -> Vec<(Version, Group)> {
         let mut due = Vec::new();
         for group in groups.all() {
             if let Some(target) = self.due(groups, &group)
@@ -94,6 +113,10 @@ impl Reclaimer {
                 due.push((target, group));
             }
         }
+        due
+    }
+
+    async fn advance_and_reclaim(&mut self, groups: &Groups, due: Vec<(Version, Group)>) {
         // Advance all horizons concurrently and with a timeout, because a leader that has lost its majority never finishes
         // and must not delay the other partitions.
         let moved = join_all(due.iter().map(|(target, group)| advance(group, *target)));

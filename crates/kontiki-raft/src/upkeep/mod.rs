@@ -11,6 +11,7 @@ mod file_deletion;
 mod garbage;
 mod heartbeat;
 mod history;
+mod overdue;
 mod tombstones;
 
 use std::sync::Arc;

@@ -51,7 +51,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 }
 
 /// Compacts one range, if any is due.
-async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
+pub(super) async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     let horizons = groups.engine().horizons();
 
     // Look for more tombstone ranges only while none is due for compaction, so that newly found ranges do not displace waiting

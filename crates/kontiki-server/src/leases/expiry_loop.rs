@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use kontiki_raft::Group;
 use kontiki_types::lease::LeaseRef;
@@ -16,7 +17,7 @@ use crate::state::this_node::ThisNode;
 const TICK_EVERY: Duration = Duration::from_millis(100);
 /// The number of ticks between checks of remote leases, which have keys in this partition but are stored in another.
 const REMOTES_EVERY: u64 = 10;
-/// The lease clock is recorded in the log at least this often while any deadline is pending, in ms. If all nodes stop, the
+/// The lease clock is recorded in the log at least this often while any deadline is pending, in ms. If all nodes crash, the
 /// clock falls back by at most this much.
 const RECORD_EVERY_MS: u64 = 60_000;
 /// The interval for recording the lease clock, in ms, while a deadline is less than `RECORD_EVERY_MS` away.
@@ -65,6 +66,18 @@ pub(crate) async fn run(this: ThisNode) {
                 this.metrics().leases().leases.set(counts.values().sum::<usize>() as i64);
             }
             Some(done) = running.next() => drop(busy.remove(&done)),
+        }
+    }
+}
+
+/// Records the lease clocks, and removes what has expired, after the loop has ended. A leader with followers records its clock
+/// when it hands over.
+pub(crate) async fn finish(this: &ThisNode) {
+    let mut groups = this.replicas();
+    groups.retain(|group| group.reader().has_ends() && group.is_sole_replica());
+    for finished in join_all(groups.iter().map(|group| jobs::finish(this, group))).await {
+        if let Err(error) = finished {
+            tracing::debug!(%error, "the lease clock is not recorded, so leases and TTLs last longer");
         }
     }
 }

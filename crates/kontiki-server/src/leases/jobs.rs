@@ -21,6 +21,8 @@ const PRELOAD_AHEAD_MS: u64 = 70_000;
 /// A write that was being applied when `preload` started is expected to be in the engine after this long. If it takes longer, its
 /// keys wait for the next `preload`.
 const APPLIED_WITHIN: Duration = Duration::from_millis(100);
+/// A stop searches for expired keys whenever the lease clock has passed a multiple of this time, in ms.
+const SEARCH_EVERY_MS: u64 = 1000;
 /// The pause before a follower compares its lease clock with the leader's again.
 const COMPARE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -165,10 +167,34 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
 /// Loads into memory the keys whose TTL expires soon.
 pub(super) async fn preload(this: &ThisNode, group: &Group) -> Result<(), CallError> {
     let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
+    group.reader().ends().lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
+    sleep(APPLIED_WITHIN).await;
+    walk(this, group).await
+}
+
+/// Records the lease clock of a partition that takes no more writes, and removes what has expired.
+pub(super) async fn finish(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+    let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
+    let expiry = group.reader().ends();
+    let recorded_ms = expiry.lock().led_ms();
+    if !expiry.lock().has_deadlines() || now_ms <= recorded_ms {
+        return Ok(());
+    }
+    record(group).await?;
+
+    // The first search of a process reads all deadlines, so a series of short runs shares one.
+    let is_search_due = now_ms / SEARCH_EVERY_MS > recorded_ms / SEARCH_EVERY_MS || !expiry.lock().has_deadlines();
+    if is_search_due && expiry.lock().needs_walk(u64::MAX) {
+        expiry.lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
+        walk(this, group).await?;
+    }
+    expire(this, group).await
+}
+
+/// Reads the deadlines that the set of keys that expire soon may lack.
+async fn walk(this: &ThisNode, group: &Group) -> Result<(), CallError> {
     let expiry = group.reader().ends();
     let mut from = Some(Bytes::new());
-    expiry.lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
-    sleep(APPLIED_WITHIN).await;
     while let Some(key) = from {
         let reader = group.reader().clone();
         let page = this.blocking(move || reader.walk_timed(&key)).await.map_err(CallError::from).and_then(|page| page);

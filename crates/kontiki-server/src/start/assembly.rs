@@ -26,6 +26,7 @@ use crate::start::loops::{AuditRows, Clients, Links, Loops};
 use crate::start::running::{Ground, Running};
 use crate::start::site::{BuilderOptions, Member, Ports, Settings};
 use crate::start::sockets::{Sockets, acceptor};
+use crate::start::upkeep;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
@@ -88,6 +89,7 @@ pub(super) async fn assemble(
         futures::future::OptionFuture::from(node.abandon()).await;
         return Err(error);
     }
+    upkeep::after_start(this).await;
     tracing::info!(node = %this.node(), cluster = %this.identity().cluster, addr = %node.addr, "the node has started");
     Ok(node)
 }

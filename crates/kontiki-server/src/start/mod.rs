@@ -14,4 +14,5 @@ pub(crate) mod node;
 pub(crate) mod running;
 mod site;
 mod sockets;
+mod upkeep;
 pub(crate) mod watchdog;

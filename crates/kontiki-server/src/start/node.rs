@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   start: threads ─> options ─> sockets ─> directory, identity ─> engine, log, groups ─> loops ─> services
-//!   stop:  not ready ─> hand leaderships over ─> loops, services ─> connections cut ─> groups ─> directory unlocked ─> threads
+//!   stop:  not ready ─> hand leaderships over ─> loops, services ─> upkeep ─> connections cut ─> groups ─> directory ─> threads
 //! ```
 //!
 //! Nothing here terminates the host process. Every failure is an error of [`Node::start`] or a fault in [`Node::status`].
@@ -131,7 +131,8 @@ impl Node {
     }
 
     /// Stops the node gracefully. It transfers its leaderships to nodes that can take them immediately, refuses new
-    /// requests, briefly lets running ones finish, and releases the data directory.
+    /// requests, briefly lets running ones finish, and releases the data directory. A single node first records the time that
+    /// its TTLs have run, and spends up to two seconds on overdue upkeep, such as removing old versions.
     ///
     /// Usually takes well under two seconds, and under fifteen if the disk hangs. In that case the directory is
     /// released once the disk responds. Idempotent, and runs to completion even if the caller stops waiting.

@@ -27,8 +27,8 @@ use crate::base::counted_exec::CountedExec;
 use crate::base::env::DataDir;
 use crate::base::volume;
 use crate::directory::identity::Identity;
-use crate::start::ending;
 use crate::start::site::Settings;
+use crate::start::{ending, upkeep};
 use crate::state::map::MapCopy;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
@@ -289,6 +289,7 @@ impl Running {
             // Do not flush if the data directory was deleted, moved or replaced. Another directory with the same file names may
             // have taken its place.
             if !self.this.is_lost() {
+                upkeep::before_stop(&self.this).await;
                 let _ = timeout(FLUSH_TIMEOUT, self.ground.groups.flush()).await;
             }
             self.end().await;

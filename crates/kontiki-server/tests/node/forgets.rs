@@ -79,7 +79,7 @@ async fn all_is_there(client: &Client) {
 }
 
 /// Returns the total size of the storage engine's table files.
-fn tables(data_dir: &Path) -> u64 {
+pub(crate) fn tables(data_dir: &Path) -> u64 {
     let mut bytes = 0;
     let mut folders = vec![data_dir.to_owned()];
     while let Some(folder) = folders.pop() {

@@ -30,6 +30,7 @@ mod paused;
 mod queue;
 mod quotas;
 mod removal;
+mod short_runs;
 mod slow;
 mod split_keys;
 mod three;

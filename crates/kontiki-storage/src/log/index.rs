@@ -145,6 +145,11 @@ impl GroupIndex {
         self.next() - fits.count() as u64
     }
 
+    /// Returns the log index of the first entry in `segment` or a later one, or the next index if there is none.
+    pub(crate) fn first_index_from(&self, segment: u64) -> u64 {
+        self.base() + self.entries.partition_point(|location| location.segment < segment) as u64
+    }
+
     /// Returns the locations of the entries in `[from, to)`, in order.
     pub(crate) fn locations(&self, from: u64, to: u64) -> impl Iterator<Item = (u64, Location)> {
         let base = self.base();

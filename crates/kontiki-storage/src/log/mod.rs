@@ -174,7 +174,7 @@ impl Log {
         let groups = index.groups.iter().map(|(group, found)| (*group, found.recovered()));
         let recovered = Recovered { groups: groups.collect(), torn };
         let shared = Shared::default();
-        *shared.state.write() = reader::State { index, segments };
+        *shared.state.write() = reader::State { index, segments, tail };
         let log = Self {
             shared: Arc::new(shared),
             store,
@@ -222,6 +222,18 @@ impl Log {
             return Err(self.end(fault));
         }
         Ok(())
+    }
+
+    /// Starts a new segment, and removes all files that hold no live entry, so that the next recovery need not read them.
+    pub fn shrink(&mut self) -> Result<(), Fault> {
+        self.check_alive()?;
+        // A spare file would take a whole segment's space, whereas a new file is sparse.
+        self.spares.remove_all()?;
+        match self.roll(0) {
+            Ok(()) => self.spares.remove_all(),
+            Err(Failure::Before(fault)) => Err(fault),
+            Err(Failure::Midway(fault)) => Err(self.end(fault)),
+        }
     }
 
     /// Makes all writes durable. A failure poisons the log.
@@ -309,6 +321,7 @@ impl Log {
 
         let mut at = offset + frame::FRAME_HEADER_BYTES as u64;
         let mut state = self.shared.state.write();
+        state.tail = self.tail;
         for record in records {
             let view = record.view();
             let location = recovery::location(self.active.id, at, view);
@@ -375,6 +388,7 @@ impl Log {
         let retired = {
             let mut state = self.shared.state.write();
             state.segments.insert(id, active);
+            state.tail = tail;
             let keep = state.segments.split_off(&oldest);
             std::mem::replace(&mut state.segments, keep)
         };

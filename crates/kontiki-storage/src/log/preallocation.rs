@@ -109,8 +109,14 @@ impl Preallocation {
 
     /// Limits the size of new segments, and removes the spare files, which have the former size. Blocks.
     pub fn limit_segments(&self, bytes_max: u64) -> Result<(), Fault> {
+        self.state.lock().segment_bytes = self.usual_bytes.min(bytes_max);
+        self.remove_all()
+    }
+
+    /// Removes the spare files, except one that another thread is writing. The next is prepared as the log grows. Blocks.
+    pub(crate) fn remove_all(&self) -> Result<(), Fault> {
         let mut state = self.state.lock();
-        state.segment_bytes = self.usual_bytes.min(bytes_max);
+        state.due = 0;
         let mut obsolete = std::mem::take(&mut state.ready);
         if let Preparing::Begun { spare, .. } = state.preparing {
             obsolete.push(spare);

@@ -33,6 +33,8 @@ pub(crate) struct State {
     pub(crate) index: Index,
     /// The open segments, by id.
     pub(crate) segments: BTreeMap<u64, Arc<Segment>>,
+    /// The bytes written to the newest segment.
+    pub(crate) tail: u64,
 }
 
 /// The space that a group occupies in the log.
@@ -140,6 +142,24 @@ impl LogReader {
     /// Returns the lowest log index such that the group's entries from there on total at most `bytes_max` bytes.
     pub fn tail_start(&self, group: PartitionId, bytes_max: u64) -> Option<u64> {
         Some(self.shared.state.read().index.groups.get(&group)?.tail_start(bytes_max))
+    }
+
+    /// Returns the segment of a group's first live entry at or after `index`, if there is one.
+    pub fn segment_of(&self, group: PartitionId, index: u64) -> Option<u64> {
+        let state = self.shared.state.read();
+        let (_, location) = state.index.groups.get(&group)?.locations(index, u64::MAX).next()?;
+        Some(location.segment)
+    }
+
+    /// Returns the index before which a group must be purged, so that it has no entry in the segments before `segment`.
+    pub fn first_index_from(&self, group: PartitionId, segment: u64) -> Option<u64> {
+        Some(self.shared.state.read().index.groups.get(&group)?.first_index_from(segment))
+    }
+
+    /// Returns how many bytes of frames, at most, the next recovery would read. Purged entries count too.
+    pub fn recovery_bytes(&self) -> u64 {
+        let state = self.shared.state.read();
+        state.tail + state.segments.values().rev().skip(1).map(|sealed| sealed.size).sum::<u64>()
     }
 
     /// Returns the ids of the oldest and the newest segment, or `None` if there is none.

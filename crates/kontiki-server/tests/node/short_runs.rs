@@ -1,0 +1,158 @@
+//! A store whose processes end before the timers of their loops fire.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_client::{Client, WriteBatch};
+use kontiki_server::env::Env;
+use kontiki_server::{HistoryOptions, LogOptions, Node, NodeOptions};
+use kontiki_types::{PartitionId, ReadLevel};
+use tokio::time::sleep;
+
+use crate::forgets::{tables, value};
+use crate::{PATIENCE, eventually, start_registered, start_when_free, stop};
+
+const HOUR_MS: u64 = 3_600_000;
+const SEGMENT_BYTES: u64 = 256 * 1024;
+
+fn options(root: &Path) -> NodeOptions {
+    NodeOptions {
+        data_dir: root.join("node"),
+        history: HistoryOptions { reclaim_bytes_min: 64 * 1024, ..HistoryOptions::default() },
+        log: LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() },
+        ..NodeOptions::default()
+    }
+}
+
+/// Starts a node whose wall clock is so many hours ahead.
+async fn start_later(options: &NodeOptions, hours: u64) -> Node {
+    let mut env = Env::production();
+    let wall_ms = env.wall_ms.clone();
+    env.wall_ms = Arc::new(move || wall_ms() + hours * HOUR_MS);
+    Node::start_in(env, options.clone()).await.expect("starts")
+}
+
+fn client(node: &Node) -> Client {
+    node.client().with_timeout(PATIENCE)
+}
+
+/// Writes 16 KiB to the same key so many times.
+async fn overwrite(node: &Node, times: u64) {
+    for round in 0..times {
+        client(node).put("state", value(0, round)).await.expect("written");
+    }
+}
+
+/// Returns the names of the log's segments.
+fn segments(options: &NodeOptions) -> Vec<String> {
+    let entries = std::fs::read_dir(options.data_dir.join("log")).expect("a log");
+    let names = entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
+    names.filter(|name| name.contains("segment")).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_node_whose_start_count_was_reset_serves_and_registers_a_higher_one() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = [options(root.path())];
+    stop(start_registered(&options).await).await;
+    let nodes = start_registered(&options).await;
+    client(&nodes[0]).put("key", "value").await.expect("written");
+    let registered = nodes[0].status().node.incarnation;
+    stop(nodes).await;
+
+    // A directory without this file counts from zero, like one that has been rejected.
+    std::fs::remove_file(options[0].data_dir.join("STARTS")).expect("removed");
+    for _ in 0..2 {
+        let nodes = start_registered(&options).await;
+        assert!(nodes[0].held_map().nodes[0].incarnation.starts > registered.starts);
+        assert_eq!(client(&nodes[0]).get("key").await.expect("read").expect("there").value, "value");
+        stop(nodes).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stop_removes_the_versions_that_are_overdue_and_keeps_the_others() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = options(root.path());
+    let node = start_later(&options, 0).await;
+    overwrite(&node, 32).await;
+    node.stop().await;
+    assert!(tables(root.path()) > 500_000, "the retention has not passed");
+
+    let node = start_later(&options, 2).await;
+    let recent = client(&node).put("other", "first").await.expect("written");
+    client(&node).put("other", "second").await.expect("written");
+    node.stop().await;
+    assert!(tables(root.path()) < 100_000, "{} bytes", tables(root.path()));
+
+    let node = start_later(&options, 2).await;
+    let kept = client(&node).get_with("other", ReadLevel::Snapshot(recent)).await.expect("within the retention");
+    assert_eq!(kept.value.expect("there").value, "first");
+    assert_eq!(client(&node).get("state").await.expect("read").expect("there").value, value(0, 31));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stop_leaves_one_segment_and_trims_no_short_log() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = options(root.path());
+    let node = start_when_free(&options).await;
+    overwrite(&node, 64).await;
+    node.stop().await;
+    assert_eq!(segments(&options).len(), 1, "{:?}", segments(&options));
+
+    let node = start_when_free(&options).await;
+    assert_eq!(client(&node).get("state").await.expect("read").expect("there").value, value(0, 63));
+    let before = segments(&options);
+    node.stop().await;
+    assert_eq!(segments(&options), before, "nothing was due");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_trims_the_long_log_of_a_node_that_was_not_stopped() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = options(root.path());
+    let node = start_when_free(&options).await;
+    overwrite(&node, 64).await;
+    drop(node);
+
+    // The loops run meanwhile, and an entry of theirs may keep one more segment.
+    let node = start_when_free(&options).await;
+    assert!(segments(&options).len() <= 2, "{:?}", segments(&options));
+    assert_eq!(client(&node).get("state").await.expect("read").expect("there").value, value(0, 63));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stop_records_the_lease_clock() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = options(root.path());
+    let node = start_when_free(&options).await;
+    client(&node).write(WriteBatch::new().put_for(Duration::from_secs(600), "token", "secret")).await.expect("written");
+    let group = |node: &Node| node.groups().expect("it runs").get(PartitionId(2)).expect("open");
+    eventually("the lease clock has run", async || group(&node).turn_led_time() >= Some(300)).await;
+    node.stop().await;
+
+    let node = start_when_free(&options).await;
+    assert!(group(&node).reader().ends().lock().led_ms() >= 300);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_expires_in_runs_that_are_shorter_than_a_tick_of_the_expiry_loop() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = options(root.path());
+    let node = start_when_free(&options).await;
+    client(&node).write(WriteBatch::new().put_for(Duration::from_millis(500), "token", "secret")).await.expect("written");
+    node.stop().await;
+
+    eventually("the key has expired", async || {
+        let node = start_when_free(&options).await;
+        let row = client(&node).get("token").await.expect("read");
+        sleep(Duration::from_millis(40)).await;
+        node.stop().await;
+        row.is_none()
+    })
+    .await;
+}
