@@ -216,6 +216,11 @@ impl<'a> Rebuild<'a> {
 
     async fn prepare(&self, above: Version) -> Result<(), Error> {
         self.node.ready(NODE_TIMEOUT).await?;
+        // The old cluster's versions are far ahead of this machine's clock if either clock has been wrong.
+        for group in self.node.groups().iter().flat_map(|groups| groups.all()) {
+            group.note_reached(above);
+        }
+
         let map = self.client.refresh_map().await?;
         for partition in &map.partitions {
             if partition.id == PartitionId::SYSTEM {

@@ -1,13 +1,17 @@
 //! A restore removes only its own files, and reports anything that it leaves behind.
 
 use std::fs;
+use std::sync::Arc;
 
+use kontiki::env::Env;
+use kontiki::{Node, NodeOptions};
 use kontiki_client::Client;
 use kontiki_tests::processes::{DEADLINE, Server};
+use kontiki_tests::program;
 use kontiki_types::Level;
 
 use super::chains::{run, start};
-use super::{STORAGE, crc32, json};
+use super::{STORAGE, crc32, json, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_restore_removes_only_what_the_first_has_left() {
@@ -49,6 +53,25 @@ async fn a_restored_or_recovered_node_starts_with_the_level_max_that_it_was_buil
         assert_eq!(client.map().level, Level(10));
         server.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_whose_versions_are_a_year_ahead_is_restored_above_them() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let at = |name: &str| text(&folder.path().join(name));
+    let mut env = Env::production();
+    let wall_ms = env.wall_ms.clone();
+    env.wall_ms = Arc::new(move || wall_ms() + 365 * 24 * 3_600_000);
+    let node = Node::start_in(env, NodeOptions { data_dir: at("old").into(), ..NodeOptions::default() }).await.expect("starts");
+    let ahead = node.client().with_timeout(DEADLINE).put("key", "value").await.expect("put");
+    program::run_at(&[node.addr().to_owned()], &["backup", "--to", &at("full")]).await.expect_ok();
+    node.stop().await;
+
+    program::run(["restore", "--from", &at("full"), "--data", &at("new")]).await.expect_ok();
+    let node = Node::open(at("new")).await.expect("starts");
+    let row = node.client().with_timeout(DEADLINE).get("key").await.expect("get").expect("there");
+    assert!(row.value == "value" && row.version > ahead, "{row:?}");
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

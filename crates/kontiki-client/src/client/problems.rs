@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_types::access::{EXPIRY_WARNING_MS, relative_time};
 use kontiki_types::check::Finding;
+use kontiki_types::limits::RETENTION_MS;
 use kontiki_types::problem::Severity::{Critical, Note, Warning};
 use kontiki_types::problem::{Problem, code};
 use kontiki_types::{Error, NodeState, PartitionId};
@@ -23,6 +24,8 @@ const ELECTIONS_MIN: usize = 3;
 const CALM_AFTER_MS: u64 = 60_000;
 /// Clocks that differ by more than this are not synchronised.
 const CLOCK_OFFSET_MS_MAX: u64 = 5000;
+/// Versions that are further ahead of the clocks than this delay the removal of old versions noticeably.
+const VERSIONS_AHEAD_MS_MAX: u64 = 2 * RETENTION_MS;
 /// A backup is overdue after two intervals and this time, which allows for electing the node that takes it.
 const BACKUP_GRACE_MS: u64 = 15_000;
 
@@ -53,6 +56,7 @@ impl Health {
             problems.extend(found.map(|one| one.on(node.info.id)));
         }
         problems.extend(self.of_elections());
+        problems.extend(self.of_versions());
         problems.extend(self.of_backups(now_ms));
         if self.statuses().map(|status| (&status.version, status.known_level)).collect::<BTreeSet<_>>().len() > 1 {
             let remedy = "upgrade the remaining nodes, because new features wait for them";
@@ -250,6 +254,30 @@ impl Health {
         let seconds = far.iter().min().filter(|_| far.len() >= near.len())? / 1000;
         let summary = format!("the clock of {} differs from those of other nodes by {seconds} s", node.info.id);
         Some(Problem::new(code::CLOCK_WRONG, Warning, summary, "synchronise it, for example with NTP"))
+    }
+
+    /// Lists the partitions whose versions are far ahead of every wall clock. Versions never decrease, so that outlasts its cause.
+    fn of_versions(&self) -> Option<Problem> {
+        let now_ms = self.nodes.iter().flat_map(|node| &node.own).map(|own| own.wall_ms).max()?;
+        let mut ids = Vec::new();
+        let mut newest_ms = 0;
+        for partition in self.partitions.iter().map(|one| &one.descriptor).filter(|one| !one.is_pinned()) {
+            let replicas = self.nodes.iter().filter_map(|node| node.replica(partition.id));
+            let clock_ms = replicas.map(|replica| replica.clock.ms()).max().unwrap_or_default();
+            if clock_ms > now_ms.saturating_add(VERSIONS_AHEAD_MS_MAX) {
+                ids.push(partition.id);
+                newest_ms = newest_ms.max(clock_ms);
+            }
+        }
+
+        let summary = format!(
+            "the versions of {} are ahead of the nodes' clocks, which catch up {}; until then, overwritten and deleted values stay on disk",
+            named(&ids),
+            relative_time(newest_ms, now_ms)
+        );
+        let remedy = "check the clocks; if they are right, provide that disk space, or move the keys to a new cluster with \
+                      `kontiki export` and `kontiki import`";
+        (!ids.is_empty()).then(|| Problem::new(code::CLOCK_WRONG, Warning, summary, remedy))
     }
 
     fn of_backups(&self, now_ms: u64) -> Option<Problem> {

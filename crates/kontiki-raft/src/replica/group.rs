@@ -14,7 +14,7 @@ mod sessions;
 mod write;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use kontiki_storage::machine::MachineReader;
@@ -60,9 +60,8 @@ use crate::snapshot::check_view::CheckView;
 use crate::snapshot::registry::{Incoming, Outgoing};
 
 /// How far ahead of the wall clock a caller may push a partition's clock, in ms (30 days). A larger jump would be a mistake or an
-/// attack, and would keep old versions from being collected for that long. A smaller limit would block scans: if one leader's
-/// wall clock is ahead, the other partitions must be able to advance to that leader's versions. Otherwise no scan could span
-/// these partitions until real time catches up.
+/// attack, and would keep old versions from being collected for that long. A version that another partition has reached
+/// is exempt ([`Group::note_reached`]). Otherwise no scan could span these partitions until real time catches up.
 const CLOCK_AHEAD_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// The longest wait for a lock. It is needed because adding a caller's timeout to an instant could overflow.
@@ -91,6 +90,8 @@ struct Inner {
     incoming: Arc<Incoming>,
     check_view: Weak<CheckView>,
     wall_ms: WallMs,
+    /// The highest version that the cluster is known to have reached elsewhere.
+    reached: AtomicU64,
 }
 
 /// The values from which a `Group` is constructed.
@@ -188,6 +189,7 @@ impl Group {
             incoming: Arc::default(),
             check_view: parts.check_view,
             wall_ms,
+            reached: AtomicU64::new(0),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -367,9 +369,21 @@ impl Group {
         }
     }
 
+    /// Lets the partition's clock advance to `version`, however far that is ahead of the wall clock. The version must come from
+    /// the cluster itself, and never from a caller alone.
+    pub fn note_reached(&self, version: Version) {
+        self.inner.reached.fetch_max(version.0, Ordering::Relaxed);
+    }
+
+    /// Returns the highest version to which the partition's clock may advance.
+    pub fn version_max(&self) -> Version {
+        let by_wall = Version::from_ms((self.inner.wall_ms)().saturating_add(CLOCK_AHEAD_MS_MAX));
+        let reached = Version(self.inner.reached.load(Ordering::Relaxed));
+        by_wall.max(reached).max(self.shared().reader.clock())
+    }
+
     fn check_not_far_ahead(&self, version: Version) -> Result<(), Reject> {
-        let newest =
-            Version::from_ms((self.inner.wall_ms)().saturating_add(CLOCK_AHEAD_MS_MAX)).max(self.shared().reader.clock());
+        let newest = self.version_max();
         if version > newest { Err(Reject::VersionInFuture { version, newest }) } else { Ok(()) }
     }
 

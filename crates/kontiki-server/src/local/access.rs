@@ -7,10 +7,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_client::{Answers, NodeRequest, NodeResponse};
+use kontiki_raft::Group;
 use kontiki_storage::system::access::read_audit;
 use kontiki_types::access::{AuditRow, Facts as _, Fingerprint, Need, Users};
 use kontiki_types::limits::USER_CLOCK_AHEAD_MS_MAX;
-use kontiki_types::{CallError, Level, NodeId, PartitionId, Reject, Version};
+use kontiki_types::{CallError, Level, NodeId, PartitionId, Reject, Retry, Version};
 use tokio::time::timeout;
 
 use super::Local;
@@ -34,25 +35,45 @@ impl Local {
         }
     }
 
-    /// Authorizes advancing a partition's clock. A user may advance it at most a minute into the future, or up to another
-    /// partition's clock. A scan across partitions needs the latter.
+    /// Authorizes advancing a partition's clock. A user may advance it at most a minute into the future, and an admin as far as the
+    /// replica allows. Anyone may advance it to another partition's clock, as a scan across partitions must.
     pub(super) async fn authorize_advance(&self, partition: PartitionId, to: Version) -> Result<(), CallError> {
         let Self { this, origin, .. } = self;
         self.authorize("advance_clock", Need::Partition(partition))?;
-        let newest = Version::from_ms(this.now_ms().saturating_add(USER_CLOCK_AHEAD_MS_MAX));
-        if to <= newest || this.may(origin, Need::Admin) || this.replicas().iter().any(|group| group.reader().clock() >= to) {
+        let mut newest = Version::from_ms(this.now_ms().saturating_add(USER_CLOCK_AHEAD_MS_MAX));
+        if to <= newest {
             return Ok(());
         }
-        let map = this.map_copy().current();
-        let members = map.nodes.iter().filter(|node| node.state.is_member());
-        let statuses = join_all(members.map(|node| changes::answer(this, node))).await;
-        if statuses.iter().flatten().flat_map(|status| &status.partitions).any(|replica| replica.clock >= to) {
-            Ok(())
-        } else if statuses.iter().any(Option::is_none) {
-            Err(CallError::unavailable(format!("no node that answers has reached version {to}")))
-        } else {
-            Err(Reject::VersionInFuture { version: to, newest }.into())
+
+        let group = this.replica(partition).ok_or(Retry::UnknownPartition { partition })?;
+        if this.may(origin, Need::Admin) {
+            newest = group.version_max();
         }
+        if to <= newest { Ok(()) } else { self.check_reached(&group, to, newest).await }
+    }
+
+    /// Lets a replica's clock advance beyond `newest` to a version that some partition has reached, as after a wall clock was ahead.
+    pub(super) async fn check_reached(&self, group: &Group, version: Version, newest: Version) -> Result<(), CallError> {
+        let this = &self.this;
+        let map = this.map_copy().current();
+        // The clock of a pinned partition counts revisions, which an import may set.
+        let has_reached = |partition, clock| clock >= version && map.get(partition).is_none_or(|one| !one.is_pinned());
+
+        if !this.replicas().iter().any(|own| has_reached(own.partition(), own.reader().clock())) {
+            let members = map.nodes.iter().filter(|node| node.state.is_member());
+            let statuses = join_all(members.map(|node| changes::answer(this, node))).await;
+            let mut replicas = statuses.iter().flatten().flat_map(|status| &status.partitions);
+            let is_reached = replicas.any(|replica| has_reached(replica.id, replica.clock));
+            if !is_reached && statuses.iter().any(Option::is_none) {
+                return Err(CallError::unavailable(format!("no node that answers has reached version {version}")));
+            }
+            if !is_reached {
+                return Err(Reject::VersionInFuture { version, newest }.into());
+            }
+        }
+
+        group.note_reached(version);
+        Ok(())
     }
 
     pub(super) async fn users_now(&self, with_users: bool) -> Result<Users, CallError> {

@@ -49,7 +49,7 @@ impl Local {
 
         // A write that must follow a later version advances the partition's clock, which needs its own authorization.
         let group = self.group(route).await?;
-        if !self.this.is_exempt(&self.origin) && txn.after > group.reader().clock() {
+        if txn.after > group.reader().clock() && (!self.this.is_exempt(&self.origin) || txn.after > group.version_max()) {
             // Return `VersionInFuture` even if an unreachable node might have reached the version, because that error lets the
             // client continue without the version.
             let unreached = |_| Reject::VersionInFuture { version: txn.after, newest: group.reader().clock() };
@@ -221,6 +221,13 @@ impl Local {
 
         let wait = if waits { self.this.allow(PREPARE_WAITS, 3).min(within / 2) } else { Duration::ZERO };
         let group = self.group(route).await?;
+
+        // A participant whose clock is far ahead has voted for a version that this partition must follow.
+        if let TxnStep::Commit(commit) | TxnStep::CommitBranches { commit, .. } | TxnStep::CommitPage(commit) = &step
+            && commit.vote.version > group.version_max()
+        {
+            Box::pin(self.check_reached(&group, commit.vote.version, group.version_max())).await?;
+        }
         self.with_successors(&group, route, group.step(route.epoch, step, wait).await)
     }
 }

@@ -97,6 +97,7 @@ pub(crate) fn lacking(this: &ThisNode, group: &Group) -> Option<Version> {
 
 /// Raises a partition's clock. A failure is ignored, because the partition may still be readable and the next call tries again.
 pub(crate) async fn raise(group: &Group, to: Version) {
+    group.note_reached(to);
     let _ = timeout(RAISE_TIMEOUT, group.advance_clock(to)).await;
 }
 
