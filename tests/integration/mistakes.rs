@@ -8,6 +8,7 @@
 //!
 //! No node can detect that all volumes were lost or reverted together, so the writes that no volume holds are not asked for.
 
+mod advice;
 mod neglect;
 mod snapshots;
 mod staging;

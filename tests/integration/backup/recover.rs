@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kontiki_checker::history::Operation;
-use kontiki_client::Client;
+use kontiki_client::{Client, NodeStatus};
 use kontiki_tests::callers::History;
 use kontiki_tests::checks::kept::{Look, Rows, counts, ends_at, newest, prefix};
 use kontiki_tests::load::{Load, by_partition, cuts, groups, none, rows};
@@ -107,6 +107,81 @@ async fn what_is_left_of_a_cluster_becomes_a_new_one() {
     assert_eq!(error.kind(), ErrorKind::HistoryChanged, "{error}");
     let error = new.get_with("after", ReadLevel::AtLeast(client.token())).await.expect_err("a token of the old cluster");
     assert_eq!(error.kind(), ErrorKind::HistoryChanged, "{error}");
+    server.stop().await;
+}
+
+/// Waits until every node has applied the registration of each node's current start.
+async fn starts_are_registered(cluster: &Cluster) {
+    let client = cluster.client().await.with_timeout(DEADLINE);
+    let until = Instant::now() + DEADLINE;
+    loop {
+        let map = client.refresh_map().await.expect("a map");
+        let is_registered = |status: &NodeStatus| {
+            map.node(status.node.id).is_some_and(|listed| listed.incarnation.nonce == status.node.incarnation.nonce)
+        };
+        if statuses(&client).await.expect("status").values().filter(|status| is_registered(status)).count()
+            == cluster.nodes().len()
+        {
+            break;
+        }
+        assert!(Instant::now() < until, "the starts are not registered in time");
+        sleep(ASK_EVERY).await;
+    }
+
+    logs_are_alike(&client).await;
+    let has_applied = |status: &NodeStatus| status.partitions.iter().all(|one| one.applied_index == one.last_index);
+    while !statuses(&client).await.expect("status").values().all(has_applied) {
+        assert!(Instant::now() < until, "the registrations are not applied in time");
+        sleep(ASK_EVERY).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshots_that_were_taken_in_turn_lead_to_recover_which_accepts_them() {
+    let mut cluster = Cluster::start(3, Cuts::Even(1)).await;
+    cluster.client().await.with_timeout(DEADLINE).put("key", "kept").await.expect("put");
+    let folder = cluster.folder().to_owned();
+    let at = |name: &str| text(&folder.join(name));
+    for id in 1..=3 {
+        starts_are_registered(&cluster).await;
+        let node = cluster.node(id);
+        node.stop().await;
+        let copied = std::process::Command::new("cp").arg("-a").arg(node.data()).arg(at(&format!("snapshot-{id}"))).status();
+        assert!(copied.expect("cp runs").success());
+        node.start();
+        cluster.all_ready().await;
+    }
+    cluster.kill_all().await;
+
+    let dirs: Vec<String> = cluster.nodes().iter().map(|node| text(node.data())).collect();
+    let to = at("recovered/node-1");
+    let recover = async |from: [&str; 3]| {
+        program::run(["recover", "--from", from[0], "--from", from[1], "--from", from[2], "--to", &to]).await
+    };
+    let said = recover([&at("snapshot-1"), &dirs[1], &dirs[2]]).await;
+    said.expect_failure(2, &["n1 would not serve", "older copy", "Start these nodes except n1"]);
+
+    for (id, dir) in (1..).zip(&dirs) {
+        fs::remove_dir_all(dir).expect("removed");
+        fs::rename(at(&format!("snapshot-{id}")), dir).expect("moved");
+    }
+    cluster.start_all();
+    let until = Instant::now() + DEADLINE;
+    loop {
+        let said = program::run_at(&cluster.addrs()[2..], &["doctor"]).await;
+        if said.out.contains("`kontiki recover --from DIR --to NEW_DIR`") && said.out.contains("older copy") {
+            break;
+        }
+        assert!(Instant::now() < until, "doctor does not name recover: {}{}", said.out, said.err);
+        sleep(ASK_EVERY).await;
+    }
+    cluster.kill_all().await;
+
+    recover([&dirs[0], &dirs[1], &dirs[2]]).await.expect_ok();
+    let addr = cluster.node(1).addr();
+    let mut server = serve(&folder.join("recovered"), addr).await;
+    let new = Client::connect([addr]).await.expect("it answers").with_timeout(DEADLINE);
+    assert_eq!(new.get("key").await.expect("get").expect("there").value, "kept");
     server.stop().await;
 }
 

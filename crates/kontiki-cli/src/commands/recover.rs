@@ -35,6 +35,7 @@ use super::restore::start_with;
 use crate::args::Recover;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
+use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::values::show_rows;
 
@@ -130,12 +131,17 @@ fn check(Found { survey, losses, .. }: &Found, asked: &Recover, encoding: Encodi
         return Err(Failure::bad_file("the directories hold no replica at all: there is nothing to recover"));
     }
 
-    if survey.salvaged.is_empty() && survey.pieces.iter().all(Piece::has_quorum) && !asked.force {
-        return Err(Failure::usage(
-            "every partition has a majority of its replicas in these directories: the cluster is healthy. Start these nodes and \
-             nothing is lost; then replace the others (`kontiki node remove`). To leave that cluster behind anyway, or if these \
-             are volume snapshots, use --force (docs/operate/backup.md#restore-volume-snapshots)",
-        ));
+    for (node, why) in &survey.refusals {
+        say(&format!("kontiki: {node} would not serve: {why}"));
+    }
+    if survey.is_healthy() && !asked.force {
+        let refused: Vec<String> = survey.refusals.keys().map(NodeId::to_string).collect();
+        let except = if refused.is_empty() { String::new() } else { format!(" except {}", refused.join(", ")) };
+        return Err(Failure::usage(format!(
+            "every partition has a majority of its replicas in these directories: the cluster is healthy. Start these \
+             nodes{except} and nothing is lost; then replace the others (`kontiki node remove`). To leave that cluster behind \
+             anyway, or if these are volume snapshots, use --force (docs/operate/backup.md#restore-volume-snapshots)"
+        )));
     }
 
     let missing = survey.pieces.iter().filter(|piece| !piece.is_system() && piece.source.is_none()).map(|piece| {
@@ -225,6 +231,9 @@ fn lines(survey: &Survey, encoding: Encoding) -> String {
             None => format!("what was damaged, and what only {} knew", nodes.join(", ")),
             Some(_) if piece.has_quorum() && affected.iter().any(|keys| keys.overlaps(&piece.keys)) => {
                 "what was damaged".to_owned()
+            }
+            Some(last) if piece.has_quorum() && !survey.would_serve(piece) => {
+                format!("what was written after entry {last}{other}, if anything")
             }
             Some(_) if piece.has_quorum() => "nothing: a majority was seen".to_owned(),
             Some(last) if nodes.is_empty() => format!("what was written after entry {last}{other}"),

@@ -172,6 +172,8 @@ impl Health {
         let stopped: Vec<_> = status.partitions.iter().filter_map(|one| Some((one.id, one.fault.as_ref()?))).collect();
         let remedy = "remove the cause, and restart the node if its /livez fails";
         if let Some(fault) = &status.fault {
+            let lacks_majority = self.partitions.iter().any(lacks_nodes);
+            let remedy = if lacks_majority { "keep its data directory, and see the problem no-majority" } else { remedy };
             add(code::NODE_FAULT, Critical, format!("{id} has stopped working: {fault}"), remedy);
         } else if let Some((_, fault)) = stopped.first() {
             let ids = named(&stopped.iter().map(|(id, _)| *id).collect::<Vec<_>>());

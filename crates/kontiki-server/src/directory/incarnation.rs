@@ -32,7 +32,19 @@ const REPLACE: &str = "replace this node by a new one: empty the directory and s
 /// the node if it remembers a higher one.
 pub(crate) fn next(dir: &dyn DataDir, level: Level, seed: u64) -> Result<Lineage, Error> {
     let fail = |error| small_file::io_error(dir.path(), "cannot record its start count", error);
-    let entries = dir.entries().map_err(fail)?;
+    let lineage = last(dir)?.next(SmallRng::seed_from_u64(seed ^ STARTS_SEED).random());
+    if level >= Level::STATED {
+        // Write the lineage first, so that the counter is never ahead of it.
+        let written = dir.root().and_then(|root| small_file::write(root.as_ref(), LINEAGE_FILE, &lineage));
+        written.map_err(fail)?;
+    }
+    write(dir, lineage.newest())?;
+    Ok(lineage)
+}
+
+/// Reads the lineage of the directory's last start. Blocking.
+pub(crate) fn last(dir: &dyn DataDir) -> Result<Lineage, Error> {
+    let entries = dir.entries().map_err(|error| small_file::io_error(dir.path(), "cannot be listed", error))?;
     let is_there = |file: &str| entries.iter().any(|name| name == file);
     let last = if is_there(STARTS_FILE) { read(dir)? } else { Incarnation::UNKNOWN };
     let mut lineage = Lineage::of(last);
@@ -42,13 +54,6 @@ pub(crate) fn next(dir: &dyn DataDir, level: Level, seed: u64) -> Result<Lineage
         // has refused this directory.
         lineage = known.at(last).unwrap_or(lineage);
     }
-    let lineage = lineage.next(SmallRng::seed_from_u64(seed ^ STARTS_SEED).random());
-    if level >= Level::STATED {
-        // Write the lineage first, so that the counter is never ahead of it.
-        let written = dir.root().and_then(|root| small_file::write(root.as_ref(), LINEAGE_FILE, &lineage));
-        written.map_err(fail)?;
-    }
-    write(dir, lineage.newest())?;
     Ok(lineage)
 }
 

@@ -5,6 +5,7 @@
 //! copy.
 
 mod load;
+mod refusals;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

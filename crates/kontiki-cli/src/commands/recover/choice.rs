@@ -109,7 +109,14 @@ impl Piece {
     /// Returns whether a quorum of the partition's voters survived and the source replica has the current key range, so that no
     /// acknowledged write can be missing.
     pub fn has_quorum(&self) -> bool {
-        let seen = |set: &BTreeMap<ReplicaId, NodeId>| set.keys().filter(|replica| self.seen.contains(replica)).count();
+        self.has_quorum_among(|_| true)
+    }
+
+    /// Like [`Piece::has_quorum`], with only the nodes for which `counts` returns true.
+    pub fn has_quorum_among(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let seen = |set: &BTreeMap<ReplicaId, NodeId>| {
+            set.iter().filter(|(replica, node)| self.seen.contains(replica) && counts(**node)).count()
+        };
         self.is_current && self.voters().iter().all(|set| seen(set) > set.len() / 2)
     }
 

@@ -37,6 +37,8 @@ pub struct Survey {
     pub partitioning: Partitioning,
     /// What damage has cost each damaged directory.
     pub salvaged: BTreeMap<NodeId, Salvaged>,
+    /// The nodes that would not serve if they were started on these directories, with the reasons.
+    pub refusals: BTreeMap<NodeId, String>,
     survivors: BTreeMap<NodeId, Survivor>,
     held: Vec<Held>,
     decisions: BTreeMap<TxnId, Decision>,
@@ -55,6 +57,7 @@ impl Survey {
             broken: BTreeMap::new(),
             partitioning: Partitioning::default(),
             salvaged,
+            refusals: BTreeMap::new(),
             survivors,
             held: Vec::new(),
             decisions: BTreeMap::new(),
@@ -63,6 +66,8 @@ impl Survey {
         for node in survey.survivors.keys().copied().collect::<Vec<_>>() {
             survey.look(node, true).map_err(|error| of_node(error, node))?;
         }
+
+        survey.refusals = Survivor::refusals(survey.survivors.values());
 
         survey.replay_chosen()?;
         let map = survey.read_system()?;
@@ -191,6 +196,16 @@ impl Survey {
                 if has_credentials || !unread.is_empty() { Mode::Closed } else { Mode::Open },
             ))
         })
+    }
+
+    /// Whether the cluster would serve all its keys if the nodes were started on these directories.
+    pub fn is_healthy(&self) -> bool {
+        self.salvaged.is_empty() && self.pieces.iter().all(|piece| self.would_serve(piece))
+    }
+
+    /// Whether a range has a quorum on the nodes that would serve.
+    pub fn would_serve(&self, piece: &Piece) -> bool {
+        piece.has_quorum_among(|node| !self.refusals.contains_key(&node))
     }
 
     /// Whether the directories hold no replica.

@@ -210,7 +210,8 @@ fn not_as_known(this: &ThisNode, known: &NodeInfo) -> Option<String> {
     if this.is_older_copy_of(known.incarnation) {
         return Some(format!(
             "the cluster has seen start {} of {node}, this is start {}: the data directory is an older copy of itself, or was started twice; \
-             stop this process; start with the current directory, or if that is lost, start with an empty directory, to join as a new node; \
+             stop this process; start with the current directory, or if that is lost and the other members have a majority, \
+             start with an empty directory, to join as a new node; if they have none, keep this directory for `kontiki recover`; \
              {SNAPSHOT_RECIPES}",
             known.incarnation.starts,
             this.incarnation().starts

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kontiki_types::problem::{NodeProblems, Problem, Severity, code};
 use kontiki_types::replication::odd;
-use kontiki_types::{Descriptor, NamespaceId, NodeState, PartitionId};
+use kontiki_types::{Descriptor, NamespaceId, NodeState, PartitionId, PartitionMap};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -24,6 +24,8 @@ const SURVEYS_PER_SCRAPE: usize = 30;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of commands in a remedy. The next ones appear once these have been run.
 const COMMANDS_MAX: usize = 8;
+/// The smallest replication factor that survives the loss of a node.
+const REDUNDANT_MIN: u32 = 3;
 /// How long unplanned elections are remembered, and how many of them.
 const ELECTIONS_WINDOW: Duration = Duration::from_secs(600);
 const ELECTIONS_MAX: usize = 4096;
@@ -85,7 +87,7 @@ impl ThisNode {
     /// Returns the problems that this node's status does not show. It waits neither for the disk nor for another node.
     pub(crate) fn own_problems(&self) -> NodeProblems {
         let mut problems: Vec<_> = self.inner.problems.by_finder.lock().values().flatten().cloned().collect();
-        problems.extend(self.too_few_replicas());
+        problems.extend(self.too_few_replicas().or_else(|| self.single_replicas()));
         problems.extend(self.stale_rules());
         problems.extend(self.stopped_loops());
         problems.extend(self.inner.problems.ports.lock().iter().filter_map(|port| port.problem(self.node())));
@@ -129,13 +131,30 @@ impl ThisNode {
             return None;
         }
 
-        let possible = odd(held.map.nodes.iter().filter(|node| node.state == NodeState::Active).count()).max(1) as u32;
+        // Never advise a single replica. The setting would outlast the lack of nodes, and silence this problem.
+        let possible = odd(active_nodes(&held.map)) as u32;
+        if possible < REDUNDANT_MIN {
+            let remedy = "add nodes until there are three; with fewer, each partition has only one copy";
+            return Some(Problem::new(code::TOO_FEW_REPLICAS, Severity::Warning, summary, remedy));
+        }
+
         let too_high = held.replication.namespaces.iter().filter(|(_, own)| **own > possible).map(|(id, _)| *id);
         let remedy = match self.commands_to_set_replicas(possible, held.replication.cluster > possible, too_high) {
             Some(commands) => format!("add nodes, or lower the number with {commands}"),
             None => "wait if `kontiki partitions` shows joining replicas; otherwise add nodes that have room".to_owned(),
         };
         Some(Problem::new(code::TOO_FEW_REPLICAS, Severity::Warning, summary, remedy))
+    }
+
+    /// Points out a cluster that has the nodes for redundancy, but is set to keep a single replica.
+    fn single_replicas(&self) -> Option<Problem> {
+        self.replica(PartitionId::SYSTEM).filter(|system| system.is_leader())?;
+        let held = self.last_held().filter(|held| held.replication.cluster == 1)?;
+        let nodes = Some(active_nodes(&held.map)).filter(|nodes| *nodes >= REDUNDANT_MIN as usize)?;
+
+        let summary = format!("the cluster is set to one replica although it has {nodes} nodes, so losing a disk loses data");
+        let remedy = format!("unless that is intended, run `kontiki replicas set {REDUNDANT_MIN}`");
+        Some(Problem::new(code::TOO_FEW_REPLICAS, Severity::Note, summary, remedy))
     }
 
     /// Returns the commands that set the replication factor of these namespaces, and of the cluster if `with_cluster` is true.
@@ -183,4 +202,8 @@ impl ThisNode {
         };
         self.stopping().run_until_cancelled(surveying).await;
     }
+}
+
+fn active_nodes(map: &PartitionMap) -> usize {
+    map.nodes.iter().filter(|node| node.state == NodeState::Active).count()
 }
