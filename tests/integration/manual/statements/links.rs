@@ -25,7 +25,7 @@ const TOPS: [&str; 12] = [
 const OF_READERS: &str = "docs/develop/testing.md";
 
 /// The lines of a document outside of its code blocks.
-fn prose(text: &str) -> impl Iterator<Item = &str> {
+pub(super) fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut inside = false;
     text.lines().filter(move |line| {
         let fence = line.trim_start().starts_with("```");
@@ -47,13 +47,17 @@ fn paths(text: &str) -> Vec<&str> {
     quoted.filter(names_top).filter(|word| !word.contains([' ', '*', '{', '<'])).collect()
 }
 
-/// Returns the anchors of a document's headings, as code hosting sites generate them.
+/// Returns the anchor of a line that is a heading, as code hosting sites generate it.
+pub(super) fn anchor_of(line: &str) -> Option<String> {
+    let title = line.strip_prefix('#')?.trim_start_matches('#').trim().to_lowercase();
+    let plain = title.chars().filter(|&c| c.is_alphanumeric() || [' ', '-', '_'].contains(&c));
+    Some(plain.map(|c| if c == ' ' { '-' } else { c }).collect())
+}
+
+/// Returns the anchors of a document's headings.
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    for title in prose(text).filter_map(|line| line.strip_prefix('#')) {
-        let title = title.trim_start_matches('#').trim().to_lowercase();
-        let plain = title.chars().filter(|&c| c.is_alphanumeric() || [' ', '-', '_'].contains(&c));
-        let anchor: String = plain.map(|c| if c == ' ' { '-' } else { c }).collect();
+    for anchor in prose(text).filter_map(anchor_of) {
         // Duplicate headings get numbered anchors.
         let numbered = (1..).map(|number| format!("{anchor}-{number}"));
         let free = std::iter::once(anchor.clone()).chain(numbered).find(|anchor| !found.contains(anchor));
