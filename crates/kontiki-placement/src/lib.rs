@@ -32,6 +32,7 @@ pub mod namespaces;
 mod planner;
 mod policy;
 mod pressure;
+mod probation;
 mod refusal;
 mod replicas;
 mod scale;

@@ -13,6 +13,7 @@ use kontiki_types::command::Route;
 use kontiki_types::{ClockKind, Descriptor, Level, PartitionId};
 
 use crate::limits::{APPLY_US, LEASE_PERCENT_MAX, hot_load_us, least_split_bytes};
+use crate::probation::Probation;
 use crate::{CHANGES_MAX, Class, Step, View};
 
 /// Returns the pairs of neighbours to merge, left and right. No partition is in two pairs. The result does not depend on
@@ -81,18 +82,21 @@ pub(crate) fn merge(view: &View) -> Option<Step> {
     let mut pairs = pairs(view);
     pairs.retain(|(left, right)| is_ready(left) && is_ready(right) && left.replicas.len() == right.replicas.len());
     pairs.retain(|(_, right)| view.classes.get(&right.id).is_some_and(|class| !class.is_merge_postponed));
-    if let Some((left, right)) = pairs.iter().find(|(left, right)| move_towards(view, left, right).is_none()) {
+    let probation = Probation::of(view);
+    if let Some((left, right)) = pairs.iter().find(|(left, right)| move_towards(view, &probation, left, right).is_none()) {
         let route = |descriptor: &Descriptor| Route { partition: descriptor.id, epoch: descriptor.epoch };
         return Some(Step::Merge { left: route(left), right: route(right) });
     }
     let changing = view.map.partitions.iter().filter(|descriptor| descriptor.is_changing()).count();
     let changes_max = if is_one_at_a_time { 1 } else { CHANGES_MAX };
-    pairs.first().filter(|_| changing < changes_max).and_then(|(left, right)| move_towards(view, left, right))
+    pairs.first().filter(|_| changing < changes_max).and_then(|(left, right)| move_towards(view, &probation, left, right))
 }
 
-/// Moves one replica of `right` to a node of `left`. It prefers a move within a zone, and moves the leader's replica last.
-fn move_towards(view: &View, left: &Descriptor, right: &Descriptor) -> Option<Step> {
-    let to = left.replicas.iter().map(|replica| replica.node).find(|node| right.replica_on(*node).is_none())?;
+/// Moves one replica of `right` to a node of `left`. It prefers a move within a zone, and moves the leader's replica last. Nodes
+/// on probation get their replicas last, when the others already form a quorum.
+fn move_towards(view: &View, probation: &Probation, left: &Descriptor, right: &Descriptor) -> Option<Step> {
+    let lacking = left.replicas.iter().map(|replica| replica.node).filter(|node| right.replica_on(*node).is_none());
+    let to = lacking.min_by_key(|node| probation.contains(*node))?;
     let astray = right.replicas.iter().filter(|replica| left.replica_on(replica.node).is_none());
     let leader = view.leaders.get(&right.id);
     let distance = |from| (view.domains(from).last() != view.domains(to).last(), view.domains(from).ne(view.domains(to)));

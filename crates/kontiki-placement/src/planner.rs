@@ -31,6 +31,8 @@ const PARTITIONS_PER_STEP: usize = 32;
 /// 12. The number of leader transfers needed to lower the previous item.
 /// 13. Partitions not led by their preferred leader, the descriptor's first voter.
 ///
+/// No step for items 7 to 9 makes a quorum depend on nodes that are on probation (see [`View::unproven`]).
+///
 /// Repeatedly planning and executing steps therefore terminates, as long as nothing else changes the view.
 pub fn plan(view: &View) -> Option<Step> {
     next(view, &Wanted::new())

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, Replica, Role};
 
+use crate::probation::Probation;
 use crate::{CHANGES_MAX, Step, View, merges, splits};
 
 /// The total weight of each node's replicas.
@@ -47,6 +48,7 @@ fn is_missing(view: &View, node: NodeId) -> bool {
 
 fn repair_where(view: &View, is_bad: &dyn Fn(NodeId) -> bool) -> Option<Step> {
     let holds = view.weights();
+    let probation = Probation::of(view);
     settled_partitions(view).into_iter().find_map(|descriptor| {
         let good = descriptor.replicas.iter().filter(|replica| view.may_keep(replica.node)).count();
         let mut all_bad = descriptor.replicas.iter().filter(|replica| is_bad(replica.node));
@@ -55,7 +57,7 @@ fn repair_where(view: &View, is_bad: &dyn Fn(NodeId) -> bool) -> Option<Step> {
             return Some(step(descriptor, &[], &[*bad]));
         }
         let bad = all_bad.next()?;
-        let to = best_node(view, &holds, descriptor, Some(bad.node), &[])?;
+        let to = best_node(view, &holds, &probation, descriptor, Some(bad.node), &[])?;
         Some(step(descriptor, &[to], &[*bad]))
     })
 }
@@ -73,41 +75,42 @@ fn can_do_without(view: &View, descriptor: &Descriptor, replica: &Replica) -> bo
 pub(crate) fn resize(view: &View) -> Option<Step> {
     let boundaries = view.factor_boundaries();
     let holds = view.weights();
+    let probation = Probation::of(view);
     let is_uniform = |descriptor: &&Descriptor| splits::factor_boundary(view, &boundaries, descriptor).is_none();
     settled_partitions(view).into_iter().filter(is_uniform).find_map(|descriptor| {
         let has = descriptor.replicas.len();
         let most = view.most(descriptor);
         if has < view.wanted(descriptor) {
-            return grow(view, &holds, descriptor);
+            return grow(view, &holds, &probation, descriptor);
         }
         // Shrink only if there are more replicas than the replication factor. If the replicas merely outnumber the nodes that are
         // currently available, they are kept, because the other nodes may return.
         let too_many = most > 0 && has > most && is_calm(view);
-        too_many.then(|| shrink(view, &holds, descriptor)).flatten()
+        too_many.then(|| shrink(view, &holds, &probation, descriptor)).flatten()
     })
 }
 
 /// Removes one surplus replica. To go from three replicas to one, it removes two at once, because a group of two voters stops
 /// when either fails.
-fn shrink(view: &View, holds: &Weights, descriptor: &Descriptor) -> Option<Step> {
-    let mut removed = vec![surplus(view, holds, descriptor)?];
+fn shrink(view: &View, holds: &Weights, probation: &Probation, descriptor: &Descriptor) -> Option<Step> {
+    let mut removed = vec![surplus(view, holds, probation, descriptor)?];
     if (descriptor.replicas.len(), view.most(descriptor)) == (3, 1) {
         let mut rest = descriptor.clone();
         rest.replicas.retain(|replica| replica.id != removed[0].id);
-        removed.extend(surplus(view, holds, &rest));
+        removed.extend(surplus(view, holds, probation, &rest));
     }
     Some(step(descriptor, &[], &removed))
 }
 
 /// Adds one replica, provided that there are enough nodes for the next odd number of replicas. To go from one replica to three,
 /// it adds two at once, because a group of two voters stops when either fails.
-fn grow(view: &View, holds: &Weights, descriptor: &Descriptor) -> Option<Step> {
+fn grow(view: &View, holds: &Weights, probation: &Probation, descriptor: &Descriptor) -> Option<Step> {
     let has = descriptor.replicas.len();
-    let first = best_node(view, holds, descriptor, None, &[])?;
+    let first = best_node(view, holds, probation, descriptor, None, &[])?;
     if has.is_multiple_of(2) {
         return Some(step(descriptor, &[first], &[]));
     }
-    let both = [first, best_node(view, holds, descriptor, None, &[first])?];
+    let both = [first, best_node(view, holds, probation, descriptor, None, &[first])?];
     Some(step(descriptor, if has == 1 { &both[..] } else { &both[..1] }, &[]))
 }
 
@@ -128,16 +131,17 @@ pub fn short_of_replicas(view: &View, node: NodeId) -> Option<PartitionId> {
 }
 
 /// Returns the replica that is cheapest to remove. In order of priority, it prefers a replica that does not work, is on a node
-/// that is leaving, shares its zone with another, is not the leader, is on the node with the highest total replica weight, and is
-/// listed last.
-fn surplus(view: &View, holds: &Weights, descriptor: &Descriptor) -> Option<Replica> {
+/// that is leaving, leaves a quorum without the nodes on probation, shares its zone with another, is not the leader, is on the
+/// node with the highest total replica weight, and is listed last.
+fn surplus(view: &View, holds: &Weights, probation: &Probation, descriptor: &Descriptor) -> Option<Replica> {
     let leads = |replica: &Replica| view.leaders.get(&descriptor.id) == Some(&replica.node);
-    let without = |replica: &Replica| conflicts(view, nodes(descriptor).filter(|node| *node != replica.node));
     let listed = descriptor.replicas.iter().enumerate().filter(|(_, replica)| can_do_without(view, descriptor, replica));
     let worst = listed.min_by_key(|(at, replica)| {
         let load = holds.get(&replica.node).copied().unwrap_or(0);
         let works = view.works(descriptor.id, replica.node) && !is_missing(view, replica.node);
-        (works, view.may_keep(replica.node), without(replica), leads(replica), Reverse(load), Reverse(*at))
+        let rest = || nodes(descriptor).filter(|node| *node != replica.node);
+        let risks = (probation.endangers(rest()), conflicts(view, rest()));
+        (works, view.may_keep(replica.node), risks, leads(replica), Reverse(load), Reverse(*at))
     });
     worst.map(|(_, replica)| *replica)
 }
@@ -145,7 +149,7 @@ fn surplus(view: &View, holds: &Weights, descriptor: &Descriptor) -> Option<Repl
 /// Marks a leaving or lost node as gone once it holds no replicas, but only after every partition's leader has reported its
 /// replicas.
 pub(crate) fn gone(view: &View) -> Option<Step> {
-    let holders: BTreeSet<NodeId> = view.map.partitions.iter().flat_map(nodes).collect();
+    let holders = view.holders();
     let all_have_spoken = view.map.partitions.iter().all(|descriptor| view.leaders.contains_key(&descriptor.id));
     let going = |state| matches!(state, NodeState::Leaving | NodeState::Lost);
     let empty = view.map.nodes.iter().find(|node| going(node.state) && !holders.contains(&node.id));
@@ -169,13 +173,15 @@ struct Gain {
 /// under-replicated, a move would only add risk. Moving a replica of weight `w` from a node with total weight `x` to a node with
 /// `y` lowers the sum of the nodes' squared weights if `x - y > w`. Partitions that are about to be merged stay where the merge
 /// needs them. So do partitions with a stopped replica, which may have diverged and hold the only copy of some writes.
+/// Nodes on probation get only a minority of each partition's replicas.
 pub(crate) fn balance(view: &View) -> Option<Step> {
     if !is_calm(view) || view.awaits_figures() {
         return None;
     }
 
     let holds = view.weights();
-    let takers = takers_by_zone(view, &holds);
+    let probation = Probation::of(view);
+    let takers = classes_of_takers(view, &holds, &probation);
     let mut best: Option<(Gain, Step)> = None;
     let complete = |descriptor: &&Descriptor| (1..=descriptor.replicas.len()).contains(&view.most(descriptor));
     let merging: BTreeSet<_> = merges::pairs(view).into_iter().flat_map(|(left, right)| [left.id, right.id]).collect();
@@ -186,7 +192,7 @@ pub(crate) fn balance(view: &View) -> Option<Step> {
     for descriptor in settled_partitions(view).into_iter().filter(complete).filter(is_free).filter(all_run) {
         let weight = view.weight(descriptor.id) as isize;
         let now = conflicts(view, nodes(descriptor)) as isize;
-        for (replica, to) in moves(view, &holds, &takers, descriptor) {
+        for (replica, to) in moves(view, &holds, &probation, &takers, descriptor) {
             let then = nodes(descriptor).filter(|node| *node != replica.node).chain([to]);
             let gain = Gain {
                 zones: now - conflicts(view, then) as isize,
@@ -203,33 +209,41 @@ pub(crate) fn balance(view: &View) -> Option<Step> {
     best.map(|(_, step)| step)
 }
 
-/// Returns whether every member that has not been declared dead responds.
+/// Returns whether every member that holds replicas responds, or has been declared dead.
 fn is_calm(view: &View) -> bool {
     let is_awaited = |node: NodeId| view.state(node).is_member() && !view.dead.contains(&node) && !view.alive.contains(&node);
-    !view.map.nodes.iter().any(|node| is_awaited(node.id))
+    !view.holders().into_iter().any(is_awaited)
 }
 
-/// Returns the nodes of each zone that may be given a replica, the emptiest first.
-fn takers_by_zone(view: &View, holds: &Weights) -> Vec<Vec<NodeId>> {
+/// Returns the nodes that may be given a replica, the emptiest first. They are grouped by zone, and by whether they are on
+/// probation.
+fn classes_of_takers(view: &View, holds: &Weights, probation: &Probation) -> Vec<Vec<NodeId>> {
     let mut takers: Vec<_> = view.map.nodes.iter().map(|node| node.id).filter(|node| view.may_take(*node)).collect();
-    let zone = |node: &NodeId| view.map.node(*node).map(|info| &info.zone);
-    takers.sort_by_key(|node| (zone(node), load(holds, *node)));
-    takers.chunk_by(|one, other| zone(one) == zone(other)).map(<[_]>::to_vec).collect()
+    let class = |node: &NodeId| (view.map.node(*node).map(|info| &info.zone), probation.contains(*node));
+    takers.sort_by_key(|node| (class(node), load(holds, *node)));
+    takers.chunk_by(|one, other| class(one) == class(other)).map(<[_]>::to_vec).collect()
 }
 
-/// Returns the moves of one replica of a partition that may be the best. Only the emptiest free node of each zone counts. If
+/// Returns the moves of one replica of a partition that may be the best. Only the emptiest free node of each class counts. If
 /// some of these conflict with none of the other replicas, only the emptiest of them counts.
-fn moves(view: &View, holds: &Weights, zones: &[Vec<NodeId>], descriptor: &Descriptor) -> Vec<(Replica, NodeId)> {
+fn moves(
+    view: &View,
+    holds: &Weights,
+    probation: &Probation,
+    classes: &[Vec<NodeId>],
+    descriptor: &Descriptor,
+) -> Vec<(Replica, NodeId)> {
     let is_free = |node: &NodeId| descriptor.replica_on(*node).is_none();
-    let mut takers: Vec<_> = zones.iter().filter_map(|zone| zone.iter().copied().find(is_free)).collect();
+    let mut takers: Vec<_> = classes.iter().filter_map(|class| class.iter().copied().find(is_free)).collect();
     takers.sort_by_cached_key(|node| (load(holds, *node), *node));
     let mut moves = Vec::new();
     for replica in &descriptor.replicas {
         let others = || nodes(descriptor).filter(|node| *node != replica.node);
         let fewest = conflicts(view, others());
-        match takers.iter().find(|to| conflicts(view, others().chain([**to])) == fewest) {
-            Some(to) => moves.push((*replica, *to)),
-            None => moves.extend(takers.iter().map(|to| (*replica, *to))),
+        let safe = || takers.iter().copied().filter(|to| !probation.endangers(others().chain([*to])));
+        match safe().find(|to| conflicts(view, others().chain([*to])) == fewest) {
+            Some(to) => moves.push((*replica, to)),
+            None => moves.extend(safe().map(|to| (*replica, to))),
         }
     }
     moves
@@ -256,11 +270,12 @@ fn has_room_beside(view: &View, changing: &[&Descriptor]) -> bool {
 }
 
 /// Returns the best node for a new replica of a partition. The new replica will coexist with the current replicas, except the one
-/// on `instead_of`, and with further new replicas on the nodes in `besides`. The choice prefers an unused zone, then the lowest
-/// total replica weight, then the lowest node id.
+/// on `instead_of`, and with further new replicas on the nodes in `besides`. The choice prefers an unused zone, then a quorum
+/// without the nodes on probation, then the lowest total replica weight, then the lowest node id.
 fn best_node(
     view: &View,
     holds: &Weights,
+    probation: &Probation,
     descriptor: &Descriptor,
     instead_of: Option<NodeId>,
     besides: &[NodeId],
@@ -268,7 +283,10 @@ fn best_node(
     let others: Vec<_> = nodes(descriptor).filter(|node| Some(*node) != instead_of).chain(besides.iter().copied()).collect();
     let free = |node: &NodeId| view.may_take(*node) && !others.contains(node) && descriptor.replica_on(*node).is_none();
     let candidates = view.map.nodes.iter().map(|node| node.id).filter(free).filter(|node| view.works(descriptor.id, *node));
-    candidates.min_by_key(|node| (conflicts(view, others.iter().copied().chain([*node])), load(holds, *node), *node))
+    candidates.min_by_key(|node| {
+        let then = || others.iter().copied().chain([*node]);
+        (conflicts(view, then()), probation.endangers(then()), load(holds, *node), *node)
+    })
 }
 
 fn nodes(descriptor: &Descriptor) -> impl Iterator<Item = NodeId> {

@@ -73,6 +73,9 @@ pub struct View {
     pub alive: BTreeSet<NodeId>,
     /// The nodes that have been unresponsive for so long that their replicas are rebuilt elsewhere.
     pub dead: BTreeSet<NodeId>,
+    /// The members that have not yet run for as long as it takes to be declared dead. Optional moves make no quorum depend on
+    /// them, unless it must already.
+    pub unproven: BTreeSet<NodeId>,
     /// The nodes whose disk or network is so slow that they should lead nothing.
     pub slow: BTreeSet<NodeId>,
     /// For each partition, the nodes whose replica has applied (nearly) the whole log. Only they may become leader, because
@@ -168,11 +171,16 @@ impl View {
         self.classes.values().any(|class| class.is_awaited)
     }
 
-    /// Returns whether the cluster can afford a split or merge. All members must respond, none may be slow or still receiving a
-    /// large share of its replicas, and only a few splits or merges may be in progress.
+    /// Returns the nodes for which the map lists a replica.
+    pub(crate) fn holders(&self) -> BTreeSet<NodeId> {
+        self.map.partitions.iter().flat_map(|descriptor| &descriptor.replicas).map(|replica| replica.node).collect()
+    }
+
+    /// Returns whether the cluster can afford a split or merge. All members that hold replicas must respond, none may be slow or
+    /// still receiving a large share of its replicas, and only a few splits or merges may be in progress.
     pub(crate) fn is_time_to_repartition(&self) -> bool {
-        let mut members = self.map.nodes.iter().filter(|node| node.state.is_member());
-        let all_are_well = members.all(|node| self.alive.contains(&node.id) && !self.slow.contains(&node.id));
+        let mut members = self.holders().into_iter().filter(|node| self.state(*node).is_member());
+        let all_are_well = members.all(|node| self.alive.contains(&node) && !self.slow.contains(&node));
         self.may_reshape && self.unsettled.len() < RESHAPES_MAX && all_are_well && !self.is_filling_a_node()
     }
 

@@ -7,6 +7,7 @@
 //!   lead ID=NODE ...             the leaders
 //!   alive NODE ...               the nodes that respond (replaces the former set)
 //!   dead | slow NODE ...         the nodes that are dead, or slow (replaces the former set)
+//!   unproven NODE ...            the nodes that have not run for long (replaces the former set)
 //!   state NODE=STATE ...         active, leaving, lost, gone
 //!   factor N                     the replication factor
 //!   lag ID=NODE/...|none         replicas that lack part of the log (replaces the former set of that partition)
@@ -186,7 +187,7 @@ impl Runner for Story {
                     self.lagging.insert(PartitionId(id.parse()?), nodes.collect::<Result<_, _>>()?);
                 }
             }
-            "alive" | "dead" | "slow" => {
+            "alive" | "dead" | "slow" | "unproven" => {
                 let mut nodes = BTreeSet::new();
                 while let Some(name) = args.next_pos() {
                     nodes.insert(node(name)?);
@@ -194,6 +195,7 @@ impl Runner for Story {
                 match command.name.as_str() {
                     "alive" => self.view.alive = nodes,
                     "dead" => self.view.dead = nodes,
+                    "unproven" => self.view.unproven = nodes,
                     _ => self.view.slow = nodes,
                 }
             }
@@ -254,4 +256,4 @@ macro_rules! stories {
 }
 
 stories! { spread chain home failures grow repair call_off balance zones slow decommission refusals shrink majority }
-stories! { split_by_size split_by_load split_limits weights merge moving }
+stories! { split_by_size split_by_load split_limits weights merge moving probation }
