@@ -30,6 +30,8 @@ pub(crate) const OPENED_FILE: &str = "OPENED";
 pub(crate) const PORTS_FILE: &str = "PORTS";
 /// Exists from the moment that a former member learns of its readmission until it has a new identity.
 pub(crate) const READMITTED_FILE: &str = "READMITTED";
+/// Records that the node leaves its cluster of its own accord, or has left it.
+pub(crate) const DEPARTURE_FILE: &str = "DEPARTURE";
 /// The name prefix of the subdirectory to which a readmitted node has moved its former data.
 pub(crate) const FORMER_PREFIX: &str = "former-node-";
 /// Exists while a directory is being restored or recovered, until it has an identity. Such a directory is incomplete, and

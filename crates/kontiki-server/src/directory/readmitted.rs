@@ -13,14 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::env::DataDir;
 use crate::base::layout::{
-    ACCESS_FILE, FORMER_PREFIX, IDENTITY_FILE, JOINING_FILE, LINEAGE_FILE, MEMBERS_FILE, OPENED_FILE, PEERS_FILE, PORTS_FILE,
-    READMITTED_FILE, RESTORED_FILE, SAW_CLUSTER_FILE, STARTS_FILE, new_name,
+    ACCESS_FILE, DEPARTURE_FILE, FORMER_PREFIX, IDENTITY_FILE, JOINING_FILE, LINEAGE_FILE, MEMBERS_FILE, OPENED_FILE, PEERS_FILE,
+    PORTS_FILE, READMITTED_FILE, RESTORED_FILE, SAW_CLUSTER_FILE, STARTS_FILE, new_name,
 };
 use crate::base::small_file::{self, io_error};
 use crate::directory::identity::Identity;
 
 /// The small files that belong to one node, in the order in which they are moved.
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     JOINING_FILE,
     STARTS_FILE,
     LINEAGE_FILE,
@@ -31,10 +31,11 @@ const FILES: [&str; 11] = [
     PEERS_FILE,
     RESTORED_FILE,
     SAW_CLUSTER_FILE,
+    DEPARTURE_FILE,
     IDENTITY_FILE,
 ];
 
-/// A former member that has learned of its readmission, or a node that yields to an older cluster.
+/// A former member that has learned of its readmission or needs none, or a node that yields to an older cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Readmitted {
     pub node: NodeId,
@@ -46,6 +47,12 @@ pub(crate) struct Readmitted {
 }
 
 impl Readmitted {
+    /// Returns the readmission of the node with this identity. `members` are the addresses through which it can join.
+    pub(crate) fn of(identity: &Identity, members: Vec<String>) -> Self {
+        let Identity { node, store, cluster, cluster_name, .. } = identity.clone();
+        Self { node, store, cluster, cluster_name, members }
+    }
+
     /// Stores the readmission durably. Blocking.
     pub(crate) fn keep(&self, dir: &dyn DataDir) -> Result<(), Error> {
         let kept = dir.root().and_then(|root| small_file::write(root.as_ref(), READMITTED_FILE, self));

@@ -165,10 +165,14 @@ impl Newcomer<'_> {
         let others = restored::others(&options.members, options.node_id);
         let former = Some(options.node_id).filter(|_| !options.members.is_empty());
         if let Some(Readmitted { cluster, cluster_name, members, .. }) = &self.readmitted {
-            let all: BTreeSet<&String> = members.iter().chain(&others).chain(&options.join).collect();
-            let addrs: Vec<String> = all.into_iter().filter(|addr| **addr != join.addr).cloned().collect();
+            // The options come first, because the members may have been replaced since.
+            let mut seen = BTreeSet::from([&join.addr]);
+            let all = options.join.iter().chain(&others).chain(members);
+            let addrs: Vec<String> = all.filter(|addr| seen.insert(*addr)).cloned().collect();
             let join = Join { cluster_name: cluster_name.clone(), ..join };
-            return Ok(Some((ask(env, &addrs, join, RetryPolicy::ForCluster(*cluster), probes).await?, former)));
+            let is_told_to_join = self.list.is_none() && !options.join.is_empty();
+            let retry_policy = if is_told_to_join { RetryPolicy::Only(*cluster) } else { RetryPolicy::ForCluster(*cluster) };
+            return Ok(Some((ask(env, &addrs, join, retry_policy, probes).await?, former)));
         }
 
         if !options.join.is_empty() {
@@ -359,6 +363,18 @@ enum RetryPolicy {
     UntilReadmitted,
     /// Like `UntilReadmitted`, but the node joins only this cluster.
     ForCluster(ClusterId),
+    /// Like `ForCluster`, but the node needs no readmission.
+    Only(ClusterId),
+}
+
+impl RetryPolicy {
+    /// Returns the only cluster that the node may join, if there is one.
+    fn cluster(self) -> Option<ClusterId> {
+        match self {
+            Self::Limited | Self::UntilReadmitted => None,
+            Self::ForCluster(cluster) | Self::Only(cluster) => Some(cluster),
+        }
+    }
 }
 
 /// The state of one node's join requests.
@@ -399,7 +415,7 @@ impl<'a> Requests<'a> {
         let dial = rotated(self.env.dial.clone(), self.rounds);
         self.rounds += 1;
         for addr in self.addrs {
-            let cluster = if let RetryPolicy::ForCluster(cluster) = self.retry_policy { Some(cluster) } else { None };
+            let cluster = self.retry_policy.cluster();
             let node = remote(&dial, addr, cluster, &ClientOptions::default()).map_err(Error::from)?;
             match self.attempt(&node).await {
                 Ok(Some(joined)) => return Ok(Some(joined)),
@@ -440,7 +456,7 @@ impl<'a> Requests<'a> {
     }
 
     async fn attempt(&mut self, node: &Remote) -> Result<Option<Joined>, CallError> {
-        if self.retry_policy != RetryPolicy::Limited {
+        if matches!(self.retry_policy, RetryPolicy::UntilReadmitted | RetryPolicy::ForCluster(_)) {
             let map = node.map(ATTEMPT_TIMEOUT).await?;
             if map.partitions.is_empty() {
                 return Err(CallError::unavailable("the cluster has not been created yet"));

@@ -90,7 +90,7 @@ impl Loops<'_> {
             ),
             loops.spawn("maintaining namespaces", namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
             loops.spawn("watching the data directory", watchdog::run(this.clone(), dir.clone(), settings.finds_itself)),
-            loops.spawn("awaiting readmission", readmission::run(this.clone(), dir.clone())),
+            loops.spawn("awaiting readmission", readmission::run(this.clone(), dir.clone(), member.rejoins)),
             loops.spawn(
                 "verifying this node's address",
                 own_address::run(this.clone(), [clients.host.clone(), clients.services.clone()]),

@@ -149,6 +149,8 @@ impl Node {
     /// If the other nodes cannot hold the replicas, the node serves on, and waits for a replacement to join. Several nodes may leave
     /// at once. Finish your own calls first, because a cluster with a secret refuses the client of a node that has left.
     ///
+    /// If the directory is started again with [`join`](crate::NodeBuilder::join), it joins the same cluster as a new node.
+    ///
     /// # Errors
     ///
     /// An error does not stop the node, so call this again or call [`Node::stop`]. Once the cluster has accepted the request, it
@@ -264,8 +266,8 @@ impl Node {
     ///
     /// This also returns, with the kind `Unavailable`, if the next start will join the cluster as a new node. In that case, stop
     /// the node and start it again with the same options. That happens when a former member has been
-    /// [readmitted](Client::readmit), and when a node without data discovers a cluster that it should join, such as a restored
-    /// one.
+    /// [readmitted](Client::readmit), when the cluster completes a [leave](Node::leave) that a restart had interrupted, and when a
+    /// node without data discovers a cluster that it should join, such as a restored one.
     ///
     /// It also returns if a copy of the directory runs elsewhere, or if the other members have gone on without this restored node.
     /// The message then explains how to proceed.

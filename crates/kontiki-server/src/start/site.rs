@@ -17,6 +17,7 @@ use crate::base::memory::{MemorySettings, Shares};
 use crate::base::options::{NodeOptions, TlsOnly, check_zone};
 use crate::cluster::members::level;
 use crate::cluster::replicas::checks;
+use crate::directory::departure::Departure;
 use crate::directory::identity::{self, Identity};
 use crate::directory::readmitted::Readmitted;
 use crate::directory::{self, incarnation};
@@ -118,6 +119,8 @@ pub(super) struct Member {
     pub(super) level: ClusterLevel,
     pub(super) lineage: Lineage,
     pub(super) had_log: bool,
+    /// Whether the node joins again as soon as the cluster has completed the departure that an earlier start has begun.
+    pub(super) rejoins: bool,
 }
 
 impl Member {
@@ -128,7 +131,8 @@ impl Member {
         let finds_itself = settings.finds_itself;
         let Settings { env, options, tls_only, .. } = settings;
         let Ports { sockets, probes, .. } = ports;
-        let Opened { dir, mut known, store, rules, last_members, readmitted } = open_dir(env, options, finds_itself).await?;
+        let Opened { dir, mut known, store, rules, last_members, readmitted, rejoins } =
+            open_dir(env, options, finds_itself).await?;
         if let Some(list) = &mut list {
             probes.note("it looks for its own address among the members");
             list.resolve(options, (known.as_mut(), store), &env.dial, sockets.grpc.as_mut()).await?;
@@ -176,6 +180,7 @@ impl Member {
             level: ClusterLevel::new(level, known),
             lineage,
             had_log,
+            rejoins,
         })
     }
 }
@@ -199,6 +204,7 @@ struct Opened {
     store: StoreId,
     rules: Policy,
     readmitted: Option<Readmitted>,
+    rejoins: bool,
 }
 
 /// Opens the data directory. If the node has no configured id (`finds_itself`), the directory's node id is checked later.
@@ -208,12 +214,22 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
     let seed = env.seed;
     env.blocking(move || {
         let dir = dirs.open(&options.data_dir)?;
-        let readmitted = Readmitted::resume(dir.as_ref())?;
+        let mut readmitted = Readmitted::resume(dir.as_ref())?;
         let any_node = finds_itself.then(|| NodeOptions { node_id: NodeId(1), members: Vec::new(), ..options.clone() });
-        let known = Identity::open(dir.as_ref(), any_node.as_ref().unwrap_or(&options))?;
+        let mut known = Identity::open(dir.as_ref(), any_node.as_ref().unwrap_or(&options))?;
+
+        let departure = if options.join.is_empty() { None } else { Departure::read(dir.as_ref()) };
+        let rejoins = departure == Some(Departure::Begun);
+        if let Some(Departure::Completed { members }) = departure
+            && let Some(former) = known.take()
+        {
+            Readmitted::of(&former, members).keep(dir.as_ref())?;
+            readmitted = Readmitted::resume(dir.as_ref())?;
+        }
+
         let store = known.as_ref().map_or_else(|| identity::new_store(dir.as_ref(), seed), |known| Ok(known.store))?;
         let rules = directory::rules::open(dir.as_ref(), known.is_none(), &options)?;
-        Ok(Opened { last_members: directory::members::read(dir.as_ref()), dir, known, store, rules, readmitted })
+        Ok(Opened { last_members: directory::members::read(dir.as_ref()), dir, known, store, rules, readmitted, rejoins })
     })
     .await?
 }

@@ -6,6 +6,8 @@
 //!
 //! The leader of the system partition decides the requests one at a time, so two nodes cannot count on the same replacement.
 //!
+//! The node records its [`Departure`], so that a later start on its directory may join again.
+//!
 //! **Invariant:** only the node's state ends the wait. A map that lists no replica here may be older than a move to this node.
 
 use std::time::Duration;
@@ -14,12 +16,15 @@ use kontiki_client::Client;
 use kontiki_types::{Error, ErrorKind, NodeState, PartitionMap};
 use tokio::time::{sleep, timeout};
 
+use crate::directory::departure::Departure;
 use crate::state::this_node::ThisNode;
 
 /// The pause after a refused request. Each request makes the leader poll all members.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// The timeout of one request, with its retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the node waits for its disk to record the departure. A node with a failing disk must be able to leave too.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which the node reads its copy of the map.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
@@ -29,12 +34,14 @@ struct Leave<'a> {
     client: Client,
     /// Why the cluster has not accepted the request, or `None` once it has.
     obstacle: Option<String>,
+    has_asked: bool,
 }
 
 /// Decommissions this node, and waits until it is no longer a member.
 pub(crate) async fn run(this: &ThisNode, client: &Client, within: Duration) -> Result<(), Error> {
     let client = client.with_timeout(this.allow(REQUEST_TIMEOUT, 6));
-    let mut leave = Leave { this, client, obstacle: Some("the cluster has not answered its request".to_owned()) };
+    let mut leave =
+        Leave { this, client, obstacle: Some("the cluster has not answered its request".to_owned()), has_asked: false };
 
     let waited = timeout(within, leave.until_gone()).await;
     waited.unwrap_or_else(|_| Err(leave.timed_out(within)))
@@ -46,8 +53,17 @@ impl Leave<'_> {
         loop {
             let map = self.this.map_copy().current();
             match map.node(node).map(|own| own.state) {
-                Some(NodeState::Gone | NodeState::Lost) => return Ok(()),
-                Some(NodeState::Leaving) => self.obstacle = None,
+                Some(NodeState::Gone) => {
+                    self.record(Departure::Completed { members: self.this.map_copy().others(node) }).await;
+                    return Ok(());
+                }
+                Some(NodeState::Lost) => return Ok(()),
+                Some(NodeState::Leaving) => {
+                    // The cluster may have accepted a request whose response was lost.
+                    if self.obstacle.take().is_some() && self.has_asked {
+                        self.record(Departure::Begun).await;
+                    }
+                }
                 Some(NodeState::Active) | None => {}
             }
             self.check_running()?;
@@ -86,6 +102,24 @@ impl Leave<'_> {
             Some(_) => {}
         }
         self.obstacle = obstacle;
+        self.has_asked = true;
+
+        if self.obstacle.is_none() {
+            self.record(Departure::Begun).await;
+        }
+    }
+
+    /// Records the progress in the data directory. Only a departure that this node has begun is recorded as completed.
+    async fn record(&self, departure: Departure) {
+        let Some(dir) = self.this.dir().filter(|_| !self.this.is_lost()) else { return };
+        let recording = self.this.blocking(move || {
+            let is_own = departure == Departure::Begun || Departure::read(dir.as_ref()).is_some();
+            if is_own { departure.keep(dir.as_ref()) } else { Ok(()) }
+        });
+
+        if !matches!(timeout(RECORD_TIMEOUT, recording).await, Ok(Ok(Ok(())))) {
+            tracing::warn!("the disk has not recorded that this node leaves, so its directory may need a readmission to return");
+        }
     }
 
     fn timed_out(&self, within: Duration) -> Error {

@@ -1,4 +1,5 @@
-//! Lets a node that was decommissioned or removed return as a new node, once an operator has readmitted its address.
+//! Lets a node that was decommissioned or removed return as a new node, once an operator has readmitted its address. A node that
+//! has left of its own accord, and is started again with `join`, needs no readmission.
 //!
 //! ```text
 //!   operator        readmit ── the system partition records it, until a node joins at that address
@@ -6,7 +7,8 @@
 //! ```
 //!
 //! **Invariant:** a node sets its data aside only if two independent conditions hold: its map lists it as a former member, and
-//! the leader of the system partition, confirmed by a quorum, lists its address as readmitted.
+//! the leader of the system partition, confirmed by a quorum, lists its address as readmitted. The node's own record of its
+//! departure can stand in for the second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -125,11 +127,12 @@ pub(crate) async fn is_readmitted(
 }
 
 /// Waits until this node is a former member and has been readmitted, and then asks for a restart. Ends when the node stops.
-pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
+/// `rejoins` means that the node needs no readmission once the departure of an earlier start is complete.
+pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, rejoins: bool) {
     let waiting = async {
         this.refused().await;
         while !this.is_lost() {
-            if let Err(why) = look(&this, &dir).await {
+            if let Err(why) = look(&this, &dir, rejoins).await {
                 tracing::debug!(why, "it is not known whether this node has been readmitted");
             }
             sleep(ASK_EVERY).await;
@@ -138,7 +141,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>) {
     this.stopping().run_until_cancelled(waiting).await;
 }
 
-async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Result<(), String> {
+async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<(), String> {
     let map = this.map_copy().current();
     let node = this.node();
     let identity = this.identity();
@@ -149,22 +152,20 @@ async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Result<(), String> {
         return Ok(());
     }
 
-    let is_readmitted = is_readmitted(this.dial(), Some(identity.cluster), &map, &addr).await;
+    let has_left = rejoins && map.node(node).is_some_and(|own| own.state == NodeState::Gone);
+    let is_readmitted = if has_left { Ok(true) } else { is_readmitted(this.dial(), Some(identity.cluster), &map, &addr).await };
     if !is_readmitted.map_err(|error| error.to_string())? || this.is_lost() {
         return Ok(());
     }
 
-    let store = identity.store;
-    let cluster_name = identity.cluster_name.clone();
-    let members = this.map_copy().others(node);
-    let readmitted = Readmitted { node, store, cluster: identity.cluster, cluster_name, members };
-
+    let readmitted = Readmitted::of(identity, this.map_copy().others(node));
+    let event = if has_left { "has left" } else { "was readmitted" };
     let dir = dir.clone();
     match this.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
         Ok(()) => this.note_start_again(format!(
-            "{node} was readmitted: start this node again, and it sets its data aside and joins as a new one"
+            "{node} {event}: start this node again, and it sets its data aside and joins as a new one"
         )),
-        Err(error) => this.note_excluded(format!("{node} was readmitted, but cannot return yet: {error}")),
+        Err(error) => this.note_excluded(format!("{node} {event}, but cannot return yet: {error}")),
     }
     Ok(())
 }
