@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_types::limits::NODES_EVER_MAX;
 use kontiki_types::problem::{NodeProblems, Problem, Severity, code};
 use kontiki_types::replication::odd;
 use kontiki_types::{Descriptor, NamespaceId, NodeState, PartitionId, PartitionMap};
@@ -90,6 +91,7 @@ impl ThisNode {
         problems.extend(self.too_few_replicas().or_else(|| self.single_replicas()));
         problems.extend(self.stale_rules());
         problems.extend(self.stopped_loops());
+        problems.extend(few_node_ids(self.map_copy().current().nodes.len()));
         problems.extend(self.inner.problems.ports.lock().iter().filter_map(|port| port.problem(self.node())));
 
         let backups = self.metrics().backups();
@@ -206,4 +208,29 @@ impl ThisNode {
 
 fn active_nodes(map: &PartitionMap) -> usize {
     map.nodes.iter().filter(|node| node.state == NodeState::Active).count()
+}
+
+/// Returns a problem once half of the node ids are used. Its text is the same on all nodes, so that it is listed once.
+fn few_node_ids(used: usize) -> Option<Problem> {
+    let (severity, share) = match used * 4 / NODES_EVER_MAX {
+        0 | 1 => return None,
+        2 => (Severity::Note, "half"),
+        3 => (Severity::Warning, "three quarters"),
+        _ => (Severity::Critical, "all"),
+    };
+    let summary =
+        format!("the cluster has used {share} of its {NODES_EVER_MAX} node ids, and no node can join without a new one");
+    let remedy = "end any crash loop, keep data directories over restarts, and plan to restore a backup into a new cluster";
+    Some(Problem::new(code::NODE_IDS_LOW, severity, summary, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_warns_long_before_its_node_ids_run_out() {
+        let severities = [3, 2047, 2048, 3071, 3072, 4095, 4096].map(|used| few_node_ids(used).map(|one| one.severity.name()));
+        assert_eq!(severities, [None, None, Some("note"), Some("note"), Some("warning"), Some("warning"), Some("critical")]);
+    }
 }
