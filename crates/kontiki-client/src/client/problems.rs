@@ -156,7 +156,13 @@ impl Health {
         let status = match &node.status {
             Ok(status) => status,
             Err(error) => {
-                let severity = if self.partitions.is_empty() { Critical } else { Warning };
+                // No partition depends on a member without replicas, such as a crashed instance that has been replaced.
+                let holds_replicas = self.partitions.iter().any(|one| one.descriptor.replica_on(id).is_some());
+                let severity = match (self.partitions.is_empty(), holds_replicas) {
+                    (true, _) => Critical,
+                    (false, true) => Warning,
+                    (false, false) => Note,
+                };
                 let remedy = if self.partitions.is_empty() {
                     "start it".to_owned()
                 } else if self.partitions.iter().any(|one| one.state == PartitionState::NoMajority) {

@@ -238,6 +238,13 @@ impl Peers {
         local.chain(remote).collect()
     }
 
+    /// Returns the endpoints of the other nodes that are not `Gone`, and hold no replicas.
+    pub(crate) fn without_replicas(&self, map: &PartitionMap) -> Vec<Arc<dyn Endpoint>> {
+        let holders: BTreeSet<_> = map.partitions.iter().flat_map(|one| &one.replicas).map(|replica| replica.node).collect();
+        let others = map.nodes.iter().filter(|info| info.state != NodeState::Gone && Some(info.id) != self.local());
+        others.filter(|info| !holders.contains(&info.id)).map(|info| self.at(&info.addr)).collect()
+    }
+
     /// Adapts to a new map by closing the connections to addresses that no longer belong to any node.
     pub(crate) fn keep_only(&self, map: &PartitionMap) {
         let is_on_map = |addr: &String| map.nodes.iter().any(|node| node.addr == *addr);

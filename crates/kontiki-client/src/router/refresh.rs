@@ -34,7 +34,13 @@ impl Router {
             everyone.rotate_left(turn);
         }
 
-        likely_first(&mut everyone, |endpoint| (self.peers.is_open(endpoint.as_ref()), endpoint.is_reachable()));
+        // A crash loop leaves many members without replicas, and each of them may cost a timeout.
+        let empty = self.peers.without_replicas(&view.map);
+        let is_empty = |endpoint: &Arc<dyn Endpoint>| empty.iter().any(|other| Arc::ptr_eq(other, endpoint));
+        likely_first(&mut everyone, |endpoint| {
+            (self.peers.is_open(endpoint.as_ref()), endpoint.is_reachable(), !is_empty(endpoint))
+        });
+
         let mut last = CallError::unavailable("no address is known; give the client at least one");
         let count = everyone.len();
         let mut untrusted = Vec::new();

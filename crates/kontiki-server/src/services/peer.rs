@@ -69,7 +69,12 @@ impl Sender {
     fn read(&self, wire: v1::Envelope) -> Result<Envelope, TransportError> {
         let message = from_wire(wire)?;
         let checked = self.this.check_sender(&self.origin, message.from_node, message.from_store);
-        checked.map(|()| message).map_err(|denied| TransportError::Unreachable(denied.message))
+        checked.map_err(|denied| TransportError::Unreachable(denied.message))?;
+
+        if message.to_store == self.this.identity().store {
+            self.this.note_reached();
+        }
+        Ok(message)
     }
 }
 
@@ -105,6 +110,7 @@ implement!(
                 let why = format!("the ping is meant for n{} or another cluster, this is {}", asked.to_node_id, own.node);
                 return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));
             }
+            self.this.note_reached();
             let fsync_us = self.this.groups().map_or(0, |groups| groups.fsync_us());
             let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
             let distrust =

@@ -136,6 +136,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         level: member.level.clone(),
         led_within: LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms),
         dial: env.dial.clone(),
+        bare_dial: member.bare_dial.clone(),
         exec: ground.groups.watched_exec(),
         map: links.map.clone(),
         access: member.access.clone(),

@@ -85,6 +85,8 @@ struct Inner {
     may_start_again: AtomicBool,
     /// Why the other members do not use the address of this node.
     unannounced: Mutex<Option<String>>,
+    /// Whether a message that another member addressed to this node has arrived since its start.
+    is_reached: AtomicBool,
     /// What the node is still waiting for after its start, or `None` once its replicas have caught up.
     catching_up: Mutex<Option<String>>,
     /// The content of the system partition when it was last read here, and its version.
@@ -135,6 +137,8 @@ pub(crate) struct Parts {
     pub led_within: Duration,
     /// Opens outgoing connections.
     pub dial: Arc<dyn Dial>,
+    /// Like `dial`, but without TLS.
+    pub bare_dial: Arc<dyn Dial>,
     /// Runs blocking work.
     pub exec: Arc<dyn Exec>,
     /// The node's copy of the map.
@@ -184,6 +188,7 @@ impl ThisNode {
             lost: CancellationToken::new(),
             may_start_again: AtomicBool::new(false),
             unannounced: Mutex::default(),
+            is_reached: AtomicBool::new(false),
             catching_up: Mutex::new(Some("its replicas have not been checked yet".to_owned())),
             held: Mutex::default(),
             view: Mutex::default(),
@@ -328,6 +333,11 @@ impl ThisNode {
     /// Opens outgoing connections.
     pub(crate) fn dial(&self) -> &Arc<dyn Dial> {
         &self.inner.parts.dial
+    }
+
+    /// Opens connections without TLS, to test whether a port accepts them.
+    pub(crate) fn bare_dial(&self) -> &Arc<dyn Dial> {
+        &self.inner.parts.bare_dial
     }
 
     /// The current incarnation of this node.

@@ -11,13 +11,17 @@ use kontiki_placement::{Refusal, View, can_decommission, can_remove, change};
 use kontiki_raft::Group;
 use kontiki_storage::system;
 use kontiki_storage::system::access::{head_is, put_head};
+use kontiki_storage::system::membership::set_readmitted;
 use kontiki_types::limits::{NODES_EVER_MAX, NODES_MAX};
-use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, address, key};
+use kontiki_types::{
+    Bytes, CallError, Condition, Level, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, address, key,
+};
+use tokio::time::timeout;
 
 use crate::cluster::members::{given_up, level, readmission, replication};
-use crate::cluster::system::audit;
-use crate::cluster::system::survey::{led, newest_descriptors, stopped, stranger, who_has};
+use crate::cluster::system::survey::{is_empty, led, newest_descriptors, stopped, stranger, who_has};
 use crate::cluster::system::system_write::{leading, node_is, put_node, write};
+use crate::cluster::system::{audit, system_write};
 use crate::directory::cluster_ids::began_alone;
 use crate::state::this_node::ThisNode;
 
@@ -91,7 +95,12 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
         return Ok(joined(new.id, known.nodes.clone()));
     }
 
-    has_room(&known)?;
+    check_ids(&known)?;
+    if let Err(full) = check_places(&known) {
+        let has_evicted = evict(this, system, &known).await?;
+        return Err(if has_evicted { system_write::conflict() } else { full.into() });
+    }
+
     let replaced = replaced(this, &known, &join).await?;
     let id = known.next_node();
     let new = NodeInfo { id, store: Some(join.store), addr: join.addr, zone: join.zone, ..NodeInfo::default() };
@@ -120,17 +129,22 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
 fn reserved_at<'a>(known: &'a PartitionMap, addr: &str) -> Option<&'a NodeInfo> {
     let is_there = |info: &NodeInfo| address::same(&info.addr, addr);
     let entry = known.nodes.iter().find(|info| info.store.is_none() && info.state == NodeState::Active && is_there(info))?;
-    known.partitions.iter().all(|partition| partition.replica_on(entry.id).is_none()).then_some(entry)
+    is_empty(known, entry.id).then_some(entry)
 }
 
 /// Checks that the cluster has room for one more node. Nodes in the state `Gone` count only towards a much higher limit, because
 /// they accumulate over years of disk replacements.
-fn has_room(known: &PartitionMap) -> Result<(), Reject> {
+fn check_places(known: &PartitionMap) -> Result<(), Reject> {
     let there = known.nodes.iter().filter(|info| info.state != NodeState::Gone).count();
     if there >= NODES_MAX {
         let why = format!("the cluster has {there} nodes, the limit is {NODES_MAX}; decommission or remove one first");
         return Err(Reject::invalid(why));
     }
+    Ok(())
+}
+
+/// Checks that the cluster has an id for one more node.
+fn check_ids(known: &PartitionMap) -> Result<(), Reject> {
     let ever = known.nodes.len();
     if ever >= NODES_EVER_MAX {
         let why = format!(
@@ -139,6 +153,34 @@ fn has_room(known: &PartitionMap) -> Result<(), Reject> {
         return Err(Reject::invalid(why));
     }
     Ok(())
+}
+
+/// Frees the place of a member that is silent and holds no replicas, such as a crashed instance of a bad release. It chooses the
+/// one that has run the least, and readmits it in case it does return. Returns `false` if there is no such member.
+async fn evict(this: &ThisNode, system: &Group, known: &PartitionMap) -> Result<bool, CallError> {
+    let seen = view(this, known.clone())?;
+    let Now { view, answer } = now(this, seen.clone()).await;
+    let is_silent = |node| !seen.alive.contains(&node) && !answer.contains(&node);
+    let unused = known.nodes.iter().filter(|info| info.state.is_member() && is_silent(info.id) && is_empty(&view.map, info.id));
+    let Some(old) = unused.min_by_key(|info| info.incarnation.starts) else { return Ok(false) };
+    can_remove(&view, old.id, false).map_err(|refusal| refused(this, &view, &refusal))?;
+
+    let mut ops = vec![put_node(&NodeInfo { state: NodeState::Gone, ..old.clone() })];
+    if old.state == NodeState::Active && this.level().allows(Level::MEMBERSHIP) {
+        ops.push(set_readmitted(old.id, true));
+    }
+
+    let change = format!("remove the silent and empty node {}, because the cluster has {NODES_MAX} nodes", old.id);
+    audit::write(this, system, (&this.node().to_string(), &change), vec![node_is(old)], ops).await?;
+    Ok(true)
+}
+
+/// Returns whether a member answers at its listed address, but not at the address `addr` that it now advertises. The address of a
+/// sole member concerns only its clients.
+pub(crate) async fn would_cut_off(this: &ThisNode, known: &PartitionMap, node: &NodeInfo, addr: &str) -> bool {
+    let has_peers = known.nodes.iter().any(|other| other.id != node.id && other.state.is_member());
+    let moved = NodeInfo { addr: addr.to_owned(), ..node.clone() };
+    has_peers && node.addr != addr && probe(this, &moved).await.is_none() && probe(this, node).await.is_some()
 }
 
 /// Records a member's new address.
@@ -161,6 +203,10 @@ async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &N
         let why = format!("{} runs at {} already, with the same store; stop one of the two", node.id, node.addr);
         return Err(Reject::invalid(why).into());
     }
+    if would_cut_off(this, known, node, addr).await {
+        let why = format!("{} answers at {}, but not at {addr}; correct the address that it advertises", node.id, node.addr);
+        return Err(Reject::invalid(why).into());
+    }
     write(system, vec![node_is(node)], vec![put_node(&moved)]).await?;
     tracing::info!(node = %node.id, from = node.addr, to = addr, "a node has moved to another address");
     Ok(())
@@ -168,7 +214,7 @@ async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &N
 
 /// Returns the members that the joining node replaces: the one whose id it claims to have had, and the one at its address. Fails
 /// if such a member is alive. Also fails if a partition needs the member's data for a quorum, because the member's disk may
-/// merely be unmounted.
+/// merely be unmounted, or if nothing listens at the joining node's address, because it may advertise that one by mistake.
 async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<Vec<NodeInfo>, CallError> {
     let members = known.nodes.iter().filter(|info| info.state.is_member());
     let replaced: Vec<_> =
@@ -178,7 +224,7 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
     }
 
     let seen = view(this, known.clone())?;
-    let Now { mut view, answer } = now(this, seen.clone()).await;
+    let (Now { mut view, answer }, listens) = futures::join!(now(this, seen.clone()), accepts_connections(this, &join.addr));
     given_up::leave_out(this, &mut view);
 
     for old in &replaced {
@@ -203,7 +249,17 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
         return Err(CallError::unavailable(in_its_place(old, &why)));
     }
 
+    if !listens {
+        let why = format!("it accepts no connections at {}; correct the address that it advertises", join.addr);
+        return Err(CallError::unavailable(in_its_place(&replaced[0], &why)));
+    }
     Ok(replaced)
+}
+
+/// Returns whether a process listens at an address. A joining node accepts connections, but answers no requests yet.
+async fn accepts_connections(this: &ThisNode, addr: &str) -> bool {
+    let dialled = timeout(this.allow(PROBE_TIMEOUT, 1), this.bare_dial().dial(addr.to_owned())).await;
+    matches!(dialled, Ok(Ok(_)))
 }
 
 fn in_its_place(old: &NodeInfo, but: &dyn std::fmt::Display) -> String {
@@ -396,6 +452,7 @@ mod tests {
 
     #[test]
     fn nodes_that_are_gone_leave_room_for_others_but_their_numbers_are_used_up() {
+        let has_room = |known: &PartitionMap| check_ids(known).and_then(|()| check_places(known));
         assert_eq!(has_room(&cluster_of(NODES_MAX - 1, 3 * NODES_MAX)), Ok(()));
         let refused = |there, gone| has_room(&cluster_of(there, gone)).expect_err("no room").to_string();
         let full = refused(NODES_MAX, 1);

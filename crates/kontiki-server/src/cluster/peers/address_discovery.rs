@@ -2,11 +2,13 @@
 //! other's, there is no quorum to correct the map. A member is therefore recognised by its store id, wherever it answers.
 //!
 //! ```text
-//!   an address from the options that no node has in the map ──┐
+//!   an address from the options that no member has ───────────┐
 //!   the address of a silent member, or one that it announced ─┼─ Status ──> a member of this cluster, with its known store
 //!   the address that this node has left ──────────────────────┘
 //!        ──> this node's copy of the map is corrected ──> groups find a majority ──> the map is corrected
 //! ```
+//!
+//! A node that the map does not list at all is asked for its map, because all known members may have been replaced.
 //!
 //! **Invariant:** a node's id and address are taken from its own response, never from the options. A wrong list therefore
 //! has no effect, and a name that resolves to several nodes (a load balancer, a service) changes the address of none of
@@ -79,7 +81,8 @@ async fn discover(this: &ThisNode, configured_addrs: &[String]) {
 
 /// Returns the addresses at which a member may run that the map lists elsewhere.
 fn candidates(this: &ThisNode, known: &PartitionMap, configured_addrs: &[String]) -> BTreeSet<String> {
-    let unlisted = configured_addrs.iter().filter(|addr| known.nodes.iter().all(|node| node.addr != **addr));
+    let members = || known.nodes.iter().filter(|node| node.state.is_member());
+    let unlisted = configured_addrs.iter().filter(|addr| members().all(|node| node.addr != **addr));
     let mut addrs: BTreeSet<String> = unlisted.cloned().collect();
 
     let pinged = this.round_trips().answered();
@@ -93,19 +96,18 @@ fn candidates(this: &ThisNode, known: &PartitionMap, configured_addrs: &[String]
     addrs
 }
 
-/// Asks the node at `addr` for its status, or for its map if this node has no map yet.
+/// Asks the node at `addr` for its status, or for its map if this node has no map that lists it.
 async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
     if known.partitions.is_empty() {
-        if let Ok(node) = this.member_at(addr)
-            && let Ok(map) = node.map(REQUEST_TIMEOUT).await
-        {
-            hear_unless_forked(this, &map).await;
-        }
-        return;
+        return fetch_map(this, addr).await;
     }
 
     let Some(status) = status_at(this, addr).await else { return };
     let NodeInfo { id, addr: advertised, .. } = &status.node;
+    if known.node(*id).is_none() {
+        return fetch_map(this, addr).await;
+    }
+
     let Some(listed) = known.node(*id).filter(|listed| *id != this.node() && is_member(listed, &status)) else {
         tracing::debug!(addr, node = %id, "the node at this address is not another member in the cluster map");
         return;
@@ -117,6 +119,14 @@ async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
     let has_moved = advertised == addr || answers_at(this, listed, advertised).await;
     if has_moved && this.map_copy().note_found(*id, advertised) {
         tracing::info!(node = %id, addr = advertised, "found a member at a different address from the one in the map");
+    }
+}
+
+async fn fetch_map(this: &ThisNode, addr: &str) {
+    if let Ok(node) = this.member_at(addr)
+        && let Ok(map) = node.map(REQUEST_TIMEOUT).await
+    {
+        hear_unless_forked(this, &map).await;
     }
 }
 

@@ -14,6 +14,7 @@
 //! **Invariant:** a map is accepted only from a node that reports this cluster's id, because another cluster may have taken
 //! over an address.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,8 +132,16 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
     let holders = map.get(PartitionId::SYSTEM).map(|system| system.replicas.clone()).unwrap_or_default();
     let of_holders: Vec<String> =
         holders.iter().filter(|r| r.node != this.node()).filter_map(|r| this.map_copy().addr(r.node)).collect();
+    let mut addrs = order(&of_holders, this.map_copy().others(this.node()), this.node(), turn);
+
+    // Each silent member may cost a timeout, and a crash loop leaves many of them.
+    let pinged = this.round_trips().answered();
+    let silent: BTreeSet<_> =
+        map.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)).map(|node| &node.addr).collect();
+    addrs.sort_by_key(|addr| silent.contains(addr));
+
     let mut maps = 0;
-    for addr in order(&of_holders, this.map_copy().others(this.node()), this.node(), turn) {
+    for addr in addrs {
         if maps >= MAPS_PER_SUSPICION && !of_holders.contains(&addr) {
             continue;
         }

@@ -28,7 +28,7 @@ use crate::cluster::placement::lull::Lull;
 use crate::cluster::placement::slowness::Slowness;
 use crate::cluster::replicas::checks::last_copy::LastCopy;
 use crate::cluster::reshape::{Repartitioner, map_update, reports};
-use crate::cluster::system::survey::{Statuses, led, newest_descriptors, of_the_right_nodes, stopped, who_has};
+use crate::cluster::system::survey::{Statuses, is_empty, led, newest_descriptors, of_the_right_nodes, stopped, who_has};
 use crate::cluster::system::system_write;
 use crate::cluster::system::system_write::{node_is, put_node, write_if};
 use crate::state::system_partition::Held;
@@ -49,8 +49,8 @@ const LAG_ENTRIES_MAX: u64 = 256;
 const UNAPPLIED_ENTRIES_MAX: u64 = 16;
 /// The timeout of one status request or one step of the placement plan.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout of a status request to a dead node that answers no pings. Rebuilding its replicas takes many rounds, and each waits
-/// for this request.
+/// The timeout of a status request to a node that answers no pings, and is dead or holds no replicas. Moving replicas takes many
+/// rounds, and each waits for this request.
 const DEAD_TIMEOUT: Duration = Duration::from_millis(100);
 /// A partition whose calls take less processor time than this, in µs per second, counts as having no load.
 const CALM_LOAD_US_MAX: u64 = 1000;
@@ -160,15 +160,18 @@ impl Driver {
     async fn look(&mut self, system: &Group, moves: bool) -> Duration {
         let nodes_before = self.nodes.take();
         let wanted_before = std::mem::take(&mut self.wanted);
-        if self.this.map_copy().current().partitions.is_empty() {
+        let known = self.this.map_copy().current();
+        if known.partitions.is_empty() {
             return POLL_SOON;
         }
         let Ok(poller) = self.this.poller(CALL_TIMEOUT) else { return POLL_EVERY };
         let heard = &self.heard;
-        let fitness = self.this.fitness();
+        let pinged = self.this.round_trips().answered();
         let dead_after = self.dead_after;
-        let is_dead = |node| node != self.this.node() && heard.get(&node).is_some_and(|at| at.elapsed() > dead_after);
-        let timeout = |node| if is_dead(node) && fitness.of_peer(node).is_none() { DEAD_TIMEOUT } else { CALL_TIMEOUT };
+        let is_dead = |node| heard.get(&node).is_some_and(|at| at.elapsed() > dead_after);
+        let is_silent = |node| pinged.get(&node) == Some(&false);
+        let timeout =
+            |node| if is_silent(node) && (is_dead(node) || is_empty(&known, node)) { DEAD_TIMEOUT } else { CALL_TIMEOUT };
         let Ok(statuses) = poller.status_within(timeout).await else { return POLL_EVERY };
         let Ok(Held { map, partitioning, .. }) = self.this.held(system).await else { return POLL_EVERY };
         let statuses = of_the_right_nodes(&map, statuses);
@@ -342,6 +345,11 @@ impl Driver {
             statuses.iter().filter_map(|(info, status)| Some((info.id, status.as_ref().ok().filter(|s| s.fault.is_none())?)));
         view.alive = ready.clone().map(|(node, _)| node).collect();
 
+        let lasting = ready.clone().filter(|(_, status)| Duration::from_millis(status.uptime_ms) > self.dead_after);
+        let lasting: BTreeSet<_> = lasting.map(|(node, _)| node).collect();
+        let members = view.map.nodes.iter().filter(|info| info.state.is_member());
+        view.unproven = members.map(|info| info.id).filter(|node| !lasting.contains(node)).collect();
+
         let led = led(ready.clone().map(|(_, status)| status));
         view.leaders = led.iter().map(|(partition, (leader, _))| (*partition, *leader)).collect();
         for (node, status) in ready {
@@ -472,10 +480,12 @@ async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &
             continue;
         }
 
-        // A node cannot take over another member's address. It gets an error when it announces that address (`announce`).
+        // A node cannot take over another member's address, or give up its own for one that does not work. It gets an error when
+        // it announces that address (`announce`).
         let is_there = |other: &NodeInfo| !answers().any(|status| status.node.id == other.id && status.node.addr != now.addr);
         let taken = who_has(map, &now.addr, now.id).is_some_and(is_there);
-        let now = if taken { NodeInfo { addr: seen.addr.clone(), ..now } } else { now };
+        let is_refused = taken || changes::would_cut_off(this, map, seen, &now.addr).await;
+        let now = if is_refused { NodeInfo { addr: seen.addr.clone(), ..now } } else { now };
         if *seen == now {
             continue;
         }

@@ -2,7 +2,7 @@
 //! the next node at that moment, so this node must by then count towards every quorum.
 //!
 //! ```text
-//!   the map lists this node ── no replica here is joining ── each voter here has caught up ── no more replicas due ── ready
+//!   the cluster has reached this node ── no replica here is joining ── each voter has caught up ── no more replicas due ── ready
 //! ```
 //!
 //! **Invariant:** the decision is never reversed. If lag or the death of another node made nodes unready, a load balancer would
@@ -14,11 +14,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_placement::{View, short_of_replicas};
 use kontiki_types::replication::Replication;
-use kontiki_types::{Descriptor, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
+use kontiki_types::{Descriptor, Incarnation, NodeInfo, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::members::replication::{factors, with_factors};
-use crate::cluster::system::survey::of_the_right_nodes;
+use crate::cluster::system::survey::{is_empty, of_the_right_nodes};
 use crate::state::this_node::ThisNode;
 
 /// The bounds of the pause between two checks. The pause grows with the time since the node started.
@@ -35,6 +35,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// balance and which nodes are dead. If that leader assigns a replica to a new node, the map shows the assignment within this
 /// time.
 const ASSIGNED_WITHIN: Duration = Duration::from_secs(3);
+/// How long a node is unready before it logs what it waits for.
+const LOG_AFTER: Duration = Duration::from_secs(10);
 
 /// The state of the readiness checks after one start of the node.
 struct Readiness {
@@ -53,7 +55,12 @@ pub(crate) async fn run(this: ThisNode, moves: bool) {
     let is_new = this.identity().joined && this.replicas().is_empty();
     let mut readiness = Readiness { this, moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
     let waiting = async {
+        let mut has_logged = false;
         while let Err(missing) = readiness.check().await {
+            if !has_logged && started.elapsed() > LOG_AFTER {
+                tracing::info!(node = %readiness.this.node(), "the node is not ready yet: {missing}");
+                has_logged = true;
+            }
             readiness.this.note_catching_up(Some(missing));
             let others = readiness.this.map_copy().others(readiness.this.node()).len();
             let pauses = if readiness.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
@@ -70,9 +77,11 @@ impl Readiness {
     async fn check(&mut self) -> Result<(), String> {
         let map = self.this.map_copy().current();
         let node = self.this.node();
-        if map.partitions.is_empty() || map.node(node).is_none() {
+        let Some(listed) = map.node(node).filter(|_| !map.partitions.is_empty()) else {
             return Err("the map does not list this node yet".to_owned());
-        }
+        };
+        self.check_reached(&map, listed)?;
+
         let own: Vec<_> =
             map.partitions.iter().filter_map(|descriptor| Some((descriptor, descriptor.replica_on(node)?))).collect();
         if let Some((joining, _)) = own.iter().find(|(_, replica)| !replica.votes()) {
@@ -90,6 +99,30 @@ impl Readiness {
         // replicas.
         let now = self.this.map_copy().current();
         if now.partitions == map.partitions { Ok(()) } else { Err("the map has just changed".to_owned()) }
+    }
+
+    /// Checks that the cluster has reached this node at the address that it advertises. The node's own requests prove nothing,
+    /// because they use its own connections.
+    fn check_reached(&mut self, map: &PartitionMap, listed: &NodeInfo) -> Result<(), String> {
+        let is_founding = self.this.is_first_start() && !self.this.identity().joined;
+        let mut replicas = map.partitions.iter().flat_map(|descriptor| &descriptor.replicas);
+        if is_founding || replicas.all(|replica| replica.node == listed.id) {
+            return Ok(());
+        }
+
+        // The instances of one release may reach only each other, so the placement driver must have registered a new node too.
+        let is_registered = listed.incarnation != Incarnation::UNKNOWN || !is_empty(map, listed.id);
+        let addr = self.this.info().addr;
+        if self.this.is_reached() && is_registered && listed.addr == addr {
+            return Ok(());
+        }
+
+        // The cluster assigns replicas only to a node that it has reached.
+        self.filled_at = self.filled_at.map(|_| Instant::now());
+        Err(format!(
+            "the other members have not reached this node at {addr}; if that lasts, correct the address that it advertises, or let \
+             them connect to it"
+        ))
     }
 
     /// Checks that the placement driver is not about to assign a replica to this node.

@@ -69,6 +69,11 @@ pub(crate) fn who_has<'a>(map: &'a PartitionMap, addr: &str, but: NodeId) -> Opt
     map.nodes.iter().find(|other| other.id != but && other.state.is_member() && other.addr == addr)
 }
 
+/// Returns whether the map lists no replica on a node.
+pub(crate) fn is_empty(map: &PartitionMap, node: NodeId) -> bool {
+    map.partitions.iter().all(|descriptor| descriptor.replica_on(node).is_none())
+}
+
 /// Returns the newest descriptor of each partition among those that leaders report. A reported descriptor has been applied, so it
 /// is committed even if leadership has since changed.
 pub(crate) fn newest_descriptors<'a>(answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeMap<PartitionId, Descriptor> {

@@ -1,5 +1,6 @@
-//! How this node calls other nodes, and how long it waits for them.
+//! How this node calls other nodes, how long it waits for them, and whether they reach it.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kontiki_client::{Client, ClientOptions, Remote};
@@ -12,6 +13,18 @@ impl ThisNode {
     /// Returns a handle to the member of this cluster at an address.
     pub(crate) fn member_at(&self, addr: &str) -> Result<Remote, CallError> {
         remote(self.dial(), addr, Some(self.identity().cluster), &ClientOptions::default())
+    }
+
+    /// Records that another member has opened a connection to this node, and sent a message that is meant for it.
+    pub(crate) fn note_reached(&self) {
+        if !self.is_reached() {
+            self.inner.is_reached.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns whether [`ThisNode::note_reached`] was called.
+    pub(crate) fn is_reached(&self) -> bool {
+        self.inner.is_reached.load(Ordering::Relaxed)
     }
 
     /// Returns the timeout for a step that may take `base` without a network, and needs this many round trips between nodes. A

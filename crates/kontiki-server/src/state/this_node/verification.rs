@@ -59,6 +59,11 @@ impl ThisNode {
         Some(if self.is_sole_node(map) { &self.inner.parts.addr } else { &listed.addr })
     }
 
+    /// Returns whether this start has created the data directory's log.
+    pub(crate) fn is_first_start(&self) -> bool {
+        self.inner.parts.is_new
+    }
+
     pub(super) fn is_sole_node(&self, map: &PartitionMap) -> bool {
         map.nodes.iter().all(|node| node.id == self.node() || node.state == NodeState::Gone)
     }
