@@ -95,6 +95,8 @@ pub struct Host {
     options: NodeOptions,
     /// The addresses that replace the configured `members` and `join`.
     join: Mutex<Option<Vec<String>>>,
+    /// The address that replaces the configured `advertise`.
+    advertise: Mutex<Option<String>>,
     engine: Mutex<Arc<MemoryEngine>>,
     locked: AtomicBool,
     starts: AtomicU64,
@@ -161,6 +163,7 @@ impl Host {
             spreads_leaders: Mutex::new(true),
             options,
             join: Mutex::default(),
+            advertise: Mutex::default(),
             engine: Mutex::new(MemoryEngine::new()),
             locked: AtomicBool::new(false),
             starts: AtomicU64::new(0),
@@ -190,6 +193,7 @@ impl Host {
         if let Some(join) = self.join.lock().clone() {
             options = NodeOptions { node_id: NodeOptions::default().node_id, members: Vec::new(), join, ..options };
         }
+        options.advertise = self.advertise.lock().clone().or(options.advertise);
         match Node::start_in(env_of(&self, self.seed.wrapping_add(start)), options).await {
             Ok(node) => {
                 let node = (self.embed.lock())(node);
@@ -242,6 +246,12 @@ impl Host {
     /// Replaces the node's list of members by these addresses to join, from its next start on.
     pub fn join_through(&self, addrs: Vec<String>) {
         *self.join.lock() = Some(addrs);
+    }
+
+    /// Sets the address that the node advertises, from its next start on. For Kontiki's own tests.
+    #[doc(hidden)]
+    pub fn advertise(&self, addr: String) {
+        *self.advertise.lock() = Some(addr);
     }
 
     /// Sets the time windows over which the node measures partition sizes and loads, from its next start on.

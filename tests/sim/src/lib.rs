@@ -51,6 +51,7 @@
 pub mod budgets;
 pub mod cluster;
 mod converge;
+pub mod deploy;
 pub mod faults;
 pub mod invariants;
 pub mod judge;

@@ -1,6 +1,7 @@
 //! The tests of the simulator, as one program.
 
 mod budgets;
+mod deployments;
 mod distance;
 mod focused;
 mod gathering;

@@ -90,6 +90,13 @@ fn decommissioned_nodes_return_once_they_are_readmitted() {
 }
 
 #[test]
+fn fixed_deployments_keep_the_quorums_and_restore_health() {
+    let output = sim(&["deploy", "--from", "1", "--seeds", "10", "--jobs", "2"]);
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && !said.contains(" 0 healthy"), "{said}{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
 fn a_seed_gives_one_trace_and_entropy_would_give_two() {
     let equal = sim(&["meta", "--seeds", "1", "--from", "7"]);
     assert!(equal.status.success(), "{}", String::from_utf8_lossy(&equal.stdout));

@@ -35,6 +35,8 @@ pub(crate) enum Command {
     Shrink(Shrink),
     /// Measures a large cluster while it grows, loses a zone, and restarts node by node.
     Large(Large),
+    /// Lets a scheduler roll out good and bad releases. Prints the event log of one seed, or the failures of many.
+    Deploy(Deploy),
     /// Lists the kinds of fault.
     Kinds,
 }
@@ -191,6 +193,22 @@ pub(crate) struct Large {
     pub(crate) seed: u64,
     /// Write the log lines that match this filter to stderr, with simulated times.
     #[arg(long, value_name = "FILTER")]
+    pub(crate) log: Option<String>,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Deploy {
+    /// The seed, or the first of several.
+    #[arg(long, visible_alias = "from", default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// The number of seeds to run, in parallel processes.
+    #[arg(long, value_parser = number(1..=1_000_000))]
+    pub(crate) seeds: Option<usize>,
+    /// The number of parallel processes. Default: one for each core.
+    #[arg(long, requires = "seeds")]
+    pub(crate) jobs: Option<usize>,
+    /// Write the log lines that match this filter to stderr, with simulated times.
+    #[arg(long, value_name = "FILTER", conflicts_with = "seeds")]
     pub(crate) log: Option<String>,
 }
 

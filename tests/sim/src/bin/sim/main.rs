@@ -7,6 +7,7 @@
 //!   sim meta --seeds 10           each seed twice: the complete traces must be equal
 //!   sim shrink --seed 7           a smaller run that fails in the same way
 //!   sim large --nodes 64          the traffic and the recovery times of a large cluster
+//!   sim deploy --seeds 300        a scheduler that rolls out good and bad releases
 //!   sim kinds                     the kinds of fault
 //! ```
 #![allow(
@@ -17,6 +18,7 @@
 
 mod args;
 mod coverage;
+mod deploy;
 mod large;
 mod meta;
 mod shrink;
@@ -41,6 +43,7 @@ fn main() -> ExitCode {
         Command::Meta(meta) => meta::run(&meta),
         Command::Shrink(shrink) => shrink::run(&shrink),
         Command::Large(large) => large::run(&large),
+        Command::Deploy(deploy) => deploy::run(&deploy),
         Command::Kinds => {
             for (_, name, what) in kontiki_sim::faults::Kind::LIST {
                 println!("{name:<14} {what}");

@@ -1,0 +1,136 @@
+//! Scripted cases of bad releases: wrong addresses, crash loops, and restarts after a leave. `sim deploy` draws the combinations.
+
+use std::time::Duration;
+
+use kontiki_client::{Client, Join, NodeId, NodeState, Severity};
+use kontiki_testing::machines::PORT;
+use kontiki_testing::{Cluster, Outcome};
+use kontiki_types::limits::NODES_MAX;
+use kontiki_types::{Level, StoreId};
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Starts a machine with `join`, and waits until its node runs.
+async fn start_with_join(cluster: &Cluster, machine: u64) -> Outcome {
+    cluster.host(machine)?.join_through(vec![format!("node-1:{PORT}")]);
+    cluster.restart(machine).await?;
+    while cluster.status(machine)?.is_none() {
+        sleep(SECOND / 100).await;
+    }
+    Ok(())
+}
+
+/// Returns the join request of a node that does not run.
+fn request(cluster: &Cluster, addr: String, store: u8) -> Outcome<Join> {
+    let cluster_name = cluster.status(1)?.ok_or("it runs")?.cluster_name;
+    Ok(Join { addr, store: StoreId([store; 16]), zone: String::new(), cluster_name, former: None, level: Level::NEWEST })
+}
+
+/// Returns the id of a machine's node once it is ready.
+async fn ready(cluster: &Cluster, machine: u64) -> Outcome<u64> {
+    Ok(cluster.on(machine, async |node| node.ready(MINUTE).await.map(|()| node.id().0)).await??)
+}
+
+async fn why_unready(cluster: &Cluster, machine: u64) -> Outcome<String> {
+    Ok(cluster.on(machine, async |node| node.ready(5 * SECOND).await).await?.expect_err("it must not be ready").to_string())
+}
+
+async fn entry(client: &Client, node: u64) -> Outcome<(NodeState, String)> {
+    let listed = client.refresh_map().await?.node(NodeId(node)).cloned().ok_or("it is not listed")?;
+    Ok((listed.state, listed.addr))
+}
+
+async fn until_gone(client: &Client, node: u64) -> Outcome {
+    while entry(client, node).await?.0 != NodeState::Gone {
+        sleep(SECOND / 10).await;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_node_with_a_wrong_address_names_it_and_is_not_ready() {
+    Cluster::builder().with_spares(1).run(async |cluster| {
+        let client = cluster.client().await?;
+        cluster.host(4)?.advertise("node-4:7777".to_owned());
+        start_with_join(&cluster, 4).await?;
+        let why = why_unready(&cluster, 4).await?;
+        assert!(why.contains("have not reached this node at node-4:7777"), "{why}");
+
+        cluster.host(4)?.advertise(format!("node-4:{PORT}"));
+        start_with_join(&cluster, 4).await?;
+        assert_eq!(ready(&cluster, 4).await?, 4);
+
+        cluster.host(4)?.advertise("node-4:7777".to_owned());
+        start_with_join(&cluster, 4).await?;
+        let why = why_unready(&cluster, 4).await?;
+        assert!(why.contains("but not at node-4:7777"), "{why}");
+        assert_eq!(entry(&client, 4).await?.1, format!("node-4:{PORT}"), "a member keeps the address that works");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_new_node_that_advertises_the_address_of_a_stopped_member_does_not_replace_it() {
+    Cluster::builder().run(async |cluster| {
+        let client = cluster.client().await?;
+        let join = request(&cluster, format!("node-3:{PORT}"), 4)?;
+        cluster.on(3, async |node| node.stop().await).await?;
+
+        let refused = client.with_timeout(3 * SECOND).join(join).await.expect_err("the node is not at that address");
+        assert!(refused.to_string().contains("accepts no connections at node-3"), "{refused}");
+        assert_eq!(entry(&client, 3).await?.0, NodeState::Active);
+        Ok(())
+    });
+}
+
+#[test]
+fn silent_and_empty_members_make_room_and_harm_nothing() {
+    Cluster::builder().with_spares(1).run(async |cluster| {
+        let client = cluster.client().await?;
+        for crashed in 4..=NODES_MAX as u8 {
+            client.join(request(&cluster, format!("node-1:{crashed}"), crashed)?).await?;
+        }
+
+        start_with_join(&cluster, 4).await?;
+        assert_eq!(ready(&cluster, 4).await?, 65);
+        assert!(!cluster.status(4)?.ok_or("it runs")?.partitions.is_empty(), "it gets replicas at once");
+        assert_eq!([entry(&client, 4).await?.0, entry(&client, 5).await?.0], [NodeState::Gone, NodeState::Active]);
+
+        let problems = client.problems().await?;
+        assert!(problems.iter().all(|problem| problem.severity == Severity::Note), "{problems:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn only_a_node_that_has_left_of_its_own_accord_joins_again() {
+    Cluster::builder().with_spares(1).run(async |cluster| {
+        let client = cluster.client().await?;
+        let leave = async |within| cluster.on(4, async move |node| node.leave(within).await).await;
+        start_with_join(&cluster, 4).await?;
+        ready(&cluster, 4).await?;
+
+        leave(MINUTE).await??;
+        start_with_join(&cluster, 4).await?;
+        assert_eq!(ready(&cluster, 4).await?, 5);
+
+        // A restart interrupts the leave.
+        leave(SECOND / 5).await?.expect_err("the moves take longer");
+        start_with_join(&cluster, 4).await?;
+        let restart = cluster.on(4, async |node| node.lost().await).await?;
+        assert!(restart.to_string().contains("n5 has left: start this node again"), "{restart}");
+        start_with_join(&cluster, 4).await?;
+        assert_eq!(ready(&cluster, 4).await?, 6);
+
+        // An operator decommissions the node, and then sends SIGTERM.
+        client.decommission(NodeId(6)).await?;
+        until_gone(&client, 6).await?;
+        leave(MINUTE).await??;
+        start_with_join(&cluster, 4).await?;
+        let why = why_unready(&cluster, 4).await?;
+        assert!(why.contains("n6 was decommissioned"), "{why}");
+        Ok(())
+    });
+}
