@@ -82,9 +82,10 @@ impl Cluster {
         Duration::from_micros(clock::now_us())
     }
 
-    /// Adds a line to the run's event log, which is shown if the test fails.
+    /// Adds a line to the run's event log, which is shown if the test fails. It keeps the first 500 and the last 1,500 of
+    /// these lines.
     pub fn tell(&self, text: impl Into<String>) {
-        self.shared.story.tell(text);
+        self.shared.story.note(&text.into());
     }
 }
 

@@ -155,7 +155,7 @@ impl Cluster {
     pub async fn slow_disk(&self, node: impl Into<NodeId>, at_most: Duration) -> Result<(), Error> {
         let host = self.host(node)?;
         let ms = u64::try_from(at_most.as_millis()).unwrap_or(u64::MAX);
-        self.tell(format!("the disk of {} takes up to {ms} ms", host.node));
+        self.shared.story.tell(format!("the disk of {} takes up to {ms} ms", host.node));
         host.set_pace(Pace { sync_ms_max: ms, work_ms_max: ms });
         Ok(())
     }
@@ -167,7 +167,7 @@ impl Cluster {
     /// There is no such node.
     pub async fn full_disk(&self, node: impl Into<NodeId>, room_bytes: u64) -> Result<(), Error> {
         let host = self.host(node)?;
-        self.tell(format!("the disk of {} has {room_bytes} bytes left", host.node));
+        self.shared.story.tell(format!("the disk of {} has {room_bytes} bytes left", host.node));
         host.log.full(Some(host.log.used_bytes() + room_bytes));
         Ok(())
     }
@@ -196,7 +196,7 @@ impl Cluster {
     /// There is no such node.
     pub async fn fail_disk(&self, node: impl Into<NodeId>, fault: DiskFault) -> Result<(), Error> {
         let host = self.host(node)?;
-        self.tell(format!("{} gets an error from its disk: {fault:?}", host.node));
+        self.shared.story.tell(format!("{} gets an error from its disk: {fault:?}", host.node));
         match fault {
             DiskFault::Sync => host.log.fail_next_sync(),
             DiskFault::Write => host.log.fail_next_write(),
@@ -212,7 +212,7 @@ impl Cluster {
     /// There is no such node.
     pub async fn hang_disk(&self, node: impl Into<NodeId>, hang: Hang) -> Result<(), Error> {
         let host = self.host(node)?;
-        self.tell(format!("the disk of {} hangs: {hang:?}", host.node));
+        self.shared.story.tell(format!("the disk of {} hangs: {hang:?}", host.node));
         host.set_hang(hang, true);
         Ok(())
     }
@@ -224,7 +224,7 @@ impl Cluster {
     /// There is no such node.
     pub async fn repair_disk(&self, node: impl Into<NodeId>) -> Result<(), Error> {
         let host = self.host(node)?;
-        self.tell(format!("the disk of {} is repaired", host.node));
+        self.shared.story.tell(format!("the disk of {} is repaired", host.node));
         host.set_pace(host.own_pace());
         host.hang_no_more();
         host.log.full(None);
@@ -244,7 +244,7 @@ impl Cluster {
     /// There is no such node.
     pub async fn jump_clock(&self, node: impl Into<NodeId>, by_ms: i64) -> Result<(), Error> {
         let host = self.host(node)?;
-        self.tell(format!("the clock of {} jumps by {by_ms} ms", host.node));
+        self.shared.story.tell(format!("the clock of {} jumps by {by_ms} ms", host.node));
         host.wall.jump_ms(by_ms);
         Ok(())
     }
@@ -256,7 +256,7 @@ impl Cluster {
     /// There is no such node.
     pub async fn drift_clock(&self, node: impl Into<NodeId>, ppm: i64) -> Result<(), Error> {
         let host = self.host(node)?;
-        self.tell(format!("the clock of {} is wrong by {ppm} ppm", host.node));
+        self.shared.story.tell(format!("the clock of {} is wrong by {ppm} ppm", host.node));
         host.wall.drift(ppm);
         Ok(())
     }
