@@ -3,35 +3,47 @@
 //!
 //! ```text
 //!   settings     what the test's author says
-//!   search       tries seeds ── shrinking ── report, page: what a person reads
-//!   child        starts the test's program again for each run
-//!   simulation   one run: set-up, warm-up, faults, healing, check
+//!   search       tries seeds ── verdict: repeats a failure to see whether it is a bug ── shrinking
+//!     summary    what a person reads after a pass
+//!     report     and after a failure ── page ── finding ── excerpt, races: the events that explain it
+//!   child        starts the test's program again for each run ── trace: the run's result
+//!   simulation   one run: set-up, warm-up, faults, recovery, wait, check ── expiry: what the wait has destroyed
 //!     workload   the service and its callers, in each node's process ── history: what the check sees
 //!     nemesis    injects the faults of the plan
-//!     endpoint   stands between the service's client and the nodes ── traps: the faults that wait for a call
-//!     plan       the faults of a seed                                  timeline: what happened
+//!     endpoint   stands between the service's client and the nodes ── injector ── traps: the faults that wait for a call
+//!     plan       the faults of a seed            describe: calls as text            timeline: what happened
 //! ```
 //!
 //! **Invariant:** all trials of a seed are identical until the warm-up ends, so they draw the same plan.
 
 mod child;
+mod describe;
 mod endpoint;
+mod excerpt;
+mod expiry;
 mod fault;
+mod finding;
 mod history;
+mod injector;
 mod nemesis;
 mod page;
 mod plan;
+mod races;
 mod report;
 mod search;
 mod settings;
 mod shrinking;
 mod simulation;
+mod summary;
 mod timeline;
+mod trace;
 mod traps;
+mod verdict;
 mod workload;
 
 pub use fault::Fault;
 pub use history::{Record, Run};
-pub use report::{Report, Summary};
+pub use report::Report;
 pub use settings::{Chaos, ChaosTest};
+pub use summary::Summary;
 pub use workload::Operation;

@@ -110,6 +110,11 @@ impl Cluster {
         Client::connect_by(Arc::new(SimulatedDial), self.addresses(), ClientOptions { seed: Some(seed), ..options }).await
     }
 
+    /// The number of clients that were connected so far.
+    pub(crate) fn clients_connected(&self) -> u64 {
+        self.clients.load(Ordering::Relaxed)
+    }
+
     /// The addresses of all nodes in the simulated network, for your own clients over [`SimulatedDial`].
     pub fn addresses(&self) -> Vec<String> {
         self.shared.hosts[..self.shared.members].iter().map(|host| format!("{}:{PORT}", host.name)).collect()

@@ -19,8 +19,9 @@ use kontiki_types::encoding;
 use serde::{Deserialize, Serialize};
 
 use super::plan::Trial;
-use super::report::{Report, Summary};
-use super::timeline::Trace;
+use super::report::Report;
+use super::summary::Summary;
+use super::trace::Trace;
 
 /// Set in a child, which finds its assignment on its standard input.
 const CHILD_VARIABLE: &str = "KONTIKI_CHAOS_CHILD";
@@ -59,7 +60,8 @@ pub(super) fn run(test: Option<&str>, assignment: &Assignment) -> Result<Trace, 
     })?;
 
     if let Some(at) = output.stdout.windows(MARKER.len()).position(|window| window == MARKER) {
-        return Ok(encoding::decode(&output.stdout[at + MARKER.len()..])?);
+        // The calls of a long run exceed the ordinary size limit.
+        return Ok(encoding::decode_answer(&output.stdout[at + MARKER.len()..])?);
     }
     if output.status.success() {
         return Err("its process did not reach the chaos test; call `verify` on the thread of the test function".into());

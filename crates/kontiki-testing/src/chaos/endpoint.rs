@@ -1,10 +1,11 @@
-//! Wraps the endpoints of the service's client, so that its reads and writes trigger the faults that wait for them. The node's own
+//! Wraps the endpoints of the service's client, so that its reads, writes and watches reach the injector. The node's own
 //! calls do not pass through here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
 use kontiki_client::{
     Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Interceptor, Joined, NodeRequest, NodeResponse, NodeStatus,
 };
@@ -19,30 +20,14 @@ use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, Error, ErrorKind, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read,
-    ReadLevel, ReadReply, Reply, Retry, SessionId, Version, Write, WriteReply, pinned,
+    Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
+    Reply, Retry, SessionId, Version, Write, WriteReply, pinned,
 };
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::fault::Fault;
-use super::plan::{Moment, Planned, STEP};
-use super::timeline::{Kind, Timeline};
-use super::traps::{Call, Traps};
-
-/// The cause that every injected error names.
-const INJECTED: &str = "an injected fault";
-/// The number of steps for which a call waits until the nemesis has struck its machine.
-const STRIKE_STEPS: u32 = 3;
-
-/// Injects faults into the calls of one process.
-pub(super) struct Injector {
-    node: NodeId,
-    traps: Arc<Mutex<Traps>>,
-    timeline: Arc<Timeline>,
-    /// Reads that were refused at a follower. The client repeats them at the leader, where they must fail too.
-    refused: Mutex<Vec<(Call, CallError)>>,
-}
+use super::describe::Request;
+use super::injector::{INJECTED, Injector};
+use super::traps::Call;
 
 impl Interceptor for Injector {
     fn wrap(self: Arc<Self>, inner: Arc<dyn Endpoint>) -> Arc<dyn Endpoint> {
@@ -58,75 +43,7 @@ impl Interceptor for Injector {
     }
 
     fn call_failed(&self, error: &CallError) {
-        let error = Error::from(error.clone());
-        // Transactions retry after failed conditions, which would fill the timeline.
-        if error.kind() != ErrorKind::ConditionFailed {
-            self.timeline.add(Some(self.node), Kind::FailedCall, &format!("{:?}: {error}", error.kind()));
-        }
-    }
-}
-
-impl Injector {
-    pub(super) fn new(node: NodeId, traps: Arc<Mutex<Traps>>, timeline: Arc<Timeline>) -> Self {
-        Self { node, traps, timeline, refused: Mutex::default() }
-    }
-
-    async fn attempt<T: Send + 'static>(
-        self: Arc<Self>,
-        call: Call,
-        is_follower: bool,
-        send: impl FnOnce() -> Answer<T> + Send + 'static,
-    ) -> Result<T, CallError> {
-        if let Some((_, error)) = self.refused.lock().extract_if(.., |(refused, _)| !is_follower && *refused == call).next() {
-            return Err(error);
-        }
-
-        if let Some(mut planned) = self.trigger(&call, true).await {
-            let error = self.inject(&mut planned, &call);
-            if is_follower {
-                self.refused.lock().push((call, error.clone()));
-            }
-            if planned.fault == Fault::LateRequest {
-                tokio::spawn(async move {
-                    sleep(Duration::from_millis(planned.dice.between(1, 30))).await;
-                    send().await
-                });
-            }
-            return Err(error);
-        }
-
-        let reply = send().await?;
-        if !self.traps.lock().note_reply(self.node, &call, &reply) {
-            return Ok(reply);
-        }
-        match self.trigger(&call, false).await {
-            Some(mut planned) => Err(self.inject(&mut planned, &call)),
-            None => Ok(reply),
-        }
-    }
-
-    /// Triggers a fault, and returns it if it is an error of the call.
-    async fn trigger(&self, call: &Call, is_request: bool) -> Option<Planned> {
-        let planned = self.traps.lock().trigger(self.node, call, is_request)?;
-        if planned.fault.is_error() {
-            return Some(planned);
-        }
-        if matches!(planned.moment, Moment::Request | Moment::Reply) {
-            sleep(STRIKE_STEPS * STEP).await;
-        }
-        None
-    }
-
-    fn inject(&self, planned: &mut Planned, call: &Call) -> CallError {
-        let (fate, error) = match planned.fault {
-            Fault::LostReply => ("is applied, but its reply is lost", CallError::ambiguous(INJECTED)),
-            Fault::LostRequest => ("is lost on its way", CallError::ambiguous(INJECTED)),
-            Fault::LateRequest => ("arrives after its caller has given up", CallError::ambiguous(INJECTED)),
-            _ if planned.dice.chance(2, 3) => ("is refused", CallError::unavailable(INJECTED)),
-            _ => ("is refused", Retry::Overloaded { what: INJECTED.to_owned(), limit: 1, retry_after_ms: 10 }.into()),
-        };
-        self.timeline.add(Some(self.node), Kind::Fault(planned.number, planned.fault), &format!("the {call} {fate}"));
-        error
+        self.note_failure(error);
     }
 }
 
@@ -138,15 +55,16 @@ struct Faulty {
 }
 
 impl Faulty {
-    fn send<T: Send + 'static>(
+    fn send<R: Request + Clone>(
         &self,
         call: Option<Call>,
-        send: impl FnOnce(&dyn Endpoint) -> Answer<T> + Send + 'static,
-    ) -> Answer<T> {
+        request: R,
+        send: impl FnOnce(&dyn Endpoint, R) -> Answer<R::Reply> + Send + 'static,
+    ) -> Answer<R::Reply> {
         let Self { inner, injector, is_follower } = self.clone();
         match call {
-            Some(call) => Box::pin(injector.attempt(call, is_follower, move || send(inner.as_ref()))),
-            None => send(inner.as_ref()),
+            Some(call) => Box::pin(injector.attempt(call, request.clone(), is_follower, move || send(inner.as_ref(), request))),
+            None => send(inner.as_ref(), request),
         }
     }
 }
@@ -162,18 +80,39 @@ macro_rules! forward {
 #[deny(clippy::missing_trait_methods)]
 impl Endpoint for Faulty {
     fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
-        let call = self.injector.traps.lock().note_write(&txn);
-        self.send(call, move |inner| inner.commit(route, txn, timeout))
+        self.send(self.injector.begin_write(&txn), txn, move |inner, txn| inner.commit(route, txn, timeout))
     }
 
     fn commit_among(&self, route: Route, txn: Txn, others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
-        let call = self.injector.traps.lock().note_write(&txn);
-        self.send(call, move |inner| inner.commit_among(route, txn, others, timeout))
+        self.send(self.injector.begin_write(&txn), txn, move |inner, txn| inner.commit_among(route, txn, others, timeout))
     }
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
-        let call = self.injector.traps.lock().note_read(&read);
-        self.send(call, move |inner| inner.read(route, level, read, timeout))
+        self.send(self.injector.begin_read(&read), read, move |inner, read| inner.read(route, level, read, timeout))
+    }
+
+    fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
+        let Self { inner, injector, .. } = self.clone();
+        Box::pin(async move {
+            if injector.fails_validation(&reads).await { Ok(None) } else { inner.validate(route, reads, timeout).await }
+        })
+    }
+
+    fn watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
+        let Self { inner, injector, .. } = self.clone();
+        Box::pin(async move {
+            injector.check_retained(&asked)?;
+            let deliveries = inner.watch(route, asked.clone(), timeout).await?;
+            injector.note_subscription(&asked);
+
+            let asked = Arc::new(asked);
+            let deliveries: Answers<Delivery> = Box::pin(deliveries.and_then(move |delivery| {
+                let injector = Arc::clone(&injector);
+                let asked = Arc::clone(&asked);
+                async move { injector.deliver(&asked, delivery).await }
+            }));
+            Ok(deliveries)
+        })
     }
 
     fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
@@ -194,7 +133,6 @@ impl Endpoint for Faulty {
 
     forward! {
         fn write(route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply>;
-        fn validate(route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>>;
         fn step(route: Route, step: TxnStep, waits: bool, timeout: Duration) -> Answer<StepReply>;
         fn transactions(timeout: Duration) -> Answer<Vec<TxnStatus>>;
         fn open_session(route: Route, timeout: Duration) -> Answer<SessionId>;
@@ -207,7 +145,6 @@ impl Endpoint for Faulty {
         fn partition_settings(change: SettingsChange, timeout: Duration) -> Answer<PartitionSettings>;
         fn reports(settings: Option<PartitionSettings>, timeout: Duration) -> Answer<Vec<ReplicaReport>>;
         fn reshape_step(partition: PartitionId, step: ReshapeStep, timeout: Duration) -> Answer<Reply>;
-        fn watch(route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>>;
         fn maps(timeout: Duration) -> Answer<Answers<PartitionMap>>;
         fn renew(route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>>;
         fn leases(route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>>;

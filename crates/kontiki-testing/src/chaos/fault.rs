@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A kind of fault. [`Chaos::only`](super::Chaos::only) and [`Chaos::without`](super::Chaos::without) select among them.
+/// A kind of fault. [`Chaos::only`](super::Chaos::only), [`Chaos::with`](super::Chaos::with) and
+/// [`Chaos::without`](super::Chaos::without) select among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Fault {
@@ -32,10 +33,16 @@ pub enum Fault {
     LateRequest,
     /// A read or write has no effect, and fails with `Unavailable` or `Overloaded`.
     Refusal,
+    /// A watch falls behind the retention. It misses events, and ends with `Version` or restarts with a snapshot.
+    LaggingWatch,
+    /// A transaction conflicts as if another write had changed what it read, so its closure runs again.
+    Conflict,
+    /// An operation is dropped during a call, as a handler is when its caller hangs up. Not injected by default.
+    Cancellation,
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const DEFAULT: [Self; 14] = [
         Self::Crash,
         Self::Restart,
         Self::PowerCut,
@@ -48,11 +55,13 @@ impl Fault {
         Self::LostRequest,
         Self::LateRequest,
         Self::Refusal,
+        Self::LaggingWatch,
+        Self::Conflict,
     ];
 
-    /// Whether the fault is an error of one call.
-    pub(super) fn is_error(self) -> bool {
-        self.needs_write() || self == Self::Refusal
+    /// Whether the fault hits one call and its caller, and not a machine.
+    pub(super) fn hits_a_call(self) -> bool {
+        self.needs_write() || matches!(self, Self::Refusal | Self::LaggingWatch | Self::Conflict | Self::Cancellation)
     }
 
     pub(super) fn needs_write(self) -> bool {
@@ -80,6 +89,9 @@ impl fmt::Display for Fault {
             Self::LostRequest => "lost request",
             Self::LateRequest => "late request",
             Self::Refusal => "refusal",
+            Self::LaggingWatch => "lagging watch",
+            Self::Conflict => "conflict",
+            Self::Cancellation => "cancellation",
         })
     }
 }

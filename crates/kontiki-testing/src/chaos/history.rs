@@ -44,7 +44,7 @@ impl<T, S> Run<T, S> {
     }
 }
 
-/// One operation of the workload. If it has neither a value nor an error, its process died.
+/// One operation of the workload. If it has neither a value nor an error, its process died or it was cancelled.
 #[derive(Clone, Debug)]
 pub struct Record<T> {
     pub(super) id: u64,

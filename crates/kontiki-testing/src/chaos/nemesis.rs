@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::fault::Fault;
 use super::plan::{Moment, Plan, Planned, Profile, STEP};
-use super::timeline::{Kind, Timeline, seconds};
+use super::timeline::{Actor, Event, Kind, Timeline, seconds};
 use super::traps::{Traps, Triggered};
 use crate::builder::millis;
 use crate::host::{Death, Host};
@@ -26,6 +26,8 @@ struct Strike {
     node: NodeId,
     /// The call that the fault was aimed at, as the end of a sentence.
     occasion: String,
+    /// Who made that call.
+    actor: Option<Actor>,
 }
 
 /// What ends a fault. Nodes are given by their indexes.
@@ -94,7 +96,7 @@ impl Nemesis {
         if self.waiting.front().is_some_and(|next| next.at_ms <= self.elapsed_ms)
             && let Some(planned) = self.waiting.pop_front()
         {
-            if !planned.fault.is_error() {
+            if !planned.fault.hits_a_call() {
                 // All callers may be waiting for the lease of a dead process to expire.
                 let wait_ms = if planned.site.is_some() { self.profile.takeover_ms() } else { 0 };
                 self.aiming = Some((planned.number, clock::now_ms() + wait_ms));
@@ -107,13 +109,9 @@ impl Nemesis {
         let now_ms = clock::now_ms();
         let mut traps = self.traps.lock();
         for Triggered { planned, node, call } in traps.triggered.drain(..) {
-            let (delay_ms, occasion) = match planned.moment {
-                Moment::Request => (0, format!(", just before its {call}")),
-                Moment::Reply => (0, format!(", as its {call} returns")),
-                Moment::AfterMs(0) => (0, format!(", just after its {call}")),
-                Moment::AfterMs(ms) => (ms, format!(", {ms} ms after its {call}")),
-            };
-            self.strikes.push(Strike { at_ms: now_ms + delay_ms, planned, node, occasion });
+            let delay_ms = if let Moment::AfterMs(ms) = planned.moment { ms } else { 0 };
+            let occasion = call.occasion(planned.moment);
+            self.strikes.push(Strike { at_ms: now_ms + delay_ms, planned, node, occasion, actor: Some(call.actor) });
             self.aiming = None;
         }
 
@@ -123,12 +121,12 @@ impl Nemesis {
             // The winner of an election may work for long without a call.
             let holder = traps.holder.filter(|_| planned.dice.chance(2, 3));
             let node = holder.unwrap_or_else(|| planned.dice.pick(stage.machines.hosts()).node);
-            self.strikes.push(Strike { at_ms: now_ms, planned, node, occasion: String::new() });
+            self.strikes.push(Strike { at_ms: now_ms, planned, node, occasion: String::new(), actor: None });
         }
     }
 
     fn strike(&mut self, stage: &mut Stage, strike: Strike) {
-        let Strike { mut planned, node, mut occasion, .. } = strike;
+        let Strike { mut planned, node, mut occasion, actor, .. } = strike;
         let hosts = stage.machines.hosts().to_vec();
         let Some(victim) = hosts.iter().position(|host| host.node == node).filter(|at| !self.down.contains(at)) else { return };
         let host = &hosts[victim];
@@ -172,7 +170,8 @@ impl Nemesis {
             Repair::Links(_) => {}
         }
         self.repairs.push((span_ms.end, place, repair));
-        self.timeline.add_span(place, Kind::Fault(planned.number, planned.fault), span_ms, &format!("{text}{occasion}"));
+        let event = Event::new(Kind::Fault(planned.number, planned.fault), &format!("{text}{occasion}"));
+        self.timeline.push(Event { node: place, actor, span_ms, ..event });
     }
 
     fn jump_clock(&self, host: &Host, mut planned: Planned) {

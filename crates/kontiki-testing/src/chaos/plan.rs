@@ -39,6 +39,8 @@ const OTHERS: [(Fault, usize); 7] = [
     (Fault::LateRequest, 1),
     (Fault::Refusal, 2),
 ];
+/// The faults that are drawn and numbered after all others, so that the replay commands of earlier releases stay valid.
+const APPENDED: [(Fault, usize); 3] = [(Fault::LaggingWatch, 2), (Fault::Conflict, 2), (Fault::Cancellation, 3)];
 
 /// Identifies one run of a test.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,28 +50,35 @@ pub(super) struct Trial {
     pub(super) kept: Option<Vec<usize>>,
     /// Shifts the faults in time, so that a failure that needs luck gets another chance.
     pub(super) variation: u8,
+    /// The extra time that background work gets before the check.
+    pub(super) wait_ms: u64,
+    /// Whether the run only finds out if the service recovers. It has no check, and is never replayed.
+    pub(super) is_probe: bool,
 }
 
 impl Trial {
     pub(super) fn whole(seed: u64) -> Self {
-        Self { seed, kept: None, variation: 0 }
+        Self { seed, kept: None, variation: 0, wait_ms: 0, is_probe: false }
     }
 
     /// The inverse of `Display`.
     pub(super) fn parse(text: &str) -> Option<Self> {
+        let (text, wait_ms) = text.split_once('+').unwrap_or((text, "0"));
         let [seed, kept, variation] = text.split(':').collect::<Vec<_>>()[..] else { return None };
         let kept = match kept {
             "all" => None,
             numbers => Some(numbers.split_terminator(',').map(|number| number.parse().ok()).collect::<Option<_>>()?),
         };
-        Some(Self { seed: seed.parse().ok()?, kept, variation: variation.parse().ok()? })
+        let wait_ms = wait_ms.parse::<u32>().ok()?.into();
+        Some(Self { kept, variation: variation.parse().ok()?, wait_ms, ..Self::whole(seed.parse().ok()?) })
     }
 }
 
 impl fmt::Display for Trial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kept = self.kept.as_ref().map(|kept| kept.iter().map(usize::to_string).collect::<Vec<_>>().join(","));
-        write!(f, "{}:{}:{}", self.seed, kept.as_deref().unwrap_or("all"), self.variation)
+        write!(f, "{}:{}:{}", self.seed, kept.as_deref().unwrap_or("all"), self.variation)?;
+        if self.wait_ms > 0 { write!(f, "+{}", self.wait_ms) } else { Ok(()) }
     }
 }
 
@@ -95,7 +104,11 @@ impl Site {
 /// What the service has done so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Profile {
+    /// Its reads and writes.
     pub(super) sites: BTreeSet<Site>,
+    /// The commits and validations of its transactions.
+    pub(super) transactions: BTreeSet<Site>,
+    pub(super) watches: BTreeSet<Site>,
     /// Its user keys in the default namespace.
     pub(super) keys: BTreeSet<Bytes>,
     /// The longest TTL that a fault should outlast.
@@ -103,6 +116,19 @@ pub(super) struct Profile {
 }
 
 impl Profile {
+    /// Returns false for a fault of a feature that the service does not use.
+    pub(super) fn is_concerned_by(&self, fault: Fault) -> bool {
+        !matches!(fault, Fault::LaggingWatch | Fault::Conflict) || !self.sites_for(fault).is_empty()
+    }
+
+    fn sites_for(&self, fault: Fault) -> Vec<&Site> {
+        match fault {
+            Fault::LaggingWatch => self.watches.iter().collect(),
+            Fault::Conflict => self.transactions.iter().collect(),
+            _ => self.sites.iter().filter(|site| site.is_write || !fault.needs_write()).collect(),
+        }
+    }
+
     /// The time after which the others have taken over from a silent node.
     pub(super) fn takeover_ms(&self) -> u64 {
         self.ttl_ms + TAKEOVER_MS
@@ -146,15 +172,15 @@ impl Planned {
             _ => 0,
         };
         let moment = match (fault, dice.below(6)) {
-            (Fault::LostReply, _) => Moment::Reply,
-            (Fault::LostRequest | Fault::LateRequest | Fault::Refusal, _) | (_, 0) => Moment::Request,
+            (Fault::LostReply | Fault::LaggingWatch, _) => Moment::Reply,
+            (Fault::LostRequest | Fault::LateRequest | Fault::Refusal | Fault::Conflict, _) | (_, 0) => Moment::Request,
             (_, 1 | 2) => Moment::Reply,
-            (_, 3 | 4) => Moment::AfterMs(0),
+            (Fault::Cancellation, _) | (_, 3 | 4) => Moment::AfterMs(0),
             _ => Moment::AfterMs(dice.below(300)),
         };
 
-        let sites: Vec<_> = profile.sites.iter().filter(|site| site.is_write || !fault.needs_write()).cloned().collect();
-        let site = (!sites.is_empty()).then(|| dice.pick(&sites).clone());
+        let sites = profile.sites_for(fault);
+        let site = (!sites.is_empty()).then(|| (*dice.pick(&sites)).clone());
         let mut planned = Self { number: 0, fault, at_ms, lasts_ms, site, moment, dice: Dice::of(dice.any(), "details") };
         if fault == Fault::Pause && dice.chance(4, 5) {
             planned.aim_at_a_decision(profile, dice);
@@ -198,9 +224,13 @@ impl Plan {
             plan.add_round(profile, &mut dice);
         }
         plan.faults.sort_by_key(|planned| planned.at_ms);
+        for fault in APPENDED.into_iter().flat_map(|(fault, count)| std::iter::repeat_n(fault, count * rounds as usize)) {
+            plan.faults.push(Planned::draw(fault, dice.below(plan.length_ms), profile, &mut dice));
+        }
         for (number, planned) in plan.faults.iter_mut().enumerate() {
             planned.number = number;
         }
+        plan.faults.sort_by_key(|planned| planned.at_ms);
 
         plan.faults.retain(|planned| allowed.contains(&planned.fault) && planned.fault.is_supported());
         plan.length_ms = plan.faults.iter().map(|planned| planned.settled_at_ms(profile)).fold(plan.length_ms, u64::max);
@@ -246,11 +276,11 @@ mod tests {
 
     #[test]
     fn a_trial_is_parsed_from_its_text() {
-        for kept in [None, Some(vec![]), Some(vec![3, 12])] {
-            let trial = Trial { seed: u64::MAX, kept, variation: 2 };
+        for (kept, wait_ms) in [(None, 0), (Some(vec![]), 60_000), (Some(vec![3, 12]), 1)] {
+            let trial = Trial { kept, variation: 2, wait_ms, ..Trial::whole(u64::MAX) };
             assert_eq!(Trial::parse(&trial.to_string()), Some(trial));
         }
-        for text in ["", "7", "7:x:0", "7:1:256", "7:1:0:0"] {
+        for text in ["", "7", "7:x:0", "7:1:256", "7:1:0:0", "7:1:0+", "7:1:0+99999999999"] {
             assert_eq!(Trial::parse(text), None, "{text}");
         }
     }
@@ -259,9 +289,9 @@ mod tests {
     fn a_fault_keeps_its_aim_when_the_others_are_left_out() {
         let sites = [Site::of(true, b"a"), Site::of(true, b"b"), Site::of(false, b"b")].into();
         let profile = Profile { sites, ..Profile::default() };
-        for planned in Plan::draw(&Trial::whole(7), 2, &Fault::ALL, &profile).faults {
+        for planned in Plan::draw(&Trial::whole(7), 2, &Fault::DEFAULT, &profile).faults {
             let trial = Trial { kept: Some(vec![planned.number]), ..Trial::whole(7) };
-            let alone = Plan::draw(&trial, 2, &Fault::ALL, &profile);
+            let alone = Plan::draw(&trial, 2, &Fault::DEFAULT, &profile);
             assert_eq!(format!("{:?}", alone.faults), format!("{:?}", [Planned { at_ms: 0, ..planned }]));
         }
     }

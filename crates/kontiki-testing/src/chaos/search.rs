@@ -1,42 +1,54 @@
 //! Tries the seeds of a chaos test, shrinks the first failure, and replays one on request.
 #![allow(
     clippy::disallowed_methods,
-    reason = "the seam of chaos tests: seeds come from the environment and run in parallel, and a failure's page is saved"
+    reason = "the seam of chaos tests: seeds come from the environment and run in parallel, shrinking takes real time, and a failure's page is saved"
 )]
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::io;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write as _};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::child::{self, Assignment};
-use super::fault::Fault;
+use super::finding::Finding;
 use super::page;
 use super::plan::Trial;
-use super::report::{Finding, Report, Summary, counted};
-use super::shrinking::Shrunk;
-use super::timeline::Trace;
+use super::report::{Report, counted};
+use super::shrinking::{Budget, Shrunk};
+use super::summary::Summary;
+use super::trace::Trace;
+use super::verdict::{Judge, Remark, Verdict};
+use crate::builder::millis;
 use crate::failure::SEED_VARIABLE;
 
 const SEEDS_VARIABLE: &str = "KONTIKI_CHAOS_SEEDS";
 const REPLAY_VARIABLE: &str = "KONTIKI_CHAOS_REPLAY";
 /// The maximum number of one test's runs at a time.
 const PARALLEL_MAX: usize = 8;
+/// The number of passing seeds that are repeated to see whether their service recovers.
+const PROBES_MAX: usize = 3;
 
 thread_local! {
     /// The results of the chaos tests that this thread's test function has run so far.
     static EARLIER: RefCell<Vec<Result<Summary, Report>>> = const { RefCell::new(Vec::new()) };
 }
 
+/// How to search.
+pub(super) struct Options {
+    pub(super) first_seed: u64,
+    pub(super) seeds: u64,
+    pub(super) catch_up: Duration,
+    /// The real time after which shrinking begins no further trial.
+    pub(super) shrink_for: Duration,
+    /// Whether a failure is printed as soon as it is found.
+    pub(super) prints: bool,
+}
+
 /// Runs a chaos test. `simulate` runs one trial in this process, and is called only in a child or for a replay.
-pub(super) fn run(
-    first_seed: u64,
-    seeds: u64,
-    allowed: Vec<Fault>,
-    simulate: Box<dyn FnOnce(&Trial) -> Trace>,
-) -> Result<Summary, Report> {
+pub(super) fn run(options: Options, simulate: Box<dyn FnOnce(&Trial) -> Trace>) -> Result<Summary, Report> {
     let earlier = EARLIER.with_borrow(Vec::clone);
     let result = match child::assignment() {
         Some(assignment) => match assignment.earlier.get(earlier.len()) {
@@ -44,10 +56,10 @@ pub(super) fn run(
             None => child::serve(|| simulate(&assignment.trial)),
         },
         None => {
-            let search = Search::new(earlier, allowed)?;
+            let search = Search::new(earlier, options)?;
             match search.trial_to_replay()? {
-                Some(trial) => search.conclude_replay(&trial, simulate(&trial)),
-                None => search.sweep(first_seed, seeds),
+                Some(trial) => search.conclude_replay(Verdict::of(trial.clone(), simulate(&trial))),
+                None => search.sweep(),
             }
         }
     };
@@ -59,14 +71,14 @@ struct Search {
     /// The name of the test function, or `None` outside a test harness.
     test: Option<String>,
     earlier: Vec<Result<Summary, Report>>,
-    allowed: Vec<Fault>,
+    options: Options,
 }
 
 impl Search {
-    fn new(earlier: Vec<Result<Summary, Report>>, allowed: Vec<Fault>) -> Result<Self, Report> {
+    fn new(earlier: Vec<Result<Summary, Report>>, options: Options) -> Result<Self, Report> {
         let thread = std::thread::current();
         let name = thread.name().ok_or_else(|| Report::plain("call `verify` on the thread of the test function"))?;
-        Ok(Self { test: (name != "main").then(|| name.to_owned()), earlier, allowed })
+        Ok(Self { test: (name != "main").then(|| name.to_owned()), earlier, options })
     }
 
     fn name(&self) -> &str {
@@ -85,27 +97,36 @@ impl Search {
         Ok((position == self.earlier.len()).then_some(trial))
     }
 
-    fn conclude_replay(&self, trial: &Trial, trace: Trace) -> Result<Summary, Report> {
-        if trace.failure.is_some() {
-            return Err(self.report(trial, trace, "replayed"));
+    fn conclude_replay(&self, verdict: Verdict) -> Result<Summary, Report> {
+        if verdict.trace.failure.is_some() {
+            return Err(self.report(verdict, "replayed"));
         }
-        let mut summary = Summary::new(self.name(), &[]);
-        summary.add(&trace);
+        let mut summary = Summary::new(self.name());
+        summary.add(&verdict);
         Ok(summary)
     }
 
-    fn sweep(&self, first_seed: u64, seeds: u64) -> Result<Summary, Report> {
+    fn sweep(&self) -> Result<Summary, Report> {
+        let Options { first_seed, seeds, catch_up, .. } = self.options;
         let count = variable(SEEDS_VARIABLE, "give a number of at least 1", |text| text.parse().ok().filter(|count| *count > 0))?;
         let (first_seed, count) = seed_override()?.map_or((first_seed, count.unwrap_or(seeds)), |seed| (seed, 1));
+        let judge = Judge { run: &|trial| self.attempt(trial), catch_up_ms: millis(catch_up) };
 
         let left = Mutex::new((0..count).map(|offset| first_seed.wrapping_add(offset)));
-        let summary = Mutex::new(Summary::new(self.name(), &self.allowed));
+        let summary = Mutex::new(Summary::new(self.name()));
+        let refusing = Mutex::new(BTreeSet::new());
         let failures = Mutex::new(BTreeMap::new());
         let try_next = || {
             let seed = failures.lock().is_empty().then(|| left.lock().next())??;
-            match self.attempt(&Trial::whole(seed)) {
-                Ok(trace) if trace.failure.is_none() => summary.lock().add(&trace),
-                failed => drop(failures.lock().insert(seed, failed)),
+            match judge.judge(&Trial::whole(seed)) {
+                Ok(verdict) if verdict.trace.failure.is_none() => {
+                    refusing.lock().extend(verdict.is_recovery_unknown().then_some(seed));
+                    summary.lock().add(&verdict);
+                }
+                failed => {
+                    failed.iter().for_each(|verdict| self.announce(verdict));
+                    failures.lock().insert(seed, failed);
+                }
             }
             Some(())
         };
@@ -117,10 +138,29 @@ impl Search {
                 scope.spawn(|| while try_next().is_some() {});
             }
         });
+        if let Some((_, failed)) = failures.into_inner().pop_first() {
+            return Err(self.shrink(failed?, &judge));
+        }
 
-        match failures.into_inner().pop_first() {
-            Some((seed, failed)) => Err(self.shrink(Trial::whole(seed), failed?)),
-            None => Ok(summary.into_inner()),
+        let mut summary = summary.into_inner();
+        let probe = |seed| Some((seed, judge.probe_recovery(&Trial::whole(seed))?));
+        if let Some((seed, remark)) = refusing.into_inner().into_iter().take(PROBES_MAX).find_map(probe) {
+            summary.remark(seed, &remark);
+        }
+        Ok(summary)
+    }
+
+    /// Prints a failure at once, because shrinking takes a while and may be interrupted.
+    fn announce(&self, verdict: &Verdict) {
+        if self.options.prints {
+            let why = verdict.trace.failure.as_deref().unwrap_or_default();
+            let command = self.command(&verdict.trial);
+            let Self { options: Options { shrink_for, .. }, .. } = self;
+            print(&format!(
+                "{}: seed {} fails\n{why}\nreplay: {command}\nshrinking it for up to {shrink_for:?}",
+                self.name(),
+                verdict.trial.seed
+            ));
         }
     }
 
@@ -131,22 +171,33 @@ impl Search {
         })
     }
 
-    fn shrink(&self, trial: Trial, trace: Trace) -> Report {
-        let original = trace.faults().count();
-        let Shrunk { trial, trace, runs } = Shrunk::of(trial, trace, &|trial| self.attempt(trial).ok());
-        let origin = if runs == 0 {
-            "nothing to shrink".to_owned()
-        } else {
-            format!("shrunk from {original} in {}", counted(runs, "run"))
+    fn shrink(&self, verdict: Verdict, judge: &Judge<'_>) -> Report {
+        let original = verdict.trace.faults().count();
+        let began = Instant::now();
+        let budget =
+            Budget { attempt: &|trial| judge.judge(trial).ok(), has_time: &|| began.elapsed() < self.options.shrink_for };
+        let Shrunk { mut verdict, runs, is_cut_short } = Shrunk::of(verdict, &budget);
+        verdict.divergence = verdict.divergence.take().or_else(|| judge.divergence(&verdict));
+
+        let progress = format!("shrunk from {original} in {}", counted(runs, "run"));
+        let mut origin = match (is_cut_short, runs) {
+            (true, _) => format!("{progress}; `shrink_for` allows more than {:?}", self.options.shrink_for),
+            (false, 0) => "nothing to shrink".to_owned(),
+            (false, _) => progress,
         };
-        self.report(&trial, trace, &origin)
+        if let Some(Remark::Persists(wait_ms)) = verdict.remark {
+            origin += &format!("; a wait of {:?} before the check does not help", Duration::from_millis(wait_ms));
+        }
+        self.report(verdict, &origin)
     }
 
-    fn report(&self, trial: &Trial, trace: Trace, origin: &str) -> Report {
+    fn report(&self, verdict: Verdict, origin: &str) -> Report {
+        let advice = verdict.advice();
+        let Verdict { trial, trace, .. } = verdict;
         let faults = counted(trace.faults().count() as u64, "fault");
         let headline = format!("seed {} fails with {faults} ({origin})", trial.seed);
-        let finding = Finding { test: self.name().to_owned(), headline, command: self.command(trial), trace };
-        Report::new(&finding, self.save(trial, &page::render(&finding)))
+        let finding = Finding::new(self.name().to_owned(), headline, advice, self.command(&trial), trace);
+        Report::new(&finding, self.save(&trial, &page::render(&finding)))
     }
 
     /// Returns the shell command that replays a trial.
@@ -204,4 +255,9 @@ fn variable<T>(name: &str, remedy: &str, parse: impl Fn(&str) -> Option<T>) -> R
 fn quoted(word: &str) -> String {
     let is_plain = !word.is_empty() && word.chars().all(|char| char.is_alphanumeric() || "_-:./=".contains(char));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+/// Prints a line past the test harness, which holds back what `eprintln!` prints until a test has failed.
+pub(super) fn print(text: &str) {
+    let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
 }

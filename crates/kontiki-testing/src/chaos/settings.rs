@@ -1,7 +1,6 @@
 //! The builder of a chaos test.
 
 use std::fmt::Debug;
-use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,14 +9,20 @@ use kontiki_server::Node;
 
 use super::fault::Fault;
 use super::history::Run;
-use super::report::{Report, Summary};
+use super::report::Report;
+use super::search::Options;
 use super::simulation::Script;
+use super::summary::Summary;
 use super::workload::{Closure, Operation, Program, boxed};
 use super::{search, simulation};
 use crate::builder::{Builder, Outcome};
 
 /// The maximum number of rounds, and of callers on a node. More seeds find more than longer runs do.
 const COUNT_MAX: u32 = 100;
+/// The longest simulated time for recovery, and for background work. An hour takes minutes to simulate.
+const WAIT_MAX: Duration = Duration::from_secs(3600);
+/// The real time that `verify` spends on shrinking by default.
+const SHRINK_FOR: Duration = Duration::from_secs(60);
 
 /// A chaos test of your service: a workload that runs under drawn [faults](Fault), and a check of its results.
 ///
@@ -54,6 +59,9 @@ struct Settings {
     faults: Vec<Fault>,
     callers: u32,
     think_time: Duration,
+    recovers_within: Option<Duration>,
+    catch_up: Duration,
+    shrink_for: Option<Duration>,
     setup: Closure<Client, ()>,
 }
 
@@ -64,15 +72,18 @@ impl Default for Chaos {
 }
 
 impl Chaos {
-    /// Starts building a test with three nodes, 20 seeds and all kinds of fault.
+    /// Starts building a test with three nodes, 20 seeds and all kinds of fault except [`Fault::Cancellation`].
     pub fn new() -> Self {
         let settings = Settings {
             cluster: Builder::default(),
             seeds: 20,
             rounds: 1,
-            faults: Fault::ALL.to_vec(),
+            faults: Fault::DEFAULT.to_vec(),
             callers: 1,
             think_time: Duration::from_millis(1200),
+            recovers_within: None,
+            catch_up: Duration::from_secs(60),
+            shrink_for: None,
             setup: boxed(async |_| Ok(())),
         };
         Self { settings, start: boxed(async |_| Ok(())) }
@@ -100,7 +111,7 @@ impl<S: 'static> Chaos<S> {
         self
     }
 
-    /// The length of a run, 1 to 100 rounds. A round draws each kind of fault once or twice. Default 1.
+    /// The length of a run, 1 to 100 rounds. A round draws each kind of fault up to three times. Default 1.
     pub fn rounds(mut self, count: u32) -> Self {
         self.settings.rounds = count;
         self
@@ -109,6 +120,12 @@ impl<S: 'static> Chaos<S> {
     /// Injects only these kinds of fault.
     pub fn only(mut self, faults: impl IntoIterator<Item = Fault>) -> Self {
         self.settings.faults = faults.into_iter().collect();
+        self
+    }
+
+    /// Also injects these kinds of fault.
+    pub fn with(mut self, faults: impl IntoIterator<Item = Fault>) -> Self {
+        self.settings.faults.extend(faults);
         self
     }
 
@@ -129,6 +146,34 @@ impl<S: 'static> Chaos<S> {
     /// The longest time that a caller waits before its next operation. Default 1.2 s.
     pub fn think_time(mut self, at_most: Duration) -> Self {
         self.settings.think_time = at_most;
+        self
+    }
+
+    /// Fails a run unless operations succeed again within this simulated time after the faults, on as many nodes as before them.
+    /// Allow for your longest TTL, up to an hour. Without this setting, the summary only warns of a service that never recovers.
+    ///
+    /// A service that ends up with the same error without any fault, such as a shop that sells out, still passes.
+    pub fn recovers_within(mut self, simulated: Duration) -> Self {
+        self.settings.recovers_within = Some(simulated);
+        self
+    }
+
+    /// The simulated time that background work may need after the last operation, up to an hour. Default 60 s.
+    ///
+    /// The check begins half a second after the last operation. If it fails, the run is repeated with this wait before the check,
+    /// and passes if the check then does. The wait ends before any key expires that the check reads.
+    /// Give zero if the check must hold at once, or if time erases what it looks for in your service's memory.
+    pub fn catches_up_within(mut self, simulated: Duration) -> Self {
+        self.settings.catch_up = simulated;
+        self
+    }
+
+    /// The real time after which shrinking a failure begins no further trial. It never makes more than 100.
+    ///
+    /// The default is 60 s for [`ChaosTest::verify`]. [`ChaosTest::try_verify`] has no time limit by default, so that its result
+    /// does not depend on the machine's speed.
+    pub fn shrink_for(mut self, at_most: Duration) -> Self {
+        self.settings.shrink_for = Some(at_most);
         self
     }
 
@@ -158,14 +203,15 @@ impl<T: Debug + Send + 'static, S: Send + Sync + 'static> ChaosTest<T, S> {
     /// a `#[test]` function, or of `main`.
     ///
     /// # Panics
-    /// With the [`Report`] of the first seed that fails: `check` returns an error, any code panics, an operation hangs, or no
-    /// operation succeeds.
+    /// With the [`Report`] of the first seed that fails: `check` returns an error, any code panics, an operation hangs, no
+    /// operation succeeds, or the service misses [`Chaos::recovers_within`]. The reason and a replay command are printed at once,
+    /// before the failure is shrunk.
     #[track_caller]
-    pub fn verify(self, check: impl AsyncFn(Run<T, S>) -> Outcome + Send + Sync + 'static) -> Summary {
-        match self.try_verify(check) {
+    pub fn verify(mut self, check: impl AsyncFn(Run<T, S>) -> Outcome + Send + Sync + 'static) -> Summary {
+        self.chaos.settings.shrink_for.get_or_insert(SHRINK_FOR);
+        match self.search(boxed(check), true) {
             Ok(summary) => {
-                // The test harness would hide what `eprintln!` prints in a test that passes.
-                let _ = std::io::stderr().write_all(format!("{summary}\n").as_bytes());
+                search::print(&summary.to_string());
                 summary
             }
             Err(report) => panic!("{report}"),
@@ -177,7 +223,12 @@ impl<T: Debug + Send + 'static, S: Send + Sync + 'static> ChaosTest<T, S> {
     /// # Errors
     /// The report with which `verify` would panic.
     pub fn try_verify(self, check: impl AsyncFn(Run<T, S>) -> Outcome + Send + Sync + 'static) -> Result<Summary, Report> {
-        let Settings { cluster, seeds, rounds, faults, callers, think_time, setup } = self.chaos.settings;
+        self.search(boxed(check), false)
+    }
+
+    fn search(self, check: Closure<Run<T, S>, ()>, prints: bool) -> Result<Summary, Report> {
+        let Settings { cluster, seeds, rounds, faults, callers, think_time, recovers_within, catch_up, shrink_for, setup } =
+            self.chaos.settings;
         if seeds == 0 {
             return Err(Report::plain("a chaos test with 0 seeds; give at least 1"));
         }
@@ -186,9 +237,19 @@ impl<T: Debug + Send + 'static, S: Send + Sync + 'static> ChaosTest<T, S> {
                 return Err(Report::plain(&format!("a chaos test with {count} {name}; give 1 to {COUNT_MAX}")));
             }
         }
+        if let Some(within) = recovers_within.filter(|within| within.is_zero() || *within > WAIT_MAX) {
+            return Err(Report::plain(&format!(
+                "a chaos test that recovers within {within:?}; give more than 0s, up to {WAIT_MAX:?}"
+            )));
+        }
+        if catch_up > WAIT_MAX {
+            return Err(Report::plain(&format!("a chaos test that catches up within {catch_up:?}; give up to {WAIT_MAX:?}")));
+        }
 
+        let options =
+            Options { first_seed: cluster.seed, seeds, catch_up, shrink_for: shrink_for.unwrap_or(Duration::MAX), prints };
         let program = Program { start: self.chaos.start, operate: self.operate, callers, think_time };
-        let script = Script { setup, check: boxed(check), faults: faults.clone(), rounds };
-        search::run(cluster.seed, seeds, faults, Box::new(move |trial| simulation::run(cluster, program, script, trial)))
+        let script = Script { setup, check, faults, rounds, recovers_within };
+        search::run(options, Box::new(move |trial| simulation::run(cluster, program, script, trial)))
     }
 }

@@ -4,7 +4,8 @@
 
 use super::fault::Fault;
 use super::plan::Trial;
-use super::timeline::Trace;
+use super::trace::Trace;
+use super::verdict::Verdict;
 use crate::shrink::fewest;
 
 /// How many timings are tried for a failure that seems to need several faults.
@@ -13,47 +14,64 @@ const VARIATIONS: u8 = 3;
 const PAUSE_VARIATIONS: u8 = 5;
 const RUNS_MAX: u64 = 100;
 
-/// Runs a trial. Returns `None` if it has no result.
-type Attempt<'a> = &'a dyn Fn(&Trial) -> Option<Trace>;
+/// The means of shrinking.
+pub(super) struct Budget<'a> {
+    /// Judges a trial. Returns `None` if it has no result.
+    pub(super) attempt: &'a dyn Fn(&Trial) -> Option<Verdict>,
+    /// Returns whether another trial may begin.
+    pub(super) has_time: &'a dyn Fn() -> bool,
+}
 
 /// The smallest failing run that was found.
 pub(super) struct Shrunk {
-    pub(super) trial: Trial,
-    pub(super) trace: Trace,
+    pub(super) verdict: Verdict,
     pub(super) runs: u64,
+    /// Whether the time ran out while trials were left.
+    pub(super) is_cut_short: bool,
 }
 
 impl Shrunk {
-    pub(super) fn of(trial: Trial, trace: Trace, attempt: Attempt<'_>) -> Self {
-        let singles = singles(&trace);
-        let mut shrunk = Self { trial, trace, runs: 0 };
+    pub(super) fn of(verdict: Verdict, budget: &Budget<'_>) -> Self {
+        let singles = singles(&verdict.trace);
+        let mut shrunk = Self { verdict, runs: 0, is_cut_short: false };
         for (number, variation) in singles.into_iter().take(RUNS_MAX as usize / 2) {
-            if shrunk.adopts(&[number], variation, attempt) {
+            if shrunk.adopts(&[number], variation, budget) {
                 break;
             }
         }
 
         for variation in 0..VARIATIONS {
-            let faults: Vec<usize> = shrunk.trace.faults().map(|(number, _)| number).collect();
+            let faults: Vec<usize> = shrunk.verdict.trace.faults().map(|(number, _)| number).collect();
             // All variations of a trial without faults are the same.
-            fewest(faults, |kept| (variation == 0 || !kept.is_empty()) && shrunk.adopts(kept, variation, attempt));
+            fewest(faults, |kept| (variation == 0 || !kept.is_empty()) && shrunk.adopts(kept, variation, budget));
         }
         shrunk
     }
 
     /// Runs the seed with only these faults, and keeps that run if it fails in the same way.
-    fn adopts(&mut self, kept: &[usize], variation: u8, attempt: Attempt<'_>) -> bool {
+    fn adopts(&mut self, kept: &[usize], variation: u8, budget: &Budget<'_>) -> bool {
         if self.runs == RUNS_MAX {
+            return false;
+        }
+        if !(budget.has_time)() {
+            self.is_cut_short = true;
             return false;
         }
         self.runs += 1;
 
-        let trial = Trial { seed: self.trial.seed, kept: Some(kept.to_vec()), variation };
-        let Some(trace) = attempt(&trial).filter(|trace| signature(trace) == signature(&self.trace)) else { return false };
-        self.trial = trial;
-        self.trace = trace;
+        let trial = Trial { kept: Some(kept.to_vec()), variation, ..Trial::whole(self.verdict.trial.seed) };
+        let Some(mut smaller) = (budget.attempt)(&trial).filter(|smaller| fails_alike(smaller, &self.verdict)) else {
+            return false;
+        };
+        smaller.divergence = smaller.divergence.or_else(|| self.verdict.divergence.take());
+        self.verdict = smaller;
         true
     }
+}
+
+fn fails_alike(smaller: &Verdict, original: &Verdict) -> bool {
+    let is_same_kind = smaller.trace.failure.as_deref().map(signature) == original.trace.failure.as_deref().map(signature);
+    is_same_kind && (original.is_doubtful() || !smaller.is_doubtful())
 }
 
 /// Returns the faults to try alone, each with a variation. The most common causes come first.
@@ -61,7 +79,9 @@ fn singles(trace: &Trace) -> Vec<(usize, u8)> {
     let mut ranked: Vec<(u8, usize, u8)> = Vec::new();
     for (number, fault) in trace.faults() {
         match fault {
-            Fault::LostReply | Fault::ClockJump => ranked.push((0, number, 0)),
+            Fault::LostReply | Fault::ClockJump | Fault::LaggingWatch | Fault::Conflict | Fault::Cancellation => {
+                ranked.push((0, number, 0))
+            }
             Fault::Pause => ranked.extend((0..PAUSE_VARIATIONS).map(|variation| (1 + variation, number, variation))),
             Fault::Crash | Fault::LostRequest | Fault::Refusal => ranked.push((3, number, 0)),
             _ => ranked.push((5, number, 0)),
@@ -71,9 +91,8 @@ fn singles(trace: &Trace) -> Vec<(usize, u8)> {
     ranked.into_iter().map(|(_, number, variation)| (number, variation)).collect()
 }
 
-/// Returns what two runs have in common if they fail in the same way: the place of a panic, or the words with which an error begins.
-fn signature(trace: &Trace) -> Option<&str> {
-    let why = trace.failure.as_deref()?;
+/// Returns what two failures have in common if they are of the same kind: the place of a panic, or the words with which an error begins.
+fn signature(why: &str) -> Option<&str> {
     if why.starts_with("panicked at") {
         why.lines().next()
     } else {

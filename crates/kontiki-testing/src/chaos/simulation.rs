@@ -1,7 +1,7 @@
 //! One run of a chaos test, in this process.
 //!
 //! ```text
-//!   set-up ── services start ── warm-up ── faults ── operations end ── clocks are corrected ── check
+//!   set-up ── services start ── warm-up ── faults ── recovery ── operations end ── wait ── check
 //! ```
 
 use std::collections::BTreeMap;
@@ -20,15 +20,16 @@ use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
 use super::child;
-use super::endpoint::Injector;
+use super::expiry;
 use super::fault::Fault;
 use super::history::Run;
+use super::injector::{Injector, Observers};
 use super::nemesis::Nemesis;
 use super::plan::{Plan, STEP, Trial};
-use super::timeline::{Kind, Timeline, Trace};
-use super::traps::Traps;
+use super::timeline::{Kind, Timeline, seconds};
+use super::trace::{NEVER_RECOVERED, Reached, Trace};
 use super::workload::{Closure, Phase, Program, Workload};
-use crate::builder::{Builder, Outcome};
+use crate::builder::{Builder, Outcome, millis};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::dice::mix;
@@ -48,6 +49,8 @@ pub(super) struct Script<T, S> {
     pub(super) check: Closure<Run<T, S>, ()>,
     pub(super) faults: Vec<Fault>,
     pub(super) rounds: u32,
+    /// The time within which operations must succeed again after the faults, if they must.
+    pub(super) recovers_within: Option<Duration>,
 }
 
 struct Simulation<T, S> {
@@ -56,8 +59,10 @@ struct Simulation<T, S> {
     /// The time limit of the set-up, and of the check.
     within: Duration,
     workload: Arc<Workload<T, S>>,
-    traps: Arc<Mutex<Traps>>,
-    timeline: Arc<Timeline>,
+    observers: Observers,
+    /// What is known about the run so far, without its events.
+    trace: Mutex<Trace>,
+    check_from_ms: Mutex<Option<u64>>,
 }
 
 pub(super) fn run<T, S>(mut builder: Builder, program: Program<T, S>, script: Script<T, S>, trial: &Trial) -> Trace
@@ -65,14 +70,15 @@ where
     T: Debug + Send + 'static,
     S: Send + Sync + 'static,
 {
-    let timeline = Arc::<Timeline>::default();
+    let observers = Observers::default();
     let simulation = Arc::new(Simulation {
         script,
         trial: trial.clone(),
         within: builder.within,
-        workload: Arc::new(Workload::new(program, trial.seed, Arc::clone(&timeline))),
-        traps: Arc::default(),
-        timeline: Arc::clone(&timeline),
+        workload: Arc::new(Workload::new(program, trial.seed, Arc::clone(&observers.timeline), Arc::clone(&observers.traps))),
+        observers,
+        trace: Mutex::default(),
+        check_from_ms: Mutex::default(),
     });
 
     let embedding = Arc::clone(&simulation);
@@ -83,14 +89,23 @@ where
         *host.embed.lock() = Box::new(move |node| simulation.embed(node));
     });
 
-    let ended = builder.check(move |cluster| async move { simulation.direct(cluster).await });
-    Trace { events: timeline.take(), failure: ended.err().map(|failure| failure.why) }
+    let directing = Arc::clone(&simulation);
+    let ended = builder.check(move |cluster| async move { directing.direct(cluster).await });
+
+    let mut trace = simulation.trace.lock().clone();
+    trace.failure = ended.err().map(|failure| failure.why);
+    trace.events = simulation.observers.timeline.take();
+    if let Some(from_ms) = *simulation.check_from_ms.lock() {
+        trace.expired = simulation.observers.expiry.lock().first_missed(&trace.events, from_ms);
+    }
+    trace
 }
 
 impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
     /// Gives a node that has just started a client with faults, and starts the workload beside it.
     fn embed(&self, mut node: Node) -> Arc<Node> {
-        let injector = Injector::new(node.id(), Arc::clone(&self.traps), Arc::clone(&self.timeline));
+        self.observers.expiry.lock().note_start(node.id());
+        let injector = Injector::new(Some(node.id()), self.observers.clone());
         let seed = mix(self.trial.seed, &format!("client of {} at {}", node.id(), clock::now_ms()));
         let options = ClientOptions { seed: Some(seed), ..ClientOptions::default() };
         node.set_client(node.client().intercepted(Arc::new(injector), &options));
@@ -105,49 +120,130 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
         if cfg!(target_os = "linux") && !cluster.shared.is_deterministic {
             return Err("a chaos test needs the line `kontiki::testing::deterministic!();` once in its test program".into());
         }
-        tokio::spawn(observe(cluster.clone(), Arc::clone(&self.timeline)));
+        tokio::spawn(observe(cluster.clone(), Arc::clone(&self.observers.timeline)));
         self.limited("set-up", (self.script.setup)(connect(&cluster).await?)).await?;
 
         self.workload.phase.send_replace(Phase::Operations);
         self.await_services(&cluster, SETTLE_WITHIN).await?;
         until(WARM_UP_MAX, || self.workload.successes() >= WARM_UP_OPERATIONS).await;
+        let nodes_serving = self.workload.nodes_serving_since(Duration::ZERO).max(1);
 
         self.inject_faults(&cluster).await;
+        let recovery = self.await_recovery(&cluster, nodes_serving).await;
+        if self.trial.is_probe {
+            return Ok(());
+        }
+
         self.settle(&cluster).await?;
         if self.workload.successes() == 0 {
             return Err("no operation has succeeded, so this run shows nothing; the timeline has their errors".into());
         }
-
-        let client = connect(&cluster).await?;
-        let records = std::mem::take(&mut *self.workload.records.lock());
-        self.timeline.add(None, Kind::Phase, "everything has healed, and the check begins");
-        self.limited("check", (self.script.check)(Run { cluster, client, records, services: self.workload.services() })).await
+        self.wait_for_background_work(&cluster).await?;
+        self.check(cluster).await?;
+        recovery
     }
 
     async fn inject_faults(&self, cluster: &Cluster) {
-        let profile = self.traps.lock().profile.clone();
+        let profile = self.observers.traps.lock().profile.clone();
         let plan = Plan::draw(&self.trial, self.script.rounds, &self.script.faults, &profile);
-        let nemesis = Arc::new(Mutex::new(Nemesis::new(plan, profile, Arc::clone(&self.traps), Arc::clone(&self.timeline))));
+        let nemesis = Arc::new(Mutex::new(Nemesis::new(
+            plan,
+            profile,
+            Arc::clone(&self.observers.traps),
+            Arc::clone(&self.observers.timeline),
+        )));
         loop {
             let nemesis = Arc::clone(&nemesis);
             if cluster.order(move |stage| nemesis.lock().step(stage)).await {
                 break;
             }
         }
-        self.traps.lock().disarm_all();
+
+        let mut traps = self.observers.traps.lock();
+        traps.disarm_all();
+        let is_relevant = |fault: &Fault| self.trial.kept.is_none() && traps.profile.is_concerned_by(*fault);
+        self.trace.lock().relevant = self.script.faults.iter().copied().filter(is_relevant).collect();
+    }
+
+    /// Lets operations go on until they succeed on as many nodes as before the faults. If the test does not ask for that, only
+    /// records a suspicion: more operations would change what its check sees.
+    async fn await_recovery(&self, cluster: &Cluster, nodes_before: usize) -> Outcome {
+        let Some(within) = self.script.recovers_within.or_else(|| self.trial.is_probe.then(|| self.settle_within())) else {
+            if cluster.nodes().len() - self.workload.nodes_refusing() < nodes_before {
+                self.trace.lock().refusal = self.workload.last_error();
+            }
+            return Ok(());
+        };
+
+        correct_clocks(cluster);
+        let healed = cluster.now();
+        if until(within, || self.workload.nodes_serving_since(healed) >= nodes_before).await {
+            return Ok(());
+        }
+
+        let nodes = self.workload.nodes_serving_since(healed);
+        let has_failed =
+            self.workload.records.lock().iter().any(|record| record.error().is_some() && record.ended() >= Some(healed));
+        let error = self.workload.last_error().filter(|_| has_failed);
+        self.trace.lock().refusal = error.clone();
+        Err(format!(
+            "{NEVER_RECOVERED}: within {within:?} after the faults had healed, operations succeeded on {nodes} of \
+             {nodes_before} nodes\n{}",
+            error.map_or_else(|| "the others have not returned in time".to_owned(), |error| format!("its last error: {error}"))
+        )
+        .into())
+    }
+
+    fn settle_within(&self) -> Duration {
+        SETTLE_WITHIN + Duration::from_millis(self.observers.traps.lock().profile.ttl_ms)
     }
 
     async fn settle(&self, cluster: &Cluster) -> Outcome {
         self.workload.phase.send_replace(Phase::Ending);
-        let within = SETTLE_WITHIN + Duration::from_millis(self.traps.lock().profile.ttl_ms);
+        let within = self.settle_within();
         if !until(within, || self.workload.is_idle()).await {
             return Err(format!("an operation hangs: it has not returned {within:?} after the last fault").into());
         }
 
-        cluster.shared.hosts.iter().for_each(|host| host.wall.correct());
+        correct_clocks(cluster);
         cluster.ready().await?;
         self.await_services(cluster, within).await?;
-        sleep(QUIET_TIME).await;
+        self.trace.lock().settled_ms = clock::now_ms();
+        Ok(())
+    }
+
+    async fn wait_for_background_work(&self, cluster: &Cluster) -> Outcome {
+        let wait_ms = self.trial.wait_ms;
+        let quiet = sleep(QUIET_TIME + Duration::from_millis(wait_ms));
+        if wait_ms > 0 {
+            self.observers.timeline.add(
+                None,
+                Kind::Phase,
+                &format!("operations have ended, and background work gets {}", seconds(wait_ms)),
+            );
+            let from_ms = clock::now_ms() + millis(QUIET_TIME);
+            expiry::observe(&self.observers.expiry, &connect(cluster).await?, from_ms).await?;
+        }
+        quiet.await;
+        Ok(())
+    }
+
+    async fn check(&self, cluster: Cluster) -> Outcome {
+        let connected = connect(&cluster).await?;
+        let options = ClientOptions { seed: Some(mix(self.trial.seed, "client of the check")), ..ClientOptions::default() };
+        let client = connected.intercepted(Arc::new(Injector::new(None, self.observers.clone())), &options);
+        client.refresh_map().await?;
+
+        let records = std::mem::take(&mut *self.workload.records.lock());
+        self.observers.timeline.add(None, Kind::Phase, "everything has healed, and the check begins");
+        *self.check_from_ms.lock() = Some(clock::now_ms());
+        self.trace.lock().reached = Reached::Check;
+
+        let clients = cluster.clients_connected();
+        let run = Run { cluster: cluster.clone(), client, records, services: self.workload.services() };
+        self.limited("check", (self.script.check)(run)).await?;
+        self.observers.expiry.lock().is_check_unobserved = cluster.clients_connected() > clients;
+        self.trace.lock().reached = Reached::End;
         Ok(())
     }
 
@@ -163,6 +259,10 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
         let within = self.within;
         timeout(within, phase).await.map_err(|_| format!("the {name} has not ended within {within:?} of simulated time"))?
     }
+}
+
+fn correct_clocks(cluster: &Cluster) {
+    cluster.shared.hosts.iter().for_each(|host| host.wall.correct());
 }
 
 async fn connect(cluster: &Cluster) -> Outcome<Client> {

@@ -1,40 +1,89 @@
 //! The faults that wait for a call of the service. The nemesis arms them, and the endpoints trigger them.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use kontiki_types::lease::Life;
 use kontiki_types::read::{ReadData, ReadReply};
 use kontiki_types::txn::Txn;
 use kontiki_types::{Bytes, NamespaceId, NodeId, Op, Read, key};
+use tokio::sync::oneshot;
 
-use super::plan::{LOCK_INFIX, Moment, Planned, Profile, Site};
+use super::describe;
+use super::fault::Fault;
+use super::plan::{Moment, Planned, Profile, Site};
+use super::timeline::Actor;
 
 /// After this many calls at other sites, a fault takes any call. The service may never return to its site.
 const MISSES_MAX: u32 = 40;
 /// Faults do not wait for longer TTLs to pass.
 const TTL_MS_MAX: u64 = 60_000;
 
-/// A read or write of the service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Call {
-    site: Site,
-    /// The first internal key.
-    key: Bytes,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallKind {
+    Read,
+    Write,
+    /// The first attempt to commit a transaction. The condition with this index stands for one of its reads.
+    Commit(u32),
+    /// A transaction asks whether its reads still hold.
+    Validation,
+    /// A watch receives events.
+    Delivery,
 }
 
-impl fmt::Display for Call {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verb = if self.site.is_write { "write" } else { "read" };
-        let key = key::display_internal(&self.key);
-        match key.split_once(LOCK_INFIX) {
-            Some((name, _)) => write!(f, "{verb} of the lock `{name}`"),
-            None => write!(f, "{verb} of `{key}`"),
+impl CallKind {
+    fn is_write(self) -> bool {
+        matches!(self, Self::Write | Self::Commit(_))
+    }
+
+    fn admits(self, fault: Fault) -> bool {
+        match fault {
+            Fault::LaggingWatch => self == Self::Delivery,
+            Fault::Conflict => matches!(self, Self::Commit(_) | Self::Validation),
+            _ => self.is_write() || (self == Self::Read && !fault.needs_write()),
         }
     }
 }
 
-/// A fault of a machine that has found its call.
+/// A call of the service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Call {
+    pub(super) kind: CallKind,
+    pub(super) actor: Actor,
+    site: Site,
+    /// The first internal key.
+    pub(super) key: Bytes,
+}
+
+impl Call {
+    pub(super) fn new(kind: CallKind, actor: Actor, key: &[u8]) -> Self {
+        Self { kind, actor, site: Site::of(kind.is_write(), key), key: Bytes::copy_from_slice(key) }
+    }
+
+    /// Says when a fault strikes, as the end of a sentence.
+    pub(super) fn occasion(&self, moment: Moment) -> String {
+        match moment {
+            Moment::Request => format!(", just before its {self}"),
+            Moment::Reply => format!(", as its {self} returns"),
+            Moment::AfterMs(0) => format!(", just after its {self}"),
+            Moment::AfterMs(ms) => format!(", {ms} ms after its {self}"),
+        }
+    }
+}
+
+impl fmt::Display for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let noun = match self.kind {
+            CallKind::Read | CallKind::Validation => "read",
+            CallKind::Write | CallKind::Commit(_) => "write",
+            CallKind::Delivery => "watch",
+        };
+        write!(f, "{noun} of {}{}", if self.site.is_lock { "the " } else { "" }, describe::name(&self.key))
+    }
+}
+
+/// A fault that has found its call, and is carried out elsewhere.
 pub(super) struct Triggered {
     pub(super) planned: Planned,
     pub(super) node: NodeId,
@@ -52,11 +101,14 @@ pub(super) struct Traps {
     /// The node that has acquired a lock most recently.
     pub(super) holder: Option<NodeId>,
     armed: Vec<Armed>,
+    /// The faults of machines, for the nemesis.
     pub(super) triggered: Vec<Triggered>,
+    /// The operations in progress by their ids, each with the channel that cancels it.
+    pub(super) operations: BTreeMap<u64, (NodeId, oneshot::Sender<Triggered>)>,
 }
 
 impl Traps {
-    pub(super) fn note_write(&mut self, txn: &Txn) -> Option<Call> {
+    pub(super) fn note_write(&mut self, txn: &Txn) {
         for op in txn.ops() {
             // The key of an append lies behind all that it can create, so a split there would fail every later append.
             if !matches!(op, Op::Append { .. } | Op::DeleteRange { .. }) {
@@ -68,16 +120,14 @@ impl Traps {
                 self.profile.ttl_ms = self.profile.ttl_ms.max(*ttl_ms);
             }
         }
-        Some(self.note_call(true, txn.ops().next()?.key()))
     }
 
-    pub(super) fn note_read(&mut self, read: &Read) -> Option<Call> {
-        let key = match read {
-            Read::Get { keys } => keys.first().inspect(|key| self.note_key(key))?,
-            Read::Scan(scan) => &scan.range.start,
-            Read::Clock | Read::Changes(_) => return None,
-        };
-        Some(self.note_call(false, key))
+    pub(super) fn note_read(&mut self, read: &Read) {
+        if let Read::Get { keys } = read
+            && let Some(key) = keys.first()
+        {
+            self.note_key(key);
+        }
     }
 
     /// Returns whether a fault may be injected at this reply. For a read of a lock's wait queue, that is so only if the caller is
@@ -97,13 +147,19 @@ impl Traps {
         }
     }
 
-    fn note_call(&mut self, is_write: bool, key: &[u8]) -> Call {
-        let site = Site::of(is_write, key);
-        self.profile.sites.insert(site.clone());
-        for armed in self.armed.iter_mut().filter(|armed| armed.planned.site.as_ref() != Some(&site)) {
-            armed.misses += 1;
+    pub(super) fn note_call(&mut self, Call { kind, site, .. }: &Call) {
+        if kind.admits(Fault::LaggingWatch) {
+            self.profile.watches.insert(site.clone());
         }
-        Call { site, key: Bytes::copy_from_slice(key) }
+        if kind.admits(Fault::Conflict) {
+            self.profile.transactions.insert(site.clone());
+        }
+        if kind.admits(Fault::Refusal) {
+            self.profile.sites.insert(site.clone());
+            for armed in self.armed.iter_mut().filter(|armed| armed.planned.site.as_ref() != Some(site)) {
+                armed.misses += 1;
+            }
+        }
     }
 
     pub(super) fn arm(&mut self, planned: Planned) {
@@ -120,18 +176,33 @@ impl Traps {
         self.armed.clear();
     }
 
-    /// Returns a fault that waits for this request, or for its reply. The caller injects an error, and the nemesis any other fault.
+    /// Returns a fault that waits for this request, or for its reply. A cancellation is passed to its operation, and a fault of a
+    /// machine to the nemesis. The caller injects any other.
     pub(super) fn trigger(&mut self, node: NodeId, call: &Call, is_request: bool) -> Option<Planned> {
+        let operation = self.operation_behind(node, call);
         let at = self.armed.iter().position(|Armed { planned, misses }| {
             (planned.moment == Moment::Request) == is_request
-                && (call.site.is_write || !planned.fault.needs_write())
+                && call.kind.admits(planned.fault)
+                && (planned.fault != Fault::Cancellation || operation.is_some())
                 && (*misses > MISSES_MAX || planned.site.as_ref().is_none_or(|site| *site == call.site))
         })?;
 
         let planned = self.armed.remove(at).planned;
-        if !planned.fault.is_error() {
-            self.triggered.push(Triggered { planned: planned.clone(), node, call: call.clone() });
+        let triggered = Triggered { planned: planned.clone(), node, call: call.clone() };
+        if planned.fault == Fault::Cancellation {
+            let (_, cancel) = self.operations.remove(&operation?)?;
+            cancel.send(triggered).ok()?;
+        } else if !planned.fault.hits_a_call() {
+            self.triggered.push(triggered);
         }
         Some(planned)
+    }
+
+    /// Returns the operation that makes a call. For a task's call, returns the node's oldest one, which may be waiting for it.
+    fn operation_behind(&self, node: NodeId, call: &Call) -> Option<u64> {
+        match call.actor {
+            Actor::Operation(id) => self.operations.contains_key(&id).then_some(id),
+            _ => self.operations.iter().find(|(_, (other, _))| *other == node).map(|(id, _)| *id),
+        }
     }
 }

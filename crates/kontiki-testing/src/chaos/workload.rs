@@ -1,6 +1,6 @@
 //! Runs the user's service and its callers in each node's process, and records their operations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -11,17 +11,20 @@ use kontiki_client::Client;
 use kontiki_server::Node;
 use kontiki_types::{Error, NodeId};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use super::history::{End, Record};
-use super::timeline::{Kind, Timeline, seconds};
+use super::timeline::{ACTOR, Actor, Event, Kind, Timeline, seconds};
+use super::traps::{Traps, Triggered};
 use crate::builder::{Outcome, millis, with_sources};
 use crate::clock;
 use crate::dice::Dice;
 
 /// The wait before a service that has failed to start is started again.
 const START_AGAIN_AFTER: Duration = Duration::from_millis(500);
+/// A node seems to refuse everything if this many of its operations have failed in a row.
+const FAILURES_IN_A_ROW: usize = 3;
 
 /// An async closure of the user.
 pub(super) type Closure<A, T> = Box<dyn Fn(A) -> LocalBoxFuture<'static, Outcome<T>> + Send + Sync>;
@@ -76,9 +79,9 @@ impl<S> Operation<S> {
         self.dice.lock().below(bound)
     }
 
-    /// Adds a line to the timeline.
+    /// Adds a line to the timeline. The summary counts the notes, and so shows whether a branch was ever reached.
     pub fn note(&self, text: impl Display) {
-        self.timeline.add(Some(self.node.id()), Kind::Note, &format!("#{}: {text}", self.id));
+        self.timeline.push(Event::new(Kind::Note, &text.to_string()).by(Some(self.node.id()), Actor::Operation(self.id)));
     }
 }
 
@@ -103,6 +106,7 @@ pub(super) struct Workload<T, S> {
     program: Program<T, S>,
     seed: u64,
     timeline: Arc<Timeline>,
+    traps: Arc<Mutex<Traps>>,
     pub(super) phase: watch::Sender<Phase>,
     pub(super) records: Mutex<Vec<Record<T>>>,
     services: Mutex<BTreeMap<NodeId, Weak<S>>>,
@@ -110,9 +114,18 @@ pub(super) struct Workload<T, S> {
 }
 
 impl<T: Debug, S> Workload<T, S> {
-    pub(super) fn new(program: Program<T, S>, seed: u64, timeline: Arc<Timeline>) -> Self {
+    pub(super) fn new(program: Program<T, S>, seed: u64, timeline: Arc<Timeline>, traps: Arc<Mutex<Traps>>) -> Self {
         let phase = watch::Sender::new(Phase::Setup);
-        Self { program, seed, timeline, phase, records: Mutex::default(), services: Mutex::default(), running: AtomicU64::new(0) }
+        Self {
+            program,
+            seed,
+            timeline,
+            traps,
+            phase,
+            records: Mutex::default(),
+            services: Mutex::default(),
+            running: AtomicU64::new(0),
+        }
     }
 
     pub(super) fn services(&self) -> Vec<Arc<S>> {
@@ -127,13 +140,34 @@ impl<T: Debug, S> Workload<T, S> {
         self.records.lock().iter().filter_map(Record::value).count()
     }
 
+    /// The number of nodes on which an operation has succeeded that began at this time or later.
+    pub(super) fn nodes_serving_since(&self, since: Duration) -> usize {
+        let records = self.records.lock();
+        let recent = records.iter().rev().take_while(|record| record.began >= since);
+        recent.filter(|record| record.value().is_some()).map(Record::node).collect::<BTreeSet<_>>().len()
+    }
+
+    /// The number of nodes whose latest operations have all failed.
+    pub(super) fn nodes_refusing(&self) -> usize {
+        let mut failures = BTreeMap::<NodeId, usize>::new();
+        for record in self.records.lock().iter().filter(|record| record.end.is_some()) {
+            let in_a_row = failures.entry(record.node).or_default();
+            *in_a_row = if record.value().is_some() { 0 } else { *in_a_row + 1 };
+        }
+        failures.values().filter(|in_a_row| **in_a_row >= FAILURES_IN_A_ROW).count()
+    }
+
+    pub(super) fn last_error(&self) -> Option<String> {
+        self.records.lock().iter().rev().find_map(Record::error).map(str::to_owned)
+    }
+
     /// Runs in a process until it dies.
     pub(super) async fn run(self: Arc<Self>, node: Arc<Node>) {
         // Cannot fail: `self` holds the sender.
         let _ = self.phase.subscribe().wait_for(|phase| *phase != Phase::Setup).await;
 
         let service = loop {
-            match (self.program.start)(Arc::clone(&node)).await {
+            match ACTOR.scope(Actor::Start, (self.program.start)(Arc::clone(&node))).await {
                 Ok(service) => break Arc::new(service),
                 Err(error) => self.timeline.add(Some(node.id()), Kind::FailedCall, &format!("the service cannot start: {error}")),
             }
@@ -157,15 +191,27 @@ impl<T: Debug, S> Workload<T, S> {
             }
 
             let running = Running::begin(self, node.id());
+            let id = running.index as u64 + 1;
             let operation = Operation {
-                id: running.index as u64 + 1,
+                id,
                 node: Arc::clone(node),
                 client: node.client(),
                 service: Arc::clone(service),
                 dice: Mutex::new(Dice::of(dice.any(), "operation")),
                 timeline: Arc::clone(&self.timeline),
             };
-            running.end((self.program.operate)(operation).await);
+
+            let (cancel, cancelled) = oneshot::channel();
+            self.traps.lock().operations.insert(id, (node.id(), cancel));
+            tokio::select! {
+                biased;
+                outcome = ACTOR.scope(Actor::Operation(id), (self.program.operate)(operation)) => running.end(outcome),
+                Ok(Triggered { planned, node, call }) = cancelled => {
+                    let text = format!("the operation is dropped{}", call.occasion(planned.moment));
+                    let event = Event::new(Kind::Fault(planned.number, planned.fault), &text);
+                    self.timeline.push(event.by(Some(node), Actor::Operation(id)));
+                }
+            }
         }
     }
 }
@@ -202,11 +248,13 @@ impl<T: Debug, S> Drop for Running<'_, T, S> {
         let records = self.workload.records.lock();
         let Record { id, node, began, end } = &records[self.index];
         let (kind, text) = match end.as_ref().map(|end| &end.result) {
-            Some(Ok(value)) => (Kind::Success, format!("#{id} returns {value:?}")),
-            Some(Err((_, error))) => (Kind::FailedOperation, format!("#{id} fails: {error}")),
-            None => (Kind::FailedOperation, format!("#{id}, begun at {}, does not return", seconds(millis(*began)))),
+            Some(Ok(value)) => (Kind::Success, format!("returns {value:?}")),
+            Some(Err((_, error))) => (Kind::FailedOperation, format!("fails: {error}")),
+            None => (Kind::FailedOperation, format!("does not return; it began at {}", seconds(millis(*began)))),
         };
-        self.workload.timeline.add_span(Some(*node), kind, millis(*began)..clock::now_ms(), &text);
+        let event = Event::new(kind, &text).by(Some(*node), Actor::Operation(*id));
+        self.workload.timeline.push(Event { span_ms: millis(*began)..clock::now_ms(), ..event });
+        self.workload.traps.lock().operations.remove(id);
         self.workload.running.fetch_sub(1, Relaxed);
     }
 }

@@ -1,0 +1,262 @@
+//! Records the calls of one client in the timeline, and injects the faults that wait for them.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_client::{Answer, Delivery};
+use kontiki_types::txn::{ReadRange, Txn};
+use kontiki_types::watch::Subscription;
+use kontiki_types::{Bytes, CallError, Condition, Error, ErrorKind, KeyRange, NodeId, Read, Reject, Retry, Version};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::describe::{self, Request};
+use super::expiry::Expiry;
+use super::fault::Fault;
+use super::plan::{Moment, Planned, STEP};
+use super::timeline::{Actor, Event, Kind, Timeline};
+use super::traps::{Call, CallKind, Traps};
+
+/// The cause that every injected error names.
+pub(super) const INJECTED: &str = "an injected fault";
+/// The number of steps for which a call waits until a fault has struck its machine or its operation.
+const STRIKE_STEPS: u32 = 3;
+/// How long a lagging watch is silent at most. The client would replace a replica that is silent for 3 s.
+const LAG_MS_MAX: u64 = 1_500;
+/// The number of recently read keys that are kept to recognise commits.
+const READ_KEYS_MAX: usize = 256;
+
+/// What the injectors of a run share.
+#[derive(Clone, Default)]
+pub(super) struct Observers {
+    pub(super) traps: Arc<Mutex<Traps>>,
+    pub(super) timeline: Arc<Timeline>,
+    pub(super) expiry: Arc<Mutex<Expiry>>,
+}
+
+/// Stands in the calls of one process.
+pub(super) struct Injector {
+    /// `None` for the check's client, which suffers no faults.
+    node: Option<NodeId>,
+    observers: Observers,
+    /// Reads that were refused at a follower. The client repeats them at the leader, where they must fail too.
+    refused: Mutex<Vec<(Call, CallError)>>,
+    /// The buffers of the keys and bounds of recent reads.
+    read_keys: Mutex<VecDeque<Bytes>>,
+    /// The ranges whose history a lagging watch has lost, each with the oldest version that a watch can resume after.
+    horizons: Mutex<Vec<(KeyRange, Version)>>,
+}
+
+impl Injector {
+    pub(super) fn new(node: Option<NodeId>, observers: Observers) -> Self {
+        Self { node, observers, refused: Mutex::default(), read_keys: Mutex::default(), horizons: Mutex::default() }
+    }
+
+    fn actor(&self) -> Actor {
+        if self.node.is_some() { self.observers.timeline.actor() } else { Actor::Check }
+    }
+
+    fn record(&self, actor: Actor, event: Event) {
+        self.observers.timeline.push(event.by(self.node, actor));
+    }
+
+    fn begin(&self, kind: CallKind, key: &[u8]) -> Call {
+        let call = Call::new(kind, self.actor(), key);
+        self.observers.traps.lock().note_call(&call);
+        call
+    }
+
+    /// Triggers a fault, and returns it if the caller is to inject it.
+    async fn trigger(&self, call: &Call, is_request: bool) -> Option<Planned> {
+        let planned = self.observers.traps.lock().trigger(self.node?, call, is_request)?;
+        if planned.fault.hits_a_call() && planned.fault != Fault::Cancellation {
+            return Some(planned);
+        }
+        if matches!(planned.moment, Moment::Request | Moment::Reply) {
+            sleep(STRIKE_STEPS * STEP).await;
+        }
+        None
+    }
+
+    fn announce(&self, planned: &Planned, call: &Call, fate: &str) {
+        self.record(call.actor, Event::new(Kind::Fault(planned.number, planned.fault), &format!("the {call} {fate}")));
+    }
+
+    pub(super) fn note_failure(&self, error: &CallError) {
+        let error = Error::from(error.clone());
+        // The event of a rejected write already says so.
+        if error.kind() != ErrorKind::ConditionFailed {
+            self.record(self.actor(), Event::new(Kind::FailedCall, &format!("{:?}: {error}", error.kind())));
+        }
+    }
+}
+
+/// Reads and writes.
+impl Injector {
+    pub(super) fn begin_read(&self, read: &Read) -> Option<Call> {
+        let keys = match read {
+            Read::Get { keys } => keys.clone(),
+            Read::Scan(scan) => vec![scan.range.start.clone(), scan.range.end.clone()],
+            Read::Clock | Read::Changes(_) => return None,
+        };
+        self.observers.traps.lock().note_read(read);
+        let call = self.begin(CallKind::Read, keys.first()?);
+
+        let mut read_keys = self.read_keys.lock();
+        read_keys.extend(keys.into_iter().filter(|key| !key.is_empty()));
+        let excess = read_keys.len().saturating_sub(READ_KEYS_MAX);
+        read_keys.drain(..excess);
+        Some(call)
+    }
+
+    pub(super) fn begin_write(&self, txn: &Txn) -> Option<Call> {
+        self.observers.traps.lock().note_write(txn);
+        if let Some(node) = self.node {
+            self.observers.expiry.lock().note_write(node, txn);
+        }
+        let kind = self.take_read_condition(txn).map_or(CallKind::Write, CallKind::Commit);
+        Some(self.begin(kind, txn.ops().next()?.key()))
+    }
+
+    /// Returns the index of a condition that stands for a transaction's read. Only such a condition may fail without a cause.
+    ///
+    /// It looks like a caller's `if_version`, but shares the very buffer of the key that was read, whereas a batch makes its own
+    /// internal keys. The reads are then forgotten, because a retry of a commit that may have been applied must not be rejected.
+    fn take_read_condition(&self, txn: &Txn) -> Option<u32> {
+        let mut read_keys = self.read_keys.lock();
+        let mut first = None;
+        for (condition, index) in txn.write.conditions.iter().zip(0..) {
+            let keys = match condition {
+                Condition::VersionIs { key, .. } => [key, key],
+                Condition::Unchanged { start, end, .. } => [start, end],
+                _ => continue,
+            };
+            let before = read_keys.len();
+            read_keys.retain(|read| keys.iter().all(|key| key.as_ptr() != read.as_ptr()));
+            first = first.or((read_keys.len() < before).then_some(index));
+        }
+        first
+    }
+
+    pub(super) async fn attempt<R: Request>(
+        self: Arc<Self>,
+        call: Call,
+        request: R,
+        is_follower: bool,
+        send: impl FnOnce() -> Answer<R::Reply> + Send + 'static,
+    ) -> Result<R::Reply, CallError> {
+        if let Some((_, error)) = self.refused.lock().extract_if(.., |(refused, _)| !is_follower && *refused == call).next() {
+            return Err(error);
+        }
+
+        let injector = Arc::clone(&self);
+        let actor = call.actor;
+        let send = async move {
+            let mut sent = Sent { injector, actor, request: Some(request) };
+            let outcome = send().await;
+            sent.end(Some(&outcome));
+            outcome
+        };
+
+        if let Some(mut planned) = self.trigger(&call, true).await {
+            let error = self.inject(&mut planned, &call);
+            if is_follower {
+                self.refused.lock().push((call, error.clone()));
+            }
+            if planned.fault == Fault::LateRequest {
+                tokio::spawn(async move {
+                    sleep(Duration::from_millis(planned.dice.between(1, 30))).await;
+                    send.await
+                });
+            }
+            return Err(error);
+        }
+
+        let reply = send.await?;
+        if !self.node.is_some_and(|node| self.observers.traps.lock().note_reply(node, &call, &reply)) {
+            return Ok(reply);
+        }
+        match self.trigger(&call, false).await {
+            Some(mut planned) => Err(self.inject(&mut planned, &call)),
+            None => Ok(reply),
+        }
+    }
+
+    fn inject(&self, planned: &mut Planned, call: &Call) -> CallError {
+        let (fate, error) = match (planned.fault, call.kind) {
+            (Fault::LostReply, _) => ("is applied, but its reply is lost", CallError::ambiguous(INJECTED)),
+            (Fault::LostRequest, _) => ("is lost on its way", CallError::ambiguous(INJECTED)),
+            (Fault::LateRequest, _) => ("arrives after its caller has given up", CallError::ambiguous(INJECTED)),
+            (Fault::Conflict, CallKind::Commit(index)) => (
+                "conflicts, so the closure of its transaction runs again",
+                Reject::ConditionFailed { index, key: call.key.clone(), version: None }.into(),
+            ),
+            _ if planned.dice.chance(2, 3) => ("is refused", CallError::unavailable(INJECTED)),
+            _ => ("is refused", Retry::Overloaded { what: INJECTED.to_owned(), limit: 1, retry_after_ms: 10 }.into()),
+        };
+        self.announce(planned, call, fate);
+        error
+    }
+
+    /// Returns whether a transaction is to be told that its reads have changed.
+    pub(super) async fn fails_validation(&self, reads: &[ReadRange]) -> bool {
+        let Some(call) = reads.first().map(|read| self.begin(CallKind::Validation, &read.range.start)) else { return false };
+        let Some(planned) = self.trigger(&call, true).await else { return false };
+        self.announce(&planned, &call, "counts as outdated in its transaction");
+        true
+    }
+}
+
+/// Watches.
+impl Injector {
+    /// Refuses a watch that would resume where a lagging one has stopped.
+    pub(super) fn check_retained(&self, asked: &Subscription) -> Result<(), CallError> {
+        let version = asked.after.lowest();
+        match self.horizons.lock().iter().find(|(range, oldest)| range.contains_range(&asked.range) && version < *oldest) {
+            Some((_, oldest)) => Err(Reject::VersionTooOld { version, oldest: *oldest }.into()),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn note_subscription(&self, asked: &Subscription) {
+        let call = self.begin(CallKind::Delivery, &asked.range.start);
+        self.record(call.actor, describe::subscription(asked));
+    }
+
+    /// Passes a delivery on, unless its watch is to fall behind.
+    pub(super) async fn deliver(&self, asked: &Subscription, delivery: Delivery) -> Result<Delivery, CallError> {
+        let Some(oldest) = delivery.events.iter().map(|event| event.version).max() else { return Ok(delivery) };
+        let call = self.begin(CallKind::Delivery, &asked.range.start);
+        let Some(mut planned) = self.trigger(&call, false).await else {
+            self.record(call.actor, describe::delivery(asked, &delivery.events));
+            return Ok(delivery);
+        };
+
+        self.announce(&planned, &call, "falls behind, and the history that it needs is discarded");
+        self.horizons.lock().push((asked.range.clone(), oldest));
+        sleep(Duration::from_millis(planned.dice.below(LAG_MS_MAX))).await;
+        Err(Reject::VersionTooOld { version: Version(oldest.0 - 1), oldest }.into())
+    }
+}
+
+/// A request in flight. It enters the timeline with its outcome, or when its caller stops waiting.
+struct Sent<R: Request> {
+    injector: Arc<Injector>,
+    actor: Actor,
+    request: Option<R>,
+}
+
+impl<R: Request> Sent<R> {
+    fn end(&mut self, outcome: Option<&Result<R::Reply, CallError>>) {
+        if let Some(event) = self.request.take().and_then(|request| request.event(outcome)) {
+            self.injector.record(self.actor, event);
+        }
+    }
+}
+
+impl<R: Request> Drop for Sent<R> {
+    fn drop(&mut self) {
+        self.end(None);
+    }
+}
