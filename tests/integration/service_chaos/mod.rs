@@ -3,6 +3,7 @@
 mod bugs;
 mod calls;
 mod processes;
+mod recipes;
 mod reports;
 mod services;
 mod verdicts;
