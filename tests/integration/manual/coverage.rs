@@ -7,6 +7,7 @@ use super::document::{Fence, fences, path, read};
 const EXEMPT: &[(&str, &str, &str)] = &[
     ("README.md", "kontiki local", "runs until it is stopped; a drill pastes the commands of the local cluster's page"),
     ("README.md", "make demo", "builds the workspace and runs these tests"),
+    ("docs/develop/chaos.md", "profile.dev.package", "takes effect only when the reader's project is compiled"),
     ("docs/develop/production.md", "S3::new()", "needs S3, so it is only compiled; see `make drill NAME=backup`"),
     ("docs/develop/grpc.md", "grpcurl", "needs grpcurl, which Debian 12 lacks; the module `grpc` checks the requests"),
     ("docs/develop/grpc.md", "pip install", "needs a package registry; the Python tests generate the same stubs"),
