@@ -53,6 +53,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "leaders",
             "merges",
             "splits",
+            "probation",
             "refusal",
             "class",
             "scale",
