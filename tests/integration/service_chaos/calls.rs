@@ -32,7 +32,7 @@ fn cache(remedy: Remedy) -> Verdict {
             while let Some(update) = watch.next().await {
                 match update {
                     Ok(update) => {
-                        copy.lock().unwrap().extend(update.events.into_iter().map(|event| event.key));
+                        copy.lock().expect("not poisoned").extend(update.events.into_iter().map(|event| event.key));
                         mark = update.mark;
                     }
                     Err(error) => {
@@ -47,7 +47,11 @@ fn cache(remedy: Remedy) -> Verdict {
         Ok(keys)
     });
     chaos.workload(async |op| Ok(op.client().put(format!("user/{}", op.id()), "").await?)).try_verify(async |run| {
-        if run.services()[0].lock().unwrap().len() == run.values().count() { Ok(()) } else { Err("a user is missing".into()) }
+        if run.services()[0].lock().expect("not poisoned").len() == run.values().count() {
+            Ok(())
+        } else {
+            Err("a user is missing".into())
+        }
     })
 }
 
