@@ -11,7 +11,8 @@ implements!(Send + Sync + 'static: Channel, Live<String>, Registration, Schedule
 implements!(Send + Sync + 'static: Query<u64, String>, Table<u64, String>, TableMirror<u64, String>);
 
 const _: ErrorKind = ErrorKind::Other;
-const _: [fn(&Row) -> Result<&str, Error>; 2] = [Row::key_str, Row::value_str];
+const _: fn(&Row) -> Result<&str, Error> = Row::key_str;
+const _: fn(&Row) -> Result<&str, Error> = Row::value_str;
 const _: fn(&Event) -> Result<&str, Error> = Event::key_str;
 const _: fn(&Event) -> Result<Option<&str>, Error> = Event::value_str;
 const _: fn(&Error) -> Option<&ParseIntError> = Error::downcast_ref::<ParseIntError>;
