@@ -134,11 +134,14 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
         holders.iter().filter(|r| r.node != this.node()).filter_map(|r| this.map_copy().addr(r.node)).collect();
     let mut addrs = order(&of_holders, this.map_copy().others(this.node()), this.node(), turn);
 
-    // Each silent member may cost a timeout, and a crash loop leaves many of them.
+    // Each silent member may cost a timeout, and a crash loop leaves many of them. The first keeps its turn: members refuse the pings
+    // of a removed node, which would otherwise ask only other removed nodes, and never learn of its removal.
     let pinged = this.round_trips().answered();
     let silent: BTreeSet<_> =
         map.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)).map(|node| &node.addr).collect();
-    addrs.sort_by_key(|addr| silent.contains(addr));
+    if let [_, rest @ ..] = &mut addrs[..] {
+        rest.sort_by_key(|addr| silent.contains(addr));
+    }
 
     let mut maps = 0;
     for addr in addrs {
