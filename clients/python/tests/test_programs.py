@@ -99,8 +99,9 @@ def test_generated_programs_get_the_answers_of_the_model(kontiki_client, other, 
     with closing(db.watch("rows/")) as watch:
         next(watch)
         for number, ((between, conflicts, ending), (read, moves)) in enumerate(zip(shapes, ways_to_read, strict=False)):
-            if conflicts == ALWAYS and (ending == "commit" or (between and source in THROUGH_CLIENT)):
-                continue  # No single state has all that such a body reads.
+            is_reader = ending != "commit" and source != "own put"
+            if conflicts == ALWAYS and (not is_reader or (between and source in THROUGH_CLIENT)):
+                continue  # No snapshot helps such a body, so it conflicts until its timeout.
 
             program = (source, between, conflicts, ending, read, moves)
             answers, last = run_program(db, other, watch, b"rows/%d/" % number, *program)

@@ -79,6 +79,10 @@ class Outside:
         self.has_called = False
         """Whether the body has used the client since the run took its snapshot."""
 
+    @property
+    def has_writes(self) -> bool:
+        return bool(self._written)
+
     @contextmanager
     def run(self) -> Iterator[None]:
         enclosing = RUNNING.get()
@@ -100,15 +104,6 @@ class Outside:
             yield
         finally:
             RUNNING.set(running)
-
-    def overwrites(self, reads: dict[Span, int]) -> list[_Overwrite]:
-        """Takes the version at which each span was read, and returns the run's own writes that came after those reads."""
-        return [
-            _Overwrite(read, span, kind)
-            for read, since in reads.items()
-            for span, version, kind in self._written
-            if since < version and _overlap(read, span)
-        ]
 
     def _sees(self, writer: object, request: kv_pb2.WriteRequest) -> bool:
         return self._is_running and self._target == (writer, request.namespace_id or 1)
@@ -144,8 +139,13 @@ class Outside:
             raise _mistake(self._partial)
 
     def note_conflict(self, reads: dict[Span, int], buffered: Collection[bytes]) -> None:
-        """Raises if further runs would not converge."""
-        own = self.overwrites(reads)
+        """Takes the version at which each span was read, and raises if further runs would not converge."""
+        own = [
+            _Overwrite(read, span, kind)
+            for read, since in reads.items()
+            for span, version, kind in self._written
+            if since < version and _overlap(read, span)
+        ]
 
         # An outside write to a key that the transaction writes too plays a rival. It is no misplaced part of the work.
         if own and buffered and not any(_overlap((key, key + b"\0"), one.read) for key in buffered for one in own):

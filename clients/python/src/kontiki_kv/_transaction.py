@@ -125,8 +125,7 @@ class Transaction:
 
     async def _validate(self) -> bool:
         snapshot = self._reader.snapshot
-        spans = self._read_set()
-        if snapshot and snapshot.covers(spans) and not self._outside.overwrites(spans):
+        if snapshot and snapshot.covers(self._read_set()) and not self._outside.has_writes:
             return True
 
         reads = [kv_pb2.ReadRange(start=key, since_version=lookup.clock) for key, lookup in self._keys.items()]
@@ -206,7 +205,7 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
                 "read fewer keys, allow more time, or do not call the client between two reads"
             )
 
-        if is_reader and not outside.overwrites(reads):
+        if is_reader and not outside.has_writes:
             barriers.note_conflict(reads, is_late=deadline - now < 0.9 * scope.timeout, timeout=spare / 2)
         else:
             barriers = Barriers(scope)

@@ -119,9 +119,11 @@ impl Program {
         !matches!(self.source, Source::OtherTask | Source::OtherClient)
     }
 
-    /// Returns whether no single state has both what the closure reads first and what it learns through the client.
+    /// Returns whether every run conflicts, and no snapshot helps. A closure that writes is no reader, and no single state has both
+    /// what a closure reads first and what it then learns through the client.
     pub(super) fn cannot_end(&self) -> bool {
-        self.conflicts == usize::MAX && self.learns_between && self.learns_through_client()
+        let has_no_snapshot = self.source == Source::OwnPut || (self.learns_between && self.learns_through_client());
+        self.conflicts == usize::MAX && has_no_snapshot
     }
 
     pub(super) fn check(&self, record: &Record) -> Result<(), String> {

@@ -58,7 +58,7 @@ enum Kind {
 }
 
 /// An outside write to `span` that has invalidated `read`.
-pub(super) struct Overwrite {
+struct Overwrite {
     read: KeyRange,
     span: KeyRange,
     kind: Kind,
@@ -73,7 +73,7 @@ impl Overwrite {
 
 /// What one run of the closure has done outside of its transaction.
 pub(super) struct Run {
-    pub(super) overwrites: Vec<Overwrite>,
+    overwrites: Vec<Overwrite>,
     pub(super) has_outside_writes: bool,
     has_writes: bool,
     /// Whether a conflict leaves the run partly applied, because it discards the run's writes to other keys.

@@ -45,7 +45,7 @@ impl Transaction {
             self.outside.check_commit(&run)?;
         }
 
-        let suits_snapshot = is_reader && run.overwrites.is_empty();
+        let suits_snapshot = is_reader && !run.has_outside_writes;
         let ended = if is_reader { self.check_reads(suits_snapshot).await.map(|()| None) } else { self.commit().await };
         let Some(contended) = self.conflict.take() else { return ended.map(ControlFlow::Break) };
         self.outside.note_conflict(run)?;
