@@ -423,9 +423,14 @@ impl Router {
             Action::Follow(Some(leader)) => {
                 self.map.set_leader(target.partition, leader);
                 call.turn = 0;
-                if target.view.map.node(leader).is_none() && self.peers.local() != Some(leader) {
+
+                // If the leader's address is silent, the call returns to the nodes that redirect it. None of those attempts counts
+                // as a failure, so the call would never learn that the leader has another address.
+                let is_circling = !free || leader == target.node;
+                let direct = self.peers.node(&target.view.map, leader);
+                if direct.is_none_or(|direct| is_circling && !self.peers.is_open(direct.as_ref())) {
                     self.refresh_and_pause(call, generation, "the map does not know the leader's address").await?;
-                } else if !free || leader == target.node {
+                } else if is_circling {
                     self.pause(call, Duration::ZERO).await?;
                 }
             }

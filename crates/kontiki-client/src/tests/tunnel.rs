@@ -157,3 +157,24 @@ async fn a_slow_answer_is_no_silence() {
     remote.write(route, write, TIME).await.expect_err("no answer in time");
     assert_eq!(remote.contact(), Contact::Answers, "its connection is alive");
 }
+
+#[tokio::test(start_paused = true)]
+async fn redirects_to_a_leader_whose_address_is_silent_refresh_the_map() {
+    let cluster = Cluster::new(&[]);
+    cluster.lead(2, Some(2));
+    let pipes = Pipes::new(&cluster);
+    let mut old_map = cluster.map();
+    for node in &mut old_map.nodes {
+        node.addr = format!("old-{}", node.addr);
+        pipes.lines.lock().insert(node.addr.clone(), LinkState::Refused);
+    }
+    cluster.state().old_maps.insert(NodeId(1), old_map);
+
+    // The breakers of the old addresses open, and from then on only the client's own node is asked.
+    let options = ClientOptions { breaker_open: Duration::from_secs(3600), ..options() };
+    let client = Client::embedded(NodeId(1), Arc::new(cluster.node(NodeId(1))), pipes.dial(), options);
+    client.put("key", "value").await.expect_err("no address of the leader is known");
+
+    cluster.state().old_maps.clear();
+    client.put("key", "value").await.expect("written");
+}
