@@ -48,3 +48,9 @@ pub(crate) async fn run(this: ThisNode, periods: Periods, may_split: bool) {
     };
     this.stopping().run_until_cancelled(Box::pin(all)).await;
 }
+
+/// Removes the deleted namespaces whose grace period has passed, and purges all that are gone. No write may be in flight.
+pub(crate) async fn run_overdue_upkeep(this: &ThisNode) {
+    upkeep::remove_deleted(this).await;
+    purge::run_once(this).await;
+}

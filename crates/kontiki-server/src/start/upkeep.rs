@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::cluster::namespaces;
 use crate::leases::expiry_loop;
 use crate::state::this_node::ThisNode;
 
@@ -23,6 +24,8 @@ pub(super) async fn before_stop(this: &ThisNode) {
         expiry_loop::finish(this).await;
         if let Some(groups) = this.groups().filter(|groups| groups.is_alone()) {
             groups.run_overdue_upkeep().await;
+            // This comes last, because a large namespace may take the time of several stops.
+            namespaces::run_overdue_upkeep(this).await;
         }
     };
     in_time(this, upkeep).await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use kontiki_client::{Client, WriteBatch};
 use kontiki_server::env::Env;
 use kontiki_server::{HistoryOptions, LogOptions, Node, NodeOptions};
+use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::{PartitionId, ReadLevel};
 use tokio::time::sleep;
 
@@ -91,6 +92,27 @@ async fn a_stop_removes_the_versions_that_are_overdue_and_keeps_the_others() {
     assert_eq!(kept.value.expect("there").value, "first");
     assert_eq!(client(&node).get("state").await.expect("read").expect("there").value, value(0, 31));
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn short_runs_free_the_space_of_a_deleted_namespace_after_its_grace_period() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = options(root.path());
+    let node = start_later(&options, 0).await;
+    let namespace = client(&node).create_namespace("old", QuotaChange::default()).await.expect("created");
+    for key in 0..32 {
+        namespace.put(key.to_string(), value(0, key)).await.expect("written");
+    }
+    client(&node).change_namespace(NamespaceChange::Delete { name: "old".to_owned(), now: false }).await.expect("deleted");
+    node.stop().await;
+
+    // The keys are deleted after a day, and their versions are removed after the retention.
+    for (hours, is_kept) in [(2, true), (4, true), (25, true), (27, false)] {
+        let node = start_later(&options, hours).await;
+        client(&node).get("key").await.expect("read");
+        node.stop().await;
+        assert_eq!(tables(root.path()) > 100_000, is_kept, "{} bytes after {hours} hours", tables(root.path()));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -29,17 +29,29 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
     loop {
         sleep(tick * ROUND_TICKS).await;
         let before = std::mem::take(&mut seen);
-        let all: Vec<_> = this.access().policy().namespaces().gone().collect();
         for group in this.replicas().into_iter().filter(Group::is_leader) {
-            let own = group.descriptor();
-            let gone: Vec<_> = all.iter().map(|keys| keys.intersect(&own.range)).filter(|keys| !keys.is_empty()).collect();
-            let is_done = match before.get(&own.id) {
+            let gone = gone_in(this, &group);
+            let is_done = match before.get(&group.partition()) {
                 Some((known, is_done)) if *known == gone => *is_done || purge(this, &group, &gone).await,
                 _ => false,
             };
-            seen.insert(own.id, (gone, is_done));
+            seen.insert(group.partition(), (gone, is_done));
         }
     }
+}
+
+/// Purges without waiting for writes in flight.
+pub(super) async fn run_once(this: &ThisNode) {
+    for group in this.replicas().into_iter().filter(Group::is_leader) {
+        purge(this, &group, &gone_in(this, &group)).await;
+    }
+}
+
+/// Returns the ranges of a partition whose namespaces are gone.
+fn gone_in(this: &ThisNode, group: &Group) -> Vec<KeyRange> {
+    let own = group.descriptor();
+    let policy = this.access().policy();
+    policy.namespaces().gone().map(|keys| keys.intersect(&own.range)).filter(|keys| !keys.is_empty()).collect()
 }
 
 /// Purges the ranges in `gone`, and returns whether the purge is complete.

@@ -33,9 +33,7 @@ pub(super) async fn run(this: &ThisNode, periods: Periods, may_split: bool) {
             busy_since.clear();
             continue;
         };
-        if let Err(error) = expire(this).await {
-            tracing::info!(%error, "a deleted namespace is not removed yet");
-        }
+        remove_deleted(this).await;
         if let Err(error) = forget_split_keys(this, &system).await {
             tracing::info!(%error, "the split keys of a deleted namespace are not removed yet");
         }
@@ -43,6 +41,13 @@ pub(super) async fn run(this: &ThisNode, periods: Periods, may_split: bool) {
         if may_split && let Err(error) = split_between_namespaces(this, &system, periods, &mut busy_since).await {
             tracing::info!(%error, "a namespace has no partitions of its own yet");
         }
+    }
+}
+
+/// Removes the deleted namespaces whose grace period has passed.
+pub(super) async fn remove_deleted(this: &ThisNode) {
+    if let Err(error) = expire(this).await {
+        tracing::info!(%error, "a deleted namespace is not removed yet");
     }
 }
 
