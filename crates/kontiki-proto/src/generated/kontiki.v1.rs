@@ -948,8 +948,8 @@ pub struct ClockRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// Advances the clock to at least this version, through the Raft log. 0 only reads the clock. Fails with OUT_OF_RANGE if the
-    /// version is more than 30 days ahead of the leader's wall clock. A user without `admin` is limited to one minute ahead, unless
-    /// another partition's clock has already reached the version.
+    /// version is more than 30 days ahead of the leader's wall clock. A user without `admin` is limited to one minute ahead. Neither
+    /// limit applies to a version that another partition's clock has already reached.
     #[prost(uint64, tag = "2")]
     pub advance_to: u64,
     /// The read level. The default is linearizable. Ignored if `advance_to` is set.
