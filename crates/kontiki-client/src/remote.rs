@@ -2,7 +2,7 @@
 //! it alive, and a later call reopens it if it was closed.
 //!
 //! ```text
-//!   calls ──> breaker ──> pipeline   concurrent calls share a stream      ──> connection
+//!   calls ──> breaker ──> pipeline   small calls share a stream           ──> connection
 //!                    └──> a separate gRPC call                            ──>
 //!             silence     distinguishes an unresponsive node from a slow one
 //! ```
@@ -323,17 +323,16 @@ impl Remote {
         self.call(timeout, false, call).await?.map(Joined::try_from).transpose()
     }
 
-    /// Sends one request, either over the stream that concurrent calls share or as a separate gRPC call.
+    /// Sends one request, either over the stream that all calls share or as a separate gRPC call.
     async fn ask(&self, question: Question, timeout: Duration, applies: bool) -> Result<Answered, CallError> {
         // Pinned here, so that the enclosing future stores this future only once.
         let call = pin!(async {
             let since = Instant::now();
             let until = self.deadline.unwrap_or_else(|| since + timeout);
-            let in_flight = self.node.pipeline.enter();
             let mut question = question;
             // A call that asks for an explanation (timing reports) must be unary. The explanation arrives in gRPC metadata, which
             // a call on the stream does not have.
-            if in_flight.is_concurrent && !kontiki_observe::is_explaining() {
+            if !kontiki_observe::is_explaining() {
                 let context = CallContext { on_behalf: self.on_behalf.clone(), traceparent: kontiki_observe::traceparent() };
                 let bytes = question.encoded_len() + context.size_bytes();
                 if let Some(call_stream) = self.call_stream().filter(|_| CallStream::takes(bytes)) {

@@ -1,5 +1,4 @@
-//! Concurrent calls share a stream, and callers see no difference: each call gets its own error, just as a unary call
-//! would.
+//! Calls share a stream, and callers see no difference: each call gets its own error, just as a unary call would.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,12 +24,11 @@ async fn put_together(client: &Client, callers: u32, round: u32) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_in_company_are_packed_and_a_lone_one_goes_by_itself() {
+async fn calls_in_company_are_packed_and_a_lone_one_uses_the_stream_too() {
     let pipes = Pipes::new(&Cluster::new(&["h", "p"]));
     let client = connect(&pipes).await;
     let seen = || (pipes.streams.calls.load(Ordering::SeqCst), pipes.streams.messages.load(Ordering::SeqCst));
     client.put("lone", "1").await.expect("written");
-    assert_eq!(pipes.streams.opened.load(Ordering::SeqCst), 0, "nobody else was there");
     put_together(&client, 60, 1).await;
     for round in 2..10 {
         put_together(&client, 60, round).await;
@@ -39,14 +37,14 @@ async fn calls_in_company_are_packed_and_a_lone_one_goes_by_itself() {
     assert!(calls > 8 * 60, "{calls} calls of 1080 were made in company");
     assert!(messages * 10 < calls, "{calls} calls in {messages} messages");
     client.get("lone").await.expect("read");
-    assert_eq!(seen().0, calls, "a lone call goes by itself");
+    assert_eq!(seen(), (calls + 1, messages + 1));
     // Errors are the same as without the stream.
     let batches = (0..8).map(|_| client.write(WriteBatch::new().if_absent("lone").put("lone", "2")));
     for error in join_all(batches).await {
         let error = error.expect_err("it is there");
         assert!(matches!(error.reject(), Some(Reject::ConditionFailed { key, .. }) if key == "lone"), "{error}");
     }
-    assert!(seen().0 > calls);
+    assert!(seen().0 > calls + 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -33,6 +33,7 @@ mod removal;
 mod short_runs;
 mod slow;
 mod split_keys;
+mod streams;
 mod three;
 mod tunnel;
 
