@@ -204,7 +204,10 @@ impl Router {
 
     /// Records a version seen in a reply, which proves that the cluster has reached it.
     pub(crate) fn named(&self, version: Version) {
-        self.newest.fetch_max(version.0, Relaxed);
+        // All threads share this value, and even a write that changes nothing takes it out of their processors' caches.
+        if !self.is_named(version) {
+            self.newest.fetch_max(version.0, Relaxed);
+        }
     }
 
     /// The highest version of any reply.

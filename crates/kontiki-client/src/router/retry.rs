@@ -3,6 +3,8 @@
 //! Every request is safe to retry. Reads change nothing, the session table deduplicates writes, and operator calls are
 //! idempotent.
 
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kontiki_types::{CallError, Denial, Denied, NodeId, Reject, Retry};
@@ -63,45 +65,35 @@ pub(crate) struct Pace {
     min: Duration,
     max: Duration,
     budget_max: u32,
-    state: Mutex<PaceState>,
-}
-
-struct PaceState {
-    rng: SmallRng,
     /// The remaining retry budget, in fifths of a retry.
-    budget: u32,
+    budget: AtomicU32,
+    rng: Mutex<SmallRng>,
 }
 
 impl Pace {
     pub(crate) fn new(min: Duration, max: Duration, budget: u32, seed: u64) -> Self {
         let budget_max = budget.saturating_mul(SUCCESSES_PER_REPEAT);
-        let state = PaceState { rng: SmallRng::seed_from_u64(seed), budget: budget_max };
-        Self { min, max, budget_max, state: Mutex::new(state) }
+        let rng = Mutex::new(SmallRng::seed_from_u64(seed));
+        Self { min, max, budget_max, budget: AtomicU32::new(budget_max), rng }
     }
 
     /// Records a call that succeeded at its first attempt.
     pub(crate) fn earn(&self) {
-        let mut state = self.state.lock();
-        state.budget = state.budget.saturating_add(1).min(self.budget_max);
+        let _ = self.budget.fetch_update(Relaxed, Relaxed, |budget| (budget < self.budget_max).then(|| budget + 1));
     }
 
     /// Returns the delay before retry number `repeat`, counted from 0. The delay is random, so that retries spread out. It is 50%
     /// to 100% of the exponential backoff, so that no retry is immediate. If the retry budget is exhausted, the maximum backoff
     /// is used.
     pub(crate) fn pause(&self, repeat: u32) -> Duration {
-        let mut state = self.state.lock();
-        let step = if state.budget < SUCCESSES_PER_REPEAT {
-            self.max
-        } else {
-            state.budget -= SUCCESSES_PER_REPEAT;
-            backoff(self.min, self.max, repeat)
-        };
-        step.mul_f64(state.rng.random_range(0.5..1.0))
+        let spent = self.budget.fetch_update(Relaxed, Relaxed, |budget| budget.checked_sub(SUCCESSES_PER_REPEAT));
+        let step = if spent.is_ok() { backoff(self.min, self.max, repeat) } else { self.max };
+        step.mul_f64(self.rng.lock().random_range(0.5..1.0))
     }
 
     /// Returns a random number below `bound`, which is treated as at least 1. Used to choose among equivalent options.
     pub(crate) fn pick(&self, bound: usize) -> usize {
-        self.state.lock().rng.random_range(0..bound.max(1))
+        self.rng.lock().random_range(0..bound.max(1))
     }
 }
 
