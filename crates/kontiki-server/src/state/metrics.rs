@@ -84,7 +84,7 @@ struct Inner {
     durations: Family<DurationLabels, Histogram>,
     /// The series in `operations` and `durations` that nearly every call updates. They are cached here, because a lookup takes a
     /// lock and hashes the labels.
-    frequent: [OnceLock<(Counter, Histogram)>; 4],
+    frequent: [OnceLock<(Counter, Histogram)>; 5],
     grpc: Family<GrpcLabels, Counter>,
     /// The most frequent series in `grpc`.
     frequent_grpc: [OnceLock<Counter>; 3],
@@ -284,6 +284,7 @@ impl Metrics {
             ("write", Ok(_)) => self.inner.frequent[1].get_or_init(look_up),
             ("pinned_query", Ok(_)) => self.inner.frequent[2].get_or_init(look_up),
             ("pinned_change", Ok(_)) => self.inner.frequent[3].get_or_init(look_up),
+            ("scan", Ok(_)) => self.inner.frequent[4].get_or_init(look_up),
             _ => &look_up(),
         };
         count.inc();
