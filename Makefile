@@ -11,6 +11,8 @@ SHELL := /bin/bash
 export PATH := $(CURDIR)/scripts/cxx:/usr/lib/ccache:$(PATH):/usr/sbin:/sbin
 
 CARGO ?= cargo
+# The other stores of `bench embedded`, which the demo and the tests do not build.
+PEERS := --features kontiki-bench/peers
 OPTIMISED := $(CARGO) --config .cargo/optimised.toml
 TARGET := "$$(scripts/cargo-directory target)"
 
@@ -39,7 +41,7 @@ check: ## Check format, lints, types, API documentation, layers and the released
 	@scripts/setup test
 	scripts/version --check
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	$(CARGO) clippy --locked --workspace --all-targets $(PEERS) -- -D warnings
 	scripts/python check & code=0; \
 	    RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items || code=$$?; \
 	    wait $$! && exit $$code
@@ -47,7 +49,7 @@ check: ## Check format, lints, types, API documentation, layers and the released
 
 fix: setup ## Format, and apply what the linters can repair
 	$(CARGO) fmt --all
-	$(CARGO) clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
+	$(CARGO) clippy --locked --workspace --all-targets $(PEERS) --fix --allow-dirty --allow-staged
 	scripts/python fix
 
 generate: setup ## Generate the gRPC code and the reference pages, and record new public items as released
@@ -104,7 +106,7 @@ ifeq ($(firstword $(ARGS)),micro)
 	$(BENCH_BUILD) --bin micro
 	$(TARGET)/dist/$(ARGS)
 else
-	$(BENCH_BUILD) --bin kontiki --bin bench
+	$(BENCH_BUILD) --bin kontiki --bin bench $(if $(filter embedded,$(firstword $(ARGS))),$(PEERS))
 	$(TARGET)/dist/bench $(or $(ARGS),compare)
 endif
 

@@ -9,6 +9,7 @@
 //!   watch     watchers, leases and locks against etcd
 //!   neighbour a quiet namespace next to a noisy one
 //!   hosts     an embedded node's own threads against a shared runtime
+//!   in_process   one embedded node against RocksDB, SQLite, redb and fjall
 //!   token     the cost of a token on etcd's API
 //!     │
 //!     ├── load                           callers in closed and open loops: latency, throughput
@@ -42,6 +43,7 @@ pub mod failure;
 pub mod figure;
 pub mod floor;
 pub mod hosts;
+pub mod in_process;
 pub mod keys;
 pub mod leaders;
 pub mod load;

@@ -108,6 +108,9 @@ const LAYERS: &[(&str, &[&str])] = &[
 const ONLY: &[(&str, &[&str], &str)] = &[
     ("openraft*", &["kontiki-raft"], "an upgrade of openraft touches one crate"),
     ("rocksdb", &["kontiki-storage", "kontiki-bench"], "one engine trait hides RocksDB; a benchmark compares with it"),
+    ("fjall", &["kontiki-bench"], "only a benchmark compares with other stores"),
+    ("redb", &["kontiki-bench"], "only a benchmark compares with other stores"),
+    ("rusqlite", &["kontiki-bench"], "only a benchmark compares with other stores"),
     ("bincode", &["kontiki-types"], "one encoding of what is persisted or sent"),
     ("rustls*", &["kontiki-tls"], "one home for cryptography"),
     ("tokio-rustls", &["kontiki-tls"], "one home for cryptography"),
@@ -345,8 +348,8 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
         let is_this =
             |(name, known, content): &(&str, &str, &str)| *name == manifest.name && known == feature && *contents == [*content];
         let is_s3 = manifest.name == S3.0 && feature == S3.1 && *contents == S3.2;
-        let is_engine =
-            manifest.name == "kontiki-storage" && feature == "rocksdb" && contents.iter().all(|one| one.starts_with("dep:"));
+        let is_engine = [("kontiki-storage", "rocksdb"), ("kontiki-bench", "peers")].contains(&(&manifest.name, feature))
+            && contents.iter().all(|one| one.starts_with("dep:"));
         let is_uuid = feature == "uuid" && UUID.iter().any(|(name, enabled)| *name == manifest.name && contents == enabled);
         if !is_s3
             && !is_uuid
@@ -355,7 +358,7 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
             && !ETCD.iter().chain(&ROCKSDB).chain([&CONSOLE, &RECIPES, &SYSTEM_ROOTS, &(home, testing, content)]).any(is_this)
         {
             violations.push(format!(
-                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `aws-lc-rs`, `console`, `recipes`, `etcd`, `rocksdb`, `s3`, `system-roots` and `uuid` exist, which only add dependencies",
+                "{} has feature {feature} = {contents:?}: there is one build of production code; only `{testing}`, `aws-lc-rs`, `console`, `recipes`, `etcd`, `peers`, `rocksdb`, `s3`, `system-roots` and `uuid` exist, which only add dependencies",
                 manifest.name
             ));
         }

@@ -23,8 +23,8 @@ const HOMES: &[(&str, &str, usize)] = &[
     ("turmoil", "crates/kontiki-testing/src/", usize::MAX),
 ];
 
-/// The benchmark that compares an embedded node with RocksDB, and so calls it directly.
-const COMPARES_WITH_ROCKSDB: &str = "bench/src/size/embedded.rs";
+/// The benchmarks that compare an embedded node with RocksDB, and so call it directly.
+const COMPARE_WITH_ROCKSDB: [&str; 2] = ["bench/src/in_process/peers/rocks.rs", "bench/src/size/embedded.rs"];
 
 /// The paths that may suppress the lints against direct use of clocks, randomness, threads, files and sockets. These paths hold
 /// Kontiki's own wrappers for those facilities, and programs outside the library.
@@ -151,7 +151,7 @@ fn names_crate(code: &str, name: &str) -> bool {
 pub fn check_homes(sources: &[Source]) -> Vec<String> {
     let mut violations = Vec::new();
     for (name, home, files_max) in HOMES {
-        let checked = sources.iter().filter(|s| (*name, s.path.as_str()) != ("rocksdb", COMPARES_WITH_ROCKSDB));
+        let checked = sources.iter().filter(|s| *name != "rocksdb" || !COMPARE_WITH_ROCKSDB.contains(&s.path.as_str()));
         let named: Vec<&str> = checked.filter(|s| names_crate(&code(&s.text), name)).map(|s| s.path.as_str()).collect();
         violations.extend(
             named.iter().filter(|path| !path.starts_with(home)).map(|path| format!("{path} names {name}; its home is {home}")),

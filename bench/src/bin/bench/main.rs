@@ -14,7 +14,9 @@ use kontiki_bench::etcd::{self, Etcd};
 use kontiki_bench::machine::Machine;
 use kontiki_bench::nodes::{self, Experiment};
 use kontiki_bench::quick::{self, Plan};
-use kontiki_bench::{Failure, figure, floor, hosts, neighbour, processes, size, slow_sync, splits, tls, token, txn, watch};
+use kontiki_bench::{
+    Failure, figure, floor, hosts, in_process, neighbour, processes, size, slow_sync, splits, tls, token, txn, watch,
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Uses the same allocator as the `kontiki` binary, because a node may run in this process.
@@ -53,6 +55,14 @@ enum Command {
     },
     /// Compare the latency of transactions with that of a put, and transfers between accounts with those on etcd
     Txn(Txn),
+    /// Compare one embedded node with RocksDB, SQLite, redb and fjall. About five minutes, 3 GB
+    Embedded {
+        #[command(flatten)]
+        plan: in_process::Plan,
+        /// Where the data goes while the benchmark runs: a real disk [default: the build directory of this program]
+        #[arg(long, value_name = "DIR")]
+        dir: Option<PathBuf>,
+    },
     /// Compare embedded nodes on threads of their own with nodes that share the runtimes of their hosts. About a minute
     Hosts {
         /// How many times each configuration is measured
@@ -289,6 +299,7 @@ fn main() -> ExitCode {
             Command::Floor(leader) => floor::lead(&leader.listen, &leader.followers, &leader.file, leader.value_bytes).await,
             Command::Tls { rounds, common } => bounded(3600, run_tls(*rounds, common)).await,
             Command::Txn(asked) => bounded(3600, run_txn(asked)).await,
+            Command::Embedded { plan, dir } => bounded(3600, run_embedded(plan, dir.clone())).await,
             Command::Hosts { rounds, dir } => bounded(3600, run_hosts(*rounds, dir.clone())).await,
             Command::Token { rounds, common } => bounded(3600, run_token(*rounds, common)).await,
             Command::Neighbour { plan, common } => bounded(3600, run_neighbour(plan, common)).await,
@@ -378,6 +389,13 @@ async fn run_txn(asked: &Txn) -> Result<(), Failure> {
         partitions: asked.partitions,
     };
     txn::run(&plan, &|line| println!("{line}")).await
+}
+
+async fn run_embedded(plan: &in_process::Plan, directory: Option<PathBuf>) -> Result<(), Failure> {
+    let directory = directory.map_or_else(beside_this_program, Ok)?;
+    eprint!("{}", Machine::look(&directory, &beside_this_program()?)?.text());
+    println!("{}", figure::table(&in_process::run(plan, &directory, &|line| eprintln!("{line}")).await?));
+    Ok(())
 }
 
 async fn run_hosts(rounds: u64, directory: Option<PathBuf>) -> Result<(), Failure> {

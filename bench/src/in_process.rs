@@ -1,0 +1,199 @@
+//! Compares one embedded node with the stores that a service would otherwise embed. All of them run in this process, have the same
+//! cache size, and sync every write.
+//!
+//! ```text
+//!   small stores   load ── reopen ── reads, in turns ── puts, in turns
+//!   large stores   load ── reopen, in turns ── disk use ── reads, in turns
+//! ```
+
+mod calls;
+mod node;
+mod peers;
+mod results;
+mod rows;
+mod store;
+
+use std::error::Error;
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::{Instant, sleep};
+
+use self::calls::{Call, Case};
+use self::results::Results;
+use self::store::{Kind, Store};
+use crate::Failure;
+use crate::figure::Figure;
+use crate::usage::Usage;
+
+/// The rows of a small store, which fit into every cache.
+const SMALL_ROWS: u32 = 10_000;
+/// A node caches a row only after several reads, so a warm-up reads each row of a small store about this often.
+const WARM_UP_BURSTS: u32 = 30;
+/// Compactions count as finished when this process uses less processor time than this in a second.
+const IDLE_CPU_MAX: Duration = Duration::from_millis(50);
+/// The time limit for compactions to finish.
+const IDLE_WITHIN: Duration = Duration::from_secs(300);
+
+const CACHED_GET: Case = Case::new("cached get", Call::Get, 1, 10_000);
+const TWO_THREADS: Case = Case::new("cached get, two threads", Call::Get, 2, 10_000);
+const LIMITED_SCAN: Case = Case::new("ten rows by prefix, with a limit", Call::Scan { is_limited: true }, 1, 2000);
+const SCAN: Case = Case::new("ten rows by prefix, without a limit", Call::Scan { is_limited: false }, 1, 2000);
+const FIND: Case = Case::new("ten rows by an index", Call::Find, 1, 1000);
+const LONE_PUT: Case = Case::new("put, one caller", Call::Put, 1, 50);
+const PUTS: Case = Case::new("put, 64 callers", Call::Put, 64, 20);
+const LARGE_GET: Case = Case::new("get in the large store", Call::Get, 1, 2000);
+const LONG_SCAN: Case = Case::new("scan of 100,000 rows in the large store", Call::LongScan, 1, 1);
+const LOAD: &str = "loading the large store, for each row";
+const REOPEN: &str = "opening the large store, and a get";
+const DISK: &str = "disk use of the large store";
+
+type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// The options of `bench embedded`.
+#[derive(Debug, Args)]
+pub struct Plan {
+    /// How many times each case is measured
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// How many milliseconds each turn lasts
+    #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u64).range(1..=60_000))]
+    window: u64,
+    /// Millions of rows in the large store; 0 leaves it out
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(0..=1000))]
+    millions: u32,
+}
+
+/// Runs the benchmark, with its data below `directory`.
+pub async fn run(plan: &Plan, directory: &Path, say: &dyn Fn(&str)) -> Result<Vec<Figure>, Failure> {
+    if !cfg!(feature = "peers") {
+        say("this build has no SQLite, redb or fjall; `make bench ARGS=embedded` adds them");
+    }
+
+    let mut run = Run { plan, say, results: Results::default() };
+    run.small(directory).await.map_err(Failure::doing("measuring the small stores"))?;
+    if plan.millions > 0 {
+        run.large(directory).await.map_err(Failure::doing("measuring the large stores"))?;
+    }
+    Ok(run.results.figures())
+}
+
+struct Run<'a> {
+    plan: &'a Plan,
+    say: &'a dyn Fn(&str),
+    results: Results,
+}
+
+impl Run<'_> {
+    async fn small(&mut self, directory: &Path) -> Outcome<()> {
+        let mut stores = Vec::new();
+        for kind in Kind::all() {
+            let store = Store::create(kind, directory, SMALL_ROWS).await?;
+            store.load().await?;
+            store.load_teams().await?;
+            stores.push(store.close().await.open().await?);
+        }
+
+        // The puts come last, because they would move the rows out of the stores' files and into their memtables.
+        self.in_turns(&[CACHED_GET, TWO_THREADS, LIMITED_SCAN, SCAN, FIND], &stores).await?;
+        self.in_turns(&[LONE_PUT, PUTS], &stores).await?;
+        close_all(stores).await;
+        Ok(())
+    }
+
+    async fn large(&mut self, directory: &Path) -> Outcome<()> {
+        let rows = self.plan.millions * 1_000_000;
+        let mut stores = Vec::new();
+        for kind in Kind::all().into_iter().filter(|kind| *kind != Kind::SharedRuntime) {
+            (self.say)(&format!("loading {rows} rows into {}", kind.name()));
+            let mut store = Store::create(kind, directory, rows).await?;
+            let start = Instant::now();
+            store.load().await?;
+            self.results.add(LOAD, kind, "us", start.elapsed().as_secs_f64() * 1e6 / f64::from(rows));
+
+            for _ in 0..self.plan.rounds {
+                let closed = store.close().await;
+                let start = Instant::now();
+                store = closed.open().await?;
+                self.results.add(REOPEN, kind, "ms", start.elapsed().as_secs_f64() * 1e3);
+            }
+
+            until_idle().await?;
+            self.results.add(DISK, kind, "MiB", store.disk_bytes()? as f64 / f64::from(1 << 20));
+            stores.push(store);
+        }
+
+        self.in_turns(&[LARGE_GET], &stores).await?;
+        self.in_turns(&[LONG_SCAN], &stores).await?;
+        close_all(stores).await;
+        Ok(())
+    }
+
+    /// Measures each case on each store in every round, after the caches have been filled.
+    async fn in_turns(&mut self, cases: &[Case], stores: &[Store]) -> Outcome<()> {
+        let turns =
+            || cases.iter().flat_map(|case| stores.iter().filter(|store| case.suits(store.kind)).map(move |store| (case, store)));
+        let window = Duration::from_millis(self.plan.window);
+
+        for (case, store) in turns().filter(|(case, _)| case.call != Call::Put) {
+            let warm_up = Case { burst: case.burst * WARM_UP_BURSTS, ..*case };
+            warm_up.measure(store, window, 0).await.map_err(Failure::doing(store.kind.name()))?;
+        }
+
+        for round in 1..=self.plan.rounds {
+            (self.say)(&format!("round {round}, from \"{}\" on", cases[0].name));
+            for (case, store) in turns() {
+                let took = case.measure(store, window, round).await.map_err(Failure::doing(store.kind.name()))?;
+                self.results.add(case.name, store.kind, "us", took);
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn close_all(stores: Vec<Store>) {
+    for store in stores {
+        store.close().await;
+    }
+}
+
+/// Waits until no store compacts.
+async fn until_idle() -> Outcome<()> {
+    let own = [std::process::id()];
+    let start = Instant::now();
+    while start.elapsed() < IDLE_WITHIN {
+        let before = Usage::of(&own)?;
+        sleep(Duration::from_secs(1)).await;
+        if Usage::of(&own)?.since(before).cpu < IDLE_CPU_MAX {
+            return Ok(());
+        }
+    }
+    Err(format!("the stores are still busy after {IDLE_WITHIN:?}").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn every_store_answers_every_kind_of_call_after_it_was_reopened() {
+        let directory = tempfile::tempdir().expect("a directory");
+        for kind in Kind::all() {
+            let store = Store::create(kind, directory.path(), 1000).await.expect("created");
+            store.load().await.expect("loaded");
+            store.load_teams().await.expect("loaded");
+            let store = store.close().await.open().await.expect("opened");
+
+            for case in [CACHED_GET, LIMITED_SCAN, SCAN, FIND, LONE_PUT].into_iter().filter(|case| case.suits(kind)) {
+                let once = Case { burst: 1, ..case };
+                once.measure(&store, Duration::from_millis(1), 1).await.expect(case.name);
+            }
+
+            let error = LONG_SCAN.measure(&store, Duration::from_millis(1), 1).await.expect_err("it has too few rows");
+            assert_eq!(error.to_string(), "a call has found 1000 rows instead of 100000");
+            assert!(store.disk_bytes().expect("measured") > 100_000);
+            store.close().await;
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The calls of the comparison, on an embedded node. Each read returns the number of rows that it has found.
+
+use std::hint::black_box;
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use kontiki::{Client, ScanOptions, WriteBatch};
+use kontiki_recipes::{Index, Table};
+
+use super::Outcome;
+use super::rows::{self, Key};
+
+/// A member's mail address and team.
+type Member = (String, u32);
+
+/// A node's client, and a table that is indexed by team.
+pub(super) struct Caller {
+    client: Client,
+    members: Table<u32, Member>,
+    by_team: Index<u32, u32, Member>,
+}
+
+impl Caller {
+    pub(super) fn new(client: Client) -> Outcome<Self> {
+        let members = Table::new(&client, "members")?;
+        let by_team = members.index("team", |(_, team): &Member| *team)?;
+        Ok(Self { client, members, by_team })
+    }
+
+    pub(super) async fn put(&self, (key, value): (Key, Bytes)) -> Outcome<()> {
+        self.client.put(key.to_vec(), value).await?;
+        Ok(())
+    }
+
+    pub(super) async fn write(&self, rows: Vec<(Key, Bytes)>) -> Outcome<()> {
+        let batch = rows.into_iter().fold(WriteBatch::new(), |batch, (key, value)| batch.put(key.to_vec(), value));
+        self.client.write(batch).await?;
+        Ok(())
+    }
+
+    pub(super) async fn load_teams(&self) -> Outcome<()> {
+        for (id, mail, team) in rows::members() {
+            self.members.put(&id, &(mail, team)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn get(&self, key: &Key) -> Outcome<u32> {
+        Ok(self.client.get(key.to_vec()).await?.is_some().into())
+    }
+
+    pub(super) async fn scan(&self, prefix: &[u8], limit: Option<u32>) -> Outcome<u32> {
+        let options = ScanOptions::prefix(prefix.to_vec());
+        match limit {
+            Some(limit) => self.count(options.limit(limit.into())).await,
+            None => self.count(options).await,
+        }
+    }
+
+    pub(super) async fn scan_from(&self, first: &Key, limit: u32) -> Outcome<u32> {
+        let end = rows::keys_under(rows::ALL).end;
+        self.count(ScanOptions::range(first.to_vec(), end.to_vec()).limit(limit.into())).await
+    }
+
+    pub(super) async fn find(&self, team: u32) -> Outcome<u32> {
+        Ok(self.by_team.find(&team).fetch().await?.len().try_into()?)
+    }
+
+    async fn count(&self, options: ScanOptions) -> Outcome<u32> {
+        let mut rows = self.client.scan(options);
+        let mut count = 0;
+        while black_box(rows.try_next().await?).is_some() {
+            count += 1;
+        }
+        Ok(count)
+    }
+}
