@@ -136,9 +136,8 @@ impl Run<'_> {
             || cases.iter().flat_map(|case| stores.iter().filter(|store| case.suits(store.kind)).map(move |store| (case, store)));
         let window = Duration::from_millis(self.plan.window);
 
-        for (case, store) in turns().filter(|(case, _)| case.call != Call::Put) {
-            let warm_up = Case { burst: case.burst * WARM_UP_BURSTS, ..*case };
-            warm_up.measure(store, window, 0).await.map_err(Failure::doing(store.kind.name()))?;
+        for (case, store) in turns().filter(|(case, _)| case.call != Call::Put && case.callers == 1) {
+            case.warm_up(store, WARM_UP_BURSTS).await.map_err(Failure::doing(store.kind.name()))?;
         }
 
         for round in 1..=self.plan.rounds {
@@ -186,11 +185,10 @@ mod tests {
             let store = store.close().await.open().await.expect("opened");
 
             for case in [CACHED_GET, LIMITED_SCAN, SCAN, FIND, LONE_PUT].into_iter().filter(|case| case.suits(kind)) {
-                let once = Case { burst: 1, ..case };
-                once.measure(&store, Duration::from_millis(1), 1).await.expect(case.name);
+                Case { burst: 1, ..case }.warm_up(&store, 3).await.expect(case.name);
             }
 
-            let error = LONG_SCAN.measure(&store, Duration::from_millis(1), 1).await.expect_err("it has too few rows");
+            let error = LONG_SCAN.warm_up(&store, 1).await.expect_err("it has too few rows");
             assert_eq!(error.to_string(), "a call has found 1000 rows instead of 100000");
             assert!(store.disk_bytes().expect("measured") > 100_000);
             store.close().await;

@@ -58,16 +58,19 @@ impl Case {
         }
     }
 
+    /// Runs so many bursts of one caller, without timing them.
+    pub(super) async fn warm_up(self, store: &Store, count: u32) -> Outcome<()> {
+        let mut bursts = Bursts::new(self, store, 0);
+        for _ in 0..count {
+            bursts.next().await?;
+        }
+        Ok(())
+    }
+
     /// Returns the elapsed time in microseconds, divided by the calls of all callers.
     pub(super) async fn measure(self, store: &Store, window: Duration, round: u32) -> Outcome<f64> {
-        let pool = Source::pool(round.into());
-        let bursts = |caller: usize| Bursts {
-            case: self,
-            rows: store.rows,
-            engine: store.engine.clone(),
-            pool: pool.clone(),
-            seed: u64::from(round) << 48 | (caller as u64) << 32,
-        };
+        let first = Bursts::new(self, store, round);
+        let bursts = |caller: usize| Bursts { seed: first.seed | (caller as u64) << 32, ..first.clone() };
         let load = Load {
             connections: &[],
             keyspace: &Arc::new(Keyspace::new(1, 0)),
@@ -120,6 +123,11 @@ impl Work for Bursts {
 }
 
 impl Bursts {
+    fn new(case: Case, store: &Store, round: u32) -> Self {
+        let seed = u64::from(round) << 48;
+        Self { case, rows: store.rows, engine: store.engine.clone(), pool: Source::pool(seed), seed }
+    }
+
     async fn on_node(&self, node: &Caller) -> Outcome<()> {
         let mut source = Source::new(self.seed, &self.pool);
         for _ in 0..self.case.burst {
