@@ -43,6 +43,20 @@ struct Service {
     id: NodeId,
     node: Arc<Node>,
     streams: Arc<Streams>,
+    entry: Entry,
+}
+
+/// The node at the end of a connection, which forwards the calls for other nodes.
+#[derive(Clone)]
+struct Entry {
+    own: NodeId,
+    cut_off: Arc<Mutex<Option<NodeId>>>,
+}
+
+impl Entry {
+    fn reaches(&self, to: NodeId) -> bool {
+        to == self.own || self.cut_off.lock().is_none_or(|node| node != to && node != self.own)
+    }
 }
 
 /// Counters and settings for the multiplexed call streams.
@@ -79,6 +93,10 @@ impl Service {
     /// Handles one call from a stream as if it were a unary call.
     async fn answer(self, call: v1::StreamCall) -> v1::StreamAnswer {
         assert!(call.timeout_ms > 0, "the client states how long it waits");
+        if !self.entry.reaches(self.id) {
+            return std::future::pending().await;
+        }
+
         let result = match call.request.expect("a known kind") {
             Question::Validate(_) | Question::Step(_) | Question::Pinned(_) => unreachable!("not sent at cluster level 1"),
             Question::Get(message) => self.get(Request::new(message)).await.map(|answer| Answer::Get(answer.into_inner())),
@@ -306,10 +324,9 @@ impl Pipes {
 /// A node's service that forwards calls addressed to another node.
 #[derive(Clone)]
 struct PassingOn<S> {
-    own: NodeId,
+    entry: Entry,
     nodes: [S; NODES.len()],
     passed_on: Arc<AtomicU32>,
-    cut_off: Arc<Mutex<Option<NodeId>>>,
 }
 
 impl<S: NamedService> NamedService for PassingOn<S> {
@@ -327,10 +344,10 @@ impl<S: tower::Service<http::Request<Body>>> tower::Service<http::Request<Body>>
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let meant = request.headers().get(NODE_METADATA).map(|node| node.to_str().expect("text").parse().expect("a number"));
-        let to = meant.map_or(self.own, NodeId);
-        self.passed_on.fetch_add(u32::from(to != self.own), Ordering::SeqCst);
+        let to = meant.map_or(self.entry.own, NodeId);
+        self.passed_on.fetch_add(u32::from(to != self.entry.own), Ordering::SeqCst);
         let at = NODES.iter().position(|node| *node == to).expect("a node of this cluster");
-        if to != self.own && self.cut_off.lock().is_some_and(|node| node == to || node == self.own) {
+        if !self.entry.reaches(to) {
             return Either::Right(std::future::pending());
         }
         Either::Left(self.nodes[at].call(request))
@@ -364,7 +381,9 @@ impl Dial for Dialer {
             pipes.carrying.lock().push(carrying);
 
             let own = pipes.tunnels.lock().get(&addr).copied().unwrap_or_else(|| node_at(&addr));
-            let service = |id| Service { id, node: Arc::new(pipes.cluster.node(id)), streams: pipes.streams.clone() };
+            let entry = Entry { own, cut_off: pipes.cut_off.clone() };
+            let service =
+                |id| Service { id, node: Arc::new(pipes.cluster.node(id)), streams: pipes.streams.clone(), entry: entry.clone() };
             let kv = |id| {
                 KvServer::new(service(id))
                     .max_decoding_message_size(kontiki_types::limits::MESSAGE_BYTES_MAX)
@@ -375,8 +394,8 @@ impl Dial for Dialer {
             let clusters = NODES.map(|id| ClusterServer::new(service(id)));
             let passed_on = &pipes.passed_on;
             let server = tonic::transport::Server::builder()
-                .add_service(PassingOn { own, nodes: kvs, passed_on: passed_on.clone(), cut_off: pipes.cut_off.clone() })
-                .add_service(PassingOn { own, nodes: clusters, passed_on: passed_on.clone(), cut_off: pipes.cut_off.clone() });
+                .add_service(PassingOn { entry: entry.clone(), nodes: kvs, passed_on: passed_on.clone() })
+                .add_service(PassingOn { entry, nodes: clusters, passed_on: passed_on.clone() });
             let incoming = stream::once(async move { Ok::<_, io::Error>(end) }).chain(stream::pending());
             tokio::spawn(async move { server.serve_with_incoming(incoming).await.expect("serves") });
             Ok(Box::new(near) as Box<dyn Io>)
