@@ -12,6 +12,7 @@ use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_raft::{Exec, LogWriter};
 use kontiki_server::env::Env;
 use kontiki_server::{AdmissionOptions, Node, NodeOptions};
+use kontiki_types::{PartitionId, ReadLevel, Version};
 use tokio::sync::watch;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
@@ -119,7 +120,7 @@ async fn a_stream_of_calls_that_is_not_read_gives_its_slots_back() {
     node.stop().await;
 }
 
-/// The runtime has one thread, so no call can finish during its first poll.
+/// The runtime has one thread, so no write can finish during its first poll.
 #[tokio::test]
 async fn embedded_calls_that_are_polled_once_leave_room_for_others() {
     const CALLS: usize = 40;
@@ -127,18 +128,23 @@ async fn embedded_calls_that_are_polled_once_leave_room_for_others() {
     let admission = AdmissionOptions { reads_max: 8, write_bytes_max: 16 << 20, ..AdmissionOptions::default() };
     let node = start(root.path(), Env::production(), admission).await;
     let client = node.client().with_timeout(PATIENCE);
+
+    // A cached read would finish at once, so these wait for the next write.
+    let written = client.put("row/00", "value").await.expect("written");
+    let mut token = client.token();
+    token.observe(PartitionId(2), Version(written.0 + 1));
+
     let mut gets = Vec::new();
     let mut puts = Vec::new();
     for at in 0..CALLS {
-        let mut get = client.get("row/00").boxed();
+        let mut get = client.get_with("row/00", ReadLevel::AtLeast(token.clone())).boxed();
         let mut put = client.put(format!("new/{at}"), vec![7; 512 * 1024]).boxed();
-        if (&mut get).now_or_never().is_none() {
-            gets.push(get);
-        }
+        assert!((&mut get).now_or_never().is_none());
+        gets.push(get);
         assert!((&mut put).now_or_never().is_none());
         puts.push(put);
     }
-    assert!(gets.len() > 8, "only {} reads are paused", gets.len());
+
     assert!(client.get("row/00").await.expect("a slot is free").is_some());
     client.put("other", vec![7; 768 * 1024]).await.expect("there is room");
     futures::future::try_join_all(gets).await.expect("the paused reads go on");
