@@ -96,8 +96,7 @@ async fn a_node_is_restarted_and_then_given_up() {
     shell.nothing_is_lost().await;
     start_as_in(&mut shell, blocks::GROW, "./n2").await;
     shell.until("kontiki status", &[&["n2", "ready"]]).await;
-    // Add a node that can take over the second node's replicas. This time the second node does not come back.
-    start_as_in(&mut shell, blocks::REMOVE, "./n4").await;
+    // This time the second node does not come back.
     shell.paste(blocks::RESTART).await;
     shell.until("! pgrep -f 'kontiki server --data ./n2 '", &[]).await;
     shell.paste(blocks::DEAD_NODE).await;
