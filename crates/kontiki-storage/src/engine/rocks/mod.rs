@@ -87,6 +87,8 @@ type Damage = Arc<Mutex<Option<Fault>>>;
 
 /// The open database, shared with its views and staging areas. It is closed when the last reference is dropped.
 struct Store {
+    /// Gradually deletes the table files that compactions have made obsolete. It is dropped first, while the database is locked.
+    deletion: ThrottledDeletion,
     /// Each pooled iterator keeps the database open.
     iterators: IteratorPool,
     db: Arc<DB>,
@@ -102,8 +104,6 @@ struct Store {
     pace: Arc<Pace>,
     /// The write throttle.
     throttle: Throttle,
-    /// Gradually deletes the table files that compactions have made obsolete.
-    deletion: ThrottledDeletion,
     info_log: InfoLog,
     level0: Level0,
     priority: Priority,

@@ -8,8 +8,8 @@
 //!   piece by piece ────► a file that has lost its original link is truncated until it is gone
 //! ```
 //!
-//! The extra links are temporary, and are removed when no compaction is running. If hard links are unsupported or disk
-//! space is low, RocksDB frees everything at once, as it normally would.
+//! The extra links are temporary, and are removed when no compaction is running or the database closes. If hard links are
+//! unsupported or disk space is low, RocksDB frees everything at once, as it normally would.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -90,16 +90,28 @@ impl ThrottledDeletion {
             }
         }
 
+        self.remove_all(names).map(|()| false)
+    }
+
+    fn remove_all(&self, names: &mut BTreeSet<OsString>) -> io::Result<()> {
         while let Some(name) = names.first() {
             remove(&self.directory.join(name))?;
             names.pop_first();
         }
-        Ok(false)
+        Ok(())
     }
 
     /// Creates the extra hard link to a table, and returns whether that succeeded.
     fn lend(&self, name: &OsString) -> bool {
         fs::hard_link(self.tables.join(name), self.directory.join(name)).is_ok()
+    }
+}
+
+/// A closing database has no log syncs to protect, and the next process may end before its first step.
+impl Drop for ThrottledDeletion {
+    fn drop(&mut self) {
+        // The next process takes over the links that cannot be removed, and reports the error.
+        let _ = self.remove_all(&mut self.names.lock());
     }
 }
 
@@ -182,9 +194,17 @@ mod tests {
     }
 
     #[test]
-    fn what_a_process_has_left_is_taken_over() {
+    fn closing_frees_the_obsolete_tables_and_keeps_the_live_ones() {
         let (dir, deletion) = compacted();
         drop(deletion);
+        assert!(names_in(&dir.path().join(DIRECTORY)).expect("a directory").is_empty());
+        assert_eq!(fs::metadata(dir.path().join("2.sst")).expect("still there").len(), MIB);
+    }
+
+    #[test]
+    fn what_a_killed_process_has_left_is_taken_over() {
+        let (dir, deletion) = compacted();
+        std::mem::forget(deletion);
         let deletion = ThrottledDeletion::open(dir.path()).expect("opens");
         while step(&deletion, false, true) {}
         assert!(second_names(&deletion).is_empty());
