@@ -119,7 +119,7 @@ impl Run<'_> {
                 self.results.add(REOPEN, kind, "ms", start.elapsed().as_secs_f64() * 1e3);
             }
 
-            until_idle().await?;
+            until_idle(&store).await?;
             self.results.add(DISK, kind, "MiB", store.disk_bytes()? as f64 / f64::from(1 << 20));
             stores.push(store);
         }
@@ -157,18 +157,19 @@ async fn close_all(stores: Vec<Store>) {
     }
 }
 
-/// Waits until no store compacts.
-async fn until_idle() -> Outcome<()> {
+/// Waits until the store has ended its compactions, and has deleted the files that they replaced.
+async fn until_idle(store: &Store) -> Outcome<()> {
     let own = [std::process::id()];
     let start = Instant::now();
     while start.elapsed() < IDLE_WITHIN {
         let before = Usage::of(&own)?;
+        let bytes = store.disk_bytes()?;
         sleep(Duration::from_secs(1)).await;
-        if Usage::of(&own)?.since(before).cpu < IDLE_CPU_MAX {
+        if Usage::of(&own)?.since(before).cpu < IDLE_CPU_MAX && store.disk_bytes()? == bytes {
             return Ok(());
         }
     }
-    Err(format!("the stores are still busy after {IDLE_WITHIN:?}").into())
+    Err(format!("{} is still busy after {IDLE_WITHIN:?}", store.kind.name()).into())
 }
 
 #[cfg(test)]

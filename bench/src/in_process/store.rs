@@ -147,9 +147,12 @@ impl Closed {
     }
 }
 
-/// Returns the disk space of a file or folder. A file with several names counts once.
+/// Returns the disk space of a file or folder. A file with several names counts once, and one that was just deleted not at all.
 fn allocated_bytes(path: &Path) -> std::io::Result<u64> {
-    let about = path.metadata()?;
+    let about = match path.metadata() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
+        about => about?,
+    };
     if !about.is_dir() {
         return Ok(about.blocks() * 512 / about.nlink().max(1));
     }
