@@ -235,7 +235,7 @@ impl Peers {
             cluster_id: Bytes::copy_from_slice(&own.cluster.0),
             from_node_id: own.node.0,
             to_node_id: to.0,
-            to_store_id: store_to_wire(store.unwrap_or_default()),
+            to_store_id: store_to_wire(Bytes::copy_from_slice(&store.unwrap_or_default().0)),
             descriptor: Some(convert::descriptor_to(descriptor)),
         };
         let mut request = Request::new(message);
@@ -478,14 +478,18 @@ pub(crate) fn to_status(error: TransportError) -> Status {
 
 /// Converts an envelope to its wire form, without copying the payload or attachments.
 pub(crate) fn to_wire(envelope: Envelope) -> v1::Envelope {
+    // The ids share one buffer, because each buffer costs two allocations: prost clones it while encoding.
+    let ids = Bytes::copy_from_slice([envelope.cluster.0, envelope.from_store.0, envelope.to_store.0].as_flattened());
+    let [cluster_id, from_store_id, to_store_id] = [0..16, 16..32, 32..48].map(|id| ids.slice(id));
+
     v1::Envelope {
-        cluster_id: Bytes::copy_from_slice(&envelope.cluster.0),
+        cluster_id,
         from_node_id: envelope.from_node.0,
-        from_store_id: store_to_wire(envelope.from_store),
+        from_store_id: store_to_wire(from_store_id),
         from_incarnation: incarnation_to_wire(envelope.from_incarnation),
         from_level: envelope.from_level.into(),
         to_node_id: envelope.to_node.0,
-        to_store_id: store_to_wire(envelope.to_store),
+        to_store_id: store_to_wire(to_store_id),
         to_incarnation: incarnation_to_wire(envelope.to_incarnation),
         partition_id: envelope.partition.0,
         from_replica_id: envelope.from_replica.0,
@@ -524,8 +528,8 @@ fn uuid(what: &str, bytes: &Bytes) -> Result<[u8; 16], TransportError> {
 }
 
 /// Encodes a store id. An unknown store is encoded as empty.
-fn store_to_wire(store: StoreId) -> Bytes {
-    if store == StoreId::default() { Bytes::new() } else { Bytes::copy_from_slice(&store.0) }
+fn store_to_wire(store: Bytes) -> Bytes {
+    if *store == StoreId::default().0 { Bytes::new() } else { store }
 }
 
 pub(crate) fn store_from_wire(what: &str, bytes: &Bytes) -> Result<StoreId, TransportError> {

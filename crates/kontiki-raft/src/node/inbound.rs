@@ -18,20 +18,25 @@ use crate::replica::group::Group;
 impl Groups {
     /// Handles one message and returns the reply.
     pub async fn receive(&self, message: Envelope) -> Result<Envelope, TransportError> {
-        let group = match message.kind {
-            HEARTBEAT | HEARTBEAT_REPEAT => return self.answer_heartbeat(&message),
-            kind::VOTES => return self.answer_votes(&message),
-            kind::READ_INDEXES => return self.answer_read_indexes(&message).await,
-            kind::VOTE | kind::PRE_VOTE => {
-                self.identity().check(&message)?;
-                self.await_child(message.partition).await;
-                self.addressee(&message).await?
-            }
-            _ => self.addressee(&message).await?,
-        };
+        match message.kind {
+            HEARTBEAT | HEARTBEAT_REPEAT => self.answer_heartbeat(&message),
+            kind::VOTES => self.answer_votes(&message),
+            kind::READ_INDEXES => self.answer_read_indexes(&message).await,
+            // Boxed, to keep the futures of heartbeats and read checks small.
+            _ => Box::pin(self.answer_for_replica(&message)).await,
+        }
+    }
+
+    /// Handles a message that is addressed to one replica.
+    async fn answer_for_replica(&self, message: &Envelope) -> Result<Envelope, TransportError> {
+        if let kind::VOTE | kind::PRE_VOTE = message.kind {
+            self.identity().check(message)?;
+            self.await_child(message.partition).await;
+        }
+        let group = self.addressee(message).await?;
 
         let (kind, payload) = match message.kind {
-            kind::APPEND => (kind::APPEND_REPLY, self.append_single(&group, &message).await?),
+            kind::APPEND => (kind::APPEND_REPLY, self.append_single(&group, message).await?),
             kind::VOTE => {
                 let (request, is_transfer) = codec::decode_vote_request(&message.payload)?;
                 let reply = match group.elections().refuses_to_elect(&self.config().options).filter(|_| !is_transfer) {
@@ -62,7 +67,7 @@ impl Groups {
                 return Err(TransportError::refused(Refusal::Malformed, why));
             }
         };
-        Ok(self.answer(&message, kind, payload))
+        Ok(self.answer(message, kind, payload))
     }
 
     /// Answers a ReadIndex leadership check with the replicas' stored votes, without waking a Raft core.
