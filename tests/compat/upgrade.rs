@@ -104,6 +104,10 @@ async fn call(old: PathBuf, endpoints: String, stopping: Arc<AtomicBool>) -> Row
 pub(crate) async fn change(cluster: &mut Cluster, client: &Client, id: u64, program: &Path) {
     let node = cluster.node(id);
     assert!(node.stop().await.success(), "a node that is told to stop does so in order");
+
+    // The client now knows that the node is gone, and must notice its return even if the node leads nothing.
+    statuses(client).await.unwrap_or_else(|why| panic!("{why}"));
+
     node.run_by(program);
     node.start();
     node.ready().await.unwrap_or_else(|why| panic!("{why}"));

@@ -168,6 +168,12 @@ impl Router {
                 None => ask(&direct).await,
             };
         };
+
+        // If the node leads nothing, no other call would notice its return.
+        if let Some(any) = map.partitions.last().filter(|_| why.is_none()) {
+            self.peers.check(node, &direct, Route { partition: any.id, epoch: any.epoch });
+        }
+
         match ask(&detour).await {
             Ok(answer) if answerer(&answer) == node => Ok(answer),
             // The proxy answered the call itself, because it runs an older version that does not forward calls.

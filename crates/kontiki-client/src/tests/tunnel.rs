@@ -90,6 +90,30 @@ async fn a_client_that_is_cut_from_the_leader_calls_it_through_another_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_leads_nothing_is_asked_directly_again_after_its_return() {
+    let pipes = Pipes::new(&Cluster::new(&["m"]));
+    let client = connect(&pipes).await;
+    let is_status_passed_on = async || {
+        let before = pipes.passed_on.load(Ordering::SeqCst);
+        client.status().await.expect("told");
+        pipes.passed_on.load(Ordering::SeqCst) > before
+    };
+
+    pipes.lines.lock().insert(addr(NodeId(2)), LinkState::Refused);
+    pipes.break_all();
+    client.put("k", "0").await.expect("written");
+    assert!(is_status_passed_on().await);
+
+    pipes.lines.lock().clear();
+    let direct = async {
+        while is_status_passed_on().await {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(Duration::from_secs(5), direct).await.expect("the direct way is taken again");
+}
+
+#[tokio::test(start_paused = true)]
 async fn where_the_advertised_addresses_work_nothing_is_passed_on() {
     let cluster = Cluster::new(&["m"]);
     cluster.lead(2, Some(2));
