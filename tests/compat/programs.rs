@@ -31,8 +31,8 @@ macro_rules! implements {
     };
 }
 
-mod after_0_1_10;
 mod at_0_1_10;
+mod at_0_1_11;
 mod at_0_1_3;
 mod at_0_1_5;
 mod at_0_1_6;

@@ -1,4 +1,4 @@
-//! Code as it could be written for the first release after 0.1.10. It uses what that release added, and only has to compile.
+//! Code as it could be written for version 0.1.11. It uses what that version added, and only has to compile.
 
 use std::num::ParseIntError;
 
