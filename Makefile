@@ -20,7 +20,7 @@ SEED ?= 1
 ARGS ?=
 # Only the command line sets this, because some systems export a variable of the same name.
 NAME :=
-RELEASES ?= d5c9ecd abb0631
+RELEASES ?= d5c9ecd 4631c10
 
 help: ## Print this list
 	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/:.*## /:/' | while IFS=: read -r name text; do printf '  make %-9s %s\n' "$$name" "$$text"; done
@@ -52,9 +52,8 @@ fix: setup ## Format, and apply what the linters can repair
 	$(CARGO) clippy --locked --workspace --all-targets $(PEERS) --fix --allow-dirty --allow-staged
 	scripts/python fix
 
-generate: setup ## Generate the gRPC code and the reference pages, and record new public items as released
+generate: setup ## Generate the gRPC code and the reference pages
 	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --test generated
-	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --test layering the_released_api
 	KONTIKI_WRITE=1 $(CARGO) test --locked --workspace --bin kontiki --test cli --test integration page_is_current
 	scripts/python proto
 

@@ -19,18 +19,24 @@ use std::collections::BTreeSet;
 pub use listing::Listing;
 pub use tree::Tree;
 
-/// The first lines of the recorded listing.
-const HEADER: &str =
-    "# The released API, one fact a line. `make generate` adds lines; none is ever changed or removed (CONTRIBUTING.md).";
+/// The first line of the recorded listing, which names the latest version that it covers.
+fn header(version: &str) -> String {
+    format!("# The API up to version {version}, one fact a line. `scripts/version` adds lines; none is changed or removed.\n")
+}
 
 /// Parses a recorded API listing into its facts. A fact is one line, such as an item's signature.
 pub fn parse(recorded: &str) -> BTreeSet<String> {
     recorded.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
 }
 
-/// Returns the recorded API listing, extended by the lines (facts) that are new in `now`.
-pub fn extend(recorded: &BTreeSet<String>, now: &Listing) -> String {
-    recorded.union(&now.to_record).fold(format!("{HEADER}\n"), |text, fact| text + fact + "\n")
+/// Returns the recorded listing with the facts that are new in `now`, if `version` has just been numbered. Between two versions it
+/// returns `None`, so that a new name can still change.
+pub fn freeze(recorded: &str, now: &Listing, version: &str) -> Option<String> {
+    let header = header(version);
+    if recorded.starts_with(&header) {
+        return None;
+    }
+    Some(parse(recorded).union(&now.to_record).fold(header, |text, fact| text + fact + "\n"))
 }
 
 /// Returns the lines of the released API listing that no longer hold, and the new types that could not be extended without
@@ -51,11 +57,6 @@ pub fn check_compatible(recorded: &BTreeSet<String>, now: &Listing) -> Vec<Strin
         .filter(is_new)
         .map(|declarations| format!("new and exhaustive: {}; give it private fields or #[non_exhaustive]", declarations[0]));
     broken.chain(closed).collect()
-}
-
-/// Returns the facts about the current API that the next release will promise, but that are not recorded yet.
-pub fn check_recorded(recorded: &BTreeSet<String>, now: &Listing) -> Vec<String> {
-    now.to_record.difference(recorded).map(|fact| format!("not recorded, run `make generate`: {fact}")).collect()
 }
 
 /// The number of methods of the trait `Endpoint`. The number must not grow, because a released method can never be removed. New

@@ -145,17 +145,19 @@ fn outside_forces_enter_through_their_seams() {
     none(sources::check_seams(&all_sources()));
 }
 
-/// `make generate` runs this test with `KONTIKI_WRITE=1`, which records additions to the API. A breaking change fails even then.
+/// `scripts/version` runs this test with `KONTIKI_WRITE=1`, which records what a new version adds. A breaking change fails even then.
 #[test]
 fn the_released_api_is_unchanged() {
     let file = root().join("tests/compat/api.txt");
-    let recorded = api::parse(&read(&file));
+    let recorded = read(&file);
     let now = api::Listing::of(&api::Tree::read(&all_sources()));
-    none(api::check_compatible(&recorded, &now));
-    if std::env::var_os("KONTIKI_WRITE").is_some() {
-        std::fs::write(file, api::extend(&recorded, &now)).expect("the checkout can be written");
-    } else {
-        none(api::check_recorded(&recorded, &now));
+    none(api::check_compatible(&api::parse(&recorded), &now));
+
+    let version = env!("CARGO_PKG_VERSION");
+    if let Some(extended) = api::freeze(&recorded, &now, version) {
+        let may_write = std::env::var_os("KONTIKI_WRITE").is_some();
+        assert!(may_write, "the API of version {version} is not recorded; run `scripts/version {version}`");
+        std::fs::write(file, extended).expect("the checkout can be written");
     }
 }
 

@@ -4,6 +4,8 @@
 //! argument, a result or a field. For exposed items the facts are signatures, implemented traits, the complete fields or
 //! variants of an exhaustive type, and the methods that a trait requires. For all other items they are only the names,
 //! which are no longer recorded, but still checked against what earlier releases recorded.
+//!
+//! What is `#[doc(hidden)]`, or can be reached only through something hidden, is likewise checked but no longer recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +13,7 @@ use quote::{ToTokens, quote};
 use syn::{Attribute, Fields, FnArg, Generics, ImplItem, Item, Signature, TraitItem};
 
 use super::tokens::text;
-use super::tree::{Target, Tree, has_attribute, is_public};
+use super::tree::{Export, Target, Tree, has_attribute, is_hidden, is_public};
 
 /// The crates that applications use directly. They include `kontiki_types`, because the types in the client's signatures are
 /// defined there, and remote callers import them.
@@ -47,7 +49,7 @@ const LOG_AND_WIRE: &[&str] = &[
 pub struct Listing {
     /// Every fact, repeated for each public path of its item.
     pub all: BTreeSet<String>,
-    /// The facts to record, about exposed and generated items: that each public path exists, and all other facts only under the
+    /// The facts to record, about documented and generated items: that each public path exists, and all other facts only under the
     /// shortest path of their item.
     pub to_record: BTreeSet<String>,
     /// For each exhaustive type that programs can reach, the lines of the listing that declare it.
@@ -67,10 +69,25 @@ struct Facts {
     mentions: Vec<usize>,
 }
 
+/// Whether a listing includes what is `#[doc(hidden)]`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hidden {
+    Included,
+    Omitted,
+}
+
+impl Hidden {
+    /// Whether the listing includes something that is hidden or not, as `is_hidden` says.
+    fn admits(self, is_hidden: bool) -> bool {
+        self == Self::Included || !is_hidden
+    }
+}
+
 /// Collects the API facts about an item, such as its signatures, from its definition or from an `impl` block.
 struct Collector<'a> {
     tree: &'a Tree,
     module: &'a str,
+    hidden: Hidden,
     facts: &'a mut Facts,
 }
 
@@ -114,8 +131,10 @@ impl Collector<'_> {
         let mut names = Vec::new();
         for (at, field) in fields.iter().enumerate().filter(|(_, field)| !owner.is_empty() || is_public(&field.vis)) {
             let name = field.ident.as_ref().map_or_else(|| at.to_string(), ToString::to_string);
-            self.note(&format!("{owner}.{name}"), "is ", &field.ty);
-            self.protobuf_tag(&format!("{owner}.{name}"), &field.attrs);
+            if self.hidden.admits(is_hidden(&field.attrs)) {
+                self.note(&format!("{owner}.{name}"), "is ", &field.ty);
+                self.protobuf_tag(&format!("{owner}.{name}"), &field.attrs);
+            }
             names.push(name);
         }
         let complete = names.len() == fields.len() && !has_attribute(attributes, "non_exhaustive");
@@ -140,7 +159,8 @@ impl Collector<'_> {
             }
             Item::Enum(item) => {
                 self.data_type(&item.attrs, &item.generics);
-                for variant in &item.variants {
+                let hidden = self.hidden;
+                for variant in item.variants.iter().filter(|variant| hidden.admits(is_hidden(&variant.attrs))) {
                     let member = format!("::{}", variant.ident);
                     self.facts.members.push(member.clone());
                     self.fields(&member, &variant.attrs, &variant.fields);
@@ -180,7 +200,9 @@ impl Collector<'_> {
     fn trait_member(&mut self, member: &TraitItem) -> Option<String> {
         let (name, required) = match member {
             TraitItem::Fn(method) => {
-                self.function(&format!("::{}", method.sig.ident), &method.sig);
+                if self.hidden.admits(is_hidden(&method.attrs)) {
+                    self.function(&format!("::{}", method.sig.ident), &method.sig);
+                }
                 (&method.sig.ident, method.default.is_none())
             }
             TraitItem::Const(constant) => {
@@ -199,6 +221,8 @@ impl Collector<'_> {
     fn inherent_members(&mut self, members: &[ImplItem]) {
         for member in members {
             match member {
+                ImplItem::Fn(syn::ImplItemFn { attrs, .. }) | ImplItem::Const(syn::ImplItemConst { attrs, .. })
+                    if !self.hidden.admits(is_hidden(attrs)) => {}
                 ImplItem::Fn(method) if is_public(&method.vis) && !has_attribute(&method.attrs, "cfg(test)") => {
                     self.function(&format!("::{}", method.sig.ident), &method.sig);
                 }
@@ -212,11 +236,16 @@ impl Collector<'_> {
 }
 
 /// The public paths of everything, shortest first.
-fn public_paths(tree: &Tree) -> BTreeMap<Target, Vec<String>> {
+fn public_paths(tree: &Tree, hidden: Hidden) -> BTreeMap<Target, Vec<String>> {
     let mut paths: BTreeMap<_, Vec<String>> = BTreeMap::new();
     let mut modules: Vec<_> = tree.crates().map(|name| (name.clone(), name.clone())).collect();
     while let Some((path, module)) = modules.pop() {
-        for (name, target) in tree.exports(&module) {
+        for Export { name, target, hidden: name_is_hidden } in tree.exports(&module) {
+            let item_is_hidden = matches!(target, Target::Item(item) if tree.items[item].hidden);
+            if !hidden.admits(name_is_hidden || item_is_hidden) {
+                continue;
+            }
+
             let path = format!("{path}::{name}");
             if let Target::Module(module) = &target {
                 modules.push((path.clone(), module.clone()));
@@ -228,13 +257,13 @@ fn public_paths(tree: &Tree) -> BTreeMap<Target, Vec<String>> {
     paths
 }
 
-fn collect_facts(tree: &Tree, paths: &BTreeMap<Target, Vec<String>>) -> Vec<Facts> {
+fn collect_facts(tree: &Tree, paths: &BTreeMap<Target, Vec<String>>, hidden: Hidden) -> Vec<Facts> {
     let mut all: Vec<Facts> = tree.items.iter().map(|_| Facts::default()).collect();
     let is_private = |item: &usize| !paths.contains_key(&Target::Item(*item));
-    for (at, defined) in tree.items.iter().enumerate() {
+    for (at, defined) in tree.items.iter().enumerate().filter(|(_, defined)| hidden.admits(defined.hidden)) {
         let module = &defined.module;
         let Item::Impl(block) = &defined.item else {
-            Collector { tree, module, facts: &mut all[at] }.definition(&defined.item);
+            Collector { tree, module, hidden, facts: &mut all[at] }.definition(&defined.item);
             continue;
         };
 
@@ -242,7 +271,7 @@ fn collect_facts(tree: &Tree, paths: &BTreeMap<Target, Vec<String>>) -> Vec<Fact
         let implemented = block.trait_.as_ref().map(|(_, path, _)| path);
         let named = tree.named_by(module, &quote!(#of_type #implemented));
         let Some(&owner) = named.first() else { continue };
-        let mut collector = Collector { tree, module, facts: &mut all[owner] };
+        let mut collector = Collector { tree, module, hidden, facts: &mut all[owner] };
         match implemented {
             None => collector.inherent_members(&block.items),
             Some(_) if named.iter().any(is_private) => {}
@@ -266,8 +295,18 @@ fn crate_of(path: &str) -> &str {
 impl Listing {
     /// Lists the public items of a tree.
     pub fn of(tree: &Tree) -> Self {
-        let paths = public_paths(tree);
-        let facts = collect_facts(tree, &paths);
+        let everything = Self::with(tree, Hidden::Included);
+        let documented = Self::with(tree, Hidden::Omitted);
+
+        // A type may have been recorded under a path that is hidden, and is then not new.
+        let declarations = |path: &String| everything.exhaustive.iter().find(|paths| paths.contains(path)).cloned();
+        let exhaustive = documented.exhaustive.iter().filter_map(|paths| declarations(&paths[0])).collect();
+        Self { to_record: documented.to_record, exhaustive, all: everything.all }
+    }
+
+    fn with(tree: &Tree, hidden: Hidden) -> Self {
+        let paths = public_paths(tree, hidden);
+        let facts = collect_facts(tree, &paths, hidden);
 
         let in_public_crate = |paths: &[String]| paths.iter().any(|path| PUBLIC_CRATES.contains(&crate_of(path)));
         let named = |item: &usize| paths.get(&Target::Item(*item)).is_some_and(|paths| in_public_crate(paths));
@@ -287,8 +326,8 @@ impl Listing {
                 Target::Item(item) => {
                     let facts = &facts[*item];
                     let generated = tree.items[*item].generated;
-                    let hidden = paths.iter().all(|path| crate_of(path) == "kontiki_types");
-                    let of_the_log = hidden && LOG_AND_WIRE.iter().any(|name| paths[0].ends_with(&format!("::{name}")));
+                    let only_in_types = paths.iter().all(|path| crate_of(path) == "kontiki_types");
+                    let of_the_log = only_in_types && LOG_AND_WIRE.iter().any(|name| paths[0].ends_with(&format!("::{name}")));
                     let mut details: Vec<_> = facts.members.iter().map(|member| format!("{member} exists")).collect();
                     if exposed.contains(item) || generated {
                         // A signature implies that its member exists. Keep the weaker `exists` line anyway, because older

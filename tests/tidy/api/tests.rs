@@ -28,8 +28,9 @@ fn listing(from: &str, to: &str) -> Listing {
 
 fn violations(from: &str, to: &str) -> Vec<String> {
     // Earlier releases also recorded the names of internal crates.
-    let earlier = parse("kontiki_storage::decode function\nkontiki_storage::SegmentId struct");
-    check_compatible(&parse(&extend(&earlier, &listing("", ""))), &listing(from, to))
+    let earlier = "kontiki_storage::decode function\nkontiki_storage::SegmentId struct";
+    let recorded = freeze(earlier, &listing("", ""), "0.1.1").expect("a new version");
+    check_compatible(&parse(&recorded), &listing(from, to))
 }
 
 #[test]
@@ -75,26 +76,54 @@ fn additions_and_private_changes_break_nothing() {
     }
 }
 
+/// The facts that the next version records after a change.
+fn recorded_after(from: &str, to: &str) -> Vec<String> {
+    listing(from, to).to_record.difference(&listing("", "").to_record).cloned().collect()
+}
+
 #[test]
-fn an_addition_must_be_recorded() {
-    let before = listing("", "");
-    let after = listing("fn private(&self)", "pub fn report(&self)");
-    let recorded = parse(&extend(&BTreeSet::new(), &before));
-    assert_eq!(check_recorded(&recorded, &after), ["not recorded, run `make generate`: kontiki::Node::report fn(&self)"]);
-    assert_eq!(check_recorded(&parse(&extend(&recorded, &after)), &after), [""; 0]);
+fn a_new_name_can_change_until_a_version_is_numbered() {
+    let added = listing("fn private(&self)", "pub fn report(&self)");
+    let renamed = listing("fn private(&self)", "pub fn status(&self)");
+
+    let first = freeze("", &listing("", ""), "0.1.1").expect("a new version");
+    assert_eq!(freeze(&first, &added, "0.1.1"), None);
+    assert_eq!(check_compatible(&parse(&first), &renamed), [""; 0]);
+
+    let second = freeze(&first, &added, "0.1.2").expect("a new version");
+    assert_eq!(check_compatible(&parse(&second), &renamed), ["removed: kontiki::Node::report fn(&self)"]);
 }
 
 #[test]
 fn a_new_name_of_an_internal_crate_is_recorded_only_if_programs_can_reach_it() {
-    let recorded = listing("", "").to_record;
-    let internal = listing("pub struct Frame {", "pub mod codec { pub fn encode() {} } pub struct Frame { pub checksum: u32,");
-    assert_eq!(check_recorded(&recorded, &internal), [""; 0]);
+    let internal = "pub mod codec { pub fn encode() {} } pub struct Frame { pub checksum: u32,";
+    assert_eq!(recorded_after("pub struct Frame {", internal), [""; 0]);
+    assert_eq!(recorded_after("pub fn tidy", "pub fn flush(&self) {} pub fn tidy"), ["kontiki_storage::Engine::flush fn(&self)"]);
+}
 
-    let reachable = listing("pub fn tidy", "pub fn flush(&self) {} pub fn tidy");
-    assert_eq!(
-        check_recorded(&recorded, &reachable),
-        ["not recorded, run `make generate`: kontiki_storage::Engine::flush fn(&self)"]
-    );
+#[test]
+fn hidden_items_are_not_recorded() {
+    for (from, to) in [
+        ("fn private(&self)", "HIDDEN pub fn frame(&self) -> kontiki_storage::Frame"),
+        ("impl Node {", "HIDDEN impl Node { pub fn report(&self) {} } impl Node {"),
+        ("secret: u8", "secret: u8, HIDDEN pub open: u8"),
+        ("-> u32;", "-> u32; HIDDEN fn close(&self) {}"),
+        ("pub use kontiki_server", "HIDDEN pub struct Report { pub ready: bool } pub use kontiki_server"),
+        ("pub use kontiki_server", "HIDDEN pub use kontiki_storage::Frame; pub use kontiki_server"),
+        ("pub use kontiki_server", "HIDDEN pub mod shared { pub fn encode() {} } pub use kontiki_server"),
+    ] {
+        assert!(!recorded_after(from, &to.replace("HIDDEN", "")).is_empty(), "`{to}` adds nothing");
+
+        let hidden = to.replace("HIDDEN", "#[doc(hidden)]");
+        assert_eq!(recorded_after(from, &hidden), [""; 0], "`{to}`");
+        assert_eq!(violations(from, &hidden), [""; 0], "`{to}`");
+    }
+}
+
+#[test]
+fn a_recorded_item_must_stay_even_if_it_is_hidden() {
+    assert_eq!(violations("pub fn engine", "#[doc(hidden)] pub fn engine"), [""; 0]);
+    assert_eq!(violations("pub fn engine", "#[doc(hidden)] pub async fn engine").len(), 1);
 }
 
 #[test]

@@ -26,6 +26,8 @@ pub struct Defined {
     pub module: String,
     /// Whether it comes from the protobuf compiler.
     pub generated: bool,
+    /// Whether it is `#[doc(hidden)]`.
+    pub hidden: bool,
     /// Its syntax.
     pub item: Item,
 }
@@ -37,8 +39,37 @@ enum Meaning {
 
 struct Binding {
     name: String,
-    public: bool,
+    access: Access,
     meaning: Meaning,
+}
+
+/// Who may use a name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Private,
+    /// Public, but `#[doc(hidden)]`: meant only for the workspace's other crates.
+    Hidden,
+    Documented,
+}
+
+impl Access {
+    fn of(visibility: &Visibility, attributes: &[Attribute]) -> Self {
+        match (is_public(visibility), is_hidden(attributes)) {
+            (false, _) => Self::Private,
+            (true, true) => Self::Hidden,
+            (true, false) => Self::Documented,
+        }
+    }
+}
+
+/// A public name of a module.
+pub struct Export<'a> {
+    /// The name, without the module's path.
+    pub name: &'a str,
+    /// What it stands for.
+    pub target: Target,
+    /// Whether its definition or its `pub use` is `#[doc(hidden)]`.
+    pub hidden: bool,
 }
 
 /// The library crates of a workspace.
@@ -62,6 +93,11 @@ struct Location<'a> {
 /// Whether one of the attributes is `#[wanted]`.
 pub fn has_attribute(attributes: &[Attribute], wanted: &str) -> bool {
     attributes.iter().any(|attribute| tokens::text(&attribute.meta) == wanted)
+}
+
+/// Whether one of the attributes is `#[doc(hidden)]`.
+pub fn is_hidden(attributes: &[Attribute]) -> bool {
+    has_attribute(attributes, "doc(hidden)")
 }
 
 /// Whether an item, a field or a method is `pub` without a restriction.
@@ -104,23 +140,24 @@ impl Tree {
                 _ => None,
             };
 
-            match (&item, named) {
+            let hidden = match (&item, named) {
                 (_, Some((name, visibility, attributes))) if !has_attribute(attributes, "cfg(test)") => {
                     self.bind(
                         &at.module,
                         name.to_string(),
-                        is_public(visibility),
+                        Access::of(visibility, attributes),
                         Meaning::Defined(Target::Item(self.items.len())),
                     );
+                    is_hidden(attributes)
                 }
-                (Item::Impl(block), _) if !has_attribute(&block.attrs, "cfg(test)") => {}
+                (Item::Impl(block), _) if !has_attribute(&block.attrs, "cfg(test)") => is_hidden(&block.attrs),
                 _ => {
                     self.add_unnamed(at, item);
                     continue;
                 }
-            }
+            };
 
-            self.items.push(Defined { module: at.module.clone(), generated: at.generated, item });
+            self.items.push(Defined { module: at.module.clone(), generated: at.generated, hidden, item });
         }
     }
 
@@ -133,7 +170,7 @@ impl Tree {
                 self.bind(
                     &at.module,
                     child.ident.to_string(),
-                    is_public(&child.vis),
+                    Access::of(&child.vis, &child.attrs),
                     Meaning::Defined(Target::Module(module.clone())),
                 );
 
@@ -145,7 +182,7 @@ impl Tree {
                 }
             }
             Item::Use(import) if !has_attribute(&import.attrs, "cfg(test)") => {
-                self.add_import(&at.module, is_public(&import.vis), Vec::new(), &import.tree);
+                self.add_import(&at.module, Access::of(&import.vis, &import.attrs), Vec::new(), &import.tree);
             }
             Item::Macro(call) => {
                 let name = tokens::text(&call.mac.path);
@@ -165,26 +202,28 @@ impl Tree {
         }
     }
 
-    fn add_import(&mut self, module: &str, public: bool, mut path: Vec<String>, tree: &UseTree) {
+    fn add_import(&mut self, module: &str, access: Access, mut path: Vec<String>, tree: &UseTree) {
         let (last, alias) = match tree {
             UseTree::Path(step) => {
                 path.push(step.ident.to_string());
-                return self.add_import(module, public, path, &step.tree);
+                return self.add_import(module, access, path, &step.tree);
             }
             UseTree::Group(group) => {
-                return group.items.iter().for_each(|tree| self.add_import(module, public, path.clone(), tree));
+                return group.items.iter().for_each(|tree| self.add_import(module, access, path.clone(), tree));
             }
-            UseTree::Glob(_) => return assert!(!public, "{module} re-exports `{}::*`: name the items", path.join("::")),
+            UseTree::Glob(_) => {
+                return assert!(access == Access::Private, "{module} re-exports `{}::*`: name the items", path.join("::"));
+            }
             UseTree::Name(name) => (&name.ident, None),
             UseTree::Rename(rename) => (&rename.ident, Some(rename.rename.to_string())),
         };
         path.extend((last != "self").then(|| last.to_string()));
         let name = alias.or_else(|| path.last().cloned()).expect("invariant: `self` follows a path");
-        self.bind(module, name, public, Meaning::Imported(path));
+        self.bind(module, name, access, Meaning::Imported(path));
     }
 
-    fn bind(&mut self, module: &str, name: String, public: bool, meaning: Meaning) {
-        self.modules.entry(module.to_owned()).or_default().push(Binding { name, public, meaning });
+    fn bind(&mut self, module: &str, name: String, access: Access, meaning: Meaning) {
+        self.modules.entry(module.to_owned()).or_default().push(Binding { name, access, meaning });
     }
 
     /// The names of the crates.
@@ -193,11 +232,17 @@ impl Tree {
     }
 
     /// The public names of a module, with what they stand for.
-    pub fn exports(&self, module: &str) -> Vec<(&str, Target)> {
-        let public = self.modules[module].iter().filter(|binding| binding.public);
-        public
-            .flat_map(|binding| self.meaning(module, binding).into_iter().map(|target| (binding.name.as_str(), target)))
-            .collect()
+    pub fn exports(&self, module: &str) -> Vec<Export<'_>> {
+        let mut exports = Vec::new();
+        for binding in self.modules[module].iter().filter(|binding| binding.access != Access::Private) {
+            let hidden = binding.access == Access::Hidden;
+            exports.extend(self.meaning(module, binding).into_iter().map(|target| Export {
+                name: &binding.name,
+                target,
+                hidden,
+            }));
+        }
+        exports
     }
 
     /// Returns each import of a workspace item as (importing module, defining module).
