@@ -3,7 +3,7 @@
 use super::document::{fences, read};
 use super::operations::grown;
 
-const PAGES: [&str; 2] = ["docs/operate/repair.md", "docs/internals/rare-repairs.md"];
+const PAGES: [&str; 2] = ["docs/operate/repair.md", "docs/operate/rare-repairs.md"];
 /// The pages' placeholders, and their values in this drill.
 const PLACEHOLDERS: [(&str, &str); 7] = [
     ("NODE", "2"),
