@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from datetime import timedelta
 
 import pytest
@@ -260,6 +260,41 @@ def test_transaction_passes_on_an_exception_and_writes_nothing(db):
     with pytest.raises(KeyError, match="own"):
         db.transact(body)
     assert db.get("a") is None
+
+
+def test_exception_of_a_transaction_stands_during_an_outage():
+    def body(tx):
+        tx.batch_get(["a", "b"])
+        running.close()
+        raise KeyError("own")
+
+    with ExitStack() as running, Client(running.enter_context(start_node()).address, timeout=120) as client:
+        started = monotonic()
+        with pytest.raises(KeyError, match="own"):
+            client.transact(body)
+        assert monotonic() - started < 60
+
+
+def test_ambiguous_write_outside_a_transaction_is_not_repeated(db, monkeypatch):
+    call = _connection.Connection.call
+
+    async def lose_reply(self, method, *args):
+        response = await call(self, method, *args)
+        if method is _connection.WRITE:
+            monkeypatch.setattr(_connection.Connection, "call", call)
+            raise kv.AmbiguousError("the reply is lost")
+        return response
+
+    def body(tx):
+        tx.get("attempts")
+        with suppress(kv.AmbiguousError):
+            db.add("attempts")
+        tx.put("session", "")
+
+    monkeypatch.setattr(_connection.Connection, "call", lose_reply)
+    with pytest.raises(kv.InvalidError, match="has read the key b'attempts'"):
+        db.transact(body)
+    assert db.get("attempts").value == b"1"
 
 
 @pytest.mark.parametrize("swallows", [False, True])

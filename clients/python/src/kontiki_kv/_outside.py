@@ -70,6 +70,7 @@ class Outside:
         self._connection = connection
         self._target = writer, namespace_id or 1
         self._written: list[tuple[Span, int, _Kind]] = []
+        self._has_unsettled_write = False
         self._puts: list[_Overwrite] = []
         """The overwrites of earlier runs, without the deletes."""
         self._moves = 0
@@ -81,12 +82,13 @@ class Outside:
 
     @property
     def has_writes(self) -> bool:
-        return bool(self._written)
+        return bool(self._written) or self._has_unsettled_write
 
     @contextmanager
     def run(self) -> Iterator[None]:
         enclosing = RUNNING.get()
         self._written = []
+        self._has_unsettled_write = False
         self._is_running = True
         try:
             RUNNING.set((*enclosing, self))
@@ -130,6 +132,16 @@ class Outside:
         for op, result in zip(request.ops, response.results, strict=False):
             if (span := _span(op)) and (not _is_delete(op) or result.delete.existed or result.delete_range.deleted):
                 self._written.append((span, response.version, _Kind.DELETE if _is_delete(op) else kind))
+
+    def note_unsettled_write(self, writer: object, request: kv_pb2.WriteRequest) -> None:
+        """Counts a write that may have been applied. Only its updates must not be repeated."""
+        if not self._sees(writer, request):
+            return
+
+        spans = [(span, op) for op in request.ops if (span := _span(op))]
+        self._has_unsettled_write |= bool(spans)
+        if _kind_of_puts(request) is _Kind.UPDATE:
+            self._written += [(span, request.after_version + 1, _Kind.UPDATE) for span, op in spans if not _is_delete(op)]
 
     def check_commit(self, has_writes: bool) -> None:
         """Raises if the body has swallowed a refusal, or would report success with only its outside write applied."""

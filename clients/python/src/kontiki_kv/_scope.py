@@ -1,6 +1,7 @@
 """A connection together with a namespace and a timeout, and the requests that several features share."""
 
 from dataclasses import dataclass, field
+from math import inf
 
 from ._clock import monotonic
 from ._connection import BATCH_GET, PARTITIONS, SCAN, VALIDATE, Connection
@@ -38,10 +39,10 @@ class Scope:
         namespace = (self.namespace_id or 1).to_bytes(4, "big")
         return [one.start[4:] for one in partitions if one.start.startswith(namespace) and one.start != namespace]
 
-    async def is_unchanged(self, reads: list[kv_pb2.ReadRange], deadline: float) -> bool:
+    async def is_unchanged(self, reads: list[kv_pb2.ReadRange], deadline: float, call_timeout: float = inf) -> bool:
         for at in range(0, len(reads), _VALIDATED_READS_MAX):
             request = kv_pb2.ValidateRequest(reads=reads[at : at + _VALIDATED_READS_MAX], namespace_id=self.namespace_id)
-            if not (await self.connection.call(VALIDATE, request, deadline)).unchanged:
+            if not (await self.connection.call(VALIDATE, request, min(deadline, monotonic() + call_timeout))).unchanged:
                 return False
         return True
 

@@ -5,7 +5,7 @@ import threading
 
 from ._clock import monotonic
 from ._connection import OPEN_SESSION, WRITE, Connection, backoff
-from ._errors import FutureVersionError, SessionExpiredError
+from ._errors import AmbiguousError, FutureVersionError, KontikiError, SessionExpiredError
 from ._outside import RUNNING
 from ._proto import kv_pb2
 
@@ -87,6 +87,12 @@ class Writer:
                     raise
                 # A clock that is far ahead in one partition must not block the writes to all others.
                 request.after_version = 0
+            except BaseException as error:
+                # A write that its caller interrupts may be applied, too.
+                if isinstance(error, AmbiguousError) or not isinstance(error, KontikiError):
+                    for outside in running:
+                        outside.note_unsettled_write(self, request)
+                raise
             finally:
                 session.in_flight.discard(sequence)
 

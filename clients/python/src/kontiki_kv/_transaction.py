@@ -1,11 +1,13 @@
 """Optimistic transactions. The body reads the latest state and buffers its writes, and the commit has all reads as conditions.
 
-Invariant: neither a result nor an exception of the body reaches the caller unless its reads were all true at one moment.
+Invariant: no result of the body reaches the caller unless its reads were all true at one moment. Neither does an exception,
+unless the cluster fails to check those reads at once.
 """
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import pairwise
+from math import inf
 from traceback import walk_tb
 from typing import TypeVar
 
@@ -13,7 +15,15 @@ from ._barrier import Barriers
 from ._batch import Batch, set_put
 from ._clock import monotonic
 from ._connection import backoff
-from ._errors import AmbiguousError, ConditionFailedError, ConflictError, InvalidError, UnavailableError, VersionError
+from ._errors import (
+    AmbiguousError,
+    ConditionFailedError,
+    ConflictError,
+    InvalidError,
+    KontikiError,
+    UnavailableError,
+    VersionError,
+)
 from ._lease import LeaseState
 from ._lock import LockState
 from ._outside import Outside, Span
@@ -27,6 +37,8 @@ T = TypeVar("T")
 
 # A page must fit in one range condition.
 _PAGE_ROWS_MAX = 1024
+# The seconds for each call that checks a body's exception. The body may have given up because the cluster does not answer.
+_ERROR_CHECK_MAX = 1.0
 
 
 class Transaction:
@@ -123,7 +135,7 @@ class Transaction:
     def _read_set(self) -> dict[Span, int]:
         return {(key, key + b"\0"): lookup.clock for key, lookup in self._keys.items()} | self._ranges
 
-    async def _validate(self) -> bool:
+    async def _validate(self, call_timeout: float = inf) -> bool:
         snapshot = self._reader.snapshot
         if snapshot and snapshot.covers(self._read_set()) and not self._outside.has_writes:
             return True
@@ -132,7 +144,16 @@ class Transaction:
         reads += [kv_pb2.ReadRange(start=low, end=high, since_version=since) for (low, high), since in self._ranges.items()]
         if len(reads) == 1 and not self._ranges:
             return True
-        return await self._scope.is_unchanged(reads, self._deadline)
+        return await self._scope.is_unchanged(reads, self._deadline, call_timeout)
+
+    async def _error_stands(self, error: Exception) -> bool:
+        """Reads that do not fit together may have caused an exception, unless it reports an outage or a signal."""
+        if isinstance(error, (AmbiguousError, UnavailableError)) or _is_from_signal_handler(error):
+            return True
+        try:
+            return await self._validate(min(_ERROR_CHECK_MAX, (self._deadline - monotonic()) / 2))
+        except KontikiError:
+            return True
 
     async def _commit(self) -> bool:
         """Returns false after a conflict."""
@@ -185,8 +206,7 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
             finally:
                 tx._is_over = True
         except Exception as error:
-            # Reads that do not fit together may have caused the exception, unless it reports an outage or a signal.
-            if isinstance(error, (AmbiguousError, UnavailableError)) or _is_from_signal_handler(error) or await tx._validate():
+            if await tx._error_stands(error):
                 raise
         else:
             is_reader = not tx._writes and not tx._guards._request.conditions

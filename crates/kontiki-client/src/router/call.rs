@@ -44,6 +44,8 @@ pub(crate) struct Call {
     pub(super) on_behalf: Option<Arc<OnBehalf>>,
     /// Set for the reads of a transaction.
     pub(super) confirmed: Option<Arc<Confirmed>>,
+    /// Whether `confirmed` also applies to followers.
+    pub(super) trusts_followers: bool,
     /// Whether a snapshot read goes to the leader at once if the local follower has not reached its version.
     pub(super) skips_lagging: bool,
     /// Attempts made so far.
@@ -81,6 +83,7 @@ impl Call {
             timed_out: None,
             on_behalf: None,
             confirmed: None,
+            trusts_followers: false,
             skips_lagging: false,
             attempts: 0,
             pauses: 0,
@@ -101,9 +104,9 @@ impl Call {
         Self { on_behalf, ..self }
     }
 
-    /// Makes the call a read of a transaction, which needs no quorum at the leaders that it has confirmed.
-    pub(crate) fn trusting(self, confirmed: Arc<Confirmed>) -> Self {
-        Self { confirmed: Some(confirmed), ..self }
+    /// Makes the call a read of a transaction, which needs no quorum at the replicas that it has confirmed.
+    pub(crate) fn trusting(self, confirmed: Arc<Confirmed>, trusts_followers: bool) -> Self {
+        Self { confirmed: Some(confirmed), trusts_followers, ..self }
     }
 
     /// Keeps a snapshot read from waiting for the local follower.

@@ -234,8 +234,16 @@ impl Router {
                 && let Some(follower) = self.follower_for(call, &target, Some(&read))
             {
                 has_tried_follower = true;
-                let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, ReadLevel::Linearizable, read, time);
+                let node = follower.0;
+                let confirmed = call.confirmed.as_ref().filter(|_| call.trusts_followers);
+                let asked = confirmed.and_then(|confirmed| confirmed.take_follower(target.route, node));
+                let asked = asked.unwrap_or(ReadLevel::Linearizable);
+
+                let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, asked, read, time);
                 let Some(reply) = Box::pin(self.ask_follower(call, &target, follower, send)).await else { continue };
+                if let Some(confirmed) = confirmed {
+                    confirmed.insert(target.route, node, reply.clock);
+                }
                 return Ok(self.served(&target, reply));
             }
 

@@ -8,22 +8,24 @@ mod versions;
 use std::time::Duration;
 
 use kontiki_testing::dice::Dice;
-use kontiki_testing::{Cluster, Outcome};
+use kontiki_testing::{Cluster, Machine, Outcome};
 use kontiki_types::PartitionId;
-use tokio::sync::mpsc;
+use tokio::time::sleep;
 
 use self::program::{Place, Program};
-use self::run::{Rival, Write};
+use self::run::Rival;
 
 /// The raw keys lie in the first two partitions, and the table in the third.
 const BOUNDARIES: [&str; 2] = ["d/m", "s"];
+/// The time in which the cluster recovers from a mishap.
+const RECOVERY: Duration = Duration::from_secs(3);
 
 /// Runs `work` with a client in a program's place. `key` selects the partition whose leader or follower that is.
 async fn at<T, R>(
     cluster: &Cluster,
     place: Place,
     key: &str,
-    work: impl FnOnce(kontiki_client::Client) -> R + Send + 'static,
+    work: impl FnOnce(kontiki_client::Client, Machine) -> R + Send + 'static,
 ) -> Outcome<T>
 where
     T: Send + 'static,
@@ -33,9 +35,9 @@ where
     let node = match place {
         Place::BesideLeader => leader,
         Place::BesideFollower => cluster.others(leader)[0],
-        Place::Remote => return Ok(work(cluster.client().await?).await),
+        Place::Remote => return Ok(work(cluster.client().await?, Machine::Test).await),
     };
-    Ok(cluster.on(node, move |node| work(node.client())).await?)
+    Ok(cluster.on(node, move |running| work(running.client(), node.into())).await?)
 }
 
 fn check_seed(seed: u64, programs: u64) {
@@ -50,21 +52,18 @@ fn check_seed(seed: u64, programs: u64) {
             cluster.jump_clock(node, dice.between(0, 10_000) as i64).await?;
         }
 
-        let (writes, mut requests) = mpsc::channel::<(Write, tokio::sync::oneshot::Sender<_>)>(1);
-        let rival = Rival(writes);
-        tokio::spawn(async move {
-            while let Some((write, done)) = requests.recv().await {
-                let _ = done.send(write.apply(&client).await);
-            }
-        });
-
+        let rival = Rival::spawn(cluster.clone(), client);
         for number in 0..programs {
             let program = Program::draw(number, &mut dice);
             let rival = rival.clone();
             let checked = async {
-                let work = move |client| run::run(program, client, rival);
+                let work = move |client, machine| run::run(program, client, machine, rival);
                 let record = at(&cluster, program.place, program.partition(), work).await??;
                 program.check(&record)?;
+                if program.mishap.is_some() {
+                    cluster.heal().await;
+                    sleep(RECOVERY).await;
+                }
                 versions::check(&cluster, program, record).await
             };
             checked.await.map_err(|error| format!("{error}, in {program:#?}"))?;

@@ -1,7 +1,9 @@
 //! What a generated program does, and what the model expects of it.
 //!
 //! Each run of its closure reads a busy key, learns of a new write, and reads that write's row. The model is a single counter:
-//! the row must have the number of that write. `docs/reference/guarantees.md` names the two exceptions.
+//! the row must have the number of that write. `docs/reference/guarantees.md` names the exceptions.
+
+use std::time::Duration;
 
 use kontiki_testing::dice::Dice;
 use kontiki_types::{Bytes, ErrorKind, Version};
@@ -10,6 +12,8 @@ use kontiki_types::{Bytes, ErrorKind, Version};
 const CONFLICTS_BEFORE_SNAPSHOT: usize = 2;
 /// The runs that a reader needs at most beside a writer: four that are interrupted, two on narrow snapshots, and the last.
 const RUNS_MAX: usize = 7;
+/// The time within which the caller gets the closure's own error during an outage.
+const ERROR_WITHIN: Duration = Duration::from_millis(1_100);
 
 /// How the closure learns of the write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +44,17 @@ pub(super) enum Ending {
     OwnError,
 }
 
+/// What happens just before the closure returns its own error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mishap {
+    /// Its machine is cut off.
+    Outage,
+    /// It adds to a counter through the client, and that call ends with `Ambiguous`.
+    AmbiguousWrite,
+    /// It adds to a counter through the client, and stops waiting for the reply.
+    AbandonedWrite,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Place {
     BesideLeader,
@@ -52,6 +67,8 @@ pub(super) struct Program {
     /// Keeps the keys of the programs apart.
     pub(super) number: u64,
     pub(super) place: Place,
+    /// The number of extra runs at the start, which only buffer a write and conflict. The model does not count them as runs.
+    pub(super) forced_conflicts: usize,
     pub(super) source: Source,
     /// Whether the closure learns of the write between its reads, instead of before them.
     pub(super) learns_between: bool,
@@ -65,6 +82,7 @@ pub(super) struct Program {
     /// The number of runs during which the busy key changes.
     pub(super) conflicts: usize,
     pub(super) ending: Ending,
+    pub(super) mishap: Option<Mishap>,
 }
 
 /// One run that has read its row.
@@ -83,6 +101,8 @@ pub(super) struct Record {
     pub(super) answers: Vec<Answer>,
     /// The run whose result or own error the caller got.
     pub(super) outcome: Result<usize, ErrorKind>,
+    /// The time between the end of the last run and that of the call.
+    pub(super) delay: Duration,
     /// The versions that calls have returned, each with the key that it belongs to.
     pub(super) versions: Vec<(Bytes, Version)>,
 }
@@ -92,9 +112,11 @@ impl Program {
         use Source::*;
         let ending = *dice.pick(&[Ending::Commit, Ending::NoWrites, Ending::OwnError]);
         let most = if ending == Ending::Commit { 4 } else { usize::MAX };
+        let mishap = *dice.pick(&[Mishap::Outage, Mishap::AmbiguousWrite, Mishap::AbandonedWrite]);
         Self {
             number,
             place: *dice.pick(&[Place::BesideLeader, Place::BesideFollower, Place::Remote]),
+            forced_conflicts: *dice.pick(&[0, 0, 1, 1, 2, 3]),
             source: *dice.pick(&[OwnPut, Get, Scan, NestedTransaction, FailedCondition, Watch, OtherTask, OtherClient]),
             learns_between: dice.chance(2, 3),
             read: *dice.pick(&[Read::Get, Read::Scan, Read::LimitedScan, Read::Table, Read::Index]),
@@ -103,6 +125,7 @@ impl Program {
             calls_afterwards: dice.chance(1, 3),
             conflicts: *dice.pick(&[0, 0, 1, 2, 2, 3, most]),
             ending,
+            mishap: (ending == Ending::OwnError && dice.chance(1, 3)).then_some(mishap),
         }
     }
 
@@ -123,18 +146,24 @@ impl Program {
     /// what a closure reads first and what it then learns through the client.
     pub(super) fn cannot_end(&self) -> bool {
         let has_no_snapshot = self.source == Source::OwnPut || (self.learns_between && self.learns_through_client());
-        self.conflicts == usize::MAX && has_no_snapshot
+        self.conflicts == usize::MAX && has_no_snapshot && self.mishap.is_none()
+    }
+
+    /// Returns whether a run follows a conflict of a run with writes that has confirmed each read.
+    fn may_trust_follower(&self, run: usize) -> bool {
+        (self.forced_conflicts + run) % 2 == 1 && (self.ending == Ending::Commit || run == 0)
     }
 
     pub(super) fn check(&self, record: &Record) -> Result<(), String> {
         let wrong = |why: &str| Err(format!("{why}: {record:?}"));
         for answer in record.answers.iter().filter(|answer| answer.read != Some(answer.written)) {
             let may_have_snapshot = answer.run >= CONFLICTS_BEFORE_SNAPSHOT;
-            if !may_have_snapshot || !self.learns_between || self.learns_through_client() {
+            if !(may_have_snapshot || self.may_trust_follower(answer.run)) || !self.learns_between || self.learns_through_client()
+            {
                 return wrong("a run has missed a write that it knew of");
             }
             if answer.read.is_some_and(|read| read + 1 != answer.written) {
-                return wrong("a snapshot is older than the first read of its run");
+                return wrong("a read is older than the first read of its run");
             }
         }
 
@@ -146,6 +175,15 @@ impl Program {
         let Some(last) = last.filter(|last| last.run + 1 == record.runs) else {
             return wrong("the outcome is not that of the last run");
         };
+        match self.mishap {
+            Some(_) if record.runs > 1 => return wrong("the closure has run again after its error"),
+            Some(_) if record.delay > ERROR_WITHIN => return wrong("the closure's error has come late"),
+            Some(_) => return Ok(()),
+            None => {}
+        }
+        if last.read != Some(last.written) && last.run < CONFLICTS_BEFORE_SNAPSHOT {
+            return wrong("the outcome rests on a lagging follower");
+        }
         if self.ending == Ending::Commit && (last.read != Some(last.written) || last.run < self.conflicts) {
             return wrong("a commit rests on an outdated read");
         }

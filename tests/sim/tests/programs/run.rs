@@ -7,14 +7,18 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, Transaction, Watch, WatchOptions, WriteBatch};
 use kontiki_recipes::{Table, UniqueIndex};
+use kontiki_testing::{Cluster, Machine};
 use kontiki_types::{Bytes, Error, ErrorKind, Row, Version};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
 
-use super::program::{Answer, Ending, Program, Read, Record, Source};
+use super::program::{Answer, Ending, Mishap, Program, Read, Record, Source};
 
 /// The timeout of a transaction that is expected to conflict until then.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for which a closure waits for a write whose reply is held back.
+const PATIENCE: Duration = Duration::from_millis(200);
 
 type Numbers = Table<u64, u64>;
 
@@ -26,13 +30,13 @@ fn table(client: &Client) -> Result<(Numbers, UniqueIndex<u64, u64, u64>), Error
 
 /// A write of a number.
 #[derive(Clone)]
-pub(super) enum Write {
+enum Write {
     Key(Bytes, u64),
     TableRow(u64, u64),
 }
 
 impl Write {
-    pub(super) async fn apply(self, client: &Client) -> Result<(), Error> {
+    async fn apply(self, client: &Client) -> Result<(), Error> {
         match self {
             Self::Key(key, number) => client.put(key, number.to_string()).await.map(drop),
             Self::TableRow(row, number) => table(client)?.0.put(&row, &number).await,
@@ -40,14 +44,47 @@ impl Write {
     }
 }
 
-/// A client in another process.
+enum Request {
+    Write(Write),
+    /// Holds back the messages between a machine and the other nodes.
+    Hold(Machine),
+    Heal,
+}
+
+/// A client in another process, which also controls the network.
 #[derive(Clone)]
-pub(super) struct Rival(pub(super) mpsc::Sender<(Write, oneshot::Sender<Result<(), Error>>)>);
+pub(super) struct Rival(mpsc::Sender<(Request, oneshot::Sender<Result<(), Error>>)>);
 
 impl Rival {
+    pub(super) fn spawn(cluster: Cluster, client: Client) -> Self {
+        let (sender, mut requests) = mpsc::channel(1);
+        let rival = Self(sender);
+        tokio::spawn(async move {
+            while let Some((request, done)) = requests.recv().await {
+                let result = match request {
+                    Request::Write(write) => write.apply(&client).await,
+                    Request::Hold(machine) => {
+                        let others = cluster.nodes().into_iter().filter(|node| Machine::from(*node) != machine);
+                        cluster.hold([machine], others.collect::<Vec<_>>()).await
+                    }
+                    Request::Heal => {
+                        cluster.heal().await;
+                        Ok(())
+                    }
+                };
+                let _ = done.send(result);
+            }
+        });
+        rival
+    }
+
     async fn write(&self, write: Write) -> Result<(), Error> {
+        self.ask(Request::Write(write)).await
+    }
+
+    async fn ask(&self, request: Request) -> Result<(), Error> {
         let (done, result) = oneshot::channel();
-        assert!(self.0.send((write, done)).await.is_ok(), "the rival outlives the programs");
+        assert!(self.0.send((request, done)).await.is_ok(), "the rival outlives the programs");
         result.await.expect("the rival answers")
     }
 }
@@ -68,6 +105,7 @@ impl From<Error> for Failure {
 struct Runner {
     program: Program,
     client: Client,
+    machine: Machine,
     rival: Rival,
     watch: tokio::sync::Mutex<Watch>,
     runs: AtomicUsize,
@@ -76,16 +114,36 @@ struct Runner {
     row: Mutex<Option<(Bytes, Version)>>,
 }
 
-pub(super) async fn run(program: Program, client: Client, rival: Rival) -> Result<Record, Error> {
+pub(super) async fn run(program: Program, client: Client, machine: Machine, rival: Rival) -> Result<Record, Error> {
     let mut watch = client.watch(WatchOptions::prefix(format!("{}/", program.partition())));
     if program.source == Source::Watch {
         watch.next().await.transpose()?;
     }
 
     let timed = if program.cannot_end() { client.with_timeout(SHORT_TIMEOUT) } else { client.clone() };
-    let runner =
-        Runner { program, client, rival, watch: watch.into(), runs: 0.into(), answers: Mutex::default(), row: Mutex::default() };
-    let ended = timed.transact_with(async |tx| runner.closure(tx).await).await;
+    let runner = Runner {
+        program,
+        client,
+        machine,
+        rival,
+        watch: watch.into(),
+        runs: 0.into(),
+        answers: Mutex::default(),
+        row: Mutex::default(),
+    };
+    if program.mishap.is_some() {
+        // Without an open session, a write that is held back would never be sent.
+        runner.client.add(runner.counter(), 0).await?;
+    }
+
+    let returned_at = Mutex::new(Instant::now());
+    let closure = async |tx: &mut Transaction| {
+        let returned = runner.closure(tx).await;
+        *returned_at.lock() = Instant::now();
+        returned
+    };
+    let ended = timed.transact_with(closure).await;
+    let delay = returned_at.lock().elapsed();
 
     let mut versions = Vec::new();
     let outcome = match ended {
@@ -102,17 +160,24 @@ pub(super) async fn run(program: Program, client: Client, rival: Rival) -> Resul
     let answers = runner.answers.into_inner();
     let is_current = outcome.is_ok() && answers.last().is_some_and(|last| last.read == Some(last.written));
     versions.extend(runner.row.into_inner().filter(|_| is_current));
-    Ok(Record { runs: runner.runs.into_inner(), answers, outcome, versions })
+    let runs = runner.runs.into_inner().saturating_sub(program.forced_conflicts);
+    Ok(Record { runs, answers, outcome, delay, versions })
 }
 
 impl Runner {
     async fn closure(&self, tx: &mut Transaction) -> Result<usize, Failure> {
         let program = self.program;
-        let run = self.runs.fetch_add(1, Relaxed);
+        let busy = Bytes::from(format!("{}-busy", program.busy_partition.unwrap_or(program.partition())));
+        let Some(run) = self.runs.fetch_add(1, Relaxed).checked_sub(program.forced_conflicts) else {
+            tx.get(busy.clone()).await?;
+            self.rival.write(Write::Key(busy, 0)).await?;
+            tx.put(self.key("result"), "");
+            return Ok(usize::MAX);
+        };
+
         let first = 1000 * (program.number + 1);
         let written = first + run as u64;
         let row = if program.moves { written } else { first };
-        let busy = Bytes::from(format!("{}-busy", program.busy_partition.unwrap_or(program.partition())));
 
         if !program.learns_between {
             self.learn(row, written).await?;
@@ -132,6 +197,10 @@ impl Runner {
             self.client.get(busy).await?;
         }
 
+        if let Some(mishap) = program.mishap {
+            self.suffer(mishap).await?;
+        }
+
         match program.ending {
             Ending::Commit => tx.put(self.key("result"), written.to_string()),
             Ending::NoWrites => {}
@@ -142,6 +211,23 @@ impl Runner {
 
     fn key(&self, name: impl std::fmt::Display) -> Bytes {
         format!("d/a/{}/{name}", self.program.number).into()
+    }
+
+    fn counter(&self) -> Bytes {
+        format!("d/z/attempts/{}", self.program.number).into()
+    }
+
+    async fn suffer(&self, mishap: Mishap) -> Result<(), Error> {
+        self.rival.ask(Request::Hold(self.machine)).await?;
+        match mishap {
+            Mishap::Outage => return Ok(()),
+            Mishap::AmbiguousWrite => {
+                let added = self.client.with_timeout(PATIENCE).add(self.counter(), 1).await;
+                assert_eq!(added.map_err(|error| error.kind()), Err(ErrorKind::Ambiguous));
+            }
+            Mishap::AbandonedWrite => assert!(timeout(PATIENCE, self.client.add(self.counter(), 1)).await.is_err()),
+        }
+        self.rival.ask(Request::Heal).await
     }
 
     /// Has the number written to the row, and learns of that in the program's way.

@@ -27,7 +27,7 @@ pub(super) async fn check(cluster: &Cluster, program: Program, record: Record) -
     let clock = client.clock("d/a", ReadLevel::Linearizable).await?.value;
     client.advance_clock("d/a", Version::from_ms(clock.ms() + 1_000)).await?;
 
-    let scan = async move |client: kontiki_client::Client| client.scan_pages(options).try_next().await;
+    let scan = async move |client: kontiki_client::Client, _| client.scan_pages(options).try_next().await;
     let page = at(cluster, program.place, "d/a", scan).await??.ok_or("a scan has no page")?;
     pass_on(cluster, "d/z/last".into(), page.version).await
 }

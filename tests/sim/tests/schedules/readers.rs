@@ -378,7 +378,8 @@ fn read_at_a_deposed_leader(calls_client: bool) {
             client.with_timeout(30 * SECOND).put("b", "new").await?;
             meeting.wait().await;
 
-            sleep(SECOND).await;
+            // An error is checked only briefly.
+            sleep(SECOND / 10).await;
             cluster.heal().await;
             Ok(())
         };

@@ -7,11 +7,12 @@ mod abandoned;
 use std::cell::Cell;
 
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
-use kontiki_testing::Outcome;
+use kontiki_testing::{Machine, Outcome};
 use kontiki_types::txn::{Part, StepReply, TxnStep};
-use kontiki_types::{Error, NamespaceId, Op, ReadLevel, RequestId, key};
+use kontiki_types::{Error, ErrorKind, NamespaceId, Op, ReadLevel, RequestId, key};
+use tokio::time::{sleep, timeout};
 
-use super::scene::{has_reached, play, value};
+use super::scene::{SECOND, follower_of, has_reached, play, value};
 
 async fn step(client: &Client, user_key: &str, step: &TxnStep) -> Outcome<StepReply> {
     let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
@@ -39,6 +40,58 @@ fn a_commit_notices_that_a_scanned_row_was_deleted() {
         client.transact(overtaken).await?;
 
         assert_eq!(value(&client, "duty/1").await?, "on");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_writer_beside_a_follower_commits_despite_a_busy_key() {
+    play(async |cluster, client| {
+        let items = || (0..50).map(|item| format!("item/{item}"));
+        client.write(items().fold(WriteBatch::new(), |batch, key| batch.put(key, "9"))).await?;
+
+        let order = async move |tx: &mut Transaction| {
+            tx.get("busy").await?;
+            for key in items() {
+                tx.get(key.clone()).await?;
+                tx.put(key, "8");
+            }
+            Ok(())
+        };
+        let ordering = cluster.on(follower_of(&cluster, "busy").await?, async move |node| node.client().transact(order).await);
+        let paying = async {
+            while client.add("busy", 1).await.is_ok() {
+                sleep(SECOND / 40).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            ordered = ordering => Ok(ordered??),
+            () = paying => Err("a payment has failed".into()),
+        }
+    });
+}
+
+#[test]
+fn an_abandoned_write_to_a_key_that_was_read_is_not_repeated() {
+    play(async |cluster, client| {
+        client.add("attempts", 0).await?;
+
+        let is_first_run = Cell::new(true);
+        let log_in = async |tx: &mut Transaction| {
+            tx.get("attempts").await?;
+            if is_first_run.replace(false) {
+                cluster.hold([Machine::Test], cluster.nodes()).await?;
+            }
+            let _ = timeout(SECOND / 5, client.add("attempts", 1)).await;
+
+            cluster.heal().await;
+            sleep(SECOND).await;
+            tx.put("session", "");
+            Ok(())
+        };
+        assert_eq!(client.transact(log_in).await.map_err(|error| error.kind()), Err(ErrorKind::Invalid));
+        assert_eq!(value(&client, "attempts").await?, "1");
         Ok(())
     });
 }

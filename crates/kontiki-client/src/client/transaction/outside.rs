@@ -37,6 +37,9 @@ pub(super) struct Outside {
 struct State {
     /// The writes of the current run.
     written: Vec<(KeyRange, Version, Kind)>,
+    /// The writes of the current run that may or may not have been applied, such as those that the closure has stopped waiting for.
+    /// Each has the keys that it [updates], and the highest version that the client had seen before.
+    unsettled: Vec<(Vec<KeyRange>, Version)>,
     /// Whether the closure has used the client since its last read through the transaction.
     has_called: bool,
     /// The overwrites of earlier runs, without the deletes.
@@ -98,10 +101,20 @@ impl Outside {
         std::mem::take(&mut self.state.lock().has_called)
     }
 
+    /// Returns whether the current run has made a write that may have been applied.
+    pub(super) fn has_writes(&self) -> bool {
+        let state = self.state.lock();
+        !state.written.is_empty() || !state.unsettled.is_empty()
+    }
+
     /// Compares the writes of the run that has just ended with its reads.
     pub(super) fn end_run(&self, tx: &Transaction) -> Run {
+        let has_outside_writes = self.has_writes();
         let mut state = self.state.lock();
-        let has_outside_writes = !state.written.is_empty();
+        for (spans, seen) in std::mem::take(&mut state.unsettled) {
+            let version = Version(seen.0.saturating_add(1));
+            state.written.extend(spans.into_iter().map(|span| (span, version, Kind::Update)));
+        }
 
         let mut overwrites = Vec::new();
         for (span, version, kind) in std::mem::take(&mut state.written) {
@@ -160,10 +173,7 @@ impl Client {
                 return;
             }
 
-            let is_idempotent = creates(txn);
-            let then = txn.write.ops.iter().filter(|_| !is_idempotent);
-            let updates: Vec<_> = then.chain(txn.otherwise.iter().flatten()).filter(|op| is_put(op)).map(Op::span).collect();
-
+            let updates = updates(txn);
             let is_repeated = |put: &&Overwrite| updates.iter().any(|span| put.protected().overlaps(span));
             if let Some(read) = state.puts.iter().find(is_repeated).map(|put| put.read.clone()) {
                 refusal = Some(mistake(&read));
@@ -173,8 +183,29 @@ impl Client {
         refusal.map_or(Ok(()), Err)
     }
 
+    /// Reports a write that is about to be sent. It counts as applied until [`Client::settle_outside_write`] is called.
+    pub(in crate::client) fn begin_outside_write(&self, txn: &Txn) {
+        self.each_running(|state| {
+            if changes_keys(txn) {
+                state.unsettled.push((updates(txn), self.highest_seen()));
+            }
+        });
+    }
+
+    /// Reports that the outcome of a write is known.
+    pub(in crate::client) fn settle_outside_write(&self, txn: &Txn) {
+        self.each_running(|state| {
+            let updates = updates(txn);
+            let at = state.unsettled.iter().rposition(|(spans, _)| *spans == updates);
+            if let Some(at) = at.filter(|_| changes_keys(txn)) {
+                state.unsettled.remove(at);
+            }
+        });
+    }
+
     /// Reports an applied write to the transactions whose closures have made it.
     pub(in crate::client) fn note_outside_write(&self, txn: &Txn, branch: Branch, reply: &WriteReply) {
+        self.settle_outside_write(txn);
         self.each_running(|state| {
             let ops = txn.otherwise.as_ref().filter(|_| branch == Branch::Else).unwrap_or(&txn.write.ops);
             let kind_of_puts = if branch == Branch::Then && creates(txn) { Kind::Create } else { Kind::Update };
@@ -209,6 +240,17 @@ impl Client {
 
 fn is_put(op: &Op<Bytes>) -> bool {
     !matches!(op, Op::Delete { .. } | Op::DeleteRange { .. } | Op::Grant { .. } | Op::End { .. })
+}
+
+fn changes_keys(txn: &Txn) -> bool {
+    txn.ops().any(|op| !matches!(op, Op::Grant { .. } | Op::End { .. }))
+}
+
+/// Returns the keys that a repetition of the write would change again.
+fn updates(txn: &Txn) -> Vec<KeyRange> {
+    let is_idempotent = creates(txn);
+    let then = txn.write.ops.iter().filter(|_| !is_idempotent);
+    then.chain(txn.otherwise.iter().flatten()).filter(|op| is_put(op)).map(Op::span).collect()
 }
 
 /// Returns whether a write requires a key to be absent, and creates that key.

@@ -2,8 +2,10 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_types::{Error, ErrorKind, Version};
+use tokio::time::timeout;
 
 use super::Transaction;
 use super::barrier::Barriers;
@@ -11,10 +13,17 @@ use super::outside::Outside;
 use crate::client::Client;
 use crate::client::contention::Contention;
 
+/// The longest check of a closure's error. The closure may have given up because the cluster does not answer.
+const ERROR_CHECK_MAX: Duration = Duration::from_secs(1);
+
 /// What a run passes on to the next.
 #[derive(Default)]
 pub(super) struct Retries {
     conflicts: u32,
+    /// Whether the last run had writes. A run that a conflict interrupts before its first write leaves this as it is.
+    is_writer: bool,
+    /// Whether a confirmed follower serves the run's further reads.
+    pub(super) trusts_followers: bool,
     contention: Contention,
     pub(super) barriers: Barriers,
 }
@@ -30,29 +39,38 @@ impl Transaction {
     /// After a conflict, it waits until the closure may run again.
     pub(super) async fn end_run(&mut self, is_ok: bool) -> Result<ControlFlow<Option<Version>>, Error> {
         let run = self.outside.end_run(self);
+        let has_outside_writes = run.has_outside_writes;
         let has_finished = self.conflict.is_none();
         let is_own_error = has_finished && !is_ok;
         let is_reader = is_own_error || self.only_reads();
-        // A call limits its timeout, which the client does not.
-        let reserve = self.client.call().left() / 10;
 
-        // An error is checked like a read-only result. It stands unchecked if that could only replace it with a timeout, or make
-        // the closure repeat a write that it has made outside of the transaction.
-        if is_own_error && (run.has_outside_writes || self.call.left() < reserve) {
+        // An error stands unchecked if another run could repeat a write that the closure has made outside of the transaction.
+        if is_own_error && has_outside_writes {
             return Ok(ControlFlow::Break(None));
         }
         if is_ok {
             self.outside.check_commit(&run)?;
         }
 
-        let suits_snapshot = is_reader && !run.has_outside_writes;
-        let ended = if is_reader { self.check_reads(suits_snapshot).await.map(|()| None) } else { self.commit().await };
+        let suits_snapshot = is_reader && !has_outside_writes;
+        let ended = if is_own_error {
+            self.check_error().await;
+            Ok(None)
+        } else if is_reader {
+            self.check_reads(suits_snapshot).await.map(|()| None)
+        } else {
+            self.commit().await
+        };
         let Some(contended) = self.conflict.take() else { return ended.map(ControlFlow::Break) };
         self.outside.note_conflict(run)?;
         let mut retries = std::mem::take(&mut self.retries);
         retries.conflicts += 1;
+        // The conflict may then mean only that the follower has lagged.
+        let has_trusted_follower = self.confirmed.has_trusted_follower();
 
         // Start another run only if it is likely to finish: if the deadline passes during the commit, the outcome is ambiguous.
+        // A call limits its timeout, which the client does not.
+        let reserve = self.client.call().left() / 10;
         let left = self.call.left();
         let needed = self.call.elapsed() + reserve;
         if needed >= left {
@@ -61,14 +79,22 @@ impl Transaction {
                  time, do not call the client between two reads, or use a scan, which reads one version and never conflicts",
                 retries.conflicts, self.client.timeout
             );
-            return if is_own_error { Ok(ControlFlow::Break(None)) } else { Err(Error::new(ErrorKind::Conflict, message)) };
+            let error_stands = is_own_error && !has_trusted_follower;
+            return if error_stands { Ok(ControlFlow::Break(None)) } else { Err(Error::new(ErrorKind::Conflict, message)) };
         }
 
-        if suits_snapshot {
-            retries.barriers.note_conflict(self.read_set().cloned(), has_finished, left < reserve * 9);
-        } else {
+        if !suits_snapshot {
             retries.barriers = Barriers::default();
+        } else if !has_trusted_follower {
+            retries.barriers.note_conflict(self.read_set().cloned(), has_finished, left < reserve * 9);
         }
+
+        // A writer that pays a round trip for each read would lose to any busy key. Every second run still confirms each read, so
+        // that a closure ends that depends on a write which it has learned of elsewhere.
+        retries.is_writer = !is_reader || (retries.is_writer && !has_finished);
+        let may_trust_followers = retries.is_writer && !has_outside_writes && !retries.barriers.is_due();
+        retries.trusts_followers = may_trust_followers && !retries.trusts_followers;
+
         if retries.barriers.is_due() {
             retries.contention = Contention::default();
         } else {
@@ -77,5 +103,10 @@ impl Transaction {
 
         *self = Self::new(self.client.clone(), self.call.part(), Arc::clone(&self.outside), retries);
         Ok(ControlFlow::Continue(()))
+    }
+
+    /// Looks briefly for a conflict that may have caused the closure's error. If the check fails, that error stands.
+    async fn check_error(&mut self) {
+        let _ = timeout(ERROR_CHECK_MAX.min(self.call.left() / 2), self.check_reads(true)).await;
     }
 }
