@@ -86,6 +86,11 @@ fn tables(table: &Table<u64, u64>, index: &UniqueIndex<u64, u64, u64>, tx: &mut 
     spawn(table.delete(&1));
     spawn(table.range(..).fetch());
     spawn(table.range(..).fetch_in(tx));
+    spawn(table.get_many(&[1]));
+    spawn(table.get_many_in(tx, &[1]));
+    spawn(table.range(..).count());
+    spawn(table.range(..).count_in(tx));
+    spawn(table.range(..).delete());
     spawn(table.upgrade(|_, value| Ok(value)));
     spawn(table.mirror());
     spawn(index.get(&1));

@@ -8,6 +8,7 @@
 //!   query    typed ranges, and their streams
 //!   watch    typed watch updates
 //!   codec    converts typed rows to bytes and back
+//!   delete   deletes the rows of a query, page by page
 //!   upgrade  rewrites and indexes all rows for a new version
 //!   repair   compares an index with the rows, and corrects it
 //!   write    changes a row together with its index entries
@@ -22,6 +23,7 @@
 
 mod blind;
 mod codec;
+mod delete;
 mod entries;
 mod index;
 mod layout;
@@ -40,6 +42,8 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Client, DecodeKey, EncodeKey, Key, Transaction, WatchOptions};
 use kontiki_types::{Error, Row};
@@ -225,6 +229,45 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     {
         let row = self.0.raw.get(Some(tx), self.stored_key(key).into()).await?;
         row.map(|row| self.0.value(&row.key, &row.value)).transpose()
+    }
+
+    /// Reads several rows from one linearizable state, and returns them in the order of `keys`. This takes one round trip,
+    /// unless the rows exceed the limits of `Client::batch_get`.
+    #[doc(alias = "batch_get", alias = "multi_get")]
+    pub fn get_many<'k, Q: EncodeKey + ?Sized + 'k>(
+        &self,
+        keys: impl IntoIterator<Item = &'k Q>,
+    ) -> BoxFuture<'_, Result<Vec<Option<V>>, Error>>
+    where
+        K: Borrow<Q>,
+    {
+        self.read_many(None, keys.into_iter().map(|key| self.stored_key(key).into()).collect())
+    }
+
+    /// Like [`Table::get_many`], but inside a transaction, with a round trip for every 1,024 keys. Later calls in the same run
+    /// do not read these rows again.
+    pub fn get_many_in<'a, 'k, Q: EncodeKey + ?Sized + 'k>(
+        &'a self,
+        tx: &'a mut Transaction,
+        keys: impl IntoIterator<Item = &'k Q>,
+    ) -> BoxFuture<'a, Result<Vec<Option<V>>, Error>>
+    where
+        K: Borrow<Q>,
+    {
+        self.read_many(Some(tx), keys.into_iter().map(|key| self.stored_key(key).into()).collect())
+    }
+
+    /// The callers are no `async fn`, whose future would hold the iterator. An iterator with a borrowing closure would keep that
+    /// future from being `Send`.
+    fn read_many<'a>(
+        &'a self,
+        tx: Option<&'a mut Transaction>,
+        keys: Vec<Bytes>,
+    ) -> BoxFuture<'a, Result<Vec<Option<V>>, Error>> {
+        Box::pin(async move {
+            let rows = self.0.raw.get_many(tx, keys).await?;
+            rows.into_iter().map(|row| row.map(|row| self.0.value(&row.key, &row.value)).transpose()).collect()
+        })
     }
 
     /// Inserts or replaces a row, which then has no TTL. Without indexes or a version this is a single write. Otherwise it is a

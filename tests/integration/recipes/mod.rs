@@ -7,6 +7,7 @@ mod index;
 mod index_faults;
 mod large_upgrade;
 mod lock;
+mod queries;
 mod queue;
 mod registry;
 mod rollout;

@@ -16,7 +16,7 @@ use super::layout::{RawIndex, Span};
 
 /// A selection of rows from a table or an index. The result is a linearizable snapshot. A range whose start is after its
 /// end is empty.
-#[must_use = "a query does nothing until `fetch`, `fetch_in` or `stream` is called"]
+#[must_use = "a query does nothing until a method such as `fetch`, `count` or `delete` is called"]
 pub struct Query<K, V> {
     table: Arc<Typed<K, V>>,
     index: Option<Arc<RawIndex>>,
@@ -73,6 +73,32 @@ impl<K: 'static, V: 'static> Query<K, V> {
         let Self { table, index, span, after } = self;
         let rows = Arc::clone(&table.raw).stream(index, after.iter().fold(span, Span::after));
         TableStream::new(rows.map(move |row| row.and_then(|row| table.row(&row.key, &row.value))).boxed())
+    }
+
+    /// Returns the number of rows that [`Query::fetch`] would return, in constant memory. A query of a table reads only keys.
+    /// A query of an index also reads the rows, to skip stale entries, but decodes only those that were not written together with
+    /// their entry.
+    pub async fn count(self) -> Result<u64, Error> {
+        Arc::clone(&self.table.raw).count(None, self.index, self.after.iter().fold(self.span, Span::after)).await
+    }
+
+    /// Like [`Query::count`], but inside a transaction, with the conflicts and limits of [`Query::fetch_in`].
+    pub async fn count_in(self, tx: &mut Transaction) -> Result<u64, Error> {
+        Arc::clone(&self.table.raw).count(Some(tx), self.index, self.after.iter().fold(self.span, Span::after)).await
+    }
+
+    /// Deletes the selected rows and their index entries, and returns the number of rows. It works page by page while writers
+    /// continue, and checks each row again in the transaction that deletes it. A row that has left the selection therefore
+    /// survives, and one that enters it during the call may survive too.
+    ///
+    /// **The call is not atomic.** If it fails or is cancelled, some rows may have been deleted, and it can be repeated. For an
+    /// atomic delete, use [`Query::fetch_in`] and [`Table::delete_in`](crate::Table::delete_in).
+    ///
+    /// A query of an index cannot check a row that does not decode. It keeps that row, deletes all others, and then fails with
+    /// `ErrorKind::Invalid`.
+    #[doc(alias = "sweep", alias = "purge", alias = "delete_where")]
+    pub async fn delete(self) -> Result<u64, Error> {
+        self.table.raw.delete_all(self.index.as_deref(), self.after.iter().fold(self.span, Span::after)).await
     }
 
     async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use kontiki_client::{Client, ScanOptions, Transaction};
@@ -75,22 +75,24 @@ struct Lookup {
     index: Arc<RawIndex>,
     /// The range of index entries that is still to be scanned, and the number of rows still wanted.
     span: Span,
-    /// The rows of the scanned entries, each with the key of its entry.
-    rows: Fetcher<Bytes>,
+    /// The rows of the scanned entries, each with its entry.
+    rows: Fetcher<Row>,
     /// The number of stale index entries seen so far. Each scan fetches this many extra entries, so that a query with a small
     /// limit does not step over stale entries one at a time.
     stale: u64,
+    /// Whether a row that was written in the same commit as its entry is accepted without being decoded.
+    avoids_decoding: bool,
 }
 
 impl Lookup {
     fn new(table: Arc<RawTable>, index: Arc<RawIndex>, span: Span) -> Self {
-        Self { table, index, span, rows: Fetcher::new(VecDeque::new()), stale: 0 }
+        Self { table, index, span, rows: Fetcher::new(VecDeque::new()), stale: 0, avoids_decoding: false }
     }
 
     async fn next(&mut self, source: &mut Source<'_>) -> Result<Option<Row>, Error> {
         while self.span.limit > 0 {
             match self.rows.next(source).await? {
-                Some((entry_key, Some(row))) if self.table.confirms(&self.index, &row, &entry_key) => {
+                Some((entry, Some(row))) if self.is_valid(&entry, &row) => {
                     self.span.limit -= 1;
                     return Ok(Some(row));
                 }
@@ -102,6 +104,20 @@ impl Lookup {
         Ok(None)
     }
 
+    async fn count(mut self, source: &mut Source<'_>) -> Result<u64, Error> {
+        self.avoids_decoding = true;
+        let mut count = 0;
+        while self.next(source).await?.is_some() {
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    fn is_valid(&self, entry: &Row, row: &Row) -> bool {
+        let is_one_commit = entry.version == row.version && row.version != Version::ZERO;
+        (self.avoids_decoding && is_one_commit) || self.table.confirms(&self.index, row, &entry.key)
+    }
+
     async fn scan(&mut self, source: &mut Source<'_>) -> Result<(), Error> {
         let wanted = self.span.limit.saturating_add(self.stale).min(PAGE_KEYS_MAX as u64);
         let entries = source.scan(self.span.options().limit(wanted)).await?;
@@ -109,7 +125,7 @@ impl Lookup {
             Some(last) if entries.len() as u64 == wanted => self.span.skip_through(&last.key),
             _ => self.span.start = self.span.end.clone(),
         }
-        self.rows = Fetcher::new(entries.into_iter().map(|entry| (self.table.target(&entry), entry.key)).collect());
+        self.rows = Fetcher::new(entries.into_iter().map(|entry| (self.table.target(&entry), entry)).collect());
         Ok(())
     }
 }
@@ -121,6 +137,35 @@ impl RawTable {
             let Some(tx) = tx else { return self.client.get(key).await };
             self.check_namespace(tx)?;
             tx.get(key).await
+        })
+    }
+
+    /// Reads rows from one state of the table, in one call unless they exceed its limits.
+    pub(super) fn get_many<'a>(
+        &'a self,
+        tx: Option<&'a mut Transaction>,
+        keys: Vec<Bytes>,
+    ) -> BoxFuture<'a, Result<Vec<Option<Row>>, Error>> {
+        Box::pin(async move {
+            let mut source = match tx {
+                Some(tx) => {
+                    self.check_namespace(tx)?;
+                    Source::Transaction(tx)
+                }
+                None => match self.client.get_many(&keys).await {
+                    Err(error) if matches!(error.reject(), Some(Reject::TooLarge { .. })) => {
+                        Source::Snapshot(&self.client, self.snapshot_version(self.rows.range().0).await?)
+                    }
+                    rows => return rows,
+                },
+            };
+
+            let mut rows = Vec::with_capacity(keys.len());
+            let mut fetcher = Fetcher::new(keys.into_iter().map(|key| (key, ())).collect());
+            while let Some(((), row)) = fetcher.next(&mut source).await? {
+                rows.push(row);
+            }
+            Ok(rows)
         })
     }
 
@@ -196,13 +241,19 @@ impl RawTable {
         Ok(page.ok_or_else(|| Error::new(ErrorKind::Internal, "a scan has returned no page"))?.version)
     }
 
+    /// Returns a version at which the entries in `span` and their rows can be read. Fails if the index is not finished.
+    pub(super) async fn index_version(&self, index: &RawIndex, span: &Span) -> Result<Version, Error> {
+        let version = self.snapshot_version(span.start.clone()).await?;
+        self.check_finished(&mut Source::Snapshot(&self.client, version), index).await?;
+        Ok(version)
+    }
+
     /// Streams the rows in `span` at one version. With an index, `span` selects index entries, and the rows that they point to
     /// are streamed.
     pub(super) fn stream(self: Arc<Self>, index: Option<Arc<RawIndex>>, span: Span) -> BoxStream<'static, Result<Row, Error>> {
         let Some(index) = index else { return self.client.scan(span.options()).boxed() };
         let start = async move {
-            let version = self.snapshot_version(span.start.clone()).await?;
-            self.check_finished(&mut Source::Snapshot(&self.client, version), &index).await?;
+            let version = self.index_version(&index, &span).await?;
             let state = (self.client.clone(), Lookup::new(self, index, span));
             Ok::<_, Error>(stream::try_unfold(state, move |(client, mut lookup)| async move {
                 let row = lookup.next(&mut Source::Snapshot(&client, version)).await?;
@@ -231,6 +282,32 @@ impl RawTable {
                 rows.push(row);
             }
             Ok(rows)
+        })
+    }
+
+    /// Returns the number of rows that [`RawTable::fetch`] would return.
+    pub(super) fn count(
+        self: Arc<Self>,
+        tx: Option<&mut Transaction>,
+        index: Option<Arc<RawIndex>>,
+        span: Span,
+    ) -> BoxFuture<'_, Result<u64, Error>> {
+        Box::pin(async move {
+            tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
+            let keys = span.options().keys_only();
+            match (tx, index) {
+                (None, None) => self.client.scan(keys).try_fold(0, |count, _| ready(Ok(count + 1))).await,
+                (Some(tx), None) => Ok(tx.scan(keys).await?.len() as u64),
+                (None, Some(index)) => {
+                    let mut source = Source::Snapshot(&self.client, self.index_version(&index, &span).await?);
+                    Lookup::new(Arc::clone(&self), index, span).count(&mut source).await
+                }
+                (Some(tx), Some(index)) => {
+                    let mut source = Source::Transaction(tx);
+                    self.check_finished(&mut source, &index).await?;
+                    Lookup::new(self, index, span).count(&mut source).await
+                }
+            }
         })
     }
 }

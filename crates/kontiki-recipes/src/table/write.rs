@@ -50,7 +50,7 @@ impl RawTable {
             if let Some(index) = self.seal().first().filter(|_| expiry != Expiry::Never) {
                 let why = format!(
                     "cannot have a TTL, because its entries in the index `{}` would not expire atomically with it; use a table \
-                     without indexes, or index a deadline and delete the rows that are due",
+                     without indexes, or index a deadline and delete the rows that are due with `Query::delete`",
                     index.name
                 );
                 return Err(self.invalid(&key, &why));
@@ -80,7 +80,7 @@ impl RawTable {
         })
     }
 
-    fn writes_blindly(&self) -> Result<bool, Error> {
+    pub(super) fn writes_blindly(&self) -> Result<bool, Error> {
         Ok(self.seal().is_empty() && self.version()?.is_none())
     }
 

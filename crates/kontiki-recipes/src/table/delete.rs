@@ -1,0 +1,174 @@
+//! Deletes the rows of a query while writers continue, as a series of small transactions.
+//!
+//! The scan is not part of these transactions, so an insert causes no conflict. It only moves forward, and never steps over the
+//! keys that it has deleted.
+//!
+//! **Invariant:** a row is deleted only by a commit that is conditional on a value which the query selects.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use kontiki_client::{Transaction, WriteBatch};
+use kontiki_types::{Error, ErrorKind, OpResult, Row, key};
+use parking_lot::Mutex;
+
+use super::layout::{RawIndex, RawTable, Span};
+use super::read::PAGE_KEYS_MAX;
+
+/// The maximum number of rows in a transaction. It shrinks after a conflict, or if the rows exceed a limit of transactions.
+const BATCH_ROWS_MAX: usize = 256;
+
+struct Deletion<'a> {
+    table: &'a RawTable,
+    index: Option<&'a RawIndex>,
+    selection: Span,
+    batch_rows: usize,
+    deleted: u64,
+    /// The error for the first row that was kept because its indexed value is unknown.
+    undecodable: Mutex<Option<Error>>,
+}
+
+impl RawTable {
+    /// Deletes the rows in `selection`, or those that its index entries point to. Returns their number.
+    pub(super) fn delete_all<'a>(&'a self, index: Option<&'a RawIndex>, selection: Span) -> BoxFuture<'a, Result<u64, Error>> {
+        let undecodable = Mutex::new(None);
+        Deletion { table: self, index, selection, batch_rows: BATCH_ROWS_MAX, deleted: 0, undecodable }.run().boxed()
+    }
+}
+
+impl Deletion<'_> {
+    async fn run(mut self) -> Result<u64, Error> {
+        if let Some(index) = self.index {
+            self.table.index_version(index, &self.selection).await?;
+        }
+
+        let mut unread = self.selection.clone();
+        let mut is_bounded = false;
+        while self.wanted() > 0 && !unread.is_empty() {
+            let page_keys = self.wanted().min(PAGE_KEYS_MAX as u64);
+            let page = self.scan(&unread, page_keys).await?;
+            match page.last() {
+                Some(last) if page.len() as u64 == page_keys => unread.skip_through(&last.key),
+                _ => unread.start = unread.end.clone(),
+            }
+            if !is_bounded && page_keys < self.wanted() {
+                self.stop_at_last_key(&mut unread).await?;
+                is_bounded = true;
+            }
+
+            let table = self.table;
+            let row_key = |found: Row| if self.index.is_some() { table.target(&found) } else { found.key };
+            let keys: Vec<_> = page.into_iter().map(row_key).collect();
+            self.delete_page(&keys).await?;
+        }
+
+        self.undecodable.into_inner().map_or(Ok(self.deleted), Err)
+    }
+
+    /// Returns the number of rows that the query's limit still allows.
+    fn wanted(&self) -> u64 {
+        self.selection.limit - self.deleted
+    }
+
+    async fn scan(&self, span: &Span, limit: u64) -> Result<Vec<Row>, Error> {
+        let options = span.options().limit(limit);
+        self.table.client.scan(if self.index.is_some() { options } else { options.keys_only() }).fetch().await
+    }
+
+    /// Narrows a span to the keys that exist now. The deletion could otherwise follow a faster writer forever.
+    async fn stop_at_last_key(&self, span: &mut Span) -> Result<(), Error> {
+        let from_far_end = Span { reverse: !span.reverse, ..span.clone() };
+        match self.scan(&from_far_end, 1).await?.pop() {
+            Some(last) if span.reverse => span.start = last.key,
+            Some(last) => span.end = key::successor(&last.key),
+            None => span.start = span.end.clone(),
+        }
+        Ok(())
+    }
+
+    async fn delete_page(&mut self, mut keys: &[Bytes]) -> Result<(), Error> {
+        while self.wanted() > 0 && !keys.is_empty() {
+            let batch_rows = self.wanted().min(self.batch_rows as u64) as usize;
+            let (batch, rest) = keys.split_at(keys.len().min(batch_rows));
+            match self.delete_batch(batch).await {
+                Ok(deleted) => {
+                    self.deleted += deleted;
+                    self.batch_rows = (self.batch_rows + self.batch_rows.div_ceil(2)).min(BATCH_ROWS_MAX);
+                    keys = rest;
+                }
+                Err(error) if batch.len() > 1 && matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Invalid) => {
+                    self.batch_rows = batch.len() / 2;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes rows atomically. A conflict of several rows is returned instead of retried, so that the next batch can be smaller.
+    async fn delete_batch(&self, keys: &[Bytes]) -> Result<u64, Error> {
+        if self.table.writes_blindly()? {
+            return self.delete_blindly(keys).await;
+        }
+
+        let first_run = Mutex::new(Some(()));
+        let deleted = self.table.client.transact(async |tx| {
+            if first_run.lock().take().is_none() && keys.len() > 1 {
+                return Err(Error::new(ErrorKind::Conflict, "writers have changed the rows that were about to be deleted"));
+            }
+            self.delete_in(tx, keys).await
+        });
+        deleted.await
+    }
+
+    /// Deletes rows that have no index entries, and that only their keys select.
+    async fn delete_blindly(&self, keys: &[Bytes]) -> Result<u64, Error> {
+        let batch = keys.iter().cloned().fold(WriteBatch::new(), WriteBatch::delete);
+        let results = self.table.client.write(batch).await?.results;
+        Ok(results.iter().filter(|result| **result == OpResult::Deleted { existed: true }).count() as u64)
+    }
+
+    async fn delete_in(&self, tx: &mut Transaction, keys: &[Bytes]) -> Result<u64, Error> {
+        let table = self.table;
+        let version = table.version()?;
+        let schema_key = version.map(|_| table.schema_key.clone());
+        let rows = tx.batch_get(keys.iter().cloned().chain(schema_key).collect()).await?;
+        if let Some(version) = version {
+            table.admit(tx, version).await?;
+        }
+
+        // An index with several values for each row may name a row twice.
+        let mut doomed = BTreeSet::new();
+        let mut edits = Vec::new();
+        for row in rows.into_iter().take(keys.len()).flatten() {
+            if self.selects(&row) && doomed.insert(row.key.clone()) {
+                edits.extend(table.edits(&row.key, Some(&row.value), None)?);
+            }
+        }
+
+        // The rows that stay are likely to be those that writers are busy with.
+        for key in keys {
+            if doomed.contains(key) { tx.delete(key.clone()) } else { tx.forget_read(key) }
+        }
+        for edit in table.prepare(tx, edits).await? {
+            if table.is_needed(tx, &edit).await? {
+                table.apply(tx, edit);
+            }
+        }
+        Ok(doomed.len() as u64)
+    }
+
+    /// Returns whether the query selects a row that the scan has found, as that row is now.
+    fn selects(&self, row: &Row) -> bool {
+        let Some(index) = self.index else { return true };
+        match self.table.storable_entries(index, &row.key, &row.value) {
+            Ok(entries) => entries.iter().any(|entry| (&self.selection.start..&self.selection.end).contains(&entry)),
+            Err(error) => {
+                self.undecodable.lock().get_or_insert(error);
+                false
+            }
+        }
+    }
+}

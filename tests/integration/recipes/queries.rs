@@ -1,0 +1,245 @@
+//! Counts, deletes and reads of many rows.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use kontiki::testing::{Cluster, Machine, Outcome};
+use kontiki::{Client, Error, WatchOptions, WriteBatch};
+use kontiki_recipes::{Codec, CodecError, Index, SchemaError, Table};
+use tokio::time::sleep;
+
+use super::index::{Schema, schema, user};
+use super::table::keys;
+use super::{SECOND, assert_invalid, rows};
+
+/// Sessions with a lower deadline have expired.
+const NOW: u64 = 1_000_000;
+
+/// A codec that counts the rows that it decodes.
+struct Counting(Arc<AtomicU64>);
+
+impl Codec<u64> for Counting {
+    fn encode(&self, value: &u64) -> Result<Vec<u8>, CodecError> {
+        Ok(value.to_string().into())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
+        self.0.fetch_add(1, Relaxed);
+        Ok(str::from_utf8(bytes)?.parse()?)
+    }
+}
+
+/// A table whose rows are their deadlines.
+struct Sessions {
+    table: Table<u64, u64>,
+    by_deadline: Index<u64, u64, u64>,
+    decoded: Arc<AtomicU64>,
+}
+
+fn sessions(client: &Client) -> Result<Sessions, Error> {
+    let decoded = Arc::default();
+    let table = Table::with_codec(client, "sessions", Counting(Arc::clone(&decoded)))?.version(1);
+    Ok(Sessions { by_deadline: table.index("deadline", |deadline| *deadline)?, table, decoded })
+}
+
+/// Inserts rows whose values equal their keys.
+async fn fill(client: &Client, table: &Table<u64, u64>, ids: Range<u64>) -> Result<(), Error> {
+    for page in ids.collect::<Vec<_>>().chunks(250) {
+        let filled = client.transact(async |tx| {
+            table.get_many_in(tx, page).await?;
+            for id in page {
+                table.put_in(tx, id, id).await?;
+            }
+            Ok(())
+        });
+        filled.await?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_count_equals_the_length_of_a_fetch_and_decodes_no_unchanged_row() {
+    Cluster::builder().nodes(1).boundaries(["sessions/.rows/"]).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let Sessions { table, by_deadline, decoded } = sessions(&client)?;
+        assert_eq!((table.range(..).count().await?, by_deadline.range(..).count().await?), (0, 0));
+        fill(&client, &table, 0..1100).await?;
+
+        decoded.store(0, Relaxed);
+        assert_eq!((table.range(..).count().await?, by_deadline.range(..).count().await?), (1100, 1100));
+        assert_eq!(table.range(..50).after(9).count().await?, 40);
+        assert_eq!(by_deadline.range(..50).reverse().limit(7).count().await?, 7);
+        assert_eq!(decoded.load(Relaxed), 0);
+
+        // These writes leave stale entries.
+        client.write(WriteBatch::new().delete(table.stored_key(&1)).put(table.stored_key(&2), "77")).await?;
+        assert_eq!((by_deadline.range(..10).count().await?, keys(by_deadline.range(..10)).await?.len()), (8, 8));
+
+        let counted = client.transact(async |tx| {
+            table.delete_in(tx, &3).await?;
+            table.put_in(tx, &5000, &4).await?;
+            table.put_in(tx, &5001, &4).await?;
+            Ok((table.range(..10).count_in(tx).await?, by_deadline.range(..10).count_in(tx).await?))
+        });
+        assert_eq!(counted.await?, (8, 9));
+        Ok(())
+    });
+}
+
+#[test]
+fn many_rows_are_read_in_the_time_of_one() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let table = Table::<u64, u64>::new(&client, "numbers")?;
+        fill(&client, &table, 0..200).await?;
+        assert_eq!(table.get_many(&[7, 900, 3, 7]).await?, [Some(7), None, Some(3), Some(7)]);
+        assert!(table.get_many(&Vec::<u64>::new()).await?.is_empty());
+
+        cluster.delay([Machine::Test], cluster.nodes(), SECOND / 10).await?;
+        let is_one_round_trip = |since: Duration| cluster.now() - since < SECOND / 4;
+        let ids: Vec<u64> = (0..200).collect();
+        let began = cluster.now();
+        assert!(table.get_many(&ids).await?.into_iter().flatten().eq(0..200));
+        assert!(is_one_round_trip(began));
+
+        let read = client.transact(async |tx| {
+            table.put_in(tx, &0, &1000).await?;
+            let began = cluster.now();
+            let values = table.get_many_in(tx, &ids).await?;
+            assert_eq!(table.get_in(tx, &5).await?, Some(5));
+            Ok((values[..2].to_vec(), is_one_round_trip(began)))
+        });
+        assert_eq!(read.await?, (vec![Some(1000), Some(1)], true));
+
+        // One call to a node cannot carry this many keys.
+        let ids: Vec<u64> = (0..5000).rev().collect();
+        let values = table.get_many(&ids).await?;
+        assert_eq!((values.len(), values.iter().flatten().count(), values[4998]), (5000, 200, Some(1)));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_delete_removes_the_selected_rows_and_their_entries() {
+    Cluster::builder().nodes(1).boundaries(["users/.rows/"]).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let Schema { users, by_mail, by_age } = schema(&client)?;
+        for id in 0..10 {
+            users.put(&id, &user(&format!("{id}@example.com"), id as u8)).await?;
+        }
+        assert_eq!(by_age.range(..8).reverse().limit(2).delete().await?, 2);
+        assert_eq!(users.range(..2).after(0).delete().await?, 1);
+        assert_eq!(by_mail.find("9@example.com").delete().await?, 1);
+        assert_eq!(by_age.range(100..).delete().await?, 0);
+        assert_eq!(keys(users.range(..)).await?, [0, 2, 3, 4, 5, 8]);
+        assert_eq!(rows(&client, "users/.index/").await?.len(), 2 * 6);
+
+        // Row 2 has left the selection without its entry, and nobody can tell whether row 3 has.
+        client.put(users.stored_key(&2), r#"{"mail":"2@example.com","age":50}"#).await?;
+        client.put(users.stored_key(&3), "damaged").await?;
+        assert_invalid(by_age.range(..6).delete().await, "the row 3 of the table `users` cannot be decoded");
+        assert_eq!(users.range(..).count().await?, 3);
+        assert_eq!(users.range(3..).delete().await?, 2);
+        assert_eq!(keys(users.range(..)).await?, [2]);
+
+        let plain = Table::<u64, u64>::new(&client, "plain")?;
+        fill(&client, &plain, 0..1500).await?;
+        assert_eq!(plain.range(5..).reverse().delete().await?, 1495);
+        assert_eq!(plain.range(..).limit(2).delete().await?, 2);
+        assert_eq!(keys(plain.range(..)).await?, [2, 3, 4]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_delete_shrinks_its_transactions_to_their_limits_and_obeys_versions() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let table = Table::<u64, u64>::new(&client, "tagged")?.version(1);
+        let by_tag = table.multi_index("tag", |_| 0..20u8)?;
+        for id in 0..220 {
+            table.put(&id, &id).await?;
+        }
+
+        let newer = Table::<u64, u64>::new(&client, "tagged")?.version(2);
+        let unfinished = newer.index("value", |value| *value)?.range(..).delete().await.unwrap_err();
+        assert_eq!(SchemaError::of(&unfinished), Some(SchemaError::UnfinishedIndex));
+
+        // Each row is selected 20 times, and deleting all of them takes more operations than one write may have.
+        assert_eq!(by_tag.range(..).delete().await?, 220);
+        assert_eq!(rows(&client, "tagged/.index/").await?, []);
+
+        table.put(&1, &1).await?;
+        newer.upgrade(|_, value| Ok(value)).await?;
+        assert_eq!(SchemaError::of(&table.range(..).delete().await.unwrap_err()), Some(SchemaError::Outdated));
+        Ok(())
+    });
+}
+
+/// Sweeps expired sessions, while one writer adds sessions, and another renews those that the sweep is about to delete.
+async fn sweep(cluster: &Cluster, expired: u64) -> Outcome {
+    let client = cluster.client().await?;
+    let Sessions { table, by_deadline, .. } = sessions(&client)?;
+    fill(&client, &table, 0..expired).await?;
+    let mut changes = client.watch(WatchOptions::prefix("sessions/.rows/").keys_only().without_puts());
+    changes.next().await.transpose()?;
+
+    let is_done = Cell::new(false);
+    let alive = RefCell::new(BTreeSet::new());
+    let add = async {
+        for id in (NOW..).take_while(|_| !is_done.get()) {
+            table.put(&id, &id).await?;
+            alive.borrow_mut().insert(id);
+        }
+        Ok::<_, Error>(())
+    };
+    let renew = async {
+        while !is_done.get() {
+            let Some((id, _)) = by_deadline.range(..NOW).limit(600).fetch().await?.pop() else { break };
+            let renewed = client.transact(async |tx| match table.get_in(tx, &id).await? {
+                Some(_) => table.put_in(tx, &id, &NOW).await.map(|()| Some(id)),
+                None => Ok(None),
+            });
+            let renewed = renewed.await?;
+            alive.borrow_mut().extend(renewed);
+            sleep(SECOND / 50).await;
+        }
+        Ok(())
+    };
+    let sweeper = sessions(&cluster.client().await?)?;
+    let sweep = async { sweeper.by_deadline.range(..NOW).delete().await.inspect(|_| is_done.set(true)) };
+    let (deleted, (), ()) = futures::try_join!(sweep, add, renew)?;
+
+    let alive = alive.take();
+    let renewed = alive.range(..NOW).count() as u64;
+    assert!(renewed > 0 && alive.len() as u64 > renewed, "both writers have met the sweep");
+    assert_eq!((deleted, keys(table.range(..)).await?), (expired - renewed, Vec::from_iter(alive)));
+    assert_eq!(by_deadline.check().await?, []);
+
+    let mut commits = Vec::new();
+    while (commits.len() as u64) < deleted {
+        commits.extend(changes.next().await.ok_or("the watch has ended")??.events.iter().map(|event| event.version));
+    }
+    commits.dedup();
+
+    // Deleting a row decodes it twice, and a conflict repeats that.
+    let decoded = sweeper.decoded.load(Relaxed);
+    println!("{deleted} rows swept in {} commits, {decoded} decodings, {renewed} renewed", commits.len());
+    assert!(commits.len() as u64 <= expired / 50 && decoded <= 4 * expired);
+    Ok(())
+}
+
+#[test]
+fn a_sweep_spares_renewed_rows_and_its_work_grows_with_the_rows() {
+    Cluster::builder().boundaries(["sessions/.rows/"]).run(|cluster| async move { sweep(&cluster, 2500).await });
+}
+
+#[test]
+#[ignore = "twenty times the rows of the test above: scripts/drill table-sweep"]
+fn a_large_sweep_stays_within_the_same_bounds() {
+    Cluster::builder().boundaries(["sessions/.rows/"]).run(|cluster| async move { sweep(&cluster, 50_000).await });
+}
