@@ -107,6 +107,7 @@ fn recipes(client: &Client, held: Held, term: Term, watched: &Watched<u64>, inst
     spawn(Election::new(client, "name").follow());
     spawn(term.resign());
     spawn(Queue::new(client, "name").push("key", "body"));
+    spawn(Queue::new(client, "name").push_after(SECOND, "key", "body"));
     spawn(Queue::new(client, "name").work(1, async |_| Ok(WriteBatch::new())));
     spawn(Queue::new(client, "name").dead_letters(1));
     spawn(Registry::new(client).register("service", instance));

@@ -23,6 +23,11 @@ impl Mirror {
         Self { watch: client.watch(keys.rows_first().newest_only()), rows: Rows::new(), has_changed: true }
     }
 
+    /// Like [`Mirror::new`], but the copy is always a state that the rows had. This may delay it if they span several partitions.
+    pub(crate) fn in_order(client: &Client, keys: WatchOptions) -> Self {
+        Self { watch: client.watch(keys.in_order_or_reload()), rows: Rows::new(), has_changed: true }
+    }
+
     /// Waits for a watch update after which the copy has all rows. Returns the staleness of the copy, and whether it has changed.
     /// This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<(Duration, bool), Error> {

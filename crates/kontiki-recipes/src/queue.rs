@@ -3,15 +3,21 @@
 //!
 //! ```text
 //!   worker       a worker's main loop under one lease: claims lanes (shards of the queue), reads them, runs jobs
+//!   scheduler    which lanes the worker holds, and what it reads and runs next
+//!   delayed      pushes jobs with a delay, and moves them into their lanes when they are due
 //!   assignment   the set of workers, their current claims, and the intended assignment of lanes
 //!   run          one attempt at a job, and the write that completes it
 //!   lane         the jobs of one lane in memory, and which of them may run
 //!   stored       keys and values
+//!   job          a job as the application sees it
 //! ```
 
 mod assignment;
+mod delayed;
+mod job;
 mod lane;
 mod run;
+mod scheduler;
 mod stored;
 mod worker;
 
@@ -23,7 +29,7 @@ use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Reject, Row};
 use tokio::time::sleep;
 
-pub use self::stored::{Job, JobError};
+pub use self::job::{Job, JobError};
 use self::stored::{Keys, Stored, lane_of, number_of};
 use self::worker::Worker;
 use crate::calls::RETRY_AFTER;
@@ -102,13 +108,39 @@ impl Queue {
         Ok(WriteBatch::new().append(lane, stored::new_value(order_key.as_ref(), body.as_ref())?))
     }
 
+    /// Adds a job that joins its order key once `delay` has passed, behind the jobs that are queued by then. It gets its number at
+    /// that moment. Jobs with equal delays keep their order.
+    ///
+    /// The delay is measured like a key's TTL, by the cluster's lease clock. The job is therefore never early, whatever wall
+    /// clocks do. It is late by about 0.3 s, plus any time for which the cluster was down, and a restore starts the delay again.
+    /// The delay may be up to 366 days. One below 500 ms is rounded up to that, unless it is zero.
+    ///
+    /// Workers of Kontiki 0.1.11 and older leave the job waiting until a newer worker has joined the queue.
+    #[doc(alias = "schedule", alias = "delay")]
+    pub async fn push_after(&self, delay: Duration, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<(), Error> {
+        self.client.write(self.pushing_after(delay, order_key, body)?).await.map(drop)
+    }
+
+    /// Returns the batch that [`Queue::push_after`] would write. The delay starts when the batch is written.
+    pub fn pushing_after(
+        &self,
+        delay: Duration,
+        order_key: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<WriteBatch, Error> {
+        if delay.is_zero() {
+            return self.pushing(order_key, body);
+        }
+        delayed::pushing(&Keys::of(&self.name)?, delay, stored::new_value(order_key.as_ref(), body.as_ref())?)
+    }
+
     /// Runs this worker's share of the jobs in the caller's task, at most `concurrency` at a time. Dropping the future
     /// cancels the running jobs and hands them over to the other workers.
     ///
     /// The batch that `run` returns is written exactly once, atomically with the completion of the job. Any other side
     /// effects of `run` may be repeated, with the same `Job::number`. If `run` fails or panics, or its batch is rejected, the job
     /// is retried after 1 s, 2 s and so on, doubling up to 1 min. Running jobs are cancelled when the worker's lease may have
-    /// expired.
+    /// expired. To change a table exactly once, use [`Job::complete_in`].
     ///
     /// The worker survives outages of the store. It returns only with a permanent error, such as `ErrorKind::Denied`.
     pub async fn work(&self, concurrency: usize, run: impl AsyncFn(Job) -> Result<WriteBatch, JobError>) -> Result<(), Error> {

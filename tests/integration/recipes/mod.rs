@@ -9,6 +9,8 @@ mod large_upgrade;
 mod lock;
 mod queries;
 mod queue;
+mod queue_delays;
+mod queue_waits;
 mod registry;
 mod rollout;
 mod table;
@@ -33,10 +35,10 @@ async fn rows(client: &Client, prefix: &'static str) -> Result<Vec<Row>, Error> 
 async fn until_rows(client: &Client, prefix: &'static str, count: usize) -> Outcome<Duration> {
     let began = Instant::now();
     loop {
-        match rows(client, prefix).await?.len() {
+        match client.scan(ScanOptions::prefix(prefix).keys_only()).fetch().await?.len() {
             found if found == count => return Ok(began.elapsed()),
             found if began.elapsed() > 60 * SECOND => return Err(format!("{prefix} has {found} rows, not {count}").into()),
-            _ => sleep(SECOND / 50).await,
+            found => sleep(SECOND / 50 * (1 + found.abs_diff(count) as u32 / 20)).await,
         }
     }
 }

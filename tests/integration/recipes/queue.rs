@@ -8,14 +8,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use kontiki::testing::{Cluster, Machine};
-use kontiki::{ErrorKind, NamespaceChange, Node, QuotaChange, Row, WriteBatch};
+use kontiki::{Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, Row, WriteBatch};
 use kontiki_recipes::{Lock, Queue};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+use super::index::{Schema, schema, user};
+use super::table::keys;
 use super::{SECOND, TTL, assert_invalid, rows, text, until_rows};
 
-const JOBS: &str = "mail/.queue/jobs/";
+pub(super) const JOBS: &str = "mail/.queue/jobs/";
+
+/// Pushes pairs of an order key and a body in one write.
+pub(super) async fn push_all(
+    client: &Client,
+    jobs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+) -> Result<(), Error> {
+    let mail = Queue::new(client, "mail");
+    let mut batch = WriteBatch::new();
+    for (order_key, body) in jobs {
+        batch = batch.and(mail.pushing(order_key, body)?);
+    }
+    client.write(batch).await.map(drop)
+}
 
 /// Runs a worker on a node. Each completed job appends `ORDER_KEY BODY NODE` to `sent/`.
 async fn worker(node: Arc<Node>) {
@@ -224,5 +239,75 @@ fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
         };
         assert_eq!((rows(&client, "sent/").await?.len(), mail.dead_letters(10).await?.len()), (3, 1));
         Ok(held.release().await?)
+    });
+}
+
+#[test]
+fn a_job_that_completes_in_a_transaction_changes_an_indexed_table_once() {
+    let builder = Cluster::builder().boundaries(["n", "users/.rows/"]).service(|node| async move {
+        let client = node.client();
+        let Schema { users, .. } = schema(&client).expect("the schema is valid");
+        let mail = Queue::new(&client, "mail").ttl(TTL);
+        let worked = mail.work(4, async move |job| {
+            let id = u64::from(job.body[0]);
+            let counted = client.transact(async |tx| {
+                let age = users.get_in(tx, &id).await?.map_or(0, |user| user.age);
+                users.put_in(tx, &id, &user(&id.to_string(), age + 1)).await?;
+                job.complete_in(tx)
+            });
+            counted.await?;
+
+            // Neither a crash nor an error after the commit repeats the job.
+            sleep(SECOND / 2).await;
+            if id == 0 { Err("too late".into()) } else { Ok(WriteBatch::new()) }
+        });
+        worked.await.expect("a worker outlasts all faults");
+    });
+    builder.run(|cluster| async move {
+        let client = cluster.client().await?;
+        push_all(&client, (0..150u8).map(|job| ((job % 20).to_string(), [job % 3]))).await?;
+        sleep(SECOND).await;
+        cluster.power_cut(1).await?;
+        sleep(TTL).await;
+        cluster.restart(1).await?;
+        assert!(!rows(&client, JOBS).await?.is_empty(), "the faults meet jobs");
+        cluster.freeze(2, 2 * TTL).await?;
+        until_rows(&client, JOBS, 0).await?;
+
+        assert_eq!(keys(schema(&client)?.by_age.find(&50)).await?, [0, 1, 2]);
+        assert_eq!(Queue::new(&client, "mail").dead_letters(1).await?, []);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_job_is_completed_only_by_a_transaction_that_commits_and_only_once() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let other = client.create_namespace("other", QuotaChange::default()).await?;
+        let mail = Queue::new(&client, "mail").attempts(2);
+        push_all(&client, [("key", "refused"), ("key", "twice")]).await?;
+
+        let errors = RefCell::new(Vec::new());
+        let work = mail.work(1, async |job| {
+            let complete = async |client: &Client, batch: WriteBatch| {
+                let completed = client.transact(async |tx| job.complete_in(tx).map(|()| tx.also(batch.clone()))).await;
+                completed.inspect_err(|error| errors.borrow_mut().push(error.kind()))
+            };
+            if job.body == "refused" {
+                complete(if job.failures == 0 { &other } else { &client }, WriteBatch::new().if_exists("absent")).await?;
+            }
+            complete(&client, WriteBatch::new().append("sent/", "first")).await?;
+            complete(&client, WriteBatch::new().append("sent/", "second")).await.ok();
+            Ok(WriteBatch::new().append("sent/", "returned"))
+        });
+        tokio::time::timeout(5 * SECOND, work).await.unwrap_err();
+
+        assert_eq!(errors.take(), [ErrorKind::Invalid, ErrorKind::ConditionFailed, ErrorKind::ConditionFailed]);
+        assert_eq!(rows(&client, "sent/").await?.iter().map(|row| text(&row.value)).collect::<Vec<_>>(), ["first"]);
+        let dead = mail.dead_letters(9).await?;
+        assert_eq!(dead.len(), 1);
+        assert_invalid(client.transact(async |tx| dead[0].job.complete_in(tx)).await, "is a dead letter");
+        Ok(())
     });
 }

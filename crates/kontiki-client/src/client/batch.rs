@@ -125,6 +125,12 @@ impl WriteBatch {
         self.op(Op::Append { slot: append_slot(prefix.as_ref()), value: value.into(), life: None })
     }
 
+    /// Like [`WriteBatch::append`], but the new key has a TTL, as after [`WriteBatch::put_for`].
+    pub fn append_for(self, ttl: Duration, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        let life = Some(Box::new(Life::Ms(ms(ttl))));
+        self.op(Op::Append { slot: append_slot(prefix.as_ref()), value: value.into(), life })
+    }
+
     /// Like [`WriteBatch::append`], but attaches the new key to a lease.
     pub fn append_with(self, lease: &Lease, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         self.using(lease).op(Op::Append { slot: append_slot(prefix.as_ref()), value: value.into(), life: Some(life_of(lease)) })

@@ -1,14 +1,19 @@
 //! One attempt at a job, and the write that completes the job or records its failure.
 //!
-//! **Invariant:** every write is conditional on the worker still holding its claim on the job's lane (queue shard), and on the
-//! job's version. Writes are therefore safe to retry, and only one of them can complete the job.
+//! **Invariant:** every write is conditional on the worker's lease, and on the job's version. Writes are therefore safe to retry,
+//! and only one of them can complete the job. A worker that still has its lease has either the claim on the job's lane (queue
+//! shard), or a claim on the job itself.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use bytes::Bytes;
 use kontiki_client::{Client, WriteBatch, backoff};
-use kontiki_types::{Error, ErrorKind, Version};
+use kontiki_types::{Error, ErrorKind};
 
-use super::stored::{Keys, Stored};
+use super::job::{Attempt, Job};
+use super::stored::{Keys, Stored, lane_in};
 use crate::calls::retry_transient;
 
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
@@ -24,20 +29,42 @@ pub(super) fn lanes_lost(why: &str) -> Error {
     Error::new(ErrorKind::LeaseEnded, format!("the worker has lost its lanes: {why}"))
 }
 
-/// One attempt at a job, tied to one version of the worker's claim on the job's lane.
-pub(super) struct Run {
-    pub(super) client: Client,
-    pub(super) keys: Keys,
-    pub(super) attempts: u32,
-    pub(super) lane: usize,
-    pub(super) claim: Version,
-    pub(super) stored: Stored,
+/// One attempt at a job.
+pub(super) struct Run<'a> {
+    client: &'a Client,
+    keys: &'a Keys,
+    stored: Stored,
+    attempt: Arc<Attempt>,
 }
 
-impl Run {
-    /// Writes the result of the attempt. Returns the job if it is still queued for a retry.
-    pub(super) async fn settle(&self, result: Result<WriteBatch, String>) -> Result<Option<Stored>, Error> {
+impl<'a> Run<'a> {
+    pub(super) fn new(client: &'a Client, keys: &'a Keys, worker_key: Bytes, stored: Stored) -> Self {
+        let attempt = Attempt {
+            namespace: client.namespace_id(),
+            worker_key,
+            key: stored.key.clone(),
+            version: stored.version,
+            is_in_transaction: AtomicBool::new(false),
+        };
+        Self { client, keys, stored, attempt: Arc::new(attempt) }
+    }
+
+    /// Returns the job for the application.
+    pub(super) fn job(&self) -> Job {
+        Job { attempt: Some(Arc::clone(&self.attempt)), ..self.stored.job.clone() }
+    }
+
+    /// Writes the result of the attempt. Returns the number of the job's failures if it is still queued for a retry.
+    pub(super) async fn settle(&self, result: Result<WriteBatch, String>, attempts: u32) -> Result<Option<u32>, Error> {
         let Stored { key, job, .. } = &self.stored;
+        if self.attempt.is_in_transaction.load(Relaxed) && self.read_again().await?.is_none() {
+            if result.is_ok_and(|batch| !batch.is_empty()) {
+                let number = job.number;
+                tracing::error!(%number, "a transaction has completed a job, so its batch is discarded; pass it to `tx.also`");
+            }
+            return Ok(None);
+        }
+
         let error = match result {
             Ok(batch) => match self.write(WriteBatch::new().delete(key.clone()).and(batch)).await {
                 Ok(()) => return Ok(None),
@@ -47,7 +74,7 @@ impl Run {
         };
 
         let value = self.stored.failed(&error);
-        let is_dead = job.failures.saturating_add(1) >= self.attempts;
+        let is_dead = job.failures.saturating_add(1) >= attempts;
         let count = if is_dead {
             WriteBatch::new().delete(key.clone()).put(self.keys.dead_letter(job.number), value)
         } else {
@@ -57,7 +84,7 @@ impl Run {
         match self.write(count).await {
             Ok(()) => tracing::warn!(number = %job.number, is_dead, error, "a job has failed"),
             // There are two possible causes. An earlier attempt to record this failure or to complete the job was applied, but
-            // its response was lost. Or the worker has lost its claim on the lane.
+            // its response was lost. Or the worker has lost its lease.
             Err(refusal) if refusal.kind() == ErrorKind::ConditionFailed => {}
             Err(refusal) => return Err(refusal),
         }
@@ -65,17 +92,16 @@ impl Run {
     }
 
     async fn write(&self, changes: WriteBatch) -> Result<(), Error> {
-        let guard = WriteBatch::new().if_version(self.keys.claim(self.lane), self.claim);
-        let guarded = guard.if_version(self.stored.key.clone(), self.stored.version).and(changes);
+        let guarded = self.attempt.guard().and(changes);
         retry_transient(|| self.client.write(guarded.clone())).await.map(drop)
     }
 
-    async fn read_again(&self) -> Result<Option<Stored>, Error> {
-        let row = retry_transient(|| self.client.get(self.stored.key.clone())).await?;
-        let claim = retry_transient(|| self.client.get(self.keys.claim(self.lane))).await?;
-        if claim.is_none_or(|claim| claim.version != self.claim) {
-            return Err(lanes_lost("a claim has ended while its job ran"));
+    /// Returns the number of the job's failures, or `None` if the job is no longer queued.
+    async fn read_again(&self) -> Result<Option<u32>, Error> {
+        let Some(row) = retry_transient(|| self.client.get(self.stored.key.clone())).await? else { return Ok(None) };
+        if retry_transient(|| self.client.get(self.attempt.worker_key.clone())).await?.is_none() {
+            return Err(lanes_lost("its lease has ended while a job ran"));
         }
-        row.map(|row| Stored::read(self.lane, &row)).transpose()
+        Ok(Some(Stored::read(lane_in(self.stored.job.number), &row)?.job.failures))
     }
 }

@@ -1,44 +1,34 @@
 //! The keys and values of a queue.
 //!
 //! ```text
-//!   NAME/.queue/jobs/LL/ version:8 index:2    a job of lane LL, 00 to 63
-//!   NAME/.queue/dead/ number:16               a dead letter
-//!   NAME/.queue/crew/worker/ID                empty, under the worker's lease ID
-//!   NAME/.queue/crew/lane/LL                  ID, under the same lease
+//!   NAME/.queue/jobs/LL/ version:8 index:2                a job of lane LL, 00 to 63
+//!   NAME/.queue/dead/ number:16                           a dead letter
+//!   NAME/.queue/delayed/MS/timer/ version:8 index:2       empty, with a TTL of MS ms (11 digits)
+//!   NAME/.queue/delayed/MS/waiting/ version:8 index:2     the job that was appended right after that timer
+//!   NAME/.queue/crew/worker/ID                            `1`, or empty for a legacy worker, under the worker's lease ID
+//!   NAME/.queue/crew/lane/LL                              ID, under the same lease
+//!   NAME/.queue/crew/job/ number:16                       ID, under the same lease
 //!
 //!   job, dead letter:   01 failures:4 length:2 order key length:2 last error body       numbers are big-endian
 //! ```
 
 use bytes::{Buf as _, Bytes};
+use kontiki_client::WriteBatch;
 use kontiki_types::{Error, Reject, Row, Version, key, limits};
 
+use super::job::Job;
 use crate::calls::home;
 
 /// The number of lanes (shards) in a queue, and therefore the maximum number of workers that get jobs.
 pub(super) const LANES: usize = 64;
+/// The value of a worker's key. It says that the worker respects claims on jobs, and promotes delayed jobs.
+pub(super) const WORKER_VALUE: &str = "1";
+const DELAY_DIGITS: usize = 11;
 const FORMAT: u8 = 1;
 const ORDER_KEY_BYTES_MAX: usize = 1024;
 const ERROR_BYTES_MAX: usize = 1024;
 /// The maximum size of a job's body. It leaves room in the stored value for the order key and the last error message.
 const BODY_BYTES_MAX: usize = limits::VALUE_BYTES_MAX - 4096;
-
-/// The error with which a job fails.
-pub type JobError = Box<dyn std::error::Error + Send + Sync>;
-
-/// A job, as it is passed to a worker.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Job {
-    /// The job's number. It is unique within the queue, stays the same across attempts, and increases among the jobs of one
-    /// order key.
-    pub number: u128,
-    /// The order key. Jobs with the same order key run one at a time, in FIFO order.
-    pub order_key: Bytes,
-    /// The payload that was pushed.
-    pub body: Bytes,
-    /// The number of failed attempts so far. An attempt whose worker crashed does not count.
-    pub failures: u32,
-}
 
 /// Returns the lane (shard) that an order key hashes to.
 pub(super) fn lane_of(order_key: &[u8]) -> usize {
@@ -48,6 +38,15 @@ pub(super) fn lane_of(order_key: &[u8]) -> usize {
 /// Computes a job's number. It includes the lane, because lanes in different partitions can have equal versions.
 pub(super) fn number_of(lane: usize, version: Version, index: u16) -> u128 {
     u128::from(version.0) << 24 | u128::from(index) << 8 | lane as u128
+}
+
+/// Returns the lane in a job's number.
+pub(super) fn lane_in(number: u128) -> usize {
+    usize::from(number as u8) % LANES
+}
+
+fn version_in(number: u128) -> Version {
+    Version((number >> 24) as u64)
 }
 
 /// The keys of one queue.
@@ -77,6 +76,34 @@ impl Keys {
         str::from_utf8(digits).ok()?.parse().ok().filter(|lane| *lane < LANES)
     }
 
+    pub(super) fn job(&self, number: u128) -> Bytes {
+        WriteBatch::appended(self.lane(lane_in(number)), version_in(number), (number >> 8) as u16)
+    }
+
+    pub(super) fn delayed(&self) -> Bytes {
+        self.below("delayed/")
+    }
+
+    /// Returns the prefix of the timers and the jobs that have this delay.
+    pub(super) fn delay(&self, delay_ms: u64) -> Bytes {
+        self.below(&format!("delayed/{delay_ms:0DELAY_DIGITS$}/"))
+    }
+
+    pub(super) fn timers(&self, delay_ms: u64) -> Bytes {
+        [&self.delay(delay_ms)[..], b"timer/"].concat().into()
+    }
+
+    pub(super) fn waiting(&self, delay_ms: u64) -> Bytes {
+        [&self.delay(delay_ms)[..], b"waiting/"].concat().into()
+    }
+
+    /// Returns the delay in a key that starts with the prefix [`Keys::delayed`], and whether the key is a timer.
+    pub(super) fn delay_at(&self, key: &[u8]) -> Option<(u64, bool)> {
+        let (digits, rest) = key.get(self.0.len() + "delayed/".len()..)?.split_at_checked(DELAY_DIGITS)?;
+        let delay_ms = str::from_utf8(digits).ok()?.parse().ok()?;
+        key.starts_with(&self.delay(delay_ms)).then_some((delay_ms, rest.starts_with(b"/timer/")))
+    }
+
     pub(super) fn dead(&self) -> Bytes {
         self.below("dead/")
     }
@@ -95,6 +122,14 @@ impl Keys {
 
     pub(super) fn claim(&self, lane: usize) -> Bytes {
         self.below(&format!("crew/lane/{lane:02}"))
+    }
+
+    pub(super) fn job_claims(&self) -> Bytes {
+        self.below("crew/job/")
+    }
+
+    pub(super) fn job_claim(&self, number: u128) -> Bytes {
+        [&self.job_claims()[..], &number.to_be_bytes()].concat().into()
     }
 }
 
@@ -146,7 +181,16 @@ impl Stored {
         };
         let order_key = part()?;
         let error = String::from_utf8_lossy(&part()?).into_owned();
-        Some(Self { key: row.key.clone(), version: row.version, job: Job { number, order_key, body: rest, failures }, error })
+
+        // Copy the bytes, because each part would keep the buffer of its whole page alive.
+        let copy = Bytes::copy_from_slice;
+        let job = Job { number, order_key: copy(&order_key), body: copy(&rest), failures, attempt: None };
+        Some(Self { key: copy(&row.key), version: row.version, job, error })
+    }
+
+    /// Returns the version of the write that appended the job.
+    pub(super) fn appended_at(&self) -> Version {
+        version_in(self.job.number)
     }
 
     /// Returns the stored value of the job after one more failure.
@@ -159,7 +203,8 @@ impl Stored {
     }
 }
 
-fn foreign(row: &Row) -> Error {
+/// Returns the error for a row that does not belong among a queue's keys.
+pub(super) fn foreign(row: &Row) -> Error {
     let key = key::display(&row.key);
     Reject::invalid(format!("`{key}` is not a job of format {FORMAT}; delete it, or upgrade if a newer program has pushed it"))
         .into()
@@ -167,7 +212,6 @@ fn foreign(row: &Row) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_client::WriteBatch;
     use proptest::prelude::*;
 
     use super::*;
@@ -183,6 +227,10 @@ mod tests {
         assert_eq!(keys.lane_at(&row("").key), Some(7));
         let stored = Stored::read(7, &row(new_value(b"k", b"body").unwrap())).unwrap();
         assert_eq!((stored.job.number, stored.failed("no")), (0x0500_0207, Bytes::from("\x01\0\0\0\x01\0\x01k\0\x02nobody")));
+        assert_eq!(keys.job(stored.job.number), stored.key);
+        assert_eq!(keys.job_claim(7), "q/.queue/crew/job/\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x07");
+        assert_eq!(keys.timers(500), "q/.queue/delayed/00000000500/timer/");
+        assert_eq!(keys.waiting(limits::TTL_MS_MAX), "q/.queue/delayed/31622400000/waiting/");
     }
 
     proptest! {

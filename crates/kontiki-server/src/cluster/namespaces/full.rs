@@ -31,6 +31,7 @@ const READS_AT_ONCE: usize = 8;
 const LOCK: &[u8] = key::LOCK_MARKER.as_bytes();
 const CREW: &[u8] = b"/.queue/crew/";
 const JOBS: &[u8] = b"/.queue/jobs/";
+const DELAYED_JOBS: &[u8] = b"/.queue/delayed/";
 
 /// Returns whether a namespace that has reached its byte quota accepts a write.
 pub(crate) async fn accepts(this: &ThisNode, txn: &Txn, within: Duration) -> Result<bool, CallError> {
@@ -86,7 +87,8 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
     }
 
     // A job that pushes further jobs does not drain its queue, and could grow the namespace without bound.
-    let pushes_jobs = ops.iter().any(|op| matches!(op, Op::Append { slot, .. } if contains(slot, JOBS)));
+    let pushes_jobs =
+        ops.iter().any(|op| matches!(op, Op::Append { slot, .. } if contains(slot, JOBS) || contains(slot, DELAYED_JOBS)));
     let mut counted = BTreeSet::new();
     let mut freed = 0;
     let mut is_enough_with = |row: Row| {

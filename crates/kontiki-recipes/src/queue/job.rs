@@ -1,0 +1,114 @@
+//! A job as the application sees it, and the conditions under which it can be completed.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use bytes::Bytes;
+use kontiki_client::{Transaction, WriteBatch};
+use kontiki_types::{Error, NamespaceId, Reject, Version};
+
+/// The error with which a job fails.
+pub type JobError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A job, as it is passed to a worker.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Job {
+    /// The job's number. It is unique within the queue, stays the same across attempts, and increases among the jobs of one
+    /// order key.
+    pub number: u128,
+    /// The order key. Jobs with the same order key run one at a time, in FIFO order.
+    pub order_key: Bytes,
+    /// The payload that was pushed.
+    pub body: Bytes,
+    /// The number of failed attempts so far. An attempt whose worker crashed does not count.
+    pub failures: u32,
+    /// Present in a job that a worker runs.
+    pub(super) attempt: Option<Arc<Attempt>>,
+}
+
+impl Job {
+    /// Completes the job when the transaction commits, so that the transaction is applied exactly once. Use it to change a table
+    /// with indexes or a version, or to write something that depends on a read.
+    ///
+    /// After the commit, return an empty batch from the job. The job is complete whatever it returns, so any other batch is
+    /// discarded, and logged as an error. If the transaction does not commit, the job's result counts as usual. Pass on the
+    /// transaction's error, even `ErrorKind::Ambiguous`: the job runs again only if the commit was not applied.
+    ///
+    /// The transaction fails with `ErrorKind::ConditionFailed` if the job is already complete, or its worker has lost it. This
+    /// call fails with `Invalid` for a dead letter, and for a transaction in another namespace.
+    ///
+    /// ```no_run
+    /// # use kontiki_client::{Client, WriteBatch};
+    /// # use kontiki_recipes::{Queue, Table};
+    /// # async fn example(client: Client, visits: Table<u64, u64>) -> Result<(), kontiki_types::Error> {
+    /// let queue = Queue::new(&client, "visits");
+    /// let work = queue.work(16, async |job| {
+    ///     let counted = client.transact(async |tx| {
+    ///         let old = visits.get_in(tx, &7).await?.unwrap_or(0);
+    ///         visits.put_in(tx, &7, &(old + 1)).await?;
+    ///         job.complete_in(tx)
+    ///     });
+    ///     counted.await?;
+    ///     Ok(WriteBatch::new())
+    /// });
+    /// work.await
+    /// # }
+    /// ```
+    #[doc(alias = "ack")]
+    pub fn complete_in(&self, tx: &mut Transaction) -> Result<(), Error> {
+        let invalid = |why: String| Error::from(Reject::invalid(format!("job {} {why}", self.number)));
+        let Some(attempt) = &self.attempt else {
+            return Err(invalid("is a dead letter, which cannot be completed; delete its key instead".to_owned()));
+        };
+        let own = attempt.namespace;
+        let other = tx.namespace_id();
+        if own != other {
+            return Err(invalid(format!("is in {own}, but the transaction is in {other}; use the same client for both")));
+        }
+
+        attempt.is_in_transaction.store(true, Relaxed);
+        tx.also(attempt.guard().delete(attempt.key.clone()));
+        Ok(())
+    }
+}
+
+impl PartialEq for Job {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { number, order_key, body, failures, attempt: _ } = self;
+        (number, order_key, body, failures) == (&other.number, &other.order_key, &other.body, &other.failures)
+    }
+}
+
+impl Eq for Job {}
+
+impl fmt::Debug for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Job")
+            .field("number", &self.number)
+            .field("order_key", &self.order_key)
+            .field("body", &self.body)
+            .field("failures", &self.failures)
+            .finish()
+    }
+}
+
+/// What identifies one attempt at a job.
+pub(super) struct Attempt {
+    pub(super) namespace: NamespaceId,
+    /// The key that exists for as long as the worker's lease does.
+    pub(super) worker_key: Bytes,
+    /// The job's key and version.
+    pub(super) key: Bytes,
+    pub(super) version: Version,
+    /// Whether a transaction of the application may have completed the job.
+    pub(super) is_in_transaction: AtomicBool,
+}
+
+impl Attempt {
+    /// Returns the conditions of every write that ends this attempt. Only one such write can be applied.
+    pub(super) fn guard(&self) -> WriteBatch {
+        WriteBatch::new().if_exists(self.worker_key.clone()).if_version(self.key.clone(), self.version)
+    }
+}
