@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::blocks;
+use super::document::path;
 use super::shell::Shell;
 
 fn manual() -> PathBuf {
@@ -14,7 +15,7 @@ async fn the_programs_with_an_embedded_node_run() {
     let Some(mut shell) = Shell::open().await else { return };
     shell.add_hosts(3).await;
     let said = shell.line(&format!("'{}'", manual().display())).await;
-    for promised in ["1 users", "None\nSome(\"https://example.com\")", "ms old"] {
+    for promised in ["2 users", "None\nSome(\"https://example.com\")", "ms old"] {
         assert!(said.contains(promised), "`{promised}` is missing:\n{said}");
     }
 }
@@ -37,4 +38,27 @@ async fn the_service_of_the_tutorial_survives_the_loss_of_one_process() {
     shell.paste(blocks::LINKS_KILL_ONE).await;
     ready(&mut shell, 1).await;
     shell.paste(blocks::LINKS_KILL_TWO).await;
+}
+
+#[tokio::test]
+async fn the_shop_serves_orders_after_its_leader_is_killed() {
+    let Some(mut shell) = Shell::open().await else { return };
+    kontiki_launcher::programs::built("examples/shop");
+    let shop = format!("'{}'", path("scripts/shop").display());
+    let receipt = |page: u32, taken_by: &str| {
+        format!("curl --silent 127.0.0.1:783{page}/state | grep --only-matching '\"taken_by\":\"shop-{taken_by}'")
+    };
+
+    shell.line("export KONTIKI_BIN=$(command -v kontiki) KONTIKI_SHOP_DIR=$PWD/shop").await;
+    shell.line(&format!("{shop} up")).await;
+    shell.until(&receipt(1, "[123]"), &[]).await;
+
+    let newest_first = shell.line(&receipt(1, "[123]")).await;
+    let leader = newest_first.lines().next().and_then(|line| line.chars().last()?.to_digit(10)).expect("a shop's number");
+    shell.line(&format!("{shop} kill {leader}")).await;
+    shell.until(&receipt(leader % 3 + 1, &format!("[^{leader}]")), &[]).await;
+
+    shell.line(&format!("{shop} start {leader}")).await;
+    shell.until(&receipt(leader, &format!("[^{leader}]")), &[]).await;
+    shell.line(&format!("{shop} down && [ ! -e shop ]")).await;
 }
