@@ -3,6 +3,8 @@
 #[path = "../../tests/cli/page.rs"]
 mod page;
 
+use std::collections::BTreeMap;
+
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 
 use super::LowArgs;
@@ -60,27 +62,54 @@ fn row_with_variable(arg: &Arg) -> [String; 3] {
     [format!("{syntax}{variable}"), meaning, default]
 }
 
+/// The command under which each row of an option was first shown.
+type Shown = BTreeMap<[String; 3], String>;
+
+/// Describes the arguments of the command `name`. Options that an earlier command has explained alike are only named.
+fn describe_arguments(command: &Command, name: &str, shown: &mut Shown) -> String {
+    let mut own: Vec<&Arg> = arguments(command).filter(|arg| !arg.is_global_set()).collect();
+    own.sort_by_key(|arg| !arg.is_positional());
+
+    let mut rows = Vec::new();
+    let mut repeated: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for arg in own {
+        let row = row_with_variable(arg);
+        let first = shown.entry(row.clone()).or_insert_with(|| name.to_owned());
+        match arg.get_long() {
+            Some(flag) if first != name => repeated.entry(first.clone()).or_default().push(format!("`--{flag}`")),
+            _ => rows.push(row),
+        }
+    }
+
+    let mut text = page::table(HEAD, &rows);
+    for (first, flags) in repeated {
+        text.push_str(&format!("\nIt takes {} as [`{first}`](#{}) does.\n", flags.join(", "), first.replace(' ', "-")));
+    }
+    text
+}
+
 /// Appends a section for each command below `parent`, whose full name is `path`.
-fn describe_subcommands(parent: &Command, path: &str, text: &mut String) {
+fn describe_subcommands(parent: &Command, path: &str, shown: &mut Shown, text: &mut String) {
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = format!("{path} {}", command.get_name());
         let level = "#".repeat(name.split(' ').count());
         let about = page::escaped(&command.get_about().expect("every command has a help text").to_string());
         let usage = command.clone().render_usage().to_string();
         let forms: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
-        text.push_str(&format!("\n{level} {name}\n\n{about}\n\n```text\n{}\n```\n", forms.join("\n")));
+        text.push_str(&format!("\n{level} {name}\n\n{about}\n"));
+        if forms != [format!("{name} [OPTIONS]")] {
+            text.push_str(&format!("\n```text\n{}\n```\n", forms.join("\n")));
+        }
+
         if name == "kontiki server" {
             text.push_str("\n[Server settings](settings.md) lists the options.\n");
         } else {
-            let mut own: Vec<&Arg> = arguments(command).filter(|arg| !arg.is_global_set()).collect();
-            own.sort_by_key(|arg| !arg.is_positional());
-            let rows: Vec<[String; 3]> = own.into_iter().map(row_with_variable).collect();
-            text.push_str(&page::table(HEAD, &rows));
+            text.push_str(&describe_arguments(command, &name, shown));
         }
         if let Some(notes) = command.get_after_help() {
             text.push_str(&format!("\n{}\n", page::escaped(&notes.to_string())));
         }
-        describe_subcommands(command, &name, text);
+        describe_subcommands(command, &name, shown, text);
     }
 }
 
@@ -89,7 +118,7 @@ fn the_commands_page_is_current() {
     let program = program();
     let rows: Vec<[String; 3]> = arguments(&program).map(row_with_variable).collect();
     let mut text = page::table(HEAD, &rows);
-    describe_subcommands(&program, "kontiki", &mut text);
+    describe_subcommands(&program, "kontiki", &mut Shown::new(), &mut text);
     page::check("commands.md", &text);
 }
 
