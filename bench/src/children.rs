@@ -4,16 +4,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use kontiki_launcher::{Process, log_to, tail};
 use nix::sys::signal::Signal;
-use tokio::time::Instant;
 
 use crate::Failure;
 
-/// A server that takes longer than this to stop is considered hung.
-const STOPS_WITHIN: Duration = Duration::from_secs(20);
 /// How many lines of a server's output an error shows.
 const LOG_LINES: usize = 20;
 
@@ -36,7 +32,7 @@ impl Children {
     }
 
     /// Returns the process of a running node.
-    pub fn process(&self, node: u64) -> Result<&Process, Failure> {
+    fn process(&self, node: u64) -> Result<&Process, Failure> {
         self.0.get(&node).map(|(process, _)| process).ok_or_else(|| absent(node))
     }
 
@@ -52,14 +48,6 @@ impl Children {
     /// Sends a signal to one node.
     pub fn signal(&self, node: u64, signal: Signal) -> Result<(), Failure> {
         self.process(node)?.signal(signal).map_err(Failure::doing(format!("sending {signal} to node {node}")))
-    }
-
-    /// Sends SIGTERM to a node and waits for it to exit. Returns how long that took.
-    pub async fn stop(&mut self, node: u64) -> Result<Duration, Failure> {
-        let start = Instant::now();
-        self.signal(node, Signal::SIGTERM)?;
-        self.take(node)?.ended(STOPS_WITHIN).await.map_err(Failure::doing(format!("stopping node {node} with SIGTERM")))?;
-        Ok(start.elapsed())
     }
 
     /// Returns an error if a child has exited unexpectedly.

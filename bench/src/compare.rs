@@ -4,8 +4,8 @@
 //!   round 1   Kontiki: start, write the keys, run the matrix, stop    │ etcd: the same │ Kontiki embedded: the same
 //!   round 2   Kontiki ...                                             │ etcd           │ ...
 //!     matrix, cell   the configurations to measure    store           a running cluster of either system
-//!     kill, idle     failover time and idle cost      report, page    the results and the targets
-//!     counters       fsyncs and messages              summary         the chart of the manual
+//!     kill, idle     failover time and idle cost      report, targets the results and their targets
+//!     counters       fsyncs and messages
 //! ```
 //!
 //! Only one system runs at a time, and each round begins with empty disks. Ratios compare the two systems within one round,
@@ -17,10 +17,8 @@ mod counters;
 mod idle;
 mod kill;
 mod matrix;
-mod page;
 mod report;
 mod store;
-mod summary;
 mod targets;
 
 use std::collections::BTreeMap;
@@ -31,7 +29,7 @@ use tokio::time::{Instant, timeout};
 
 pub use cell::{Cell, Measurement, Row, Way};
 pub use idle::Idle;
-pub use matrix::{CONNECTIONS, Choices, of_manual, of_slow_disk, of_targets, once, sustained};
+pub use matrix::{CONNECTIONS, Choices, of_manual, of_slow_disk, of_targets, once, quick, sustained};
 pub use report::{After, Report, Wait};
 
 use crate::disk::Device;
@@ -61,7 +59,7 @@ pub struct Plan {
     pub baseline: Option<PathBuf>,
     /// The ZooKeeper to compare with, if any.
     pub zookeeper: Option<ZooKeeper>,
-    /// The path of the reports, which are written with the extensions `json`, `html` and `svg`.
+    /// The path of the report in JSON.
     pub out: PathBuf,
     /// The directory in which the run creates a temporary subdirectory for its data. Only that subdirectory is removed at the
     /// end.
@@ -72,7 +70,7 @@ pub struct Plan {
     pub once: Vec<Cell>,
     /// The number of rounds.
     pub rounds: u32,
-    /// The number of leaders killed per round and system.
+    /// The number of leaders killed per round and system. Kontiki's leader is also paused as often.
     pub kills: u32,
     /// For each idle cluster to measure, its number of user partitions. Each cluster is measured once.
     pub idle: Vec<u32>,
@@ -133,7 +131,7 @@ fn blocks(cells: impl Iterator<Item = Cell>) -> Vec<Block> {
     blocks
 }
 
-/// Runs the comparison. A failure is reported, and the run continues. The reports are written after each cluster, so an
+/// Runs the comparison. A failure is reported, and the run continues. The report is written after each cluster, so an
 /// interrupted run keeps its results.
 pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report, Failure> {
     let started = Instant::now();
@@ -178,9 +176,7 @@ struct Run<'a> {
 impl Run<'_> {
     fn save(&mut self) -> Result<(), Failure> {
         self.report.finish(self.started.elapsed());
-        self.report.write_json(&self.plan.out.with_extension("json"))?;
-        self.report.write_page(&self.plan.out.with_extension("html"))?;
-        self.report.write_summary(&self.plan.out.with_extension("svg"))
+        self.report.write_json(&self.plan.out)
     }
 
     /// Measures all configurations of one cluster.
@@ -261,6 +257,15 @@ impl Run<'_> {
             let ms = store.kill_leader().await?;
             (self.progress)(&format!("{}: no writes for {ms:.0} ms after SIGKILL of a leader", cell.answered_by()));
             self.report.waits.push(Wait { way: cell.way, partitions: cell.partitions, after: After::Kill, ms });
+        }
+
+        if cell.way.home() == Home::Etcd || cell.partitions > 1 {
+            return Ok(());
+        }
+        for _ in 0..self.plan.kills {
+            let ms = store.pause_leader().await?;
+            (self.progress)(&format!("{}: a put waited {ms:.0} ms after SIGSTOP of a leader", cell.answered_by()));
+            self.report.waits.push(Wait { way: cell.way, partitions: cell.partitions, after: After::Silence, ms });
         }
         Ok(())
     }

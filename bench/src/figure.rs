@@ -13,8 +13,6 @@ pub enum Limit {
     AtLeast(f64),
     /// A maximum that was measured in the same run.
     AtMostMeasured(f64),
-    /// A reference value from the same run, which is not a limit.
-    Beside(f64),
     /// No limit. The result is reported only to help explain another one.
     None,
 }
@@ -42,7 +40,7 @@ impl Figure {
         match self.limit {
             Limit::AtMost(most) | Limit::AtMostMeasured(most) => Some(self.value <= most),
             Limit::AtLeast(least) => Some(self.value >= least),
-            Limit::Beside(_) | Limit::None => None,
+            Limit::None => None,
         }
     }
 
@@ -57,7 +55,6 @@ impl Figure {
             Limit::AtMost(most) => format!("at most {}", self.with_unit(most)),
             Limit::AtLeast(least) => format!("at least {}", self.with_unit(least)),
             Limit::AtMostMeasured(most) => format!("at most {} (measured)", self.with_unit(most)),
-            Limit::Beside(other) => format!("beside {} ({:.2} of it)", self.with_unit(other), self.value / other),
             Limit::None => "-".to_owned(),
         }
     }
@@ -92,11 +89,11 @@ impl Figure {
 pub fn table(figures: &[Figure]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::ASCII_MARKDOWN);
-    table.set_header(["experiment", "what", "figure", "limit", "met"]);
+    table.set_header(["experiment", "what", "figure", "limit", "met", "details"]);
     for figure in figures {
         let shown = figure.shown();
         let limit = figure.limit_shown();
-        table.add_row([figure.experiment, &figure.name, &shown, &limit, figure.verdict()]);
+        table.add_row([figure.experiment, &figure.name, &shown, &limit, figure.verdict(), &figure.note]);
     }
     if let Some(column) = table.column_mut(2) {
         column.set_cell_alignment(CellAlignment::Right);
@@ -145,7 +142,6 @@ mod tests {
         assert_eq!(figure(0.79, Limit::AtLeast(0.8)).is_met(), Some(false));
         assert_eq!(figure(1.0, Limit::None).is_met(), None);
         assert_eq!(figure(12.34, Limit::AtMost(100.0)).line(), "stop = 12.3 ms [at most 100 ms: met]");
-        assert_eq!(figure(50.0, Limit::Beside(200.0)).limit_shown(), "beside 200 ms (0.25 of it)");
     }
 
     #[test]

@@ -1,22 +1,19 @@
 //! Measures Kontiki from outside, with real server processes, sockets and disks, and only through the public API.
 //!
 //! ```text
-//!   compare   Kontiki against etcd, ZooKeeper or another build, alternately; with targets
-//!   quick     puts and gets in two minutes, and leader failover (stall)
-//!   nodes     the cost of nodes that are wiped, join, leave, stop and start
-//!   size      millions of keys against etcd, gigabytes under a memory budget, catch-up of a large partition
-//!   splits    stalls during a split, an import into an unsplit cluster, a skewed load
-//!   watch     watchers, leases and locks against etcd
-//!   neighbour a quiet namespace next to a noisy one
-//!   hosts     an embedded node's own threads against a shared runtime
+//!   compare      three servers against etcd, ZooKeeper or another build, alternately; with targets
 //!   in_process   one embedded node against RocksDB, SQLite, redb and fjall
-//!   token     the cost of a token on etcd's API
+//!   size         millions of keys against etcd, and gigabytes under a memory budget
+//!   txn          transactions against etcd
+//!   ledger       pgbench's transfer on three embedded nodes, against PostgreSQL
+//!   watch        watchers, leases and locks against etcd
 //!     │
 //!     ├── load                           callers in closed and open loops: latency, throughput
 //!     │     operation, keys, workload    their calls, keys and values
 //!     │     connection                   the called system: client library, plain gRPC, etcd
 //!     ├── processes, embedded, etcd      clusters of three on loopback, with data in the run's directory (children)
 //!     ├── zookeeper                      the same for ZooKeeper, with a client for its puts
+//!     ├── postgres                       a primary and two standbys, called by pgbench
 //!     ├── floor                          the minimum cost of a replicated put on this machine
 //!     ├── usage, disk, machine           /proc/PID of every server; the time of an fdatasync on the data's disk
 //!     ├── slow_sync                      a slower disk, for all systems alike
@@ -42,24 +39,17 @@ pub mod etcd;
 pub mod failure;
 pub mod figure;
 pub mod floor;
-pub mod hosts;
 pub mod in_process;
 pub mod keys;
 pub mod leaders;
+pub mod ledger;
 pub mod load;
 pub mod machine;
-pub mod neighbour;
-pub mod nodes;
 pub mod operation;
+pub mod postgres;
 pub mod processes;
-pub mod quick;
-pub mod report;
 pub mod size;
 pub mod slow_sync;
-pub mod splits;
-pub mod stall;
-pub mod tls;
-pub mod token;
 pub mod txn;
 pub mod usage;
 pub mod watch;

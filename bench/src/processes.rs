@@ -49,11 +49,6 @@ impl Members {
         (numbered(low), numbered(high))
     }
 
-    /// Returns the first `count` members.
-    pub fn first(&self, count: usize) -> Self {
-        Self(self.0.iter().take(count).cloned().collect())
-    }
-
     /// Creates `count` members on loopback.
     pub fn on_loopback(count: u64) -> Result<Self, Failure> {
         let members = (1..=count).map(|id| try_free_port().map(|port| (id, format!("127.0.0.1:{port}"))));
@@ -142,14 +137,6 @@ impl Servers {
         self.children.spawn(node, &mut command(settings, node, addr, &place), settings.log_path(node))
     }
 
-    /// Starts a node that is not an initial member and joins through the address `join`. The number `node` identifies the process
-    /// within this harness, and need not be the node id that the cluster assigns.
-    pub fn join_node(&mut self, node: u64, addr: &str, join: &str) -> Result<(), Failure> {
-        let settings = &self.settings;
-        let place = ["--join".to_owned(), join.to_owned()];
-        self.children.spawn(node, &mut command(settings, node, addr, &place), settings.log_path(node))
-    }
-
     /// Returns the cluster's settings.
     pub fn settings(&self) -> &ClusterSettings {
         &self.settings
@@ -165,28 +152,18 @@ impl Servers {
         self.children.pids()
     }
 
-    /// Returns the process id of a running node.
-    pub fn pid(&self, node: u64) -> Result<u32, Failure> {
-        Ok(self.children.process(node)?.child.id())
-    }
-
     /// Kills a node with SIGKILL and waits for it to exit.
     pub fn kill(&mut self, node: u64) -> Result<(), Failure> {
         self.children.kill(node)
     }
 
-    /// Sends SIGTERM to a node and waits for it to exit. Returns how long that took.
-    pub async fn stop_node(&mut self, node: u64) -> Result<Duration, Failure> {
-        self.children.stop(node).await
-    }
-
-    /// Pauses a node with SIGSTOP until [`go_on`](Self::go_on).
-    pub fn hold(&self, node: u64) -> Result<(), Failure> {
+    /// Pauses a node with SIGSTOP until [`resume`](Self::resume).
+    pub fn pause(&self, node: u64) -> Result<(), Failure> {
         self.children.signal(node, Signal::SIGSTOP)
     }
 
     /// Resumes a node with SIGCONT. This has no effect on a node that is not paused.
-    pub fn go_on(&self, node: u64) -> Result<(), Failure> {
+    pub fn resume(&self, node: u64) -> Result<(), Failure> {
         self.children.signal(node, Signal::SIGCONT)
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki::{Bytes, Client, ClientOptions, ErrorKind, ReadLevel, ScanOptions, WriteBatch};
+use kontiki::{Bytes, Client, ClientOptions, ErrorKind, ScanOptions, WriteBatch};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
@@ -144,9 +144,8 @@ impl Bank {
         check_total(balances.iter().sum())
     }
 
-    /// Runs one turn of transfers. With `scans`, the total balance is checked during the transfers, and the store must
-    /// hold no keys other than the accounts.
-    async fn transfers(&self, round: u64, accounts: u64, scans: bool) -> Outcome<Transfers> {
+    /// Runs one turn of transfers, and checks the total balance meanwhile. The store must hold no keys other than the accounts.
+    async fn transfers(&self, round: u64, accounts: u64) -> Outcome<Transfers> {
         let until = Instant::now() + WINDOW;
         let caller = |number: u64| {
             let mut bank = self.clone();
@@ -169,7 +168,7 @@ impl Bank {
             })
         };
         let callers: Vec<_> = (0..CALLERS).map(caller).collect();
-        while scans && Instant::now() < until {
+        while Instant::now() < until {
             tokio::join!(self.check_sum(), sleep(SCAN_EVERY)).0?;
         }
 
@@ -195,42 +194,6 @@ async fn etcd_bank(etcd: &Etcd, directory: &Path) -> Outcome<(EtcdServers, Bank)
     let bank = Bank::Etcd(KvClient::new(channel(&nodes.members().addrs()[leader as usize - 1]).await?));
     bank.fill().await?;
     Ok((nodes, bank))
-}
-
-/// Measures bank transfers in a store that also holds other keys, alternating with an etcd that holds only the accounts. Returns
-/// the transfers per second, and their ratio to etcd's. At the end, the total balance is checked and the accounts are deleted.
-pub(crate) async fn among_other_keys(
-    client: &Client,
-    etcd: Option<&Etcd>,
-    directory: &Path,
-    rounds: u64,
-) -> Outcome<(f64, Option<f64>)> {
-    let ours = Bank::Kontiki(client.clone());
-    let mut theirs = None;
-    ours.fill().await?;
-    if let Some(etcd) = etcd {
-        theirs = Some(etcd_bank(etcd, directory).await?);
-    }
-
-    let mut rates = Vec::new();
-    let mut ratios = Vec::new();
-    for round in 0..rounds {
-        let rate = ours.transfers(round, ACCOUNTS, false).await?.per_second();
-        rates.push(rate);
-        if let Some((_, theirs)) = &theirs {
-            ratios.push(rate / theirs.transfers(round, ACCOUNTS, false).await?.per_second());
-        }
-    }
-
-    let mut sum = 0;
-    for keys in (0..ACCOUNTS).map(account_key).collect::<Vec<_>>().chunks(1000) {
-        let rows = client.batch_get(keys.to_vec(), ReadLevel::Linearizable).await?;
-        sum += rows.iter().flatten().map(|row| balance(&row.value)).sum::<i64>();
-        client.write(keys.iter().cloned().fold(WriteBatch::new(), WriteBatch::delete)).await?;
-    }
-
-    check_total(sum)?;
-    Ok((Spread::of(&rates).median, theirs.map(|_| Spread::of(&ratios).median)))
 }
 
 /// Returns the median latency, in microseconds, of writes that put one key for each byte in `firsts`. Each key begins with its
@@ -284,8 +247,8 @@ async fn compare_transfers(plan: &Plan, ours: &Bank, theirs: &Bank, their_name: 
     let mut pairs = Vec::new();
     let mut starved = [0, 0];
     for round in 0..plan.rounds {
-        let our_turn = ours.transfers(round, accounts, true).await?;
-        let their_turn = theirs.transfers(round, accounts, true).await.map_err(Failure::doing(their_name))?;
+        let our_turn = ours.transfers(round, accounts).await?;
+        let their_turn = theirs.transfers(round, accounts).await.map_err(Failure::doing(their_name))?;
         pairs.push((our_turn.per_second(), their_turn.per_second()));
         starved[0] += our_turn.starved;
         starved[1] += their_turn.starved;
@@ -320,7 +283,7 @@ async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
 
     ours.fill().await?;
     let Some(etcd) = &plan.etcd else {
-        let turn = ours.transfers(0, plan.accounts, true).await?;
+        let turn = ours.transfers(0, plan.accounts).await?;
         say(&format!("{:.0} transfers per second, and {} timeouts; {HOW_TO_INSTALL}", turn.per_second(), turn.starved));
         return Ok(());
     };

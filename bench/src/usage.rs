@@ -69,11 +69,6 @@ pub fn peak_resident_bytes(pid: u32) -> Result<u64, Failure> {
     Ok(1024 * read(pid, "status", |text| number_after(text, "VmHWM:"))?)
 }
 
-/// Returns a process's resident memory, excluding mapped files, which the kernel can reclaim.
-pub fn anonymous_bytes(pid: u32) -> Result<u64, Failure> {
-    Ok(1024 * read(pid, "status", |text| number_after(text, "RssAnon:"))?)
-}
-
 fn read<T>(pid: u32, file: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<T, Failure> {
     let path = format!("/proc/{pid}/{file}");
     let text = std::fs::read_to_string(&path).map_err(Failure::doing(format!("reading {path}")))?;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   events, leases   the parts of the benchmark: the same code measures both systems
-//!   front            the parts in which the same etcd client calls both
+//!   front            the part in which the same etcd client calls both
 //!   audience         watchers, and the events that they have received
 //!   writers          callers that put, as fast as they can or at a fixed rate
 //!   store            a cluster of either system, and connections (links) to it
@@ -37,10 +37,10 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 /// What to measure.
 #[derive(Clone, Debug, Args)]
 pub struct Plan {
-    /// Run only these experiments [default: all but etcd-list and etcd-keys]
+    /// Run only these experiments [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     pub part: Vec<Part>,
-    /// How many times each system is measured; memory and leases are measured only once
+    /// How many times each system is measured; leases are measured only once
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
     /// How long each configuration is measured, after a warm-up of a quarter of this time
@@ -52,24 +52,12 @@ pub struct Plan {
     /// lag: puts a second
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: u32,
-    /// memory: megabytes that are written
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=5000))]
-    pub megabytes: u64,
-    /// memory: writing ends after so many seconds at the latest
-    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    pub write_within: u64,
     /// leases: how many
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=60_000))]
     pub leases: u32,
     /// leases: their TTL
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=600))]
     pub ttl: u32,
-    /// etcd-list: the number of keys
-    #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
-    pub listed: u64,
-    /// etcd-keys: the number of keys
-    #[arg(long, default_value_t = 3_000_000, value_parser = clap::value_parser!(u64).range(1..=30_000_000))]
-    pub keys: u64,
 }
 
 impl Plan {
@@ -77,10 +65,8 @@ impl Plan {
         Duration::from_millis(self.window)
     }
 
-    /// Returns whether to run an experiment. The experiments that first write many keys take minutes, so they run only on
-    /// request.
     fn includes(&self, part: Part) -> bool {
-        if self.part.is_empty() { !matches!(part, Part::EtcdList | Part::EtcdKeys) } else { self.part.contains(&part) }
+        self.part.is_empty() || self.part.contains(&part)
     }
 }
 
@@ -97,14 +83,8 @@ pub enum Part {
     Lock,
     /// Letting many leases expire at once, and keeping as many alive
     Leases,
-    /// The servers' memory while a tenth of the watchers read nothing
-    Memory,
     /// Kontiki's etcd-compatible API: puts, range reads and event delay, measured with the same client as etcd
     Etcd,
-    /// The same API and client: listing many keys in pages, as Kubernetes does
-    EtcdList,
-    /// The same API and client: puts among millions of keys, and the servers' memory
-    EtcdKeys,
 }
 
 impl Part {
@@ -115,19 +95,7 @@ impl Part {
             Self::Silence => "silence",
             Self::Lock => "lock",
             Self::Leases => "leases",
-            Self::Memory => "memory",
             Self::Etcd => "etcd",
-            Self::EtcdList => "etcd-list",
-            Self::EtcdKeys => "etcd-keys",
-        }
-    }
-
-    /// Returns the flags for Kontiki's servers if this experiment calls the etcd-compatible API, and otherwise `None`.
-    fn front_flags(self) -> Option<&'static [&'static str]> {
-        match self {
-            Self::Etcd | Self::EtcdList => Some(&[]),
-            Self::EtcdKeys => Some(&["--memory", "512MiB"]),
-            _ => None,
         }
     }
 }
@@ -171,7 +139,7 @@ impl Run<'_> {
     }
 
     async fn part(&self, part: Part) -> Result<Vec<Figure>, Failure> {
-        let rounds = if matches!(part, Part::Leases | Part::Memory) { 1 } else { self.plan.rounds };
+        let rounds = if part == Part::Leases { 1 } else { self.plan.rounds };
         let mut ours = Vec::new();
         let mut theirs = Vec::new();
         for _ in 0..rounds {
@@ -185,28 +153,20 @@ impl Run<'_> {
 
     async fn turn(&self, part: Part, etcd: Option<&Etcd>) -> Result<Vec<Sample>, Failure> {
         let plan = self.plan;
-        let start = async || Store::start(&self.server, etcd, &self.directory, part.front_flags()).await;
         let measured = async {
-            let store = &mut start().await?;
+            let store = &mut Store::start(&self.server, etcd, &self.directory, part == Part::Etcd).await?;
             match part {
                 Part::Events => events::throughput(plan, store).await,
                 Part::Lag => events::lag(plan, store).await,
                 Part::Silence => events::silence(store).await,
                 Part::Lock => leases::lock(plan, store).await,
                 Part::Leases => leases::many(plan, store).await,
-                Part::Memory => events::memory(plan, store, true).await,
                 Part::Etcd => front::measure(plan, store).await,
-                Part::EtcdList => front::list(plan, store).await,
-                Part::EtcdKeys => front::many_keys(plan, store).await,
             }
         };
 
         let what = format!("{}, {}", part.name(), if etcd.is_some() { "etcd" } else { "Kontiki" });
-        let mut samples = measured.await.map_err(Failure::doing(&what))?;
-        if part == Part::Memory && etcd.is_none() {
-            let unwatched = async { events::memory(plan, &mut start().await?, false).await };
-            samples.extend(unwatched.await.map_err(Failure::doing(&what))?);
-        }
+        let samples = measured.await.map_err(Failure::doing(&what))?;
         samples.iter().for_each(|sample| (self.say)(&format!("  {what}: {sample}")));
         Ok(samples)
     }

@@ -100,7 +100,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-workload",
         ],
     ),
-    ("kontiki-bench", &["kontiki", "kontiki-client", "kontiki-console", "kontiki-launcher", "kontiki-recipes", "kontiki-tls"]),
+    ("kontiki-bench", &["kontiki", "kontiki-client", "kontiki-launcher", "kontiki-recipes"]),
     ("kontiki-micro", &["kontiki-bench", "kontiki-client", "kontiki-storage", "kontiki-testing", "kontiki-types"]),
 ];
 

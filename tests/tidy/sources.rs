@@ -23,8 +23,8 @@ const HOMES: &[(&str, &str, usize)] = &[
     ("turmoil", "crates/kontiki-testing/src/", usize::MAX),
 ];
 
-/// The benchmarks that compare an embedded node with RocksDB, and so call it directly.
-const COMPARE_WITH_ROCKSDB: [&str; 2] = ["bench/src/in_process/peers/rocks.rs", "bench/src/size/embedded.rs"];
+/// The benchmark that compares an embedded node with RocksDB, and so calls it directly.
+const COMPARE_WITH_ROCKSDB: [&str; 1] = ["bench/src/in_process/peers/rocks.rs"];
 
 /// The paths that may suppress the lints against direct use of clocks, randomness, threads, files and sockets. These paths hold
 /// Kontiki's own wrappers for those facilities, and programs outside the library.

@@ -136,6 +136,12 @@ pub fn of_manual() -> Vec<Cell> {
     .concat()
 }
 
+/// Returns the configurations of a first look, which needs no other store.
+pub fn quick() -> Vec<Cell> {
+    let ways = [Way::Grpc, Way::Client, Way::Embedded];
+    [of(&ways, Operation::Put, &[1, 64], &[1]), of(&ways, Operation::Get, &[1, 64], &[1])].concat()
+}
+
 /// Returns the configurations that the performance targets need. They are measured in every round.
 pub fn of_targets() -> Vec<Cell> {
     [

@@ -16,10 +16,10 @@ use crate::figure::{self, Figure, Spread};
 use crate::machine::Machine;
 
 /// A heading, and the function that extracts its figure from a measurement.
-pub(super) type Column = (&'static str, fn(&Measurement) -> Option<f64>);
+type Column = (&'static str, fn(&Measurement) -> Option<f64>);
 
-/// The columns that follow the throughput, in the text and on the page.
-pub(super) const COLUMNS: [Column; 13] = [
+/// The columns that follow the throughput.
+const COLUMNS: [Column; 13] = [
     ("p50 us", |round| Some(round.p50_us)),
     ("p99 us", |round| Some(round.p99_us)),
     ("p99.9 us", |round| Some(round.p999_us)),
@@ -56,6 +56,8 @@ pub enum After {
     Start,
     /// The leader got SIGKILL.
     Kill,
+    /// The leader got SIGSTOP, so its connections stayed open but silent.
+    Silence,
 }
 
 /// The results of a comparison.
@@ -179,7 +181,7 @@ impl Report {
     }
 
     /// Describes the measurement method, one sentence per aspect.
-    pub(super) fn method(&self) -> Vec<String> {
+    fn method(&self) -> Vec<String> {
         let etcd = self.etcd.as_ref().map_or_else(
             || crate::etcd::HOW_TO_INSTALL.to_owned(),
             |version| format!("etcd {version}: three nodes with its defaults, which sync its log before a write is acknowledged"),
@@ -266,16 +268,12 @@ impl Report {
 
     /// Writes the report to a JSON file.
     pub fn write_json(&self, path: &Path) -> Result<(), Failure> {
-        write(path, self.json()? + "\n")
+        std::fs::write(path, self.json()? + "\n").map_err(Failure::doing(format!("writing {}", path.display())))
     }
 }
 
-pub(super) fn write(path: &Path, text: String) -> Result<(), Failure> {
-    std::fs::write(path, text).map_err(Failure::doing(format!("writing {}", path.display())))
-}
-
 /// Formats a number with at least three digits, or returns an empty string for `None`.
-pub(super) fn number(value: Option<f64>) -> String {
+fn number(value: Option<f64>) -> String {
     match value {
         None => String::new(),
         Some(value) if value < 10.0 => format!("{value:.2}"),
@@ -285,11 +283,11 @@ pub(super) fn number(value: Option<f64>) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::super::cell::tests::row;
     use super::*;
 
-    pub(crate) fn report() -> Report {
+    fn report() -> Report {
         let mut report = Report::empty(Machine::bad());
         report.rows = vec![row(Way::Grpc, &[150.0, 100.0, 120.0]), row(Way::Etcd, &[50.0, 60.0, 50.0])];
         report.rows.push(row(Way::Floor, &[300.0, 200.0, 240.0]));

@@ -1,7 +1,5 @@
 //! The performance targets. Most are ratios to etcd or to the floor in the same run, because absolute figures depend on the
 //! machine. When a target is met, raise it here.
-//!
-//! `bench nodes` measures the targets for leader transfers and for restarts with much data.
 
 use std::time::Duration;
 
@@ -199,13 +197,15 @@ fn steady(report: &Report) -> Vec<Figure> {
 
 fn waits(report: &Report) -> Vec<Figure> {
     let asked = [
-        (After::Start, 1, "three nodes on empty disks, to the first put", COLD_START_MS_MAX, false),
-        (After::Kill, 1, "SIGKILL of the leader, to the first put", KILL_MS_MAX, false),
-        (After::Kill, 1, "the same, worst", KILL_WORST_MS_MAX, true),
-        (After::Kill, 8, "SIGKILL of a leader, to a put in each of 8 partitions", KILL_MS_MAX, false),
-        (After::Kill, 8, "the same, worst", KILL_WORST_MS_MAX, true),
+        (After::Start, 1, "three nodes on empty disks, to the first put", Limit::AtMost(COLD_START_MS_MAX), false),
+        (After::Kill, 1, "SIGKILL of the leader, to the first put", Limit::AtMost(KILL_MS_MAX), false),
+        (After::Kill, 1, "the same, worst", Limit::AtMost(KILL_WORST_MS_MAX), true),
+        (After::Kill, 8, "SIGKILL of a leader, to a put in each of 8 partitions", Limit::AtMost(KILL_MS_MAX), false),
+        (After::Kill, 8, "the same, worst", Limit::AtMost(KILL_WORST_MS_MAX), true),
+        (After::Silence, 1, "SIGSTOP of the leader, a put of the client library", Limit::None, false),
+        (After::Silence, 1, "the same, worst", Limit::None, true),
     ];
-    let figure = |(after, partitions, name, most, is_worst): (After, u32, &str, f64, bool)| {
+    let figure = |(after, partitions, name, limit, is_worst): (After, u32, &str, Limit, bool)| {
         let value = |spread: Spread| if is_worst { spread.most } else { spread.median };
         let other = |way: Way| Some(format!("{}: {:.0} ms", way.name(), value(report.waited_ms(way, partitions, after)?)));
         Some(Figure {
@@ -213,7 +213,7 @@ fn waits(report: &Report) -> Vec<Figure> {
             name: name.to_owned(),
             value: value(report.waited_ms(Way::Grpc, partitions, after)?),
             unit: "ms",
-            limit: Limit::AtMost(most),
+            limit,
             note: [Way::Etcd, Way::Baseline].into_iter().filter_map(other).collect::<Vec<_>>().join("; "),
         })
     };

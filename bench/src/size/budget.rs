@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::fill::fill;
-use super::{Cluster, LARGE_VALUE_BYTES, Run};
+use super::{Cluster, Run};
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit};
 use crate::keys::Keyspace;
@@ -16,12 +16,11 @@ const BUDGET_MIB: u64 = 256;
 const LARGE_PUTS: usize = 1600;
 const LARGE_PUT_BYTES: usize = 512 * 1024;
 
-/// Runs the experiment, and leaves its filled cluster in `kept` for a later experiment to reuse.
-pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result<Vec<Figure>, Failure> {
+pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     let cluster = run.start(&["--memory", &format!("{BUDGET_MIB}MiB"), "--retention", "1m"]).await?;
     let keyspace = run.large_rows();
     let library = cluster.library();
-    let filled = fill(run, &library[0], &keyspace, 0).await?;
+    let filled = fill(run, &library[0], &keyspace).await?;
     let mut figures = vec![
         run.figure("budget", "import", filled.megabytes_per_second, "MB/s", Limit::None),
         run.figure("budget", "failed calls of the import", filled.failed_calls as f64, "calls", Limit::AtMost(0.0)),
@@ -44,9 +43,6 @@ pub(super) async fn measure(run: &Run<'_>, kept: &mut Option<Cluster>) -> Result
     let tally = Load { callers: LARGE_PUTS, ..run.turn(&plain, &few_keys, Operation::Put, 2) }.run().await?;
     figures.push(run.figure("budget", "large puts", tally.per_second(), "per second", Limit::None));
     figures.push(peak_memory(run, &cluster, "large puts")?);
-    // Rewrite the rows that the large puts have overwritten, because later experiments read them.
-    fill(run, &library[0], &Keyspace::new(few_keys.loaded(), LARGE_VALUE_BYTES), 0).await?;
-    *kept = Some(cluster);
     Ok(figures)
 }
 

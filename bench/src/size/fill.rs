@@ -26,14 +26,14 @@ pub(super) struct Filled {
     pub(super) failed_calls: u64,
 }
 
-/// Writes the keys of `keyspace`, starting with the key at index `from`.
-pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keyspace, from: u64) -> Result<Filled, Failure> {
+/// Writes the keys of `keyspace`.
+pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keyspace) -> Result<Filled, Failure> {
     let count = keyspace.loaded();
     let value_bytes = keyspace.value_bytes();
     let pool = Source::pool(run.plan.seed);
     let (batch_rows, loaders) = if value_bytes <= SMALL_VALUE_BYTES { SMALL_BATCHES } else { LARGE_BATCHES };
     let start = Instant::now();
-    let next = Cell::new(from);
+    let next = Cell::new(0);
 
     let failed_calls = Cell::new(0);
     let said = Cell::new(start);
@@ -64,6 +64,6 @@ pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keys
     };
     try_join_all((0..loaders).map(&load)).await?;
 
-    let megabytes = (count - from) as f64 * (workload::KEY_BYTES + value_bytes) as f64 / 1e6;
+    let megabytes = count as f64 * (workload::KEY_BYTES + value_bytes) as f64 / 1e6;
     Ok(Filled { megabytes_per_second: megabytes / start.elapsed().as_secs_f64(), failed_calls: failed_calls.get() })
 }

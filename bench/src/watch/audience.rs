@@ -19,7 +19,7 @@ use crate::connection::etcd_v3::watch_request::RequestUnion;
 use crate::connection::etcd_v3::{WatchCreateRequest, WatchRequest};
 
 /// A watch stream that yields the timestamps of each message's events.
-pub(super) type Feed = BoxStream<'static, Outcome<Vec<u64>>>;
+type Feed = BoxStream<'static, Outcome<Vec<u64>>>;
 
 /// Returns an exclusive end key for an ASCII prefix.
 pub(super) fn end_of(prefix: &str) -> Bytes {
@@ -27,7 +27,7 @@ pub(super) fn end_of(prefix: &str) -> Bytes {
 }
 
 /// Starts a watch of each prefix, and returns once the servers have registered all of them.
-pub(super) async fn feeds(link: &Link, prefixes: Vec<String>) -> Outcome<Vec<Feed>> {
+async fn feeds(link: &Link, prefixes: Vec<String>) -> Outcome<Vec<Feed>> {
     match link {
         Link::Kontiki(client) => {
             let begin = async |prefix: String| {

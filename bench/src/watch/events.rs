@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::audience::{Audience, Heard, feeds};
+use super::audience::{Audience, Heard};
 use super::score::{Sample, Target};
 use super::store::{At, Store};
 use super::writers::{Rows, Writers, stamp};
 use super::{Outcome, Plan};
 use crate::figure::Limit::{self, AtLeast, AtMost};
-use crate::usage::{Usage, anonymous_bytes};
+use crate::usage::Usage;
 use crate::workload::VALUE_BYTES;
 
 /// The number of watchers that share one client or channel.
@@ -23,10 +23,6 @@ const FANNED_RATE: u32 = 20;
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// The time limit for watchers to receive an event.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
-/// The value size while memory is measured. Writing enough data in small values would take minutes.
-const LARGE_BYTES: usize = 16 * 1024;
-/// Writing stops when the three nodes together use this much memory, before the kernel kills one.
-const MEMORY_BYTES_MAX: u64 = 4_000_000_000;
 
 /// The results of one benchmark configuration.
 struct Cell {
@@ -166,44 +162,4 @@ async fn silence_until_news(audience: &mut Audience) -> Outcome<u64> {
         heard.add(&audience.take()?)?;
     }
     Ok(heard.silence)
-}
-
-/// Measures memory use. A tenth of the watchers watch all keys and never read. The others divide the keys among themselves
-/// and read.
-pub(super) async fn memory(plan: &Plan, store: &mut Store, is_watched: bool) -> Outcome<Vec<Sample>> {
-    let pids = store.pids();
-    let look = || pids.iter().map(|pid| anonymous_bytes(*pid)).collect::<Result<Vec<_>, _>>();
-    let idle = look()?;
-    let deaf = plan.connections.div_ceil(10);
-    let rows = Rows { letter: 'a', shares: u64::from(plan.connections - deaf) * SHARING, value_bytes: LARGE_BYTES };
-    let links = store.links(if is_watched { plan.connections as usize } else { 0 }, At::All).await?;
-    let (deaf, reading) = links.split_at_checked(deaf as usize).unwrap_or_default();
-    let _unread =
-        futures::future::try_join_all(deaf.iter().map(|link| feeds(link, vec![rows.letter.into(); SHARING as usize]))).await?;
-
-    let mut audience = Audience::gather(reading, SHARING, |number| rows.share(number), false).await?;
-    let mut writers = Writers::start(&store.for_callers().await?, rows, None);
-    let until = Instant::now() + Duration::from_secs(plan.write_within);
-    let mut most = 0;
-    let mut growth = 0;
-    let mut written = 0;
-    while written < plan.megabytes * 1_000_000 && Instant::now() < until && most < MEMORY_BYTES_MAX {
-        sleep(LOOK_EVERY * 5).await;
-        written = writers.done()? * LARGE_BYTES as u64;
-        let now = look()?;
-        most = most.max(now.iter().sum());
-        growth = now.iter().zip(&idle).fold(growth, |growth, (now, idle)| growth.max(now.saturating_sub(*idle)));
-    }
-
-    audience.take()?;
-    let sample = |name: &str, bytes: u64, target| Sample::new(name, bytes as f64 / 1e6, "MB", target);
-    if !is_watched {
-        return Ok(vec![sample("growth of a node without watchers", growth, Target::Own(Limit::None))]);
-    }
-
-    Ok(vec![
-        sample("written", written, Target::Own(Limit::None)),
-        sample("peak of three nodes", most, Target::TimesEtcd(AtMost(0.2))),
-        sample("growth of a node", growth, Target::Own(AtMost(150.0))),
-    ])
 }

@@ -14,7 +14,7 @@ pub(super) enum Target {
     Own(Limit),
 }
 
-/// One measurement in one round. Both systems produce the same samples in the same order, and Kontiki may add more.
+/// One measurement in one round. Both systems produce the same samples in the same order.
 #[derive(Clone, Debug)]
 pub(super) struct Sample {
     name: String,

@@ -55,14 +55,8 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Starts etcd if it is given, and otherwise Kontiki. With `front_flags`, Kontiki's servers get those flags, and clients
-    /// connect to their etcd-compatible API.
-    pub(super) async fn start(
-        server: &Path,
-        etcd: Option<&Etcd>,
-        directory: &Path,
-        front_flags: Option<&[&str]>,
-    ) -> Outcome<Self> {
+    /// Starts etcd if it is given, and otherwise Kontiki. With `use_front`, clients connect to Kontiki's etcd-compatible API.
+    pub(super) async fn start(server: &Path, etcd: Option<&Etcd>, directory: &Path, use_front: bool) -> Outcome<Self> {
         let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(directory)?;
         if let Some(etcd) = etcd {
             let mut nodes = etcd.start(directory.path())?;
@@ -83,15 +77,15 @@ impl Store {
 
         let mut servers = Servers::start(settings, &[])?;
         for (node, front) in fronts.all() {
-            if let Some(flags) = front_flags {
-                servers.set_flags(&[&["--etcd", front.as_str()][..], flags].concat());
+            if use_front {
+                servers.set_flags(&["--etcd", front.as_str()]);
             }
             servers.start_node(*node)?;
         }
 
         let client = connect(&mut servers).await?;
         processes::wait_until_served(&mut servers, &client, 3).await?;
-        let nodes = if front_flags.is_some() { Nodes::Front(servers, fronts) } else { Nodes::Kontiki(servers) };
+        let nodes = if use_front { Nodes::Front(servers, fronts) } else { Nodes::Kontiki(servers) };
         Ok(Self { nodes, _directory: directory })
     }
 

@@ -10,8 +10,7 @@ use super::{Load, cuts, groups, until_spread};
 
 /// The time limit for a stop.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
-/// The limit on the write stall. It is below the 0.95 s or more that an election after a timeout would take. On an idle machine
-/// the stall is below 100 ms, as `bench nodes` measures.
+/// The limit on the write stall. It is below the 0.95 s or more that an election after a timeout would take.
 const STALL_MS_MAX: u128 = 700;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,7 +21,7 @@ const IDLE_PARTITIONS: u32 = 200;
 pub(crate) struct Compare {
     #[command(flatten)]
     common: Common,
-    /// The JSON output file; the HTML report and a chart are written next to it [default: bench.json beside this program]
+    /// The JSON output file [default: bench.json beside this program]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// What is printed: tables for people, or the JSON
@@ -42,10 +42,14 @@ pub(crate) struct Compare {
     /// Measure only what the main tables of the manual show
     #[arg(long, conflicts_with = "Chosen")]
     main: bool,
+    /// Measure only Kontiki's puts, gets and failover, in one round
+    #[arg(long, conflicts_with_all = ["Chosen", "main"])]
+    quick: bool,
     /// How often everything is measured
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 5, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Number of leaders killed per round and system [default: 4; 0 if any option under "What is measured" is given]
+    /// Number of leaders killed, and as many paused, per round and system [default: 4; 0 if any option under "What is
+    /// measured" is given]
     #[arg(long)]
     kills: Option<u32>,
     /// Also measure the cost of an idle cluster with each of these partition counts [default: 200; none if any option under "What
@@ -145,7 +149,13 @@ fn or<T>(chosen: Vec<T>, default: Vec<T>) -> Vec<T> {
 
 pub(crate) async fn run(asked: &Compare) -> Result<(), Failure> {
     let beside = beside_this_program()?;
-    let (cells, once) = if asked.main { (compare::of_manual(), compare::sustained()) } else { asked.chosen.cells() };
+    let (cells, once) = if asked.quick {
+        (compare::quick(), Vec::new())
+    } else if asked.main {
+        (compare::of_manual(), compare::sustained())
+    } else {
+        asked.chosen.cells()
+    };
     let etcd = Etcd::find(asked.etcd.clone());
     if etcd.is_none() && cells.iter().any(|cell| cell.way == Way::Etcd) {
         eprintln!("{}", etcd::HOW_TO_INSTALL);
@@ -164,7 +174,7 @@ pub(crate) async fn run(asked: &Compare) -> Result<(), Failure> {
         once,
         rounds: asked.rounds,
         kills: asked.kills.unwrap_or(if is_all { KILLS } else { 0 }),
-        idle: or(asked.idle.clone(), if is_all && !asked.main { vec![IDLE_PARTITIONS] } else { Vec::new() }),
+        idle: or(asked.idle.clone(), if is_all && !asked.main && !asked.quick { vec![IDLE_PARTITIONS] } else { Vec::new() }),
         keys: asked.keys,
         warm_up: seconds("warm-up", asked.warm_up)?,
         window: seconds("seconds", asked.seconds)?,
@@ -178,10 +188,7 @@ pub(crate) async fn run(asked: &Compare) -> Result<(), Failure> {
 
     let report = compare::run(&plan, &|line| eprintln!("{line}")).await?;
     match asked.output {
-        Output::Table => {
-            let files = plan.out.with_extension("{html,json,svg}");
-            println!("{}took {} s; reports in {}", report.text(), report.took_ms / 1000, files.display());
-        }
+        Output::Table => println!("{}took {} s; JSON in {}", report.text(), report.took_ms / 1000, plan.out.display()),
         Output::Json => println!("{}", report.json()?),
     }
     Ok(())

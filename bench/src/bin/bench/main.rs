@@ -1,6 +1,4 @@
-//! The benchmarks' command line. For example, `bench compare` measures Kontiki against etcd, `bench quick` takes two
-//! minutes, and `bench nodes` measures membership changes and restarts. Tables go to stdout, JSON to a file, and progress
-//! to stderr.
+//! The benchmarks' command line. Tables go to stdout, and progress to stderr.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a program: it reads its own path and ends itself")]
 
 mod compare;
@@ -12,11 +10,8 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki_bench::etcd::{self, Etcd};
 use kontiki_bench::machine::Machine;
-use kontiki_bench::nodes::{self, Experiment};
-use kontiki_bench::quick::{self, Plan};
-use kontiki_bench::{
-    Failure, figure, floor, hosts, in_process, neighbour, processes, size, slow_sync, splits, tls, token, txn, watch,
-};
+use kontiki_bench::postgres::Postgres;
+use kontiki_bench::{Failure, figure, floor, in_process, ledger, processes, size, slow_sync, txn, watch};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Uses the same allocator as the `kontiki` binary, because a node may run in this process.
@@ -36,23 +31,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Measure Kontiki and etcd alternately, and compare each result with its target. About half an hour; --main --rounds 1
-    /// takes four minutes. With --slow-sync, only puts are measured by default
+    /// Measure Kontiki and etcd alternately, and compare each result with its target. About half an hour, or two minutes with
+    /// --quick. With --slow-sync, only puts are measured by default
     Compare(Box<compare::Compare>),
-    /// Measure puts and linearizable gets at 1, 16, 64 and 256 clients, over gRPC and embedded, and the outage after a leader is
-    /// killed. About two minutes
-    Quick(Quick),
-    /// Measure catch-up of a wiped replica, joining, decommissioning, planned leader transfers, restarts and repeated overwrites,
-    /// and compare each result with its limit. About a quarter of an hour
-    Nodes(Nodes),
-    /// Measure the cost of TLS and authorization, alternating between an authenticated and an unauthenticated cluster
-    Tls {
-        /// How many times each configuration is measured
-        #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u64).range(1..=100))]
-        rounds: u64,
-        #[command(flatten)]
-        common: Common,
-    },
     /// Compare the latency of transactions with that of a put, and transfers between accounts with those on etcd
     Txn(Txn),
     /// Compare one embedded node with RocksDB, SQLite, redb and fjall. About five minutes, 3 GB
@@ -63,32 +44,18 @@ enum Command {
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
-    /// Compare embedded nodes on threads of their own with nodes that share the runtimes of their hosts. About a minute
-    Hosts {
-        /// How many times each configuration is measured
-        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=100))]
-        rounds: u64,
+    /// Compare pgbench's transfer on three embedded nodes with PostgreSQL and a synchronous standby. About four minutes
+    Ledger {
+        #[command(flatten)]
+        plan: ledger::Plan,
+        /// The folder of PostgreSQL's programs [default: the newest in /usr/lib/postgresql]
+        #[arg(long, value_name = "DIR")]
+        postgres: Option<PathBuf>,
         /// Where the data goes while the benchmark runs: a real disk [default: the build directory of this program]
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
-    /// Measure the CPU time that a token adds to a call of etcd's API. About a minute
-    Token {
-        /// How many times each configuration is measured
-        #[arg(long, default_value_t = 91, value_parser = clap::value_parser!(u64).range(1..=1000))]
-        rounds: u64,
-        #[command(flatten)]
-        common: Common,
-    },
-    /// Measure how a heavily loaded namespace affects the latency of a lightly loaded one. About three minutes, 10 GB
-    Neighbour {
-        #[command(flatten)]
-        plan: neighbour::Plan,
-        #[command(flatten)]
-        common: Common,
-    },
-    /// Measure millions of keys against etcd, a hot counter, gets on a follower, and 10 GB of data (its import, under a memory
-    /// budget, with default settings, during catch-up and on five nodes). Over two hours, 50 GB
+    /// Measure millions of keys against etcd, and gigabytes of data under a small memory budget. About a quarter of an hour, 10 GB
     Size {
         #[command(flatten)]
         plan: size::Plan,
@@ -98,22 +65,11 @@ enum Command {
         #[command(flatten)]
         common: Common,
         /// Give the run up after this many seconds
-        #[arg(long, default_value_t = 14_400)]
-        give_up_after: u64,
-    },
-    /// Measure partition splits: how long writes stall, an import into an unsplit cluster, and a Zipfian load. About twenty
-    /// minutes, 40 GB
-    Splits {
-        #[command(flatten)]
-        plan: splits::Plan,
-        #[command(flatten)]
-        common: Common,
-        /// Give the run up after this many seconds
         #[arg(long, default_value_t = 7200)]
         give_up_after: u64,
     },
-    /// Measure watchers, leases and locks on Kontiki and etcd alternately, and compare each result with its target. About four
-    /// minutes, 7 GB
+    /// Measure watchers, leases and locks on Kontiki and etcd alternately, and compare each result with its target. About three
+    /// minutes
     Watch {
         #[command(flatten)]
         plan: watch::Plan,
@@ -179,99 +135,11 @@ struct Common {
     dir: Option<PathBuf>,
 }
 
-#[derive(Debug, Args)]
-struct Nodes {
-    #[command(flatten)]
-    common: Common,
-    /// Where the JSON goes [default: bench-nodes.json beside this program]
-    #[arg(long, value_name = "FILE")]
-    out: Option<PathBuf>,
-    /// What is printed: a table for people, or the JSON
-    #[arg(long, value_enum, default_value_t = Output::Table)]
-    output: Output,
-    /// Gigabytes of rows in the replica that is wiped; the large data set of the restart experiment is twice this size
-    #[arg(long, default_value_t = 5.0)]
-    gigabytes: f64,
-    /// How many leaders are stopped, and how many restarts of each kind are measured
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
-    rounds: u32,
-    /// User partitions of the cluster that a node joins and another one leaves
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=512))]
-    partitions: u32,
-    /// Total number of overwrites, spread over a thousand keys
-    #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1000..))]
-    overwrites: u64,
-    /// Run only these experiments
-    #[arg(long, value_enum, value_delimiter = ',', value_name = "EXPERIMENT")]
-    only: Vec<Measured>,
-    /// Seed of keys and values
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Give the run up after this many seconds
-    #[arg(long, default_value_t = 5400)]
-    give_up_after: u64,
-}
-
 /// What is printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Output {
     Table,
     Json,
-}
-
-/// The command-line name of an experiment of `bench nodes`.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Measured {
-    HandOver,
-    Grow,
-    Restart,
-    CatchUp,
-    Overwrite,
-}
-
-impl From<Measured> for Experiment {
-    fn from(typed: Measured) -> Self {
-        match typed {
-            Measured::HandOver => Self::HandOver,
-            Measured::Grow => Self::Grow,
-            Measured::Restart => Self::Restart,
-            Measured::CatchUp => Self::CatchUp,
-            Measured::Overwrite => Self::Overwrite,
-        }
-    }
-}
-
-#[derive(Debug, Args)]
-struct Quick {
-    #[command(flatten)]
-    common: Common,
-    /// Where the JSON goes [default: bench-quick.json beside this program]
-    #[arg(long, value_name = "FILE")]
-    out: Option<PathBuf>,
-    /// Numbers of clients
-    #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
-    clients: Vec<usize>,
-    /// Connections to each node over gRPC, at most
-    #[arg(long, default_value_t = 12)]
-    connections: usize,
-    /// User partitions of the gRPC cluster
-    #[arg(long, default_value_t = 3)]
-    partitions: u32,
-    /// How many seconds each configuration is measured
-    #[arg(long, default_value_t = 3.0)]
-    seconds: f64,
-    /// Seconds before counting starts
-    #[arg(long, default_value_t = 0.7)]
-    warm_up: f64,
-    /// Leaders to kill
-    #[arg(long, default_value_t = 3)]
-    kills: usize,
-    /// Seed of keys and values
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Give the run up after this many seconds
-    #[arg(long, default_value_t = 240)]
-    give_up_after: u64,
 }
 
 /// How long the exit waits for tasks that an aborted run has left running.
@@ -297,21 +165,15 @@ fn main() -> ExitCode {
             Command::Compare(asked) => bounded(asked.give_up_after, compare::run(asked)).await,
             Command::Floor(Floor { listen, followers, file, .. }) if followers.is_empty() => floor::follow(listen, file),
             Command::Floor(leader) => floor::lead(&leader.listen, &leader.followers, &leader.file, leader.value_bytes).await,
-            Command::Tls { rounds, common } => bounded(3600, run_tls(*rounds, common)).await,
             Command::Txn(asked) => bounded(3600, run_txn(asked)).await,
             Command::Embedded { plan, dir } => bounded(3600, run_embedded(plan, dir.clone())).await,
-            Command::Hosts { rounds, dir } => bounded(3600, run_hosts(*rounds, dir.clone())).await,
-            Command::Token { rounds, common } => bounded(3600, run_token(*rounds, common)).await,
-            Command::Neighbour { plan, common } => bounded(3600, run_neighbour(plan, common)).await,
+            Command::Ledger { plan, postgres, dir } => bounded(3600, run_ledger(plan, postgres.clone(), dir.clone())).await,
             Command::Size { plan, etcd, common, give_up_after } => {
                 bounded(*give_up_after, run_size(plan, etcd.clone(), common)).await
             }
-            Command::Splits { plan, common, give_up_after } => bounded(*give_up_after, run_splits(plan, common)).await,
             Command::Watch { plan, etcd, common, give_up_after } => {
                 bounded(*give_up_after, run_watch(plan, etcd.clone(), common)).await
             }
-            Command::Quick(quick) => bounded(quick.give_up_after, run(quick)).await,
-            Command::Nodes(nodes) => bounded(nodes.give_up_after, run_nodes(nodes)).await,
         }
     });
 
@@ -339,37 +201,8 @@ async fn bounded(give_up_after: u64, run: impl Future<Output = Result<(), Failur
     }
 }
 
-async fn run(quick: &Quick) -> Result<(), Failure> {
-    if quick.clients.contains(&0) || quick.clients.is_empty() || quick.connections == 0 || quick.partitions == 0 {
-        return Err(Failure::new("--clients, --connections and --partitions are at least 1"));
-    }
-    let beside = beside_this_program()?;
-    let plan = Plan {
-        server: processes::server_binary(quick.common.server.clone())?,
-        directory: quick.common.dir.clone().unwrap_or_else(|| beside.clone()),
-        clients: quick.clients.clone(),
-        connections: quick.connections,
-        partitions: quick.partitions,
-        warm_up: seconds("warm-up", quick.warm_up)?,
-        window: seconds("seconds", quick.seconds)?,
-        kills: quick.kills,
-        seed: quick.seed,
-    };
-    let report = quick::run(&plan, &|line| eprintln!("{line}")).await?;
-    print!("{}", report.text());
-    let out = quick.out.clone().unwrap_or_else(|| beside.join("bench-quick.json"));
-    report.write_json(&out)?;
-    println!("took {} s; JSON in {}", report.took_ms / 1000, out.display());
-    Ok(())
-}
-
 fn seconds(name: &str, seconds: f64) -> Result<Duration, Failure> {
     Duration::try_from_secs_f64(seconds).map_err(Failure::doing(format!("--{name} {seconds} is no number of seconds")))
-}
-
-async fn run_tls(rounds: u64, common: &Common) -> Result<(), Failure> {
-    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
-    tls::run(&processes::server_binary(common.server.clone())?, &directory, rounds, &|line| println!("{line}")).await
 }
 
 /// Checks the value of `--baseline` before anything is measured.
@@ -398,23 +231,13 @@ async fn run_embedded(plan: &in_process::Plan, directory: Option<PathBuf>) -> Re
     Ok(())
 }
 
-async fn run_hosts(rounds: u64, directory: Option<PathBuf>) -> Result<(), Failure> {
+async fn run_ledger(plan: &ledger::Plan, programs: Option<PathBuf>, directory: Option<PathBuf>) -> Result<(), Failure> {
     let directory = directory.map_or_else(beside_this_program, Ok)?;
-    println!("{}", figure::table(&hosts::run(&directory, rounds).await?));
-    Ok(())
-}
+    let postgres = Postgres::find(programs)?;
+    eprint!("{}", Machine::look(&directory, &beside_this_program()?)?.text());
 
-async fn run_token(rounds: u64, common: &Common) -> Result<(), Failure> {
-    let server = processes::server_binary(common.server.clone())?;
-    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
-    println!("{}", figure::table(&token::run(&server, &directory, rounds).await?));
-    Ok(())
-}
-
-async fn run_neighbour(plan: &neighbour::Plan, common: &Common) -> Result<(), Failure> {
-    let server = processes::server_binary(common.server.clone())?;
-    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
-    println!("{}", figure::table(&neighbour::run(plan, server, directory, &|line| eprintln!("{line}")).await?));
+    let figures = ledger::run(plan, postgres.as_ref(), &directory, &|line| eprintln!("{line}")).await?;
+    println!("{}", figure::table(&figures));
     Ok(())
 }
 
@@ -429,14 +252,6 @@ async fn run_size(plan: &size::Plan, etcd: Option<PathBuf>, common: &Common) -> 
     Ok(())
 }
 
-async fn run_splits(plan: &splits::Plan, common: &Common) -> Result<(), Failure> {
-    let server = processes::server_binary(common.server.clone())?;
-    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
-    let figures = splits::Run { plan, server, directory, say: &|line| eprintln!("{line}") }.measure().await?;
-    println!("{}", figure::table(&figures));
-    Ok(())
-}
-
 async fn run_watch(plan: &watch::Plan, etcd: Option<PathBuf>, common: &Common) -> Result<(), Failure> {
     let server = processes::server_binary(common.server.clone())?;
     let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
@@ -445,35 +260,6 @@ async fn run_watch(plan: &watch::Plan, etcd: Option<PathBuf>, common: &Common) -
     let (figures, ended) = run.measure().await;
     println!("{}", figure::table(&figures));
     ended
-}
-
-async fn run_nodes(asked: &Nodes) -> Result<(), Failure> {
-    let bytes = asked.gigabytes * 1e9;
-    if !(1e6..=1e12).contains(&bytes) {
-        return Err(Failure::new(format!("--gigabytes is {}; give it 0.001 to 1000", asked.gigabytes)));
-    }
-
-    let beside = beside_this_program()?;
-    let only: Vec<Experiment> = asked.only.iter().map(|typed| Experiment::from(*typed)).collect();
-    let plan = nodes::Plan {
-        server: processes::server_binary(asked.common.server.clone())?,
-        directory: asked.common.dir.clone().unwrap_or_else(|| beside.clone()),
-        experiments: if only.is_empty() { Experiment::ALL.to_vec() } else { only },
-        bytes: bytes as u64,
-        rounds: asked.rounds as usize,
-        partitions: asked.partitions,
-        overwrites: asked.overwrites,
-        seed: asked.seed,
-    };
-
-    let report = nodes::run(&plan, &|line| eprintln!("{line}")).await?;
-    let out = asked.out.clone().unwrap_or_else(|| beside.join("bench-nodes.json"));
-    report.write_json(&out)?;
-    match asked.output {
-        Output::Table => println!("{}took {} s; JSON in {}", report.text(), report.took_ms / 1000, out.display()),
-        Output::Json => println!("{}", report.json()?),
-    }
-    Ok(())
 }
 
 fn beside_this_program() -> Result<PathBuf, Failure> {

@@ -1,5 +1,4 @@
-//! The cost model, which estimates what a request costs its leader in ns of CPU time. `bench splits --part zipf` prints the
-//! estimated total next to the CPU time that the processes actually used.
+//! The cost model, which estimates what a request costs its leader in ns of CPU time.
 
 /// The fixed cost of a Raft log entry, for the replication round trips that all its writes share. It counts only towards a
 /// non-adaptive load limit. A high rate of log entries does not justify a split, because that rate falls as batches grow, and
