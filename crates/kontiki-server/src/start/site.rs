@@ -218,7 +218,8 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
         let any_node = finds_itself.then(|| NodeOptions { node_id: NodeId(1), members: Vec::new(), ..options.clone() });
         let mut known = Identity::open(dir.as_ref(), any_node.as_ref().unwrap_or(&options))?;
 
-        let departure = if options.join.is_empty() { None } else { Departure::read(dir.as_ref()) };
+        let told_to_join = known.as_ref().filter(|_| !options.join.is_empty());
+        let departure = told_to_join.and_then(|known| Departure::read(dir.as_ref(), known.store));
         let rejoins = departure == Some(Departure::Begun);
         if let Some(Departure::Completed { members }) = departure
             && let Some(former) = known.take()
