@@ -46,8 +46,9 @@ pub use limits::{AUTOMATIC_PARTITIONS_MAX, CHANGES_MAX, LEASE_PERCENT_MAX, RESHA
 pub use members::{MemberStep, Membership, Progress, next_step};
 pub use planner::{plan, plan_round};
 pub use policy::LeaderPolicy;
+pub use probation::probation_period;
 pub use refusal::{Refusal, can_decommission, can_remove};
-pub use replicas::short_of_replicas;
+pub use replicas::{awaited_by_balancing, short_of_replicas};
 pub use splits::first_leader;
 pub use step::{SplitReason, Step};
 pub use view::{Class, Classes, View};

@@ -1,7 +1,7 @@
 //! Decides which nodes no quorum should depend on yet. The instances of a bad release join like any others, and may all crash
 //! together a little later.
 //!
-//! A node is on probation until it has run for `dead_after`. The exception is a node on which some quorum already depends, and any
+//! A node is on probation until it has run for [`probation_period`]. The exception is a node on which some quorum already depends, and any
 //! node that joined before that one, because a young or restarted cluster has no other nodes to rely on. Node ids give the order
 //! of joining, so a new placement driver comes to the same result.
 //!
@@ -9,10 +9,19 @@
 //! therefore ends no node's probation.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use kontiki_types::{Descriptor, NodeId, Role};
 
 use crate::View;
+
+/// The longest probation. An operator who replaces nodes by hand sets `dead_after` to days, and still wants the zones spread.
+const PERIOD_MAX: Duration = Duration::from_secs(600);
+
+/// Returns how long a node must run to end its probation, in a cluster that declares nodes dead after `dead_after`.
+pub fn probation_period(dead_after: Duration) -> Duration {
+    dead_after.min(PERIOD_MAX)
+}
 
 /// The nodes on probation.
 pub(crate) struct Probation(BTreeSet<NodeId>);

@@ -209,6 +209,21 @@ pub(crate) fn balance(view: &View) -> Option<Step> {
     best.map(|(_, step)| step)
 }
 
+/// Returns the running nodes on probation if balancing has no move now, but would have one without their probation.
+pub fn awaited_by_balancing(view: &View) -> Vec<NodeId> {
+    let probation = Probation::of(view);
+    let mut awaited: Vec<_> = view.alive.iter().copied().filter(|node| probation.contains(*node)).collect();
+    if awaited.is_empty() {
+        return awaited;
+    }
+
+    let afterwards = View { unproven: BTreeSet::new(), ..view.clone() };
+    if balance(view).is_some() || balance(&afterwards).is_none() {
+        awaited.clear();
+    }
+    awaited
+}
+
 /// Returns whether every member that holds replicas responds, or has been declared dead.
 fn is_calm(view: &View) -> bool {
     let is_awaited = |node: NodeId| view.state(node).is_member() && !view.dead.contains(&node) && !view.alive.contains(&node);

@@ -73,8 +73,8 @@ pub struct View {
     pub alive: BTreeSet<NodeId>,
     /// The nodes that have been unresponsive for so long that their replicas are rebuilt elsewhere.
     pub dead: BTreeSet<NodeId>,
-    /// The members that have not yet run for as long as it takes to be declared dead. Optional moves make no quorum depend on
-    /// them, unless it must already.
+    /// The members that have not yet run for the [period of probation](crate::probation_period). Optional moves make no quorum
+    /// depend on them, unless it must already.
     pub unproven: BTreeSet<NodeId>,
     /// The nodes whose disk or network is so slow that they should lead nothing.
     pub slow: BTreeSet<NodeId>,

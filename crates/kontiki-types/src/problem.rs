@@ -133,6 +133,7 @@ pub mod code {
     pub const NODE_NOT_READY: &str = "node-not-ready";
     pub const NODE_DISTRUSTED: &str = "node-distrusted";
     pub const NODE_LEAVING: &str = "node-leaving";
+    pub const MOVE_WAITS: &str = "move-waits";
     pub const NODE_IDS_LOW: &str = "node-ids-low";
     pub const MIXED_VERSIONS: &str = "mixed-versions";
     pub const TWO_CLUSTERS: &str = "two-clusters";
@@ -173,6 +174,7 @@ pub mod code {
         (NODE_NOT_READY, "a-node-is-not-ready"),
         (NODE_DISTRUSTED, "a-node-is-distrusted"),
         (NODE_LEAVING, "a-change-is-under-way"),
+        (MOVE_WAITS, "a-change-is-under-way"),
         (NODE_IDS_LOW, "node-ids-run-out"),
         (MIXED_VERSIONS, "a-change-is-under-way"),
         (TWO_CLUSTERS, "there-are-two-clusters"),

@@ -105,6 +105,30 @@ fn silent_and_empty_members_make_room_and_harm_nothing() {
 }
 
 #[test]
+fn probation_ends_after_ten_minutes_and_is_listed_while_a_move_waits() {
+    let builder = Cluster::builder().nodes(1).with_spares(1).boundaries(["m"]).within(15 * MINUTE).options(|options| {
+        options.replicas = 1;
+        options.dead_after = 30 * 24 * 60 * MINUTE;
+    });
+    builder.run(async |cluster| {
+        let client = cluster.client().await?;
+        let waiting = async || Outcome::Ok(client.problems().await?.into_iter().find(|one| one.code == "move-waits"));
+        let has_replicas = || Outcome::Ok(!cluster.status(2)?.ok_or("it runs")?.partitions.is_empty());
+        start_with_join(&cluster, 2).await?;
+
+        sleep(MINUTE / 2).await;
+        let note = waiting().await?.ok_or("it is not listed")?;
+        assert!(note.severity == Severity::Note && note.summary.ends_with("of n2") && note.remedy.contains("600 s"), "{note}");
+        assert!(!has_replicas()?);
+
+        sleep(10 * MINUTE).await;
+        assert!(has_replicas()?);
+        assert_eq!(waiting().await?, None);
+        Ok(())
+    });
+}
+
+#[test]
 fn only_a_node_that_has_left_of_its_own_accord_joins_again() {
     Cluster::builder().with_spares(1).run(async |cluster| {
         let client = cluster.client().await?;

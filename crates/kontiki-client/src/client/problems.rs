@@ -104,7 +104,12 @@ impl Health {
         let remedy = "a split cannot spread that load; `kontiki partitions` shows the key";
         add(code::HOT_KEY, Note, "most of the load is on one key", remedy, |one| one.hot_key().is_some());
 
-        let remedy = "spread the nodes over at least three hosts and zones, and give nodes on one host the same --zone";
+        let mut reported = self.nodes.iter().flat_map(|node| &node.own).flat_map(|own| &own.problems);
+        let remedy = if reported.any(|problem| problem.code == code::MOVE_WAITS) {
+            "see the problem move-waits; if this outlasts it, spread the nodes over at least three hosts and zones"
+        } else {
+            "spread the nodes over at least three hosts and zones, and give nodes on one host the same --zone"
+        };
         let majorities = self
             .zone_risks
             .iter()

@@ -4,5 +4,6 @@ pub(crate) mod driver;
 pub(crate) mod failed_merges;
 mod lull;
 pub(crate) mod measure;
+mod probation;
 pub(crate) mod readiness;
 pub(crate) mod slowness;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_client::{Client, ClusterChange, Endpoint, PartitionStatus};
 use kontiki_placement::namespaces::kept_bounds;
-use kontiki_placement::{Classifier, LeaderPolicy, Step, View};
+use kontiki_placement::{Classifier, LeaderPolicy, Step, View, probation_period};
 use kontiki_raft::Group;
 use kontiki_types::command::Route;
 use kontiki_types::partitioning::{Figures, ReplicaReport};
@@ -25,6 +25,7 @@ use crate::cluster::members::level::Raising;
 use crate::cluster::members::{changes, given_up, replication};
 use crate::cluster::placement::failed_merges::FailedMerges;
 use crate::cluster::placement::lull::Lull;
+use crate::cluster::placement::probation;
 use crate::cluster::placement::slowness::Slowness;
 use crate::cluster::replicas::checks::last_copy::LastCopy;
 use crate::cluster::reshape::{Repartitioner, map_update, reports};
@@ -142,6 +143,7 @@ pub(crate) async fn run(
             }
             None => {
                 driver.this.note_view(None);
+                driver.this.note_problems(probation::FINDER, None);
                 driver.this.leader_placement().policy.lock().clone_from(&policy);
                 driver.lull = None;
                 driver.classifier = Default::default();
@@ -201,6 +203,8 @@ impl Driver {
         self.last_copy.leave_out_failed(&mut view);
 
         let steps = self.plan(&view).await;
+        let waiting = probation::problem(&view, probation_period(self.dead_after));
+        self.this.note_problems(probation::FINDER, waiting);
         if steps.is_empty() && is_calm(&view, &reports) {
             self.lull = lull;
         }
@@ -345,7 +349,8 @@ impl Driver {
             statuses.iter().filter_map(|(info, status)| Some((info.id, status.as_ref().ok().filter(|s| s.fault.is_none())?)));
         view.alive = ready.clone().map(|(node, _)| node).collect();
 
-        let lasting = ready.clone().filter(|(_, status)| Duration::from_millis(status.uptime_ms) > self.dead_after);
+        let period = probation_period(self.dead_after);
+        let lasting = ready.clone().filter(|(_, status)| Duration::from_millis(status.uptime_ms) > period);
         let lasting: BTreeSet<_> = lasting.map(|(node, _)| node).collect();
         let members = view.map.nodes.iter().filter(|info| info.state.is_member());
         view.unproven = members.map(|info| info.id).filter(|node| !lasting.contains(node)).collect();
