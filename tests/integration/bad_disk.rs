@@ -154,11 +154,7 @@ async fn a_damaged_log_is_named_and_nothing_else_is_lost() {
     for length in [end, starts[5] + 7, 20, 0] {
         node.refused_with(&log, |bytes| bytes.truncate(length), &["is corrupt", "truncated"]).await;
     }
-    // Test an unexpected file in the log directory, a renamed segment, and a missing segment.
-    let foreign = node.path("log/notes.txt");
-    fs::write(&foreign, "mine").expect("writable");
-    node.refused(&["notes.txt", "move the file away"]).await;
-    fs::remove_file(&foreign).expect("removable");
+    // Test a renamed segment, and a missing one.
     let renamed = log.with_file_name("0000000099.segment");
     fs::rename(&log, &renamed).expect("it can be moved");
     node.refused(&["0000000099.segment", "renamed or copied"]).await;

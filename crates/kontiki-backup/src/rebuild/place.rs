@@ -13,7 +13,7 @@ use kontiki_types::Error;
 
 use crate::error::{bad_file, io_error};
 use crate::report::Reporter;
-use crate::store::local::{create_dir, sync_folder};
+use crate::store::local::{FolderLock, create_dir, sync_folder};
 
 /// The folder whose presence marks a data directory as incomplete.
 const UNFINISHED: &str = "restoring";
@@ -38,6 +38,8 @@ const PORTS: &str = "PORTS";
 #[derive(Debug)]
 pub struct TargetDir {
     pub(super) data: PathBuf,
+    /// Tells a rebuild that is under way from one that was interrupted.
+    _lock: FolderLock,
 }
 
 impl TargetDir {
@@ -49,8 +51,15 @@ impl TargetDir {
         {
             return Err(not_empty(data, format_args!("the source {}", source.display())));
         }
+
+        let Some(lock) = FolderLock::try_new(data)? else {
+            let data = data.display();
+            return Err(bad_file(format!(
+                "another restore or recovery is writing to {data}; wait for it, or give a new directory"
+            )));
+        };
         clear(data)?;
-        Ok(Self { data: data.to_path_buf() })
+        Ok(Self { data: data.to_path_buf(), _lock: lock })
     }
 
     /// Returns the path for copies of the sources, which are removed when the rebuild completes.

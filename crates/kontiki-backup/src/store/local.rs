@@ -1,9 +1,10 @@
 //! The local file system as a store. A file is written under a temporary name, synced and renamed, and then its folder is synced.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate's interface to the disk")]
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write as _};
 use std::ops::ControlFlow;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -17,6 +18,10 @@ use crate::report::millis;
 const BUFFER_BYTES: usize = 16 * 1024;
 /// The number of directory levels that are listed: the backups of a schedule, their files, and their parts.
 const LEVELS: u32 = 3;
+
+/// The permissions of a new folder, before the umask takes some away.
+const USUAL_MODE: u32 = 0o777;
+const PRIVATE_MODE: u32 = 0o770;
 
 /// The local file system.
 pub(super) struct Local;
@@ -169,13 +174,18 @@ pub(crate) fn sync_folder(folder: &Path) -> Result<(), Error> {
     sync(folder).map_err(|error| failed("syncing", folder.display(), &error))
 }
 
-/// Creates a folder and any missing parents durably.
+/// Creates a folder and any missing parents durably. A new folder gives no access to users outside its group. Its parents get the
+/// usual permissions, because they may come to hold other things too.
 pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
+    create_dir_with(path, PRIVATE_MODE)
+}
+
+fn create_dir_with(path: &Path, mode: u32) -> io::Result<()> {
     let parent = path.parent();
     let is_there = path.is_dir();
     if !is_there {
-        parent.filter(|parent| !parent.as_os_str().is_empty()).map_or(Ok(()), create_dir)?;
-        match fs::create_dir(path) {
+        parent.filter(|parent| !parent.as_os_str().is_empty()).map_or(Ok(()), |parent| create_dir_with(parent, USUAL_MODE))?;
+        match DirBuilder::new().mode(mode).create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
             made => made?,
         }
@@ -184,6 +194,30 @@ pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
         // This process may lack permission to open the parent of a folder that already existed.
         Err(error) if is_there && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
+    }
+}
+
+/// An exclusive lock on a folder, which lasts until it is dropped or the process ends.
+#[derive(Debug)]
+pub(crate) struct FolderLock(File);
+
+impl FolderLock {
+    /// Creates the folder if it is missing, and locks it. Returns `None` if it is locked already. Some network file systems cannot
+    /// lock a folder, and the result then excludes nobody.
+    pub(crate) fn try_new(folder: &Path) -> Result<Option<Self>, Error> {
+        let opened = create_dir(folder).and_then(|()| File::open(folder));
+        let opened = opened.map_err(|error| io_error(format!("making {}", folder.display()), &error))?;
+        Ok(match opened.try_lock() {
+            Err(TryLockError::WouldBlock) => None,
+            Ok(()) | Err(TryLockError::Error(_)) => Some(Self(opened)),
+        })
+    }
+}
+
+impl Drop for FolderLock {
+    /// Closing the folder is not enough, because a child process shares it from its fork until it executes its program.
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
     }
 }
 

@@ -55,7 +55,8 @@ impl Claimed {
         // From here on, a failure removes what this run has created.
         let claimed = Self { dir: dir.clone(), token, may_be_complete: AtomicBool::new(false) };
         if let Some(path) = dir.local() {
-            local::create_dir(&path.join(PARTS)).map_err(|error| failed("making", dir, &error))?;
+            let made = local::create_dir(path).and_then(|()| local::create_dir(&path.join(PARTS)));
+            made.map_err(|error| failed("making", dir, &error))?;
         }
         if create_once(&dir.join(WRITER), &claimed.token)? { Ok(claimed) } else { Err(taken(dir, WRITER)?) }
     }

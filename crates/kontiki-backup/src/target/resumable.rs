@@ -2,21 +2,20 @@
 //! resume.
 //!
 //! **Invariant:** only the files of an unfinished backup are ever removed from it.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "locks and clears the directory of a backup")]
+#![allow(clippy::disallowed_methods, reason = "clears the directory of a backup")]
 
-use std::fs::{self, File, TryLockError};
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use kontiki_types::Error;
 
 use super::Destination;
-use crate::error::{ErrorExt as _, bad_file, failed, io_error};
+use crate::error::{ErrorExt as _, bad_file, failed};
 use crate::format::manifest::{Manifest, Progress, complete_already};
 use crate::format::{PARTS, PROGRESS, part};
 use crate::report::Reporter;
 use crate::store::Location;
-use crate::store::local::create_dir;
+use crate::store::local::{FolderLock, create_dir};
 
 /// Temporary files that a killed backup may leave behind.
 const TEMPORARY: [&str; 2] = ["PROGRESS.new", "MANIFEST.new"];
@@ -29,7 +28,7 @@ pub(crate) struct Resumable {
     dir: PathBuf,
     reporter: Reporter,
     was_created: bool,
-    _lock: File,
+    _lock: FolderLock,
 }
 
 impl Resumable {
@@ -37,13 +36,10 @@ impl Resumable {
     pub(crate) fn claim(dir: &Path, reporter: Reporter) -> Result<Self, Error> {
         let shown = dir.display();
         let was_created = !dir.exists();
-        let opened = create_dir(dir).and_then(|()| File::open(dir));
-        let lock = opened.map_err(|error| io_error(format!("making {shown}"), &error))?;
-        // Some network file systems cannot lock a directory. On those, interference by a second backup is detected when the
-        // finished backup is read back.
-        if let Err(TryLockError::WouldBlock) = lock.try_lock() {
+        // Where the lock has no effect, interference by a second backup is detected when the finished backup is read back.
+        let Some(lock) = FolderLock::try_new(dir)? else {
             return Err(bad_file(format!("another backup is writing to {shown}; wait for it, or give a new directory")));
-        }
+        };
         let location = Location::directory(dir);
         if Manifest::is_in(&location)? {
             return Err(complete_already(&location));

@@ -22,6 +22,8 @@ pub(crate) mod threads;
 
 use std::fs::{self, File, TryLockError};
 use std::io;
+use std::net::Shutdown;
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -32,7 +34,7 @@ use kontiki_client::{Dial, Io, TcpDial};
 pub use kontiki_placement::load::Periods;
 use kontiki_raft::{Exec, LogWriter};
 pub use kontiki_storage::disk::create_dir;
-use kontiki_storage::disk::{Disk, FileDisk};
+use kontiki_storage::disk::{Disk, FileDisk, FileLock, create_private_dir};
 use kontiki_storage::engine::{Engine, RocksOptions};
 use kontiki_storage::open_files;
 use kontiki_types::{Error, ErrorKind, Fault};
@@ -190,6 +192,15 @@ impl Listen for TcpListen {
 
 struct TcpAccept(TcpListener);
 
+impl Drop for TcpAccept {
+    /// Frees the port at once. A child process of the host shares the socket from its fork until it executes its program.
+    fn drop(&mut self) {
+        // The standard library offers `shutdown` only on streams. Linux applies it to listening sockets too.
+        let socket = self.0.as_fd().try_clone_to_owned().map(std::net::TcpStream::from);
+        let _ = socket.and_then(|socket| socket.shutdown(Shutdown::Read));
+    }
+}
+
 impl Listener for TcpAccept {
     fn local_addr(&self) -> io::Result<String> {
         self.0.local_addr().map(|addr| addr.to_string())
@@ -241,8 +252,8 @@ impl DataDirs for LocalDirs {
         let lock_path = path.join(LOCK_FILE);
         let lock = File::options().create(true).truncate(false).write(true).open(&lock_path);
         let lock = lock.map_err(|error| refused(path, "cannot be written to", error))?;
-        match lock.try_lock() {
-            Ok(()) => Ok(Arc::new(LocalDir { path: path.to_owned(), lock: Arc::new(lock) })),
+        match FileLock::try_new(lock) {
+            Ok(lock) => Ok(Arc::new(LocalDir { path: path.to_owned(), lock: Arc::new(lock) })),
             Err(TryLockError::WouldBlock) => Err(Error::new(
                 ErrorKind::Storage,
                 format!(
@@ -264,7 +275,7 @@ fn make_dir(path: &Path) -> Result<(), Error> {
             return Err(Error::new(ErrorKind::Storage, message));
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(refused(path, "cannot be inspected", error)),
-        _ => create_dir(path).map_err(|error| refused(path, "cannot be created", error))?,
+        _ => create_private_dir(path).map_err(|error| refused(path, "cannot be created", error))?,
     }
     fs::read_dir(path).map(drop).map_err(|error| refused(path, "cannot be read", error))
 }
@@ -283,10 +294,9 @@ fn refused(path: &Path, what: &str, error: io::Error) -> Error {
 
 struct LocalDir {
     path: PathBuf,
-    /// The lock file. The operating system releases the lock when the file is closed, even if the process is killed. The log's
-    /// `Disk` also keeps the file open, so a log writer that outlives its node keeps the directory locked. A new node would
+    /// The log's `Disk` also holds the lock, so a log writer that outlives its node keeps the directory locked. A new node would
     /// otherwise write to the same log files.
-    lock: Arc<File>,
+    lock: Arc<FileLock>,
 }
 
 impl DataDir for LocalDir {
@@ -304,14 +314,14 @@ impl DataDir for LocalDir {
 
     fn log(&self) -> io::Result<Arc<dyn Disk>> {
         let path = self.path.join(LOG_DIR);
-        create_dir(&path)?;
+        create_private_dir(&path)?;
         Ok(Arc::new(FileDisk::open(&path)?.locked_by(self.lock.clone())))
     }
 
     #[cfg(feature = "rocksdb")]
     fn engine(&self, options: &RocksOptions) -> Result<Arc<dyn Engine>, Fault> {
         let path = self.path.join(ENGINE_DIR);
-        create_dir(&path).map_err(|error| Fault::io(format!("creating {}", path.display()), error))?;
+        create_private_dir(&path).map_err(|error| Fault::io(format!("creating {}", path.display()), error))?;
         Ok(kontiki_storage::engine::RocksEngine::open(&path, options.clone())?)
     }
 
@@ -333,7 +343,7 @@ impl DataDir for LocalDir {
         for earlier in names.iter().filter(|name| is_former(name) && *name != folder) {
             fs::remove_dir_all(self.path.join(earlier))?;
         }
-        create_dir(&aside)?;
+        create_private_dir(&aside)?;
         let from = FileDisk::open(&self.path)?;
         let to = FileDisk::open(&aside)?;
         for name in [LOG_DIR, ENGINE_DIR].into_iter().chain(files.iter().map(String::as_str)) {
@@ -362,7 +372,34 @@ fn names_in(path: &Path) -> io::Result<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
+
+    #[tokio::test]
+    #[cfg(target_os = "linux")]
+    async fn a_port_is_freed_although_a_child_shares_its_socket() {
+        let listener = TcpAccept(TcpListener::bind("127.0.0.1:0").await.expect("binds"));
+        let addr = listener.local_addr().expect("has an address");
+        let _inherited = listener.0.as_fd().try_clone_to_owned().expect("duplicates");
+
+        drop(listener);
+        TcpListen.listen(addr).await.expect("is free");
+    }
+
+    #[test]
+    fn only_new_directories_are_closed_to_others() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mode = |name: &str| fs::metadata(folder.path().join(name)).expect("exists").permissions().mode() & 0o777;
+        fs::create_dir(folder.path().join("existing")).expect("is made");
+        let usual = mode("existing");
+
+        for name in ["existing", "parent/new"] {
+            LocalDirs.open(&folder.path().join(name)).expect("opens").log().expect("opens");
+        }
+        assert_eq!(["existing", "parent"].map(mode), [usual; 2]);
+        assert_eq!(["existing/log", "parent/new", "parent/new/log"].map(mode), [usual & 0o770; 3]);
+    }
 
     #[test]
     fn a_directory_is_in_use_as_long_as_its_log_is() {

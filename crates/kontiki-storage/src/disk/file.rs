@@ -3,9 +3,9 @@
 //! kinds of sync.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the production half of the disk seam")]
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,16 +13,30 @@ use nix::sys::statvfs::statvfs;
 
 use super::{Disk, DiskFile};
 
+/// The permissions of a new directory, before the umask takes some away.
+const USUAL_MODE: u32 = 0o777;
+const PRIVATE_MODE: u32 = 0o770;
+
 /// Creates a directory and any missing parents, and makes their directory entries durable. Otherwise a power failure could
 /// lose them together with their contents.
 pub fn create_dir(path: &Path) -> io::Result<()> {
+    create_dir_with(path, USUAL_MODE)
+}
+
+/// Like [`create_dir`], but a new directory gives no access to users outside its group. Its parents get the usual permissions,
+/// because they may come to hold other things too.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    create_dir_with(path, PRIVATE_MODE)
+}
+
+fn create_dir_with(path: &Path, mode: u32) -> io::Result<()> {
     let parent = path.parent().map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent });
     let is_there = path.is_dir();
     if !is_there {
         // Create and sync one level at a time. If this call is interrupted, at most the deepest directory that it created is not
         // durable.
         parent.map_or(Ok(()), create_dir)?;
-        match fs::create_dir(path) {
+        match DirBuilder::new().mode(mode).create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
             made => made?,
         }
@@ -58,28 +72,47 @@ pub(crate) fn flush_drive_cache(dir: &Path) -> io::Result<()> {
     if cfg!(target_vendor = "apple") { File::open(dir)?.sync_all() } else { Ok(()) }
 }
 
+/// An exclusive lock on a file, which lasts until it is dropped or the process ends.
+#[derive(Debug)]
+pub struct FileLock(File);
+
+impl FileLock {
+    /// Locks a file without waiting.
+    pub fn try_new(file: File) -> Result<Self, TryLockError> {
+        file.try_lock()?;
+        Ok(Self(file))
+    }
+}
+
+impl Drop for FileLock {
+    /// Closing the file is not enough, because a child process shares it from its fork until it executes its program.
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
+}
+
 /// A `Disk` backed by a directory of the file system.
 #[derive(Clone, Debug)]
 pub struct FileDisk {
     dir: PathBuf,
     /// The directory is kept open so that syncing it still works when the process has run out of file descriptors.
     opened: Arc<File>,
-    /// The lock file, which reserves the directory for this process as long as the disk is open.
-    _lock: Option<Arc<File>>,
+    /// The lock that reserves the directory for this process as long as the disk is open.
+    _lock: Option<Arc<FileLock>>,
 }
 
 impl FileDisk {
     /// Opens a directory, and creates it durably if it does not exist.
     pub fn open(dir: &Path) -> io::Result<Self> {
         if !dir.is_dir() {
-            create_dir(dir)?;
+            create_private_dir(dir)?;
         }
         Ok(Self { dir: dir.to_owned(), opened: Arc::new(File::open(dir)?), _lock: None })
     }
 
-    /// Keeps a lock file open until the last user of the disk has dropped it.
+    /// Holds a lock until the last user of the disk has dropped it.
     #[must_use]
-    pub fn locked_by(self, lock: Arc<File>) -> Self {
+    pub fn locked_by(self, lock: Arc<FileLock>) -> Self {
         Self { _lock: Some(lock), ..self }
     }
 }
@@ -179,6 +212,19 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
         create_dir(Path::new(".")).expect("is there");
         create_dir(Path::new("/")).expect("has nothing above it");
+    }
+
+    #[test]
+    fn a_lock_ends_although_a_child_shares_its_file() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let open = || File::create(dir.path().join("lock")).expect("opens");
+        let file = open();
+        let _inherited = file.try_clone().expect("duplicates");
+
+        let lock = FileLock::try_new(file).expect("is free");
+        FileLock::try_new(open()).expect_err("is held");
+        drop(lock);
+        FileLock::try_new(open()).expect("is free again");
     }
 
     #[test]

@@ -23,7 +23,7 @@ mod file;
 mod simulated;
 
 pub use call_ages::{CallAges, CallSlot};
-pub use file::{FileDisk, create_dir};
+pub use file::{FileDisk, FileLock, create_dir, create_private_dir};
 pub(crate) use file::{flush_drive_cache, free_bytes, total_bytes};
 pub use simulated::SimulatedDisk;
 

@@ -102,27 +102,32 @@ pub(crate) fn has_segments(disk: &dyn Disk) -> Result<bool, Fault> {
     Ok(!list(disk)?.0.is_empty())
 }
 
-/// Lists the ids of the segments and the numbers of the spare files. Any other file means that this is the wrong directory, or
-/// that something else uses it too.
+/// Lists the ids of the segments and the numbers of the spare files. Other files are left alone, because the segments' headers
+/// reveal a wrong directory.
 fn list(disk: &dyn Disk) -> Result<(BTreeSet<u64>, Vec<u64>), Fault> {
     let names = disk.list().map_err(|error| Fault::io(format!("listing the raft log's directory {}", disk.place("")), error))?;
     let mut ids = BTreeSet::new();
     let mut spares = Vec::new();
-    for name in names {
-        match FileKind::parse(&name) {
+    for name in &names {
+        match FileKind::parse(name) {
             Some(FileKind::Segment(id)) => {
                 ids.insert(id);
             }
             Some(FileKind::Spare(number)) => spares.push(number),
-            // Hidden files belong to the file system or to a tool, and hold no log data.
-            None if name.starts_with('.') => {}
-            None => {
-                let detail = "a raft log's directory holds only its own files (NUMBER.segment and NUMBER.spare); if this is the right \
-                              directory, move the file away";
-                return Err(Fault::corrupt(disk.place(&name), detail));
-            }
+            None => {}
         }
     }
+
+    // No header names the newest segment, so the log would open without it after a tool has renamed or compressed it.
+    for name in &names {
+        if let Some(id) = FileKind::segment_behind(name).filter(|id| Some(id) > ids.last()) {
+            let segment = FileKind::Segment(id).name();
+            let detail =
+                format!("it seems to be the missing file {segment}; put that file back, or move this one away if it is not");
+            return Err(Fault::corrupt(disk.place(name), detail));
+        }
+    }
+
     spares.sort_unstable();
     Ok((ids, spares))
 }

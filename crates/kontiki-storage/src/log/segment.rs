@@ -39,6 +39,13 @@ impl FileKind {
         };
         (file.name() == name).then_some(file)
     }
+
+    /// Returns the segment whose name this one extends, as `0000000007.segment.gz` does.
+    pub(crate) fn segment_behind(name: &str) -> Option<u64> {
+        let id = name.split_once('.')?.0.parse().ok()?;
+        let suffix = name.strip_prefix(&Self::Segment(id).name())?;
+        (!suffix.is_empty()).then_some(id)
+    }
 }
 
 /// An open segment. Readers hold it while they read. A segment that has readers is removed, never recycled.

@@ -1,6 +1,8 @@
 //! Tests that a rebuilt data directory counts as complete only once its last file is in place, and that a rebuild accepts only a
 //! directory that is empty or left over from an interrupted rebuild.
 
+use std::os::unix::fs::PermissionsExt as _;
+
 use kontiki_types::ErrorKind;
 
 use super::*;
@@ -33,6 +35,24 @@ fn only_an_empty_directory_or_what_was_interrupted_is_taken() {
         assert_eq!(left, [UNFINISHED], "{names:?}");
         place.give_up().expect("left as it was");
     }
+}
+
+#[test]
+fn a_new_directory_is_private_and_taken_by_one_rebuild_at_a_time() {
+    let folder = folder_with(&[]);
+    let target = folder.path().join("target");
+    let first = TargetDir::claim(&target, &[]).expect("taken");
+    assert_eq!(target.metadata().expect("it exists").permissions().mode() & 0o007, 0);
+    let node = first.node();
+    std::fs::create_dir(&node).expect("made");
+
+    let failure = TargetDir::claim(&target, &[]).expect_err("it is taken");
+    assert!(failure.message().contains("another restore or recovery is writing"), "{failure}");
+    assert!(node.exists());
+
+    drop(first);
+    TargetDir::claim(&target, &[]).expect("the first was interrupted");
+    assert!(!node.exists());
 }
 
 #[test]
