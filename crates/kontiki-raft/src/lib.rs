@@ -40,6 +40,7 @@ mod replica;
 mod snapshot;
 mod upkeep;
 
+pub use base::failures::Failures;
 pub use base::identity::{Member, Members, Suspicion};
 pub use base::loops::Loops;
 pub use base::options::{HistoryOptions, LogRetention, RaftOptions};

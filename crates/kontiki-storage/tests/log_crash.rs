@@ -74,9 +74,10 @@ impl Run {
 
     fn steps(&mut self, log: &mut Log, count: u64) -> Result<(), Fault> {
         for _ in 0..count {
-            match self.random.below(10) {
+            match self.random.below(11) {
                 0..6 => self.write(log)?,
                 6..9 => self.sync(log)?,
+                9 => log.reader().pinned_by().map_or(Ok(()), |oldest| log.relocate(oldest))?,
                 _ => log.prepare_spare()?,
             }
         }
@@ -240,6 +241,38 @@ fn a_full_disk_ends_nothing_that_it_refused_whole() {
     }
     assert!(refused > 100, "only {refused} writes were refused");
     assert!(ended < refused, "{ended} logs ended, {refused} writes were refused");
+}
+
+/// A relocation of several pieces that meets a full disk or a damaged entry leaves the log usable.
+#[test]
+fn a_relocation_frees_the_old_segments_or_changes_nothing() {
+    let group = PartitionId(1);
+    let mut run = Run::new(1);
+    run.options = LogOptions { segment_bytes: 1 << 20, spare_segments: 0, ..LogOptions::default() };
+    let mut log = run.whole(0).expect("opens");
+    for index in 0..9 {
+        let body = vec![index as u8; 300_001].into();
+        run.write_one(&mut log, Record::Entry { group, index, head: Bytes::new(), body }).expect("writes");
+    }
+
+    run.disk.full(Some(run.disk.used_bytes() + (2 << 20)));
+    assert!(log.relocate(group).expect_err("it does not fit").is_disk_full());
+    run.disk.full(None);
+    let flip = |disk: &SimulatedDisk| disk.flip_bit("0000000003.segment", 8 * 5000).expect("flips");
+    flip(&run.disk);
+    assert!(matches!(log.relocate(group), Err(Fault::Corrupt { .. })));
+    flip(&run.disk);
+    run.write_one(&mut log, Record::Vote { group, vote: "later".into() }).expect("writes");
+    run.sync(&mut log).expect("syncs");
+    run.disk.crash();
+    let mut log = run.reopen("after the failures");
+
+    log.relocate(group).expect("relocates");
+    log.shrink().expect("shrinks");
+    assert_eq!(log.segments(), 2);
+    run.disk.crash();
+    let log = run.reopen("after the relocation");
+    run.newest().check_entries(&log.reader(), "after the relocation");
 }
 
 /// If any single bit of any file flips while the log is closed, the log either fails to open or holds the right contents.

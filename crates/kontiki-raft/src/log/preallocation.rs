@@ -8,6 +8,7 @@ use kontiki_types::Fault;
 use tokio::sync::mpsc;
 use tokio::time::{Duration, Instant, timeout_at};
 
+use crate::base::failures::Failures;
 use crate::log::exec::{Exec, run_blocking};
 
 /// The pause after preallocating one piece of a segment, as a multiple of the time that the piece took. On a disk that writes 400
@@ -42,10 +43,13 @@ impl Preallocator {
 
     /// Prepares segments until the writer is dropped.
     pub(crate) async fn run(mut self, exec: Arc<dyn Exec>) {
+        let failures = Failures::default();
         while self.wanted.recv().await.is_some() {
-            let Err(fault) = self.prepare(exec.as_ref()).await else { continue };
-            tracing::warn!(%fault, "no spare log segment could be prepared; the log continues without one, a little slower");
-            if !self.pause(FULL_PAUSE).await {
+            let prepared = self.prepare(exec.as_ref()).await;
+            if let Some(fault) = failures.first("preallocating", None, &prepared) {
+                tracing::warn!(%fault, "no spare log segment could be prepared; the log continues without one, a little slower");
+            }
+            if prepared.is_err() && !self.pause(FULL_PAUSE).await {
                 return;
             }
         }

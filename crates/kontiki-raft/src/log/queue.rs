@@ -126,6 +126,13 @@ impl LogQueue {
         result.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
+    /// Moves a group's entries to the end of the log. The group may be running, because its entries stay the same.
+    pub(crate) async fn relocate(&self, group: PartitionId) -> Result<(), Fault> {
+        let (done, result) = oneshot::channel();
+        self.push(Vec::new(), Completion::Relocate(group, done)).await?;
+        result.await.unwrap_or_else(|_| Err(self.stopped()))
+    }
+
     /// Waits until all requests up to the sequence number `ticket` are durable.
     pub(crate) async fn wait_durable(&self, ticket: u64) -> Result<(), Fault> {
         let mut progress = self.progress.clone();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::executor::block_on;
 use kontiki_storage::engine::{CallAges, CallSlot};
 use kontiki_storage::log::{Log, Preallocation, Record};
-use kontiki_types::{Fault, limits};
+use kontiki_types::{Fault, PartitionId, limits};
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Duration, Instant};
@@ -40,6 +40,8 @@ pub(crate) enum Completion {
     Resume(oneshot::Sender<Result<(), Fault>>),
     /// Remove the segments that hold no live entry.
     Shrink(oneshot::Sender<Result<(), Fault>>),
+    /// Move a group's entries to the end of the log.
+    Relocate(PartitionId, oneshot::Sender<Result<(), Fault>>),
 }
 
 /// A batch that has been written and is waiting for its fsync.
@@ -152,6 +154,7 @@ impl LogWriter {
                 // stopped.
                 Completion::Resume(done) => drop(done.send(self.resume())),
                 Completion::Shrink(done) => drop(done.send(result.clone().and_then(|()| self.shrink()))),
+                Completion::Relocate(group, done) => drop(done.send(result.clone().and_then(|()| self.relocate(group)))),
                 completion => completion.fire(&result),
             }
         }
@@ -162,6 +165,12 @@ impl LogWriter {
     fn shrink(&mut self) -> Result<(), Fault> {
         let _under_way = self.turns.begin();
         self.log.shrink()
+    }
+
+    /// If this poisons the log, the next write reports it.
+    fn relocate(&mut self, group: PartitionId) -> Result<(), Fault> {
+        let _under_way = self.turns.begin();
+        self.log.relocate(group)
     }
 
     fn resume(&self) -> Result<(), Fault> {
@@ -204,7 +213,7 @@ impl Completion {
     fn fire(self, result: &Result<(), Fault>) {
         match self {
             Self::Append(flushed) => flushed.io_completed(result.clone().map_err(io::Error::from)),
-            Self::Wait(done) | Self::Resume(done) | Self::Shrink(done) => {
+            Self::Wait(done) | Self::Resume(done) | Self::Shrink(done) | Self::Relocate(_, done) => {
                 let _ = done.send(result.clone());
             }
             Self::Ignore => {}

@@ -28,6 +28,7 @@ use self::creating::Creating;
 use crate::adapter::applier::Applier;
 use crate::adapter::link::Links;
 use crate::adapter::state_machine::EffectSink;
+use crate::base::failures::Failures;
 use crate::base::identity::{Identity, Members};
 use crate::base::loops::Loops;
 use crate::base::options::{HistoryOptions, LogRetention, RaftOptions};
@@ -123,6 +124,7 @@ pub struct Groups {
     raft_config: Arc<Config>,
     worker: Worker,
     loops: Loops,
+    failures: Failures,
     links: Arc<Links>,
     rounds: Rounds,
     elected: Elected,
@@ -213,6 +215,7 @@ impl Groups {
             links: Arc::new(Links::new(identity.clone(), config.transport.clone())),
             rounds: Rounds::start(&loops, identity.clone(), config.transport.clone()),
             loops,
+            failures: Failures::default(),
             elected: Elected::new(kontiki_types::limits::PARTITIONS_MAX as usize),
             range_memory: Arc::default(),
             rules_version: OnceLock::new(),
@@ -494,6 +497,11 @@ impl Groups {
     /// Returns the node's background loops.
     pub fn loops(&self) -> &Loops {
         &self.loops
+    }
+
+    /// Returns the repeated tasks that are failing.
+    pub fn failures(&self) -> &Failures {
+        &self.failures
     }
 
     /// The worker that runs the tasks of all groups.

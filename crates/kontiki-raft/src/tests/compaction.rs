@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use kontiki_storage::log::Record;
 use kontiki_types::limits::APPENDS_UNANSWERED_MAX;
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::Split;
@@ -11,7 +12,7 @@ use openraft::storage::RaftLogStorage;
 use crate::base::type_config::{LeaderId, LogId};
 use crate::testing::Part;
 use crate::testing::cluster::{Cluster, WAIT, descriptor_on, eventually, get, put, seen, user};
-use crate::{Group, LogRetention};
+use crate::{Group, Groups, LogRetention};
 
 /// Returns a retention that trims at nearly every check.
 fn eager() -> LogRetention {
@@ -179,6 +180,39 @@ async fn an_idle_group_does_not_keep_the_log_from_being_recycled() {
     let read = Read::Get { keys: vec![key::internal(NamespaceId(9), b"idle")] };
     let read = idle.read(&ReadLevel::Linearizable, &read, WAIT).await.expect("reads");
     assert!(matches!(&read.data, ReadData::Values(rows) if rows[0].is_some()), "{read:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn groups_that_cannot_be_trimmed_keep_their_entries_but_not_the_old_segments() {
+    let retention = LogRetention { node_bytes: 4 << 20, every_ms: 5, ..LogRetention::default() };
+    let mut cluster = Cluster::start_with(1, retention).await;
+    let (stopped, unopened) = (PartitionId(3), PartitionId(4));
+    let entries =
+        |groups: &Groups| [stopped, unopened].map(|id| groups.log_reader().read(id, 0..u64::MAX, usize::MAX).expect("reads"));
+    let groups = cluster.groups(0).clone();
+
+    let group = Descriptor { id: stopped, range: KeyRange::namespace(NamespaceId(9)), ..descriptor_on(1) };
+    let group = groups.create(group).await.expect("creates");
+    group.initialize().await.expect("initialises");
+    eventually("it takes an entry", async || group.open_session().await.is_ok()).await;
+    groups.stop_diverged(&group, "a test says so");
+    eventually("it stops", async || group.fault().is_some()).await;
+    let entry = Record::Entry { group: unopened, index: 7, head: "head".into(), body: "body".into() };
+    groups.log_queue().push_and_wait(vec![entry]).await.expect("writes");
+    let before = entries(&groups);
+    assert!(before.iter().all(|entries| !entries.is_empty()));
+
+    let large = "x".repeat(256 * 1024);
+    eventually("the log has left its first segments more than once", async || {
+        cluster.write("k", &large).await;
+        groups.log_reader().segment_range().is_some_and(|(oldest, _)| oldest > 10)
+    })
+    .await;
+
+    drop((group, groups));
+    cluster.crash(0).await;
+    cluster.open(0).await;
+    assert_eq!(entries(cluster.groups(0)), before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

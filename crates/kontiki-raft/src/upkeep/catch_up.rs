@@ -107,7 +107,10 @@ impl CatchUp {
             let estimates = ranges.into_iter().map(|(partition, range)| Ok((partition, snapshot_bytes(&*engine, &range)?)));
             Ok((free, estimates.collect::<Result<Vec<_>, Fault>>()?))
         });
-        let measured = measured.await.inspect_err(|fault| tracing::warn!(%fault, "the log is not kept for replicas that lag"));
+        let measured = measured.await;
+        if let Some(fault) = groups.failures().first("measuring the disk", None, &measured) {
+            tracing::warn!(%fault, "the log is not kept for replicas that lag");
+        }
         let (free, estimates) = measured.ok()?;
         self.snapshot_bytes.extend(estimates.into_iter().map(|(partition, bytes)| (partition, (bytes, Instant::now()))));
 

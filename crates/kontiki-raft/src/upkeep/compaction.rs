@@ -8,6 +8,7 @@
 //! ```
 //!
 //! `catch_up.rs` may keep entries beyond these limits for a lagging replica, and a lack of disk space lowers them (`log_room.rs`).
+//! `relocation.rs` bounds the log while a group cannot be trimmed.
 //!
 //! **Invariant:** an entry is purged only if it is both applied and flushed here (`purged <= durable <= applied`), so a
 //! restart can replay from the log whatever the engine has lost.
@@ -34,6 +35,7 @@ use crate::node::groups::Groups;
 use crate::replica::group::Group;
 use crate::upkeep::ages::Ages;
 use crate::upkeep::catch_up::{CatchUp, Trim};
+use crate::upkeep::relocation::Relocation;
 
 /// A log that exceeds a limit is trimmed to that limit divided by this number.
 const KEEP_FRACTION: u64 = 4;
@@ -73,6 +75,7 @@ struct Kept {
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     let mut ages = Ages::default();
     let mut catch_up = CatchUp::default();
+    let mut relocation = Relocation::default();
     loop {
         let Some(every) = groups.upgrade().map(|groups| groups.trim_interval()) else {
             return;
@@ -83,13 +86,13 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
         }
         let Some(groups) = groups.upgrade() else { return };
         tokio::select! {
-            () = tick(&groups, &mut ages, &mut catch_up) => {}
+            () = tick(&groups, &mut ages, &mut catch_up, &mut relocation) => {}
             () = stopping.cancelled() => return,
         }
     }
 }
 
-async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
+async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp, relocation: &mut Relocation) {
     let mut retention = groups.fit_log().await;
     let look = |group: Group| {
         let footprint = groups.log_reader().footprint(group.partition())?;
@@ -97,7 +100,9 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
         let old = ages.older_than(group.partition(), next, Instant::now(), Duration::from_millis(retention.age_ms));
         Some(Kept { group, footprint, old })
     };
-    let mut logs: Vec<Kept> = groups.all().into_iter().filter_map(look).collect();
+    let running = groups.all().into_iter().filter(|group| group.fault().is_none());
+    let mut logs: Vec<Kept> = running.filter_map(look).collect();
+    let needed_bytes = groups.log_reader().needed_bytes();
     let mut floors = BTreeMap::new();
     let mut trims = plan(groups, &logs, &retention, &floors);
     let holds = catch_up.holds(groups, &retention, &trims).await;
@@ -125,12 +130,26 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp) {
         group.incoming().sweep(resume_within).into_iter().for_each(|staged| discard(groups.exec(), staged));
     }
 
-    for trimmed in trim(groups, trims).await {
-        match trimmed {
-            Ok(()) => groups.note_trim(),
-            Err(error) => tracing::warn!(%error, "a log was not trimmed; it is tried again"),
+    let trimmed = trim_and_report(groups, trims).await;
+    if needed_bytes > retention.node_bytes {
+        relocation.free_oldest_segments(groups, &trimmed).await;
+    }
+}
+
+/// Trims logs, and returns the partitions for which that has succeeded.
+async fn trim_and_report(groups: &Groups, trims: Vec<Trim>) -> BTreeSet<PartitionId> {
+    let partitions: Vec<_> = trims.iter().map(|trim| trim.group.partition()).collect();
+    let mut trimmed = BTreeSet::new();
+    for (partition, outcome) in partitions.into_iter().zip(trim(groups, trims).await) {
+        if let Some(error) = groups.failures().first("trimming", Some(partition), &outcome) {
+            tracing::warn!(%partition, %error, "a log was not trimmed; it is tried again");
+        }
+        if outcome.is_ok() {
+            groups.note_trim();
+            trimmed.insert(partition);
         }
     }
+    trimmed
 }
 
 /// Trims all logs to their ends, and removes the segments that this frees. Use it only if no other replica needs the entries.

@@ -33,13 +33,13 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             return;
         };
         groups.note_engine_stats(stats);
+        if let Some(fault) = groups.failures().first("freeing tables", None, &freed) {
+            tracing::warn!(%fault, "the space of compacted tables could not be freed; it is tried again every minute");
+        }
         wait = match freed {
             Ok(true) => PIECE_EVERY,
             Ok(false) => ASK_EVERY,
-            Err(fault) => {
-                tracing::warn!(%fault, "the space of compacted tables could not be freed; the next attempt is in a minute");
-                RETRY_AFTER
-            }
+            Err(_) => RETRY_AFTER,
         };
     }
 }

@@ -124,7 +124,8 @@ impl Reclaimer {
             tracing::debug!("not every horizon was moved in time; it is tried again");
         }
         self.clocks.retain(|partition, _| groups.get(*partition).is_some());
-        if let Err(fault) = self.reclaim(groups).await {
+        let reclaimed = self.reclaim(groups).await;
+        if let Some(fault) = groups.failures().first("reclaiming", None, &reclaimed) {
             tracing::warn!(%fault, "old versions were not removed from disk; it is tried again");
         }
     }

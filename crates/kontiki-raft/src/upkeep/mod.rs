@@ -12,6 +12,7 @@ mod garbage;
 mod heartbeat;
 mod history;
 mod overdue;
+mod relocation;
 mod tombstones;
 
 use std::sync::Arc;

@@ -40,12 +40,12 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             swept = sweep_next(&groups) => swept,
             () = stopping.cancelled() => return,
         };
+        if let Some(fault) = groups.failures().first("sweeping", None, &swept) {
+            tracing::warn!(%fault, "deleted keys were not removed from disk; it is tried again every minute");
+        }
         wait = match swept {
             Ok(()) => (began.elapsed() * PAUSE_FACTOR).clamp(ASK_EVERY, PAUSE_MAX),
-            Err(fault) => {
-                tracing::warn!(%fault, "deleted keys were not removed from disk; the next attempt is in a minute");
-                RETRY_AFTER
-            }
+            Err(_) => RETRY_AFTER,
         };
     }
 }

@@ -19,7 +19,7 @@ use super::RecoveredGroup;
 use super::record::{Record, View};
 
 /// The location of an entry's record, and the length of its payload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Location {
     pub(crate) segment: u64,
     pub(crate) offset: u32,

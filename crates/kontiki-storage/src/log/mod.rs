@@ -52,6 +52,7 @@ mod preallocation;
 mod reader;
 mod record;
 mod recovery;
+mod relocation;
 mod salvage;
 mod segment;
 
@@ -402,7 +403,7 @@ impl Log {
     }
 }
 
-/// Classifies a fault that occurred before anything but zeros was written. A transient fault leaves the log unchanged.
+/// Classifies a fault that occurred before a frame's header was written. A transient fault leaves the log unchanged.
 fn classify_early_fault(fault: Fault) -> Failure {
     let no_descriptor = matches!(&fault, Fault::Io { source, .. } if open_files::are_exhausted(source));
     if fault.is_disk_full() || no_descriptor { Failure::Before(fault) } else { Failure::Midway(fault) }

@@ -95,10 +95,14 @@ impl Groups {
     async fn start_child(&self, child: PartitionId, since: Instant, is_logged: bool, unopened: Arc<()>) {
         let waiting = self.children.waiting.clone();
         let group = loop {
-            match self.open_child(child, is_logged).await {
+            let opened = self.open_child(child, is_logged).await;
+            if let Some(fault) = self.failures.first("opening a child", Some(child), &opened) {
+                tracing::warn!(partition = %child, %fault, "a new partition cannot be opened yet");
+            }
+            match opened {
                 Ok(Some(group)) => break group,
                 Ok(None) => return,
-                Err(fault) => tracing::warn!(partition = %child, %fault, "a new partition cannot be opened yet"),
+                Err(_) => {}
             }
             if self.stopping.run_until_cancelled(sleep(RETRY_AFTER)).await.is_none() {
                 return;
@@ -169,9 +173,12 @@ impl Groups {
     }
 
     async fn remove_absorbed(&self, partition: PartitionId, replica: ReplicaId) {
-        while let Err(fault) = self.remove(partition, replica, false).await {
-            tracing::warn!(%partition, %fault, "a replica that was merged into its neighbour is not removed yet");
-            if self.stopping.run_until_cancelled(sleep(RETRY_AFTER)).await.is_none() {
+        loop {
+            let removed = self.remove(partition, replica, false).await;
+            if let Some(fault) = self.failures.first("removing a merged replica", Some(partition), &removed) {
+                tracing::warn!(%partition, %fault, "a replica that was merged into its neighbour is not removed yet");
+            }
+            if removed.is_ok() || self.stopping.run_until_cancelled(sleep(RETRY_AFTER)).await.is_none() {
                 return;
             }
         }

@@ -24,7 +24,8 @@ impl Groups {
 
     /// Fits the segments to the room on the disk, and returns the retention that fits it.
     pub(crate) async fn fit_log(&self) -> LogRetention {
-        if let Err(fault) = self.fit_segments().await {
+        let fitted = self.fit_segments().await;
+        if let Some(fault) = self.failures.first("fitting segments", None, &fitted) {
             tracing::warn!(%fault, "the raft log could not give back disk space");
         }
         let retention = &self.config().retention;

@@ -84,7 +84,9 @@ impl Groups {
         }
 
         if let Some(fault) = stuck.as_ref().or(refused.as_ref()) {
-            tracing::warn!(%fault, "the disk accepts writes after a fault; all replicas are opened again");
+            if self.closed.lock().is_none() {
+                tracing::warn!(%fault, "the disk accepts writes after a fault; all replicas are opened again");
+            }
             self.all().iter().for_each(|group| group.progress().set_stopped_by(fault));
         }
 
@@ -102,7 +104,10 @@ impl Groups {
             let engine = self.engine().clone();
             let opened = try_blocking(self.exec(), "opening the engine again", move || engine.reopen()).await;
             *self.closed.lock() = opened.as_ref().err().cloned();
-            opened.inspect_err(|fault| tracing::error!(%fault, "the node serves nothing: its data cannot be opened again"))?;
+            if let Some(fault) = self.failures.first("reopening the engine", None, &opened) {
+                tracing::error!(%fault, "the node serves nothing: its data cannot be opened again");
+            }
+            opened?;
         }
 
         // Flush, because a newly opened replica assumes that its state is durable.
@@ -111,15 +116,13 @@ impl Groups {
         for group in self.all().into_iter().filter(|group| self.may_reopen(group)) {
             let partition = group.partition();
             let fault = group.fault().unwrap_or_default();
-            match self.open_again(partition).await {
-                Ok(Some(group)) => {
-                    tracing::warn!(%partition, fault, "a replica that a disk fault had stopped is open again");
-                    open.push(group);
-                }
-                Ok(None) => {}
-                Err(fault) => {
-                    tracing::error!(%partition, %fault, "a replica that a disk fault has stopped cannot be opened")
-                }
+            let opened = self.open_again(partition).await;
+            if let Some(fault) = self.failures.first("reopening", Some(partition), &opened) {
+                tracing::error!(%partition, %fault, "a replica that a disk fault has stopped cannot be opened");
+            }
+            if let Ok(Some(group)) = opened {
+                tracing::warn!(%partition, fault, "a replica that a disk fault had stopped is open again");
+                open.push(group);
             }
         }
         Ok(open)

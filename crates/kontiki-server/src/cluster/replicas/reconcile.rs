@@ -159,7 +159,8 @@ async fn reset_engine(this: &ThisNode, map: &PartitionMap) {
         Some(listed) => has_left(group, listed, this.node()),
         None => is_superseded(&group.descriptor(), map),
     };
-    if let Err(fault) = groups.reset_engine(|group| is_gone(group) && groups.kept_by(group).is_none()).await {
+    let reset = groups.reset_engine(|group| is_gone(group) && groups.kept_by(group).is_none()).await;
+    if let Some(fault) = groups.failures().first("resetting the engine", None, &reset) {
         tracing::error!(%fault, "the damaged data files could not be replaced yet");
     }
 }
@@ -174,11 +175,11 @@ async fn remove(this: &ThisNode, group: &Group) {
     let Some(groups) = this.groups().filter(|groups| groups.kept_by(group).is_none()) else { return };
     let partition = group.partition();
     let replica = group.replica();
-    match groups.destroy(partition, replica).await {
-        Ok(()) => tracing::info!(%partition, %replica, "the replica was moved or merged away, and is deleted here"),
-        Err(fault) => {
-            tracing::error!(%partition, %replica, %fault, "the replica was moved or merged away, but could not be deleted here")
-        }
+    let destroyed = groups.destroy(partition, replica).await;
+    if let Some(fault) = groups.failures().first("deleting a replica", Some(partition), &destroyed) {
+        tracing::error!(%partition, %replica, %fault, "the replica was moved or merged away, but could not be deleted here");
+    } else if destroyed.is_ok() {
+        tracing::info!(%partition, %replica, "the replica was moved or merged away, and is deleted here");
     }
 }
 
