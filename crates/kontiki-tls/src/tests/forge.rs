@@ -239,7 +239,18 @@ impl Draft {
 
 /// Signs each draft with the next, and the last with itself.
 pub(super) fn signed(drafts: &[&Draft]) -> Vec<Vec<u8>> {
-    drafts.iter().enumerate().map(|(at, draft)| draft.signed_by(drafts.get(at + 1).unwrap_or(draft))).collect()
+    let chain: Vec<_> =
+        drafts.iter().enumerate().map(|(at, draft)| draft.signed_by(drafts.get(at + 1).unwrap_or(draft))).collect();
+    seed_fuzzer(&chain.concat());
+    chain
+}
+
+/// Saves a chain as an input for `tests/fuzz`, if that asks for it.
+fn seed_fuzzer(chain: &[u8]) {
+    if let Some(seeds) = std::env::var_os("KONTIKI_FUZZ_SEEDS") {
+        let file = Path::new(&seeds).join(format!("x509/{:08x}", crc32fast::hash(chain)));
+        std::fs::write(file, chain).expect("the folder exists");
+    }
 }
 
 /// Returns the PEM files for the first of `drafts`: its key, and its certificate chain without the root.

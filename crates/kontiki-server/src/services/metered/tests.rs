@@ -22,6 +22,7 @@ pub(super) fn body_of(frames: impl Stream<Item = Bytes> + Send + 'static) -> Bod
 
 /// Returns a body with frames of random sizes, many of them tiny.
 pub(super) fn in_pieces(bytes: &[u8], random: &mut SmallRng) -> Body {
+    seed_fuzzer(bytes);
     let mut rest = Bytes::copy_from_slice(bytes);
     let mut frames = Vec::new();
     while !rest.is_empty() {
@@ -29,4 +30,13 @@ pub(super) fn in_pieces(bytes: &[u8], random: &mut SmallRng) -> Body {
         frames.push(rest.split_to(random.random_range(0..=most).min(rest.len())));
     }
     body_of(stream::iter(frames))
+}
+
+/// Saves a body as an input for `tests/fuzz`, if that asks for it.
+#[allow(clippy::disallowed_methods, reason = "the fuzzer names a folder in the environment")]
+fn seed_fuzzer(body: &[u8]) {
+    if let Some(seeds) = std::env::var_os("KONTIKI_FUZZ_SEEDS") {
+        let file = std::path::Path::new(&seeds).join(format!("stream_calls/{:08x}", crc32fast::hash(body)));
+        std::fs::write(file, body).expect("the folder exists");
+    }
 }
