@@ -121,6 +121,10 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
         pinned::logins(&client).await;
     }
 
+    if level >= Level::WRITE_LIMITS {
+        left::raised_limits(&client).await;
+    }
+
     let mut left = Left {
         has_logins,
         has_ends,
@@ -178,7 +182,7 @@ async fn finish(client: &Client, level: Level, left: &mut Left) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes test data with an older program: docs/internals/formats/README.md"]
 async fn keep() {
-    let to = left::folder().join(std::env::var_os("KONTIKI_KEEP").expect("KONTIKI_KEEP names the folder, such as level-17"));
+    let to = left::folder().join(std::env::var_os("KONTIKI_KEEP").expect("KONTIKI_KEEP names the folder, such as level-18"));
     std::fs::create_dir_all(&to).expect("made");
     let backups = tempfile::tempdir().expect("a folder");
     let cuts = || Cuts::At(CUTS.map(str::to_owned).to_vec());

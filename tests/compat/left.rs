@@ -382,6 +382,14 @@ async fn has_membership(client: &Client, readmitted: &str) {
     assert_eq!(client.readmitted_addresses().await.expect("read"), [readmitted]);
 }
 
+/// Writes a row on more range conditions than lower levels allow, in its own partition and in another. Runs in the second half of
+/// the test data, and needs cluster level 17.
+pub(crate) async fn raised_limits(client: &Client) {
+    let ranges = ["b", "c"].into_iter().flat_map(|place| (0..20).map(move |at| format!("{place}/range/{at:02}")));
+    let batch = ranges.fold(WriteBatch::new(), |batch, start| batch.if_unchanged(start.clone(), start + "z", Version::MAX));
+    client.write(batch.put("b/raised", "written")).await.expect("written");
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

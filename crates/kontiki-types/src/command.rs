@@ -89,6 +89,18 @@ pub enum Command<B> {
     },
     /// The beginning or the end of a replica check.
     Check(Box<CheckCommand>),
+    /// Like `Steps` or `Led`, but range conditions have the raised limits. In the other commands they keep the lower ones, so that
+    /// a write that an older program has rejected is also rejected when its entry is applied again.
+    Raised {
+        /// As in `Led`, if a step needs it.
+        led_ms: Option<u64>,
+        /// As in `Writes`.
+        stamp_ms: u64,
+        /// As in `Steps`.
+        after: Version,
+        /// As in `Steps`.
+        steps: Vec<Step<B>>,
+    },
 }
 
 impl<B> Command<B> {
@@ -102,6 +114,7 @@ impl<B> Command<B> {
             Self::Led { .. } => Level::LEASES,
             Self::TrackEvictions { .. } | Self::AdoptSession { .. } => Level::HARDENING,
             Self::Check(_) => Level::REPLICA_CHECKS,
+            Self::Raised { .. } => Level::WRITE_LIMITS,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {
                 Level::FIRST
             }

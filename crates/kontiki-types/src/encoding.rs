@@ -119,6 +119,12 @@ mod tests {
     }
 
     #[test]
+    fn golden_bytes_of_a_command_with_raised_limits() {
+        let command = Command::<Bytes>::Raised { led_ms: Some(4), stamp_ms: 5, after: Version(6), steps: vec![] };
+        assert_eq!(encode(&command), [1, 11, 1, 4, 5, 6, 0]);
+    }
+
+    #[test]
     fn decoding_borrows_and_equals_what_was_owned() {
         let owned = encode(&command(Bytes::from_static(b"k"), Bytes::from_static(b"vv")));
         let borrowed: Command<&[u8]> = decode(&owned).expect("decodes");

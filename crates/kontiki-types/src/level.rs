@@ -84,8 +84,10 @@ impl Level {
     pub const ETCD_LIMITS: Self = Self(16);
     /// etcd's passwords and roles: their gRPC calls, their system keys, and their part of the file `ACCESS`.
     pub const LOGINS: Self = Self(16);
+    /// Higher limits on the operations and conditions of one write, and `Command::Raised`.
+    pub const WRITE_LIMITS: Self = Self(17);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self::LOGINS;
+    pub const NEWEST: Self = Self::WRITE_LIMITS;
 }
 
 /// A node that announces no level supports only the first level.

@@ -1,7 +1,12 @@
 //! All limits, each with its reason.
 
+mod prefix;
 mod validation;
 
+#[doc(hidden)]
+pub use self::prefix::at_most_under;
+#[doc(hidden)]
+pub use self::validation::check_unraised;
 pub use self::validation::{
     batch_get_bytes, check_batch_get_answer, check_key, check_range, check_read, check_read_ranges, check_split_key, check_txn,
     check_user_key, check_value, check_watched, check_write,
@@ -16,15 +21,27 @@ pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum payload size of one write. A log entry holds at least one whole request.
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The maximum number of operations in one atomic write. It bounds the time that applying the write takes.
+pub const WRITE_RAISED_OPS_MAX: usize = 8192;
+/// The maximum number of conditions in one atomic write. Each costs a read during apply. A transaction may read every key that it
+/// changes, and its ranges besides.
+pub const WRITE_RAISED_CONDITIONS_MAX: usize = WRITE_RAISED_OPS_MAX + CONDITION_RAISED_RANGES_MAX;
+/// The maximum number of range conditions of one write in one partition. Each costs a seek during apply. This limit is part of
+/// the replicated format.
+pub const CONDITION_RAISED_RANGES_MAX: usize = 1024;
+/// The maximum number of live keys that the range conditions of one write cover together in one partition. Scanning that many
+/// takes about 160 ms during apply. Deleted keys are scanned too, but cannot count towards the limit, because replicas drop them at
+/// different times. This limit is part of the replicated format.
+pub const CONDITION_KEYS_MAX: usize = CONDITION_RANGES_MAX * CONDITION_RANGE_KEYS_MAX;
+/// Takes the place of [`WRITE_RAISED_OPS_MAX`] below cluster level 17.
 pub const WRITE_OPS_MAX: usize = 4096;
-/// The maximum number of conditions in one atomic write. Each costs a point read during apply.
+/// Takes the place of [`WRITE_RAISED_CONDITIONS_MAX`] below cluster level 17.
 pub const WRITE_CONDITIONS_MAX: usize = 1024;
 /// The maximum number of partitions in one transaction. Each further partition makes the transaction more likely to fail.
 pub const TXN_PARTITIONS_MAX: usize = 64;
-/// The maximum number of range conditions of one write in one partition. Each costs a scan during apply.
+/// Takes the place of [`CONDITION_RAISED_RANGES_MAX`] below cluster level 17.
 pub const CONDITION_RANGES_MAX: usize = 16;
-/// The maximum number of live keys that one range condition covers in one partition. Scanning that many takes about 10 ms during
-/// apply. Deleted keys are scanned too, but cannot count towards the limit, because replicas drop them at different times.
+/// The maximum number of live keys that one range condition covers in one partition below cluster level 17. At every level, it
+/// applies to a range that the write also deletes, so that such a delete is never partial.
 pub const CONDITION_RANGE_KEYS_MAX: usize = 4096;
 /// The maximum total size of a transaction's pending rows and locks in one partition. They are stored as one record, which must
 /// fit in one message of a Raft snapshot.
@@ -107,9 +124,9 @@ pub const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The maximum size of a gRPC message: the largest request plus room for framing, keys and headers.
 pub const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + 1024 * 1024;
 /// The maximum total number of items in the repeated fields of one gRPC request, checked before the request is decoded. It is
-/// twice what the limits on the individual fields allow. Without this limit, a message of empty items would decode to 50 times
+/// about twice what the limits on the individual fields allow. Without this limit, a message of empty items would decode to 50 times
 /// its size.
-pub const REQUEST_ITEMS_MAX: usize = 16 * 1024;
+pub const REQUEST_ITEMS_MAX: usize = 32 * 1024;
 /// The maximum number of calls in flight on one multiplexed stream (`Kv.Stream`), equal to a session's limit on outstanding
 /// writes. At the limit, the node stops reading from the stream until a call completes.
 pub const STREAM_CALLS_MAX: usize = SESSION_REPLIES_MAX;

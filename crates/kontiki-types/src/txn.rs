@@ -216,6 +216,15 @@ impl<B> Step<B> {
         }
     }
 
+    /// Returns whether the step has a condition on a range.
+    pub fn has_range_condition(&self) -> bool {
+        match self {
+            Self::Write(write) => write.conditions.iter().any(Condition::is_range),
+            Self::Txn(_, step) => step.part().into_iter().flat_map(Part::conditions).any(Condition::is_range),
+            Self::Ends(..) | Self::Pinned(_) => false,
+        }
+    }
+
     /// Returns whether the step needs a lease clock timestamp.
     pub fn needs_time(&self) -> bool {
         match self {

@@ -163,6 +163,11 @@ impl<B> Write<B> {
 }
 
 impl<B> Condition<B> {
+    /// Returns whether the condition is on a range of keys.
+    pub fn is_range(&self) -> bool {
+        matches!(self, Self::Unchanged { .. })
+    }
+
     /// Returns the cluster level that introduced this condition.
     pub fn level(&self) -> Level {
         match self {

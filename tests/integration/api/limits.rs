@@ -97,14 +97,16 @@ fn keys_of(rows: &[kontiki_types::Row]) -> Vec<kontiki_types::Row> {
 /// Tests the limits on the operations, conditions, range deletes and keys in one request.
 async fn counts(case: &Case) {
     let puts = |count: usize| (0..count).fold(WriteBatch::new(), |batch, _| batch.put(case.key("k/count"), "v"));
-    assert_eq!(case.client.write(puts(4096)).await.expect("the most operations").results.len(), 4096);
-    let sentence = "operations of one write is 4097, the limit is 4096; split it or make it smaller";
-    refused(case.client.write(puts(4097)).await, ErrorKind::Invalid, sentence);
+    assert_eq!(case.client.write(puts(8192)).await.expect("the most operations").results.len(), 8192);
+    let sentence =
+        "operations of one write (the largest share under `*`) is 8193, the limit is 8192; split it or make it smaller";
+    refused(case.client.write(puts(8193)).await, ErrorKind::Invalid, sentence);
 
     let conditions = |count: usize| (0..count).fold(WriteBatch::new(), |batch, _| batch.if_exists(case.key("k/count")));
-    case.client.write(conditions(1024)).await.expect("the most conditions");
-    let sentence = "conditions of one write is 1025, the limit is 1024; split it or make it smaller";
-    refused(case.client.write(conditions(1025)).await, ErrorKind::Invalid, sentence);
+    case.client.write(conditions(9216)).await.expect("the most conditions");
+    let sentence =
+        "conditions of one write (the largest share under `*`) is 9217, the limit is 9216; split it or make it smaller";
+    refused(case.client.write(conditions(9217)).await, ErrorKind::Invalid, sentence);
 
     let start = case.key("k/count/");
     let end = case.key("k/count0");

@@ -164,7 +164,9 @@ async fn at_the_limits(case: &Case) {
     let all_or_nothing =
         case.client.write_or_else(WriteBatch::new().delete_range(start.clone(), end.clone()), puts(case, &["i"], ""));
     refused(all_or_nothing.await, ErrorKind::Invalid, sentence);
-    refused(case.client.write(puts(case, &["i"], "").if_unchanged(start, end, since)).await, ErrorKind::Invalid, sentence);
-    let read = case.client.transact(async |tx| tx.scan(everything(case)).await).await.expect("reading alone has no such limit");
+    let unchanged = WriteBatch::new().if_unchanged(start.clone(), end.clone(), since);
+    refused(case.client.write(unchanged.clone().delete_range(start, end)).await, ErrorKind::Invalid, sentence);
+    case.client.write(unchanged).await.expect("a condition alone may cover more keys");
+    let read = case.client.transact(async |tx| tx.scan(everything(case)).await).await.expect("read");
     assert_eq!(read.len(), limits::WRITE_OPS_MAX + 2);
 }

@@ -80,7 +80,7 @@ impl WriteBatch {
     /// Adds the condition that no key in `[start, end)` was written or deleted after `since`, the version of the scan that
     /// read the range. An empty `end` means no upper bound.
     ///
-    /// The range may contain at most `limits::CONDITION_RANGE_KEYS_MAX` keys in each partition.
+    /// The ranges of one write may contain at most `limits::CONDITION_KEYS_MAX` keys in each partition.
     #[doc(alias = "read_conflict_range")]
     pub fn if_unchanged(self, start: impl Into<Bytes>, end: impl Into<Bytes>, since: Version) -> Self {
         self.condition(Condition::Unchanged { start: start.into(), end: end.into(), since })

@@ -1,7 +1,7 @@
 //! Tests that values survive a round trip through protobuf, and that invalid messages are rejected with a reason. Messages
 //! are encoded to bytes, as in production.
 
-use kontiki_types::limits::{KEY_BYTES_MAX, SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX, VALUE_BYTES_MAX, WRITE_OPS_MAX};
+use kontiki_types::limits::{KEY_BYTES_MAX, SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX, VALUE_BYTES_MAX, WRITE_RAISED_OPS_MAX};
 use kontiki_types::partition::initial_partitions;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{
@@ -156,11 +156,11 @@ proptest! {
     }
 
     #[test]
-    fn a_write_is_accepted_exactly_within_the_limits(route in route(), key in around(KEY_BYTES_MAX), value in around(VALUE_BYTES_MAX), count in around(WRITE_OPS_MAX)) {
+    fn a_write_is_accepted_exactly_within_the_limits(route in route(), key in around(KEY_BYTES_MAX), value in around(VALUE_BYTES_MAX), count in around(WRITE_RAISED_OPS_MAX)) {
         let mut ops = vec![Op::Delete { key: internal_key(b"k") }; count];
         ops[0] = Op::Put { key: internal_key(&vec![1; key]), value: vec![1; value].into() };
         let wire = write_request(route, &Write { epoch: route.epoch, request: None, conditions: vec![], ops }).expect("default namespace");
-        prop_assert_eq!(write_of(wire).is_ok(), key <= KEY_BYTES_MAX && value <= VALUE_BYTES_MAX && count <= WRITE_OPS_MAX);
+        prop_assert_eq!(write_of(wire).is_ok(), key <= KEY_BYTES_MAX && value <= VALUE_BYTES_MAX && count <= WRITE_RAISED_OPS_MAX);
     }
 
     #[test]

@@ -448,11 +448,11 @@ pub struct Change {
 /// An atomic write.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteRequest {
-    /// At most 1024 conditions, evaluated before the first operation. If one fails and there is no `else_branch`, nothing is
+    /// At most 9216 conditions, evaluated before the first operation. If one fails and there is no `else_branch`, nothing is
     /// written. The error is then FAILED_PRECONDITION, with the first failed condition and its key's current version.
     #[prost(message, repeated, tag = "1")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
-    /// At most 4096 operations, applied in order. Each sees the effects of the earlier ones. May be empty if there are conditions,
+    /// At most 8192 operations, applied in order. Each sees the effects of the earlier ones. May be empty if there are conditions,
     /// which makes the write a pure check.
     #[prost(message, repeated, tag = "2")]
     pub ops: ::prost::alloc::vec::Vec<Op>,
@@ -524,8 +524,9 @@ pub mod condition {
         /// The key's version is lower than this. An absent key has version 0.
         #[prost(uint64, tag = "7")]
         VersionBelow(u64),
-        /// No key in a range was written or deleted since a version. In each partition, a write can have at most 16 such conditions,
-        /// and each can cover at most 4096 keys.
+        /// No key in a range was written or deleted since a version. In each partition, a write can have at most 1024 such
+        /// conditions, which together cover at most 65536 keys. A range that the write also deletes can cover at most 4096 keys. Below
+        /// cluster level 17, so can any range, and a write can have at most 16.
         #[prost(message, tag = "8")]
         Unchanged(super::Unchanged),
     }

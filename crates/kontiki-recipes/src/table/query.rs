@@ -62,7 +62,7 @@ impl<K: 'static, V: 'static> Query<K, V> {
     }
 
     /// Like [`Query::fetch`], but inside a transaction, whose own writes it sees. A concurrent insert into the range is a
-    /// conflict. Each row that is read through an index counts towards `limits::WRITE_CONDITIONS_MAX`.
+    /// conflict. Each row that is read through an index counts towards `limits::WRITE_RAISED_CONDITIONS_MAX`.
     pub async fn fetch_in(self, tx: &mut Transaction) -> Result<Vec<(K, V)>, Error> {
         self.collect(Some(tx)).await
     }

@@ -41,6 +41,7 @@ impl Local {
     ) -> Result<(Branch, WriteReply), CallError> {
         // Authorize both branches, because the branch is chosen only when the write is applied.
         limits::check_txn(txn)?;
+        self.check_limits_of_level(txn)?;
         self.this.check_namespace(txn.namespace())?;
         self.authorize("write", Need::Write(&txn.write))?;
         if let Some(ops) = &txn.otherwise {
@@ -102,6 +103,19 @@ impl Local {
             self.this.metrics().txn().conflicts.inc();
         }
         committed
+    }
+
+    /// Applies the lower limits of a cluster that has not reached the raised ones.
+    fn check_limits_of_level(&self, txn: &Txn) -> Result<(), CallError> {
+        let level = self.this.level();
+        if level.allows(Level::WRITE_LIMITS) {
+            return Ok(());
+        }
+
+        let Err(reject) = limits::check_unraised(txn) else { return Ok(()) };
+        // A new cluster is about to leave the first level, so its callers retry.
+        let is_new = level.now() == Level::FIRST && level.known() >= Level::WRITE_LIMITS;
+        if is_new { level.check(Level::WRITE_LIMITS) } else { Err(reject.into()) }
     }
 
     /// Checks that each partition to which the write may add data has room for it.

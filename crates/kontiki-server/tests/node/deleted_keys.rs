@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use kontiki_client::{ScanOptions, WriteBatch};
 use kontiki_server::{Node, NodeOptions};
-use kontiki_types::limits::{CONDITION_RANGES_MAX, SCAN_KEYS_LOOKED_AT_MAX};
+use kontiki_types::limits::{CONDITION_RAISED_RANGES_MAX, SCAN_KEYS_LOOKED_AT_MAX};
 
 use crate::PATIENCE;
 
@@ -30,7 +30,7 @@ async fn pages_of_deleted_keys_are_one_condition_that_covers_them_all() {
 
         let runs = AtomicU32::new(0);
         let taking = client.transact(async |tx| {
-            for other in 1..CONDITION_RANGES_MAX {
+            for other in 1..CONDITION_RAISED_RANGES_MAX {
                 tx.scan(ScanOptions::prefix(format!("other/{other}/"))).await?;
             }
             let first = ScanOptions::prefix(prefix).limit(1);

@@ -374,6 +374,8 @@ mod cost_tests;
 #[cfg(test)]
 mod gap_tests;
 #[cfg(test)]
+mod limit_tests;
+#[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod watch_tests;

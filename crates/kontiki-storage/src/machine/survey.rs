@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kontiki_types::limits::{CONDITION_RANGE_KEYS_MAX, DELETE_RANGE_KEYS_MAX};
+use kontiki_types::limits::{CONDITION_KEYS_MAX, DELETE_RANGE_KEYS_MAX};
 use kontiki_types::reshape::Reshape;
 use kontiki_types::txn::Step;
 use kontiki_types::{Command, Condition, Descriptor, Fault, KeyRange, Op, Version, key, pinned};
@@ -44,6 +44,8 @@ struct Reach {
     /// The number of live keys that the command keeps in memory, because it deletes or returns them.
     kept_max: usize,
     keeps_values: bool,
+    /// Whether the live keys also count towards [`Survey::condition_keys`].
+    is_condition: bool,
 }
 
 impl Reach {
@@ -59,6 +61,8 @@ pub struct Survey {
     /// The remaining ranges, as (start, end, version). The command stops reading at the first key that has changed since that
     /// version.
     ranges: BTreeMap<(Bytes, Bytes, Version), Reach>,
+    /// The number of live keys that the remaining range conditions may cover together.
+    condition_keys: usize,
     kept_keys: usize,
     kept_bytes: usize,
 }
@@ -97,7 +101,7 @@ impl Survey {
                 Command::Writes { writes, .. } => {
                     writes.iter().for_each(|write| survey.add_reads(write.conditions.iter(), write.ops.iter()))
                 }
-                Command::Steps { steps, .. } | Command::Led { steps, .. } => {
+                Command::Steps { steps, .. } | Command::Led { steps, .. } | Command::Raised { steps, .. } => {
                     steps.iter().for_each(|step| survey.add_step(descriptor, step))
                 }
                 Command::Reshape(reshape) => survey.add_reshape(descriptor, reshape),
@@ -130,16 +134,20 @@ impl Survey {
         conditions: impl Iterator<Item = &'a Condition<B>>,
         ops: impl Iterator<Item = &'a Op<B>>,
     ) {
+        let mut has_range = false;
         for condition in conditions {
             // Skip conditions on a single key. A transaction has one for each key that it has read, and such conditions are not
             // worth copying into the pre-scan.
             if let Condition::Unchanged { start, end, since } = condition
                 && end.as_ref().strip_suffix(&[0]) != Some(start.as_ref())
             {
-                self.add(condition.span(), *since, Reach::reading(CONDITION_RANGE_KEYS_MAX));
+                self.add(condition.span(), *since, Reach { is_condition: true, ..Reach::reading(CONDITION_KEYS_MAX) });
+                has_range = true;
             }
         }
-        let reach = Reach { live_max: DELETE_RANGE_KEYS_MAX, kept_max: DELETE_RANGE_KEYS_MAX, keeps_values: false };
+        self.condition_keys += if has_range { CONDITION_KEYS_MAX } else { 0 };
+
+        let reach = Reach { kept_max: DELETE_RANGE_KEYS_MAX, ..Reach::reading(DELETE_RANGE_KEYS_MAX) };
         ops.filter(|op| matches!(op, Op::DeleteRange { .. })).for_each(|op| self.add(op.span(), Version::MAX, reach));
     }
 
@@ -166,10 +174,11 @@ impl Survey {
                                 // only of a plain read.
                                 let is_plain = asked.revision <= 0 && [asked.modified, asked.created] == [(0, 0); 2];
                                 let kept_max = if asked.count_only || !is_plain { 0 } else { limit.unwrap_or(usize::MAX) };
-                                add(&asked.range, Reach { live_max, kept_max, keeps_values: !asked.keys_only });
+                                add(&asked.range, Reach { kept_max, keeps_values: !asked.keys_only, ..Reach::reading(live_max) });
                             }
                             pinned::Op::Delete(delete) => {
-                                add(&delete.range, Reach { live_max, kept_max: usize::MAX, keeps_values: delete.with_previous });
+                                let keeps_values = delete.with_previous;
+                                add(&delete.range, Reach { kept_max: usize::MAX, keeps_values, ..Reach::reading(live_max) });
                             }
                             pinned::Op::Put(_) | pinned::Op::Block(_) => {}
                         }
@@ -188,6 +197,7 @@ impl Survey {
             known.live_max = known.live_max.saturating_add(reach.live_max);
             known.kept_max = known.kept_max.saturating_add(reach.kept_max);
             known.keeps_values |= reach.keeps_values;
+            known.is_condition |= reach.is_condition;
         }
     }
 
@@ -208,7 +218,9 @@ impl Survey {
                 let mut stops = false;
                 let is_there = keys.pass(|cursor, part, version| {
                     let is_live = !is_tombstone(cursor.value());
-                    stops = version > since || (is_live && left.live_max == 0);
+                    let is_at_limit = left.live_max == 0 || (left.is_condition && self.condition_keys == 0);
+                    stops = version > since || (is_live && is_at_limit);
+                    self.condition_keys = self.condition_keys.saturating_sub(usize::from(is_live && left.is_condition));
                     left.live_max = left.live_max.saturating_sub(usize::from(is_live));
                     if is_live && left.kept_max > 0 {
                         left.kept_max -= 1;

@@ -45,7 +45,11 @@ impl Redo {
 
     /// Takes the next command of a group. The steps of etcd's API may belong to any of the namespaces `pinned`.
     pub fn note(&mut self, group: PartitionId, command: &Command<&[u8]>, pinned: &[NamespaceId]) {
-        let (Command::Writes { stamp_ms, .. } | Command::Steps { stamp_ms, .. } | Command::Led { stamp_ms, .. }) = command else {
+        let (Command::Writes { stamp_ms, .. }
+        | Command::Steps { stamp_ms, .. }
+        | Command::Led { stamp_ms, .. }
+        | Command::Raised { stamp_ms, .. }) = command
+        else {
             return;
         };
 

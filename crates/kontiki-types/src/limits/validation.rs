@@ -5,7 +5,8 @@ use bytes::Bytes;
 
 use super::{
     BATCH_GET_BYTES_MAX, BATCH_GET_KEYS_MAX, DELETE_RANGES_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX,
-    SCAN_ROWS_MAX, SPLIT_KEY_BYTES_MAX, VALUE_BYTES_MAX, WRITE_CONDITIONS_MAX, WRITE_OPS_MAX, at_most, check_ttl,
+    SCAN_ROWS_MAX, SPLIT_KEY_BYTES_MAX, VALUE_BYTES_MAX, WRITE_CONDITIONS_MAX, WRITE_OPS_MAX, WRITE_RAISED_CONDITIONS_MAX,
+    WRITE_RAISED_OPS_MAX, at_most, at_most_under, check_ttl,
 };
 use crate::error::Reject;
 use crate::key::{self, KeyRange};
@@ -105,6 +106,15 @@ pub fn check_txn(txn: &Txn) -> Result<(), Reject> {
     check_branches(&txn.write, txn.otherwise.as_deref().unwrap_or_default())
 }
 
+/// Checks the lower limits on operations and conditions that hold below cluster level 17.
+pub fn check_unraised(txn: &Txn) -> Result<(), Reject> {
+    let conditions = &txn.write.conditions;
+    at_most_under("operations of one write below cluster level 17", txn.ops().count(), WRITE_OPS_MAX, txn.ops().map(Op::key))?;
+
+    let keys = conditions.iter().map(Condition::key);
+    at_most_under("conditions of one write below cluster level 17", conditions.len(), WRITE_CONDITIONS_MAX, keys)
+}
+
 /// Checks the key ranges in a request to validate a transaction's reads.
 pub fn check_read_ranges(reads: &[ReadRange]) -> Result<(), Reject> {
     at_most("ranges of one validation", reads.len(), BATCH_GET_KEYS_MAX)?;
@@ -116,8 +126,11 @@ fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), R
         return Err(Reject::invalid("the write is empty; give at least one operation or condition"));
     }
 
-    at_most("operations of one write", write.ops.len() + otherwise.len(), WRITE_OPS_MAX)?;
-    at_most("conditions of one write", write.conditions.len(), WRITE_CONDITIONS_MAX)?;
+    let written = write.ops.iter().chain(otherwise).map(Op::key);
+    at_most_under("operations of one write", write.ops.len() + otherwise.len(), WRITE_RAISED_OPS_MAX, written)?;
+    let read = write.conditions.iter().map(Condition::key);
+    at_most_under("conditions of one write", write.conditions.len(), WRITE_RAISED_CONDITIONS_MAX, read)?;
+
     let ranges = write.ops.iter().chain(otherwise).filter(|op| matches!(op, Op::DeleteRange { .. })).count();
     at_most("range deletes of one write", ranges, DELETE_RANGES_MAX)?;
     write.ops.iter().chain(otherwise).try_for_each(check_op)?;

@@ -104,6 +104,10 @@ fn constants() -> BTreeMap<&'static str, u64> {
         ("VALUE_BYTES_MAX", limits::VALUE_BYTES_MAX as u64),
         ("WRITE_CONDITIONS_MAX", limits::WRITE_CONDITIONS_MAX as u64),
         ("WRITE_OPS_MAX", limits::WRITE_OPS_MAX as u64),
+        ("WRITE_RAISED_OPS_MAX", limits::WRITE_RAISED_OPS_MAX as u64),
+        ("WRITE_RAISED_CONDITIONS_MAX", limits::WRITE_RAISED_CONDITIONS_MAX as u64),
+        ("CONDITION_RAISED_RANGES_MAX", limits::CONDITION_RAISED_RANGES_MAX as u64),
+        ("CONDITION_KEYS_MAX", limits::CONDITION_KEYS_MAX as u64),
     ])
 }
 

@@ -9,11 +9,11 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
 use kontiki_testing::clock;
-use kontiki_types::{Bytes, Error, ErrorKind, NodeId, PartitionId, Reject, Version, limits};
+use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId, PartitionId, Reject, Version, limits};
 use tokio::sync::Barrier;
 use tokio::time::sleep;
 
-use super::scene::{SECOND, play};
+use super::scene::{SECOND, play, play_at};
 
 async fn read(tx: &mut Transaction, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
     Ok(tx.get(key).await?.map(|row| row.value))
@@ -127,7 +127,8 @@ fn a_reader_ends_although_every_run_is_overtaken_and_reads_other_keys() {
 
 #[test]
 fn a_reader_ends_with_more_rows_and_ranges_than_a_commit_may_have() {
-    play(async |cluster, client| {
+    // The lower limits are quicker to exceed.
+    play_at(Level(Level::WRITE_LIMITS.0 - 1), async |cluster, client| {
         let rival = cluster.client().await?;
         let rows = limits::CONDITION_RANGE_KEYS_MAX;
         rival.write((0..rows).fold(WriteBatch::new(), |batch, number| batch.put(format!("a{number}"), ""))).await?;
