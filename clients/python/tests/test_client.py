@@ -108,7 +108,7 @@ def test_scans_agree_with_a_model(db, split, monkeypatch):
 
 @pytest.mark.parametrize(("reverse", "job", "inserted"), [(False, b"q/z", b"q/y"), (True, b"q/!", b"q/#")])
 def test_pages_of_deleted_keys_are_one_condition_that_covers_them_all(db, reverse, job, inserted):
-    # A page examines 65,536 keys, and a commit may depend on 16 ranges.
+    # A page examines 65,536 keys, and a commit may depend on 1024 ranges.
     for first in range(0, 66_000, 2000):
         batch = Batch()
         for number in range(first, first + 2000):
@@ -117,7 +117,7 @@ def test_pages_of_deleted_keys_are_one_condition_that_covers_them_all(db, revers
     db.put(job, "")
 
     def take(tx):
-        for other in range(15):
+        for other in range(1023):
             tx.scan(f"other/{other}/")
         [row] = tx.scan("q/", limit=1, reverse=reverse)
         if row.key == job:
@@ -126,6 +126,46 @@ def test_pages_of_deleted_keys_are_one_condition_that_covers_them_all(db, revers
         return row.key
 
     assert db.with_timeout(120).transact(take) == inserted
+
+
+def test_scanned_rows_and_adjacent_ranges_fit_the_limits_of_an_older_level():
+    def body(tx):
+        for number in range(40):
+            for row in tx.scan(start=f"k/{number:02}", end=f"k/{number + 2:02}"):
+                assert tx.get(row.key) in (row, None)
+                tx.delete(row.key)
+
+    def query(tx):
+        tx.put("total", str([tx.scan(f"cart/{number}/") for number in range(17)]))
+
+    with start_node("--level-max", "16") as node, Client(node.address, timeout=120) as client:
+        batch = Batch()
+        for number in range(2000):
+            batch.put(f"k/{number:04}", "")
+        client.write(batch)
+
+        client.transact(body)
+        assert not list(client.scan("k/"))
+        with pytest.raises(kv.InvalidError, match=r"below cluster level 17 .*`cart/`.* is 17, the limit is 16"):
+            client.transact(query)
+
+
+def test_get_of_a_scanned_row_needs_no_call_until_the_body_uses_the_client(db, monkeypatch):
+    def body(tx):
+        scanned = tx.scan("k/")
+        with monkeypatch.context() as patch:
+            patch.setattr(_connection.Connection, "call", None)
+            assert tx.get("k/1") == scanned[0]
+
+        if scanned[1].value == b"old":
+            db.put("k/2", "new")
+        seen.append(tx.get("k/2").value)
+        tx.put("k/2", "own")
+
+    seen = []
+    db.write(Batch().put("k/1", "old").put("k/2", "old"))
+    db.transact(body)
+    assert seen == [b"new", b"new"]
 
 
 def test_scan_that_is_not_resumable_asks_one_partition(db, split):

@@ -6,6 +6,7 @@ mod distance;
 mod focused;
 mod gathering;
 mod health;
+mod large_transactions;
 mod leaving;
 mod older_copy;
 mod overload;

@@ -31,6 +31,7 @@ enum Operation {
     FiveReadsAndCommit,
     BatchOfFiveAndCommit,
     FiveScansAndCommit,
+    ScanAndFiveOfItsRowsAndCommit,
     FiveAbsentKeysAndCommitBesideWriter,
     TwoPartitionsAndCommit,
     FivePartitionsOldestFirst,
@@ -39,7 +40,7 @@ enum Operation {
 }
 
 /// The round trips beside the leader of all partitions, and beside a follower.
-const EXPECTED: [(Operation, [u32; 2]); 16] = [
+const EXPECTED: [(Operation, [u32; 2]); 17] = [
     (Operation::Get, [1, 1]),
     (Operation::Put, [1, 2]),
     (Operation::BatchOverTwoPartitions, [2, 3]),
@@ -51,6 +52,7 @@ const EXPECTED: [(Operation, [u32; 2]); 16] = [
     (Operation::FiveReadsAndCommit, [2, 7]),
     (Operation::BatchOfFiveAndCommit, [2, 3]),
     (Operation::FiveScansAndCommit, [2, 7]),
+    (Operation::ScanAndFiveOfItsRowsAndCommit, [2, 3]),
     (Operation::FiveAbsentKeysAndCommitBesideWriter, [2, 7]),
     (Operation::TwoPartitionsAndCommit, [4, 6]),
     (Operation::FivePartitionsOldestFirst, [6, 11]),
@@ -73,6 +75,13 @@ async fn scan_and_put(tx: &mut Transaction) -> Result<(), Error> {
     for prefix in TOGETHER {
         tx.scan(ScanOptions::prefix(prefix)).await?;
     }
+    tx.put("a-sum", "");
+    Ok(())
+}
+
+async fn scan_and_read_again(tx: &mut Transaction) -> Result<(), Error> {
+    tx.scan(ScanOptions::range("a1", "a6")).await?;
+    read(tx, &TOGETHER).await?;
     tx.put("a-sum", "");
     Ok(())
 }
@@ -110,6 +119,7 @@ async fn time(client: &Client, operation: Operation, number: u64) -> Result<Dura
             client.transact(async |tx| tx.batch_get(keys.to_vec()).await.map(|_| tx.put("a-sum", ""))).await?;
         }
         Operation::FiveScansAndCommit => client.transact(scan_and_put).await?,
+        Operation::ScanAndFiveOfItsRowsAndCommit => client.transact(scan_and_read_again).await?,
         Operation::FiveAbsentKeysAndCommitBesideWriter => {
             since += client.transact(async |tx| read_absent_keys_beside_writer(tx, client).await).await?;
         }

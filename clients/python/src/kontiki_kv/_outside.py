@@ -77,6 +77,8 @@ class Outside:
         self._refused: Span | None = None
         self._partial: Span | None = None
         self._is_running = False
+        self.calls = 0
+        """The replies and failures that the body has received through the client."""
         self.has_called = False
         """Whether the body has used the client since the run took its snapshot."""
 
@@ -180,6 +182,7 @@ def note_call(connection: object) -> None:
     """Reports a reply or a failure to the transactions whose bodies have received it."""
     for outside in RUNNING.get():
         if outside._is_running and outside._connection is connection:
+            outside.calls += 1
             outside.has_called = True
 
 

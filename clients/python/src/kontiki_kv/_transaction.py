@@ -30,6 +30,7 @@ from ._outside import Outside, Span
 from ._proto import kv_pb2
 from ._reader import Reader, covered
 from ._scan import PAGE_BYTES_MAX, rows_wanted
+from ._scans import Scans
 from ._scope import Scope
 from ._values import Data, Row, bounds, encode, encode_all, row_of
 
@@ -49,7 +50,7 @@ class Transaction:
         self._outside = outside
         self._reader = Reader(scope, deadline, outside, barriers)
         self._keys: dict[bytes, kv_pb2.Lookup] = {}
-        self._ranges: dict[tuple[bytes, bytes], int] = {}
+        self._scans = Scans(outside)
         self._writes: dict[bytes, tuple[Row | None, list[kv_pb2.Op]]] = {}
         self._guards = Batch()
 
@@ -61,6 +62,9 @@ class Transaction:
         """Reads several keys in one call."""
         self._check_running()
         asked = encode_all(keys)
+        for key, lookup in self._scans.look_up(asked).items():
+            self._keys.setdefault(key, lookup)
+
         unknown = [key for key in asked if key not in self._writes and key not in self._keys]
         for key, lookup in zip(unknown, await self._reader.look_up(asked, unknown), strict=True):
             self._keys.setdefault(key, lookup)
@@ -90,15 +94,16 @@ class Transaction:
                 unread = (low, page.resume) if reverse else (page.resume, high)
             low, high = covered(low, high, page, reverse)
 
+            self._scans.note_rows(page)
             since = page.snapshot_version
             if last and (room or not page.rows):
                 # A concurrent scan of the same keys may have extended that range already.
-                since = min(since, self._ranges.pop(last, since))
+                since = min(since, self._scans.ranges.pop(last, since))
                 last = (low, last[1]) if reverse else (last[0], high)
             else:
                 last = low, high
                 room = _PAGE_ROWS_MAX
-            self._ranges[last] = min(since, self._ranges.get(last, since))
+            self._scans.ranges[last] = min(since, self._scans.ranges.get(last, since))
             room = 0 if page.ByteSize() >= PAGE_BYTES_MAX else room - len(page.rows)
 
             merged = {row.key: row_of(row) for row in page.rows} | self._own_rows(low, high)
@@ -133,7 +138,7 @@ class Transaction:
         return {key: row for key, (row, _) in self._writes.items() if low <= key and (not high or key < high)}
 
     def _read_set(self) -> dict[Span, int]:
-        return {(key, key + b"\0"): lookup.clock for key, lookup in self._keys.items()} | self._ranges
+        return {(key, key + b"\0"): lookup.clock for key, lookup in self._keys.items()} | self._scans.ranges
 
     async def _validate(self, call_timeout: float = inf) -> bool:
         snapshot = self._reader.snapshot
@@ -141,8 +146,8 @@ class Transaction:
             return True
 
         reads = [kv_pb2.ReadRange(start=key, since_version=lookup.clock) for key, lookup in self._keys.items()]
-        reads += [kv_pb2.ReadRange(start=low, end=high, since_version=since) for (low, high), since in self._ranges.items()]
-        if len(reads) == 1 and not self._ranges:
+        reads += [kv_pb2.ReadRange(start=low, end=high, since_version=since) for (low, high), since in self._scans.ranges.items()]
+        if len(reads) == 1 and not self._scans.ranges:
             return True
         return await self._scope.is_unchanged(reads, self._deadline, call_timeout)
 
@@ -162,10 +167,7 @@ class Transaction:
         if not self._writes and not guards:
             return await self._validate()
         request.namespace_id = self._scope.namespace_id
-        for key, lookup in self._keys.items():
-            request.conditions.add(key=key, version_is=lookup.row.version)
-        for (low, high), since in self._ranges.items():
-            request.conditions.add(key=low, unchanged=kv_pb2.Unchanged(end=high, since_version=since))
+        request.conditions.extend(self._scans.conditions(self._keys))
         request.ops.extend(op for _, ops in self._writes.values() for op in ops)
         try:
             await self._scope.writer.write(request, self._deadline)

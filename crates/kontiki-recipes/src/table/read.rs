@@ -31,6 +31,13 @@ impl Source<'_> {
         }
     }
 
+    async fn is_vacant(&mut self, options: ScanOptions) -> Result<bool, Error> {
+        match self {
+            Self::Transaction(tx) => tx.is_vacant(options).await,
+            _ => Ok(self.scan(options.keys_only().limit(1)).await?.is_empty()),
+        }
+    }
+
     async fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Row>>, Error> {
         match self {
             Self::Latest(client) => client.get_many(keys).await,
@@ -190,7 +197,8 @@ impl RawTable {
         }
         let is_finished = match source.get(vec![self.schema_key.clone()]).await?.pop().flatten() {
             Some(schema) => self.parse_schema(&schema)?.is_finished(index),
-            None => source.scan(Span::prefix(&self.rows).options().keys_only().limit(1)).await?.is_empty(),
+            // A transaction need not depend on the range, because a concurrent first put conflicts on the record.
+            None => source.is_vacant(Span::prefix(&self.rows).options()).await?,
         };
         if is_finished { Ok(()) } else { Err(self.unfinished(index)) }
     }

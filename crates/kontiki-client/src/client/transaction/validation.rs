@@ -42,7 +42,7 @@ impl Transaction {
         }
 
         let fresh = &self.fresh;
-        if self.oldest < self.newest && self.keys.len() + self.ranges.len() > 2 * fresh.len() + FEW_READS {
+        if self.oldest < self.newest && self.keys.len() + self.scans.len() > 2 * fresh.len() + FEW_READS {
             let asked = fresh.iter().map(|read| ReadRange { range: read.range.clone(), since: self.oldest }).collect();
             if self.in_time().validate(asked).await? {
                 self.newest = Version::ZERO;
@@ -54,7 +54,7 @@ impl Transaction {
     /// Checks that the reads made below `version` are still valid.
     pub(super) async fn validate_below(&mut self, version: Version) -> Result<(), Error> {
         if self.conflict.is_none() && self.oldest < version {
-            let reads = self.keys.values_mut().map(|(_, read)| read).chain(&mut self.ranges);
+            let reads = self.keys.values_mut().map(|(_, read)| read).chain(self.scans.reads_mut());
             let mut behind: Vec<_> = reads.filter(|read| read.since < version).collect();
             let holds = self.client.router().validate(&mut behind, self.call.part()).await;
             if !holds.map_err(|error| self.client.failed(error))? {
