@@ -98,7 +98,8 @@ impl Shared {
 /// A client of one cluster. See the crate documentation for its guarantees.
 ///
 /// It is cheap to clone, and clones share their connections, partition map, sessions and read token. It can be used from any
-/// tokio runtime. If the runtime in which it was created shuts down, the client reconnects.
+/// tokio runtime. Its connections run on the multi-threaded runtime in which it was created, or else on the runtime that first
+/// needs them, which must then keep running. If that runtime shuts down, the client reconnects.
 ///
 /// | to | call |
 /// |---|---|

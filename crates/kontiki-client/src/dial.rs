@@ -4,6 +4,7 @@
 pub(crate) mod activity;
 pub(crate) mod connector;
 mod frames;
+pub(crate) mod home;
 pub(crate) mod http2;
 pub(crate) mod monitor;
 mod names;

@@ -12,6 +12,7 @@ mod calls;
 mod check;
 mod cluster_change;
 mod health;
+mod large_reads;
 mod lease;
 mod logins;
 mod membership;
@@ -40,11 +41,10 @@ use kontiki_proto::v1::partitioning_client::PartitioningClient;
 use kontiki_proto::v1::pinned_client::PinnedClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
-use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, error};
+use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, ROWS_BYTES_METADATA, error};
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
 use kontiki_types::{CallError, ClusterId, NodeId, Reject, address};
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -53,12 +53,14 @@ use tonic::{Code, Request, Status};
 use tower::service_fn;
 
 use self::breaker::{Breaker, Outcome};
-use self::pipeline::{CallContext, CallStream, Pipeline, Submitted};
+use self::large_reads::LargeReads;
+use self::pipeline::{CallContext, CallStream, Pipeline, SMALL_BYTES_MAX, Submitted};
 use self::silence::Silence;
 pub(crate) use self::unusable::Unusable;
 use self::wrong_server::Greeting;
 use crate::dial::activity::{Activity, unless_stalled};
 use crate::dial::connector::Connector;
+use crate::dial::home::Home;
 use crate::dial::http2::Http2;
 use crate::dial::monitor::{KeepAlive, Monitored};
 use crate::dial::{Dial, secured};
@@ -123,6 +125,9 @@ struct Node {
     /// Used to create clients for the rarely called services.
     channel: Channel,
     pipeline: Pipeline,
+    /// Large requests have a stream of their own, so that they do not delay the small ones.
+    bulk_pipeline: Pipeline,
+    large_reads: LargeReads,
     watches: Mutex<Weak<watch::WatchStream>>,
     breaker: Mutex<Breaker>,
     last: LastCall,
@@ -132,7 +137,8 @@ struct Node {
     unreached: Mutex<Option<CallError>>,
     /// The endpoints that reach other nodes through this node.
     onward: Mutex<BTreeMap<NodeId, Arc<Node>>>,
-    home: Arc<RuntimeSentinel>,
+    /// The runtime of the connection. The readers of its streams run there too.
+    home: Arc<Home>,
 }
 
 /// Whether the last call reached the node.
@@ -163,26 +169,6 @@ impl LastCall {
     }
 }
 
-/// An idle task that detects the shutdown of the connection's tokio runtime. The task ends only when the runtime shuts down,
-/// which also closes the connection.
-struct RuntimeSentinel(JoinHandle<()>);
-
-impl RuntimeSentinel {
-    fn here() -> Arc<Self> {
-        Arc::new(Self(tokio::spawn(std::future::pending())))
-    }
-
-    fn is_gone(&self) -> bool {
-        self.0.is_finished()
-    }
-}
-
-impl Drop for RuntimeSentinel {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 impl Node {
     fn new(
         addr: Arc<str>,
@@ -190,7 +176,7 @@ impl Node {
         channel: Channel,
         breaker: Breaker,
         silence: Silence,
-        home: Arc<RuntimeSentinel>,
+        home: Arc<Home>,
     ) -> Self {
         Self {
             addr,
@@ -203,6 +189,8 @@ impl Node {
             partitioning: PartitioningClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
             channel,
             pipeline: Pipeline::default(),
+            bulk_pipeline: Pipeline::default(),
+            large_reads: LargeReads::default(),
             watches: Mutex::default(),
             breaker: Mutex::new(breaker),
             last: LastCall::default(),
@@ -257,7 +245,7 @@ impl Remote {
         let channel = Http2::CLIENT.channel(Channel::builder(uri), keep_alive).connect_with_connector_lazy(connector);
         let silence = Silence::new(activity, options.keep_alive_interval + options.keep_alive_timeout);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
-        let node = Node { greeting, ..Node::new(addr.into(), None, channel, breaker, silence, RuntimeSentinel::here()) };
+        let node = Node { greeting, ..Node::new(addr.into(), None, channel, breaker, silence, Arc::new(Home::here())) };
         let node = Arc::new(node);
         let known = KnownCluster::default();
         Ok(Self { node, known, on_behalf: Bytes::new(), deadline: None, allows_follower: false })
@@ -335,7 +323,7 @@ impl Remote {
             if !kontiki_observe::is_explaining() {
                 let context = CallContext { on_behalf: self.on_behalf.clone(), traceparent: kontiki_observe::traceparent() };
                 let bytes = question.encoded_len() + context.size_bytes();
-                if let Some(call_stream) = self.call_stream().filter(|_| CallStream::takes(bytes)) {
+                if let Some(call_stream) = self.call_stream(bytes) {
                     match call_stream.submit(question, context, bytes, since, (timeout, until)).await {
                         Submitted::Sent(result) => return result,
                         Submitted::Unsent(kept) => question = kept,
@@ -348,10 +336,21 @@ impl Remote {
         self.call(timeout, applies, call).await
     }
 
-    /// Returns the shared stream to the node if it is open. Otherwise starts opening one, but only if the cluster id is known,
-    /// because the id is sent just once, when the stream is opened.
-    fn call_stream(&self) -> Option<Arc<CallStream>> {
-        self.node.pipeline.call_stream(|calls| self.known.get().map(|_| (self.node.kv.clone(), self.addressed(calls))))
+    /// Returns the shared stream for a request of this size, if it is open. Otherwise starts opening it, but only if the cluster id
+    /// is known, because the id is sent just once, when the stream is opened.
+    fn call_stream(&self, bytes: usize) -> Option<Arc<CallStream>> {
+        if !CallStream::takes(bytes) {
+            return None;
+        }
+
+        let Node { pipeline, bulk_pipeline, kv, home, .. } = self.node.as_ref();
+        let pipeline = if bytes <= SMALL_BYTES_MAX { pipeline } else { bulk_pipeline };
+        pipeline.call_stream(&home.runtime, |calls| {
+            self.known.get()?;
+            let mut request = self.addressed(calls);
+            request.metadata_mut().insert(ROWS_BYTES_METADATA, SMALL_BYTES_MAX.into());
+            Some((kv.clone(), request))
+        })
     }
 
     /// Sends one request as a separate gRPC call.

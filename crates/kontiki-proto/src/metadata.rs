@@ -24,3 +24,7 @@ pub const EXPLANATION_METADATA: &str = "kontiki-explanation-bin";
 
 /// The metadata key for the W3C trace context of a request.
 pub const TRACEPARENT_METADATA: &str = "traceparent";
+
+/// The maximum size in bytes of the response to a get or batch get on a stream of calls. A larger response is replaced by an error,
+/// so that it does not delay the other calls. Older nodes ignore it.
+pub const ROWS_BYTES_METADATA: &str = "kontiki-rows-bytes-max";

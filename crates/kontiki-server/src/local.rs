@@ -77,12 +77,15 @@ pub(crate) struct Local {
     /// Whether only the node's own loops call this endpoint. They get the map before the node is verified, because they are what
     /// verifies a node that has moved.
     is_internal: bool,
+    /// The caller's limit on the response to a get. Rows beyond it are not delivered, and so are not charged to a quota.
+    pub(crate) rows_bytes_max: u32,
 }
 
 impl Local {
     /// An endpoint for this process.
     pub(crate) fn new(this: ThisNode) -> Self {
-        Self { this, origin: Origin::EMBEDDED, on_follower: false, is_unconfirmed: false, is_internal: false }
+        let origin = Origin::EMBEDDED;
+        Self { this, origin, on_follower: false, is_unconfirmed: false, is_internal: false, rows_bytes_max: u32::MAX }
     }
 
     /// An endpoint for the node's own loops.
@@ -171,7 +174,7 @@ impl Local {
         // Account for the read only now, because its cost depends on what it returned.
         self.this.meters().read(route.partition, read, &reply.data);
         if let Some(ticket) = &mut ticket {
-            ticket.answered(&reply.data);
+            ticket.answered(&reply.data, self.rows_bytes_max as usize);
         }
 
         check_reply_size(&reply.data)?;

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use super::large_reads::is_too_large_for_stream;
 use super::silence::Silence;
 use super::{Node, Remote, observe};
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
@@ -120,10 +121,11 @@ impl Endpoint for Remote {
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         let this = self.clone();
         Box::pin(async move {
-            let mut question = match read {
-                Read::Get { keys } if keys.len() == 1 => Question::Get(convert::get_request(route, &level, &keys[0])?),
-                Read::Get { keys } => Question::BatchGet(convert::batch_get_request(route, &level, &keys)?),
-                Read::Clock => Question::Clock(convert::clock_request(route, &level, Version::ZERO)),
+            let answered = match read {
+                Read::Get { keys } => this.ask_for_rows(|| this.get_question(route, &level, &keys), timeout).await?,
+                Read::Clock => {
+                    this.ask(Question::Clock(convert::clock_request(route, &level, Version::ZERO)), timeout, false).await?
+                }
                 // A page is large, so it is fetched with a separate gRPC call. That call is boxed, to keep the futures of gets small.
                 Read::Scan(scan) => {
                     let mut kv = this.node.kv.clone();
@@ -150,16 +152,7 @@ impl Endpoint for Remote {
                 }
             };
 
-            if this.allows_follower
-                && level == ReadLevel::Linearizable
-                && let Question::Get(v1::GetRequest { level, .. }) | Question::BatchGet(v1::BatchGetRequest { level, .. }) =
-                    &mut question
-            {
-                let allowing = v1::read_level::Level::Linearizable(v1::Linearizable { allow_follower: true });
-                *level = Some(v1::ReadLevel { level: Some(allowing) });
-            }
-
-            match this.ask(question, timeout, false).await? {
+            match answered {
                 Answered::Get(response) => convert::reply_of_get(response),
                 Answered::BatchGet(response) => convert::reply_of_batch_get(response),
                 Answered::Clock(response) => convert::reply_of_clock(response),
@@ -289,7 +282,7 @@ impl Endpoint for Remote {
                 // A single key-value pair can be too large for the shared stream, so retry with a unary call. If the request was
                 // a write, it has already been applied, and a retry with the same request id gets the same reply. An error from
                 // the retry must therefore never say that the change was not applied.
-                Err(CallError::Reject(Reject::TooLarge { what, .. })) if is_small && what == "bytes of the answer" => {
+                Err(error) if is_small && is_too_large_for_stream(&error) => {
                     let lost = |error: CallError| CallError::ambiguous(format!("its answer could not be fetched: {error}"));
                     unary().await.map_err(|error| if applies { lost(error) } else { error })
                 }
@@ -412,6 +405,24 @@ impl Endpoint for Remote {
 }
 
 impl Remote {
+    /// Builds a get, or a batch get if there are several keys.
+    fn get_question(&self, route: Route, level: &ReadLevel, keys: &[Bytes]) -> Result<Question, Reject> {
+        let mut question = match keys {
+            [key] => Question::Get(convert::get_request(route, level, key)?),
+            keys => Question::BatchGet(convert::batch_get_request(route, level, keys)?),
+        };
+
+        if self.allows_follower
+            && *level == ReadLevel::Linearizable
+            && let Question::Get(v1::GetRequest { level, .. }) | Question::BatchGet(v1::BatchGetRequest { level, .. }) =
+                &mut question
+        {
+            let allowing = v1::read_level::Level::Linearizable(v1::Linearizable { allow_follower: true });
+            *level = Some(v1::ReadLevel { level: Some(allowing) });
+        }
+        Ok(question)
+    }
+
     /// Makes one call to the `Access` service.
     fn access<M, T, F>(
         &self,

@@ -175,7 +175,7 @@ impl Remote {
         let request = self.addressed(stream::poll_fn(move |context| waiting.poll_recv(context).map(|next| next.map(stamped))));
         let mut node = self.watch_client();
         let opening = async move { node.stream(request).await.map(tonic::Response::into_inner) };
-        tokio::spawn(Reader { shared: known.clone(), why: ended() }.run(opening));
+        self.node.home.runtime.spawn(Reader { shared: known.clone(), why: ended() }.run(opening));
         shared
     }
 

@@ -114,7 +114,7 @@ impl Router {
             return None;
         }
 
-        let runtime = Handle::try_current().ok()?;
+        let runtime = self.peers.home().cloned().or_else(|| Handle::try_current().ok())?;
         let mut running = self.searches.running.lock();
         if let Some(search) = running.get(&target.partition).filter(|search| !search.task.is_finished()) {
             return Some(search.leader.clone());

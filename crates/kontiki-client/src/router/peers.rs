@@ -18,8 +18,10 @@ use std::time::Duration;
 use kontiki_types::command::Route;
 use kontiki_types::{ClusterId, Level, NodeId, NodeState, PartitionMap, Read, ReadLevel};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use crate::dial::home::Home;
 use crate::endpoint::interceptor::Interceptor;
 use crate::endpoint::{Contact, Endpoint};
 
@@ -67,6 +69,8 @@ pub(crate) struct Peers {
     gateway_addrs: Mutex<Vec<String>>,
     reconnect: Option<Reconnect>,
     spare: Mutex<Option<Spare>>,
+    /// The runtime in which the client was created, if that has worker threads.
+    home: Option<Home>,
     pub(crate) interceptor: Option<Arc<dyn Interceptor>>,
 }
 
@@ -86,6 +90,7 @@ impl Peers {
             gateway_addrs,
             reconnect: None,
             spare: Mutex::default(),
+            home: Home::if_threaded(),
             interceptor: None,
         }
     }
@@ -102,6 +107,11 @@ impl Peers {
     /// Allows further connections to the seed addresses.
     pub(crate) fn with_spares(self, reconnect: Reconnect) -> Self {
         Self { reconnect: Some(reconnect), ..self }
+    }
+
+    /// Returns the runtime for connections and other tasks that all callers share. With `None`, they run on the caller's runtime.
+    pub(crate) fn home(&self) -> Option<&Handle> {
+        self.home.as_ref().filter(|home| !home.is_gone()).map(|home| &home.runtime)
     }
 
     /// Whether there is a seed address outside the map, and no node responds at its own address.
@@ -129,6 +139,7 @@ impl Peers {
         }
         let number = spare.as_ref().map_or(1, |last| last.number.wrapping_add(1));
         let addr = addrs[number.checked_rem(addrs.len())?].clone();
+        let _home = self.home().map(Handle::enter);
         let endpoint = self.reconnect.as_ref()?(&addr, number / addrs.len());
         *spare = Some(Spare { number, opened_at: Instant::now(), addr: addr.clone(), endpoint: Arc::downgrade(&endpoint) });
         Some(Gateway { addr, endpoint })
@@ -222,6 +233,7 @@ impl Peers {
         if let Some(endpoint) = by_addr.get(addr).filter(|endpoint| endpoint.contact() != Contact::Over) {
             return Arc::clone(endpoint);
         }
+        let _home = self.home().map(Handle::enter);
         let endpoint = (self.connect)(addr);
         by_addr.insert(addr.to_owned(), Arc::clone(&endpoint));
         endpoint

@@ -22,10 +22,10 @@ use futures::{FutureExt as _, Stream, StreamExt, TryFutureExt as _};
 use kontiki_client::{ChangesOptions, Client, Endpoint, ScanOptions};
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
-use kontiki_proto::v1;
 use kontiki_proto::v1::kv_server::Kv;
 use kontiki_proto::v1::pinned_server::Pinned;
 use kontiki_proto::wire::ITEM_BYTES;
+use kontiki_proto::{ROWS_BYTES_METADATA, v1};
 use kontiki_types::access::Caller;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
@@ -387,7 +387,10 @@ implement!(
         }
 
         async fn stream(&self, request: Request<Streaming<v1::StreamRequest>>) -> Result<Response<Self::StreamStream>, Status> {
-            let kv = self.caller(&request);
+            let mut kv = self.caller(&request);
+            let stated = request.metadata().get(ROWS_BYTES_METADATA).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
+            kv.local.rows_bytes_max = stated.unwrap_or(u32::MAX);
+
             let body = request.extensions().get::<Undecoded>().expect("invariant: the service is wrapped in `Metered`");
             let calls = kv.calls_of(body);
             kv.counted("Kv/Stream", async { Ok(Answers::new(kv.clone(), calls)) }).await

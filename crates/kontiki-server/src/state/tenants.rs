@@ -325,11 +325,14 @@ pub(crate) struct Ticket<'a> {
 }
 
 impl Ticket<'_> {
-    /// Records the data that a read returns.
-    pub(crate) fn answered(&mut self, data: &ReadData) {
+    /// Records the data that a read returns. A get whose rows exceed `rows_bytes_max` returns nothing.
+    pub(crate) fn answered(&mut self, data: &ReadData, rows_bytes_max: usize) {
         let size = |row: &Row| row.key.len() + row.value.len();
         let (bytes, rows): (usize, _) = match data {
-            ReadData::Values(rows) => (rows.iter().flatten().map(size).sum(), None),
+            ReadData::Values(rows) => {
+                let bytes = rows.iter().flatten().map(size).sum();
+                (if bytes > rows_bytes_max { 0 } else { bytes }, None)
+            }
             ReadData::Page { rows, .. } => (rows.iter().map(size).sum(), Some(rows.len())),
             ReadData::Changes { changes, .. } => {
                 let sizes = changes.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, |value| value.len()));

@@ -4,13 +4,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use kontiki_client::Client;
+use futures::future::join_all;
+use kontiki_client::{Client, WatchOptions};
 use kontiki_server::{Node, NodeOptions};
 use kontiki_types::ErrorKind;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, timeout};
 
-use crate::{PATIENCE, free_addrs, start_when_free, stop, three_options};
+use crate::{PATIENCE, free_addrs, start_registered, start_when_free, stop, three_options};
 
 /// The time limit for results that should be immediate, even on a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(1);
@@ -161,4 +162,55 @@ fn a_client_outlives_the_runtime_of_its_node() {
     // Work outside the runtime still finishes by itself, so the directory is released, though not immediately.
     let node = later.block_on(start_when_free(&alone(root.path())));
     later.block_on(node.stop());
+}
+
+#[test]
+fn a_client_does_not_depend_on_a_runtime_that_has_used_it() {
+    const TTL: Duration = Duration::from_secs(2);
+    let root = tempfile::tempdir().expect("a folder");
+    let main = Runtime::new().expect("a runtime");
+    let nodes = main.block_on(start_registered(&three_options(root.path())));
+    let remote = main.block_on(Client::connect([nodes[0].addr()])).expect("connects");
+
+    // The helper is the first to need each connection, stream and background task. At least two of the nodes are followers.
+    let helper = runtime();
+    let clients: Vec<_> = nodes.iter().map(Node::client).chain([remote]).collect();
+    let first_use = async |client: &Client| {
+        for _ in 0..5 {
+            client.put("a", "1").await.expect("written");
+        }
+        let mut watch = client.watch(WatchOptions::key("a").rows_first());
+        watch.next().await.expect("open").expect("the rows");
+        (watch, client.lease("a", TTL).await.expect("granted"))
+    };
+    let kept = helper.block_on(join_all(clients.iter().map(first_use)));
+
+    let later_use = async |client: &Client| {
+        client.put("a", "2").await.expect("written");
+        let mut watch = client.watch(WatchOptions::key("a").rows_first());
+        timeout(PATIENCE, watch.next()).await.expect("in time").expect("open").expect("the rows");
+        let lease = client.lease("a", TTL).await.expect("granted");
+        assert!(timeout(2 * TTL, lease.ended()).await.is_err() && !lease.is_in_doubt(), "it is renewed");
+    };
+    main.block_on(join_all(clients.iter().map(later_use)));
+
+    drop(kept);
+    main.block_on(stop(nodes));
+}
+
+#[test]
+fn a_lease_outlives_the_runtime_that_its_client_was_made_in() {
+    const TTL: Duration = Duration::from_secs(2);
+    let root = tempfile::tempdir().expect("a folder");
+    let server = Runtime::new().expect("a runtime");
+    let node = server.block_on(Node::start(alone(root.path()))).expect("starts");
+    let first = Runtime::new().expect("a runtime");
+    let client = first.block_on(Client::connect([node.addr()])).expect("connects");
+    let lease = server.block_on(client.lease("a", TTL)).expect("granted");
+
+    drop(first);
+    server.block_on(async {
+        assert!(timeout(2 * TTL, lease.ended()).await.is_err() && !lease.is_in_doubt(), "it is renewed");
+        node.stop().await;
+    });
 }

@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use futures::future::BoxFuture;
 use kontiki_client::{Client, ClientOptions, Dial, Io, TcpDial, WriteBatch};
 use kontiki_server::Node;
+use kontiki_types::ReadLevel;
+use kontiki_types::namespace::QuotaChange;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::io::{copy_bidirectional, duplex};
@@ -78,6 +80,44 @@ async fn a_lone_call_takes_one_write_to_the_socket() {
     // Pings and flow control need a few more.
     let writes = proxy.writes.load(Relaxed) - before;
     assert!((CALLS..CALLS * 5 / 4).contains(&writes), "{writes} writes for {CALLS} calls");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn large_values_stay_off_the_stream_of_small_calls() {
+    let (node, client, _proxy, _folder) = start().await;
+    let large = vec![7; 100_000];
+    client.put("large", large.clone()).await.expect("written");
+    until_streaming(&client, &node, 2).await;
+
+    let served = |method: &str| -> usize {
+        let metrics = node.metrics();
+        let counts = metrics.lines().filter(|line| line.contains("_total{") && line.contains(&format!("method=\"{method}\"")));
+        counts.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum()
+    };
+    let before = served("Kv/Get");
+    for _ in 0..40 {
+        assert_eq!(client.get("large").await.expect("read").expect("there").value, large);
+    }
+    assert_eq!(served("Kv/Get") - before, 41, "only the first is refused on the stream");
+
+    for _ in 0..16 {
+        client.get("key").await.expect("read");
+    }
+    let rows = client.batch_get(vec!["key".into(), "large".into()], ReadLevel::Linearizable).await.expect("read");
+    assert_eq!(rows[1].as_ref().expect("there").value, large);
+    assert_eq!(served("Kv/BatchGet"), 2, "the small gets have led back to the stream");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_get_that_is_refused_on_the_stream_leaves_the_quota_to_its_repetition() {
+    let (node, client, _proxy, _folder) = start().await;
+    let shop = client.create_namespace("shop", QuotaChange::default().reads(1)).await.expect("created");
+    shop.put("large", vec![7; 1_000_000]).await.expect("written");
+
+    // The value takes four minutes of the quota.
+    assert!(shop.get("large").await.expect("a single read may exceed the quota").is_some());
     node.stop().await;
 }
 

@@ -1,5 +1,5 @@
 //! Renews the leases of a client. A single task sends one request per partition for all leases that are due. It runs on the
-//! threads of the embedded node if that has its own, and otherwise on the application's runtime.
+//! threads of the embedded node if that has its own, and otherwise on the runtime of the client's connections.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use kontiki_types::{CallError, Reject};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::TaskTracker;
@@ -86,11 +86,11 @@ impl Renewer {
         let place = (due, schedule.added);
         schedule.due.insert(place, Arc::downgrade(lease));
         if schedule.task.as_ref().is_none_or(JoinHandle::is_finished) {
-            schedule.task = Some(self.spawn());
+            schedule.task = Some(self.spawn(lease.client.router().peers.home()));
         }
     }
 
-    fn spawn(&self) -> JoinHandle<()> {
+    fn spawn(&self, home: Option<&Handle>) -> JoinHandle<()> {
         if let Some(node) = self.0.node.get() {
             // Register as a user before the check, so that the runtime cannot end in between.
             let task = node.users.track_future(self.clone().run(Some(node.client.clone())));
@@ -98,7 +98,23 @@ impl Renewer {
                 return node.runtime.spawn(task);
             }
         }
-        tokio::spawn(self.clone().run(None))
+
+        let renewing = self.clone().run(None);
+        let Some(home) = home else { return tokio::spawn(renewing) };
+
+        // The caller's runtime takes over if the client's runtime shuts down first.
+        let (finish, finished) = oneshot::channel();
+        let this = self.clone();
+        tokio::spawn(async move {
+            if finished.await.is_err() {
+                let mut schedule = this.0.schedule.lock();
+                schedule.task = Some(tokio::spawn(this.clone().run(None)));
+            }
+        });
+        home.spawn(async move {
+            renewing.await;
+            let _ = finish.send(());
+        })
     }
 
     /// Renews leases as they become due, and returns when none is left. The requests go `through` another client, if one is given.

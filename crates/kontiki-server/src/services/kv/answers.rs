@@ -251,10 +251,14 @@ impl Work {
         let failure = |status: Status| Answer::Failure(error::to_failure(&status));
         let mut response = result.unwrap_or_else(failure);
         let mut size = response.encoded_len();
-        if size > CARRIED_BYTES_MAX {
+        let size_max = match response {
+            Answer::Get(_) | Answer::BatchGet(_) => CARRIED_BYTES_MAX.min(self.service.local.rows_bytes_max as usize),
+            _ => CARRIED_BYTES_MAX,
+        };
+        if size > size_max {
             let what = "bytes of the answer".to_owned();
             let actual = size as u64;
-            let limit = CARRIED_BYTES_MAX as u64;
+            let limit = size_max as u64;
             response = failure(failed(Reject::TooLarge { what, actual, limit }));
             size = response.encoded_len();
         }

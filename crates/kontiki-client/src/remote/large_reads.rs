@@ -1,0 +1,68 @@
+//! Keeps large responses off the shared stream, where all later responses would wait for them.
+//!
+//! Only the node knows the size of a get's response. It refuses to put a large one on the stream, and the get is repeated as a
+//! separate gRPC call, whose frames HTTP/2 interleaves with those of other calls.
+
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use kontiki_proto::v1::stream_answer::Response as Answered;
+use kontiki_proto::v1::stream_call::Request as Question;
+use kontiki_types::{CallError, Reject};
+
+use super::Remote;
+use super::pipeline::SMALL_BYTES_MAX;
+
+/// After a large response, gets avoid the stream until this many in a row had small ones. So however large and small values are
+/// mixed, few gets are sent twice.
+const SEPARATE_AFTER_LARGE: u32 = 16;
+
+/// The number of small responses that must still arrive before gets use the stream to a node again.
+#[derive(Default)]
+pub(super) struct LargeReads(AtomicU32);
+
+impl LargeReads {
+    fn expects_one(&self) -> bool {
+        self.0.load(Relaxed) > 0
+    }
+
+    fn note_large(&self) {
+        self.0.store(SEPARATE_AFTER_LARGE, Relaxed);
+    }
+
+    fn note_small(&self) {
+        let _ = self.0.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
+    }
+}
+
+/// Returns whether a node has refused to put a response on the stream because of its size.
+pub(super) fn is_too_large_for_stream(error: &CallError) -> bool {
+    matches!(error, CallError::Reject(Reject::TooLarge { what, .. }) if what == "bytes of the answer")
+}
+
+impl Remote {
+    /// Sends the get or batch get that `question` builds.
+    pub(super) async fn ask_for_rows(
+        &self,
+        question: impl Fn() -> Result<Question, Reject>,
+        timeout: Duration,
+    ) -> Result<Answered, CallError> {
+        let large_reads = &self.node.large_reads;
+        if !large_reads.expects_one() {
+            match self.ask(question()?, timeout, false).await {
+                Err(error) if is_too_large_for_stream(&error) => large_reads.note_large(),
+                answered => return answered,
+            }
+        }
+
+        // Boxed, to keep the futures of the many gets that use the stream small.
+        let answered = Box::pin(self.call(timeout, false, self.ask_unary(question()?, timeout))).await?;
+        if answered.encoded_len() > SMALL_BYTES_MAX {
+            large_reads.note_large();
+        } else {
+            large_reads.note_small();
+        }
+        Ok(answered)
+    }
+}
