@@ -79,7 +79,7 @@ struct Shared {
     token: Mutex<Token>,
     /// The highest version in any token passed to `merge_token`.
     merged: AtomicU64,
-    contended: contention::Queues,
+    contended: Mutex<contention::Queues>,
     renewer: Renewer,
 }
 

@@ -13,7 +13,25 @@ use tokio::time::{sleep, timeout};
 use super::Client;
 
 /// The queue of each contended key.
-pub(super) type Queues = parking_lot::Mutex<BTreeMap<Bytes, Weak<Mutex<()>>>>;
+#[derive(Default)]
+pub(super) struct Queues {
+    by_key: BTreeMap<Bytes, Weak<Mutex<()>>>,
+    /// The number of queues that were left after unused ones were last purged.
+    len_after_purge: usize,
+}
+
+impl Queues {
+    fn of(&mut self, key: Bytes) -> Arc<Mutex<()>> {
+        if self.by_key.len() > 2 * self.len_after_purge {
+            self.by_key.retain(|_, queue| queue.strong_count() > 0);
+            self.len_after_purge = self.by_key.len();
+        }
+
+        let queue = self.by_key.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+        self.by_key.insert(key, Arc::downgrade(&queue));
+        queue
+    }
+}
 
 /// The conflict state of one transaction. Dropping it lets the next transaction in the queue run.
 #[doc(hidden)]
@@ -32,13 +50,7 @@ impl Contention {
             return sleep(client.router().backoff(self.conflicts - 1).min(within)).await;
         }
         let key = key::internal(client.namespace, &key);
-        let queue = {
-            let mut queues = client.shared.contended.lock();
-            queues.retain(|_, queue| queue.strong_count() > 0);
-            let queue = queues.get(&key).and_then(Weak::upgrade).unwrap_or_default();
-            queues.insert(key, Arc::downgrade(&queue));
-            queue
-        };
+        let queue = client.shared.contended.lock().of(key);
         self.head = timeout(within, queue.lock_owned()).await.ok();
     }
 }

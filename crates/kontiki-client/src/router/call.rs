@@ -136,7 +136,12 @@ impl Call {
     /// the call's timeout so that the write can always be sent during the first half.
     pub(super) fn note_congestion(&mut self, waited: Duration, attempt_timeout: Duration) {
         let attempt = attempt_timeout.min(self.timeout / 4) + self.allowance;
-        self.reserve = self.reserve.max(attempt).max(waited).min(self.timeout / 2);
+        self.keep_in_reserve(attempt.max(waited));
+    }
+
+    /// Sends a write only while this much time is left.
+    pub(super) fn keep_in_reserve(&mut self, time: Duration) {
+        self.reserve = self.reserve.max(time).min(self.timeout / 2);
     }
 
     /// Fails if too little time is left to send a write. A congested node might accept it and not finish in time, which would
@@ -148,7 +153,7 @@ impl Call {
         // Report the error that preceded the latest redirects, because a redirect does not explain why the call ends here.
         self.last_error = self.before_redirect.take().or(self.last_error.take());
         if self.last_error.is_none() {
-            self.note_error(CallError::unavailable("opening a session left too little time for the write"));
+            self.note_error(CallError::unavailable("waiting for a session left too little time for the write"));
         }
         Err(self.expired())
     }

@@ -2,11 +2,10 @@
 //! a retried write only once.
 //!
 //! ```text
-//!   Sessions -------------------> Session { id, book }        one per partition and namespace, opened by the first write
-//!                                        |                    and shared by all callers; `sequences` tracks its sequence numbers
-//!                                        | begin: a new sequence number
-//!                                        v
-//!                                      Ticket --drop--> the write is finished: `acknowledged_below` may advance past its number
+//!   Sessions ──> Slot { session, wait queue }    one per partition and namespace, shared by all callers
+//!                  │ begin: a new sequence number, in the order of arrival; the first caller opens the session
+//!                  v
+//!                Ticket ── drop ──> the write is finished: `acknowledged_below` may advance, which lets as many callers begin
 //! ```
 //!
 //! **Invariant:** each sequence number is assigned once, and always identifies the same write.
@@ -22,17 +21,21 @@
 //! A caller that only stops polling keeps its number, and the session fills up. The client then opens another session for new
 //! writes, and the paused write can still finish in the old one.
 
+mod wait_queue;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use kontiki_types::limits::SESSION_REPLIES_MAX;
 use kontiki_types::{CallError, NamespaceId, PartitionId, RequestId, SessionId};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use super::takeover::{TAKE_OVER_AFTER, TakeoverLock};
+use self::wait_queue::{Place, RESERVED_FOR, WaitQueue};
+use super::takeover::TAKE_OVER_AFTER;
 
 /// A session that has had no free sequence number for this long is replaced, even if most of its writes are still in progress.
 /// Before that, a full session blocks new writes, which is the intended backpressure while its partition is slow.
@@ -58,12 +61,17 @@ impl Sequences {
         self.outstanding.first().copied().unwrap_or(self.next)
     }
 
+    fn free(&self) -> u64 {
+        self.span_max - (self.next - self.floor())
+    }
+
     fn begin(&mut self) -> Option<u64> {
-        if self.next - self.floor() >= self.span_max {
-            self.full_since.get_or_insert_with(Instant::now);
-            return None;
+        match self.free() {
+            0 => return None,
+            1 => self.full_since = Some(Instant::now()),
+            _ => {}
         }
-        self.full_since = None;
+
         let sequence = self.next;
         self.next += 1;
         self.outstanding.insert(sequence);
@@ -79,6 +87,9 @@ impl Sequences {
 
     fn finish(&mut self, sequence: u64) {
         self.outstanding.remove(&sequence);
+        if self.full_since.is_some() && self.free() > 0 {
+            self.full_since = None;
+        }
     }
 }
 
@@ -86,52 +97,156 @@ impl Sequences {
 #[derive(Debug)]
 struct Session {
     id: SessionId,
-    sequences: Mutex<Sequences>,
-    /// Notified when a write finishes and releases its sequence number.
-    room: Notify,
-}
-
-impl Session {
-    fn begin(self: &Arc<Self>) -> Option<Ticket> {
-        let sequence = self.sequences.lock().begin()?;
-        Some(Ticket { session: Arc::clone(self), sequence })
-    }
+    sequences: Sequences,
 }
 
 /// The sequence number of one write. Dropping it marks the number as finished, because no caller waits for the reply any
 /// more.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    session: Arc<Session>,
+    slot: Arc<Slot>,
+    session: SessionId,
     sequence: u64,
+    /// How many times the session's whole span of numbers was used while the caller waited.
+    pub(crate) spans_waited: u32,
 }
 
 impl Ticket {
     /// Returns the request id for the next attempt: the same sequence number, with the current `acknowledged_below`.
     pub(crate) fn request_id(&self) -> RequestId {
-        let acknowledged_below = self.session.sequences.lock().floor();
-        RequestId { session: self.session.id, sequence: self.sequence, acknowledged_below }
+        let mut state = self.slot.0.lock();
+        state.attempts += 1;
+        let acknowledged_below = state.sequences_of(self.session).floor();
+        RequestId { session: self.session, sequence: self.sequence, acknowledged_below }
     }
 
     /// The session that the number belongs to.
     pub(crate) fn session(&self) -> SessionId {
-        self.session.id
+        self.session
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.session.sequences.lock().finish(self.sequence);
-        self.session.room.notify_waiters();
+        self.slot.change(|state| {
+            state.sequences_of(self.session).finish(self.sequence);
+            state.retired.retain(|session| !session.sequences.outstanding.is_empty());
+        });
     }
 }
 
-/// The session with one partition, if there is one.
+/// The session with one partition, and the callers that wait for it.
 #[derive(Debug, Default)]
-struct Slot {
-    current: Mutex<Option<Arc<Session>>>,
-    /// Held while a session is being opened, so that concurrent callers share one new session.
-    opening: TakeoverLock,
+struct Slot(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    current: Option<Session>,
+    /// The former sessions that still have writes in progress.
+    retired: Vec<Session>,
+    /// When a caller began to open a session, if one is doing so.
+    opening_since: Option<Instant>,
+    queue: WaitQueue,
+    /// The number of attempts that all writes have made.
+    attempts: u64,
+}
+
+impl Slot {
+    /// Changes the state, and wakes the callers that can proceed afterwards.
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.0.lock();
+        let result = change(&mut state);
+        if state.queue.has_waiters() {
+            let free = state.free();
+            let wakers = state.queue.reserve(free);
+            drop(state);
+            wakers.into_iter().for_each(Waker::wake);
+        }
+        result
+    }
+}
+
+impl State {
+    /// Returns how many callers can proceed. Without a session, one caller may open it. Another takes over if that one is slow,
+    /// because it may never be polled again.
+    fn free(&self) -> usize {
+        match &self.current {
+            Some(session) => session.sequences.free() as usize,
+            None => self.opening_since.is_none_or(|since| since.elapsed() >= TAKE_OVER_AFTER).into(),
+        }
+    }
+
+    fn begin(&mut self, slot: &Arc<Slot>) -> Option<Ticket> {
+        let session = self.current.as_mut()?;
+        let sequence = session.sequences.begin()?;
+        Some(Ticket { slot: Arc::clone(slot), session: session.id, sequence, spans_waited: 0 })
+    }
+
+    fn sequences_of(&mut self, id: SessionId) -> &mut Sequences {
+        let session = self.current.iter_mut().chain(&mut self.retired).find(|session| session.id == id);
+        &mut session.expect("invariant: a session is kept while it has tickets").sequences
+    }
+
+    fn retire_if(&mut self, is_over: impl FnOnce(&mut Session) -> bool) {
+        let over = self.current.take_if(is_over);
+        self.retired.extend(over.filter(|session| !session.sequences.outstanding.is_empty()));
+    }
+}
+
+/// A caller in the wait queue. Dropping it passes its turn on.
+struct Waiter {
+    slot: Arc<Slot>,
+    place: Place,
+    attempts_before: u64,
+    /// When this caller began to open a session.
+    opening_since: Option<Instant>,
+}
+
+impl Waiter {
+    fn join(slot: Arc<Slot>) -> Self {
+        let (place, attempts_before) = slot.change(|state| (state.queue.join(), state.attempts));
+        Self { slot, place, attempts_before, opening_since: None }
+    }
+
+    /// Returns a ticket, or `None` if this caller is to open the session.
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<Option<Ticket>> {
+        self.slot.change(|state| {
+            state.retire_if(|session| session.sequences.is_blocked());
+            let free = state.free();
+            if !state.queue.take_turn(self.place, free, cx.waker()) {
+                return Poll::Pending;
+            }
+
+            let Some(mut ticket) = state.begin(&self.slot) else {
+                self.opening_since = Some(Instant::now());
+                state.opening_since = self.opening_since;
+                return Poll::Ready(None);
+            };
+            let spans = (state.attempts - self.attempts_before) / SESSION_REPLIES_MAX as u64;
+            ticket.spans_waited = spans.try_into().unwrap_or(u32::MAX);
+            Poll::Ready(Some(ticket))
+        })
+    }
+
+    /// Makes a newly opened session the current one, and takes its first number.
+    fn install(&self, id: SessionId) -> Ticket {
+        self.slot.change(|state| {
+            state.retire_if(|_| true);
+            state.current = Some(Session { id, sequences: Sequences::new(SESSION_REPLIES_MAX as u64) });
+            state.begin(&self.slot).expect("invariant: a new session has free numbers")
+        })
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.slot.change(|state| {
+            state.queue.leave(self.place);
+            if state.opening_since == self.opening_since {
+                state.opening_since = None;
+            }
+        });
+    }
 }
 
 /// The writes to one partition in one namespace share a session.
@@ -146,212 +261,45 @@ pub(crate) struct Sessions {
 impl Sessions {
     /// Like [`Sessions::begin`], but returns `None` instead of opening a session or waiting.
     pub(crate) fn try_begin(&self, place: SessionKey) -> Option<Ticket> {
-        self.slots.lock().get(&place)?.current.lock().as_ref()?.begin()
+        let slots = self.slots.lock();
+        let slot = slots.get(&place)?;
+        let mut state = slot.0.lock();
+        if state.queue.admits_newcomer(state.free()) { state.begin(slot) } else { None }
     }
 
-    /// Assigns a sequence number in the client's session for `place`. Opens the session with `open` if there is none, and waits
-    /// while the session has no free number. This has no deadline, and fails only if `open` fails.
+    /// Assigns a sequence number in the client's session for `place`, to callers in the order of their arrival. Opens the session
+    /// with `open` if there is none, and waits while the session has no free number. This has no deadline, and fails only if
+    /// `open` fails.
     pub(crate) async fn begin<O>(&self, place: SessionKey, open: O) -> Result<Ticket, CallError>
     where
         O: AsyncFnOnce() -> Result<SessionId, CallError>,
     {
         let slot = Arc::clone(self.slots.lock().entry(place).or_default());
-        let mut open = Some(open);
+
+        // Nothing reports that the callers ahead are no longer polled, so look again from time to time, and soon if they have
+        // left numbers unused.
+        let has_unused = slot.0.lock().free() > 0;
+        let mut look_after = if has_unused { RESERVED_FOR } else { TAKE_OVER_AFTER };
+        let mut waiter = Waiter::join(slot);
         loop {
-            let session = slot.current.lock().clone();
-            let session = match session {
-                Some(session) => session,
-                None => {
-                    let _one = slot.opening.lock().await;
-                    let opened = slot.current.lock().clone();
-                    match (opened, open.take()) {
-                        (Some(session), kept) => {
-                            open = kept;
-                            session
-                        }
-                        (None, Some(open)) => slot.install(open().await?),
-                        (None, None) => return Err(CallError::unavailable("the newly opened session no longer exists")),
-                    }
-                }
-            };
-            if let Some(ticket) = session.begin() {
-                return Ok(ticket);
-            }
-
-            // Register for the notification before trying again, so that a number released in between is not missed.
-            let mut room = std::pin::pin!(session.room.notified());
-            room.as_mut().enable();
-            if let Some(ticket) = session.begin() {
-                return Ok(ticket);
-            }
-
-            let is_blocked = session.sequences.lock().is_blocked();
-            if is_blocked {
-                self.retire(place, session.id);
-            } else {
-                let _ = timeout(TAKE_OVER_AFTER, room).await;
+            match timeout(look_after, poll_fn(|cx| waiter.poll_turn(cx))).await {
+                Ok(Some(ticket)) => return Ok(ticket),
+                Ok(None) => break,
+                Err(_) => look_after = TAKE_OVER_AFTER,
             }
         }
+
+        let opened = open().await?;
+        Ok(waiter.install(opened))
     }
 
-    /// Stops using a session that is blocked by paused writes, or that the partition no longer knows. Its writes in progress run
-    /// to completion, and the next write opens a new session.
+    /// Stops using a session that the partition no longer knows. Its writes in progress run to completion, and the next write
+    /// opens a new session.
     pub(crate) fn retire(&self, place: SessionKey, session: SessionId) {
         let Some(slot) = self.slots.lock().get(&place).cloned() else { return };
-        let mut current = slot.current.lock();
-        if let Some(gone) = current.take_if(|known| known.id == session) {
-            gone.room.notify_waiters();
-        }
-    }
-}
-
-impl Slot {
-    fn install(&self, id: SessionId) -> Arc<Session> {
-        let sequences = Mutex::new(Sequences::new(SESSION_REPLIES_MAX as u64));
-        let session = Arc::new(Session { id, sequences, room: Notify::new() });
-        *self.current.lock() = Some(Arc::clone(&session));
-        session
+        slot.change(|state| state.retire_if(|current| current.id == session));
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use kontiki_types::Version;
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const P: PartitionId = PartitionId(2);
-
-    fn id(opened: u64) -> SessionId {
-        SessionId { partition: P, opened: Version(opened) }
-    }
-
-    #[tokio::test]
-    async fn callers_who_come_together_open_one_session() {
-        let sessions = Sessions::default();
-        let opened = std::sync::atomic::AtomicU64::new(0);
-        let begin = || {
-            sessions.begin((P, NamespaceId::DEFAULT), async || {
-                tokio::task::yield_now().await;
-                Ok(id(1 + opened.fetch_add(1, std::sync::atomic::Ordering::SeqCst)))
-            })
-        };
-        let (a, b, c) = tokio::join!(begin(), begin(), begin());
-        let mut numbers: Vec<_> = [&a, &b, &c].map(|t| t.as_ref().expect("opened").request_id().sequence).into();
-        numbers.sort_unstable();
-        assert_eq!((numbers, opened.into_inner()), (vec![1, 2, 3], 1));
-    }
-
-    #[tokio::test]
-    async fn an_opening_that_fails_is_told_and_the_next_caller_opens() {
-        let sessions = Sessions::default();
-        let error =
-            sessions.begin((P, NamespaceId::DEFAULT), async || Err(CallError::unavailable("no"))).await.expect_err("not opened");
-        assert!(error.to_string().contains("no"));
-        let ticket = sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(5))).await.expect("opened");
-        assert_eq!(ticket.session(), id(5));
-    }
-
-    #[tokio::test]
-    async fn acknowledged_below_is_the_oldest_that_is_still_waited_for() {
-        let sessions = Sessions::default();
-        let begin = || sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(1)));
-        let first = begin().await.expect("1");
-        let second = begin().await.expect("2");
-        assert_eq!(second.request_id().acknowledged_below, 1);
-        drop(first);
-        assert_eq!(second.request_id(), RequestId { session: id(1), sequence: 2, acknowledged_below: 2 });
-        drop(second);
-        assert_eq!(begin().await.expect("3").request_id().acknowledged_below, 3);
-    }
-
-    #[tokio::test]
-    async fn a_full_session_makes_callers_wait_for_the_oldest() {
-        let sessions = Arc::new(Sessions::default());
-        let mut held = Vec::new();
-        for _ in 0..SESSION_REPLIES_MAX {
-            held.push(sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(1))).await.expect("room"));
-        }
-        let waiting = tokio::spawn({
-            let sessions = Arc::clone(&sessions);
-            async move {
-                sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(2))).await.map(|ticket| ticket.request_id().sequence)
-            }
-        });
-        drop(held.pop());
-        tokio::task::yield_now().await;
-        assert!(!waiting.is_finished(), "the oldest still holds the window");
-        drop(held.remove(0));
-        let sequence = waiting.await.expect("no panic").expect("room");
-        assert_eq!(sequence, SESSION_REPLIES_MAX as u64 + 1);
-    }
-
-    #[tokio::test]
-    async fn a_retired_session_is_replaced_and_its_waiters_move_on() {
-        let sessions = Arc::new(Sessions::default());
-        let mut held = Vec::new();
-        for _ in 0..SESSION_REPLIES_MAX {
-            held.push(sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(1))).await.expect("room"));
-        }
-        let waiting = tokio::spawn({
-            let sessions = Arc::clone(&sessions);
-            async move { sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(9))).await.map(|ticket| ticket.request_id()) }
-        });
-        tokio::task::yield_now().await;
-        sessions.retire((P, NamespaceId::DEFAULT), id(7));
-        tokio::task::yield_now().await;
-        assert!(!waiting.is_finished(), "another session's end is not ours");
-        sessions.retire((P, NamespaceId::DEFAULT), id(1));
-        let request = waiting.await.expect("no panic").expect("room");
-        assert_eq!((request.session, request.sequence), (id(9), 1));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn writes_that_are_not_polled_keep_no_other_write_waiting() {
-        let sessions = Sessions::default();
-        let place = (P, NamespaceId::DEFAULT);
-        let begin = async |opened| {
-            let begun = timeout(2 * FULL_FOR_MAX, sessions.begin(place, async || Ok(id(opened))));
-            begun.await.expect("in time").expect("a number")
-        };
-        let mut opening = std::pin::pin!(sessions.begin(place, async || std::future::pending().await));
-        assert!(futures::FutureExt::now_or_never(&mut opening).is_none());
-        let paused = begin(1).await;
-        for _ in 1..SESSION_REPLIES_MAX {
-            assert_eq!(begin(2).await.session(), id(1));
-        }
-        let since = Instant::now();
-        let mut all_paused = vec![begin(2).await];
-        assert!(since.elapsed() < FULL_FOR_MAX && all_paused[0].session() == id(2));
-        assert_eq!(paused.request_id(), RequestId { session: id(1), sequence: 1, acknowledged_below: 1 });
-        for _ in 1..SESSION_REPLIES_MAX {
-            all_paused.push(begin(3).await);
-        }
-        assert_eq!(begin(3).await.session(), id(3));
-    }
-
-    proptest! {
-        #[test]
-        fn numbers_are_never_given_twice_and_the_span_is_bounded(steps in proptest::collection::vec((any::<bool>(), any::<u8>()), 1..300)) {
-            let mut sequences = Sequences::new(8);
-            let mut given = BTreeSet::new();
-            let mut open: Vec<u64> = Vec::new();
-            for (begin, which) in steps {
-                if begin {
-                    if let Some(sequence) = sequences.begin() {
-                        prop_assert!(given.insert(sequence));
-                        open.push(sequence);
-                    } else {
-                        prop_assert!(!open.is_empty(), "an idle session has room");
-                    }
-                } else if !open.is_empty() {
-                    sequences.finish(open.swap_remove(usize::from(which) % open.len()));
-                }
-                let floor = sequences.floor();
-                prop_assert!(open.iter().all(|sequence| *sequence >= floor && *sequence < floor + 8));
-                prop_assert!(floor <= sequences.next);
-            }
-        }
-    }
-}
+mod tests;

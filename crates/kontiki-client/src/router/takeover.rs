@@ -1,4 +1,4 @@
-//! A lock that lets concurrent calls share one piece of work, such as opening a session. Its holder is an application's
+//! A lock that lets concurrent calls share one piece of work, such as refreshing the map. Its holder is an application's
 //! future, which may never be polled again, so a waiter takes the lock over after a while. The work may then be done twice.
 
 use std::sync::Arc;

@@ -92,6 +92,7 @@ impl Router {
                         continue;
                     }
                 }
+                call.check_reserve()?;
                 if target.is_relayed {
                     continue; // The gateway may have been replaced during the wait.
                 }
@@ -154,11 +155,19 @@ impl Router {
         let begin = async { self.unless_deposed(target, since, begin).await.flatten() };
         match Box::pin(tokio::time::timeout_at(call.deadline, self.supervised(target, begin))).await {
             Ok(ticket) => {
+                // A long queue says nothing about the partition, so count only the time in which one span of numbers was used.
+                let spans = ticket.as_ref().map_or(0, |ticket| ticket.spans_waited);
+                let waited = since.elapsed();
+                let write_time = waited / spans.max(1);
+
                 // A session that is slow to open indicates congestion: opening takes one commit, so the write would take as long
                 // again. If opening was slow and failed, the leader may simply have died, so a slow failure counts as congestion
                 // only for a large write.
-                if since.elapsed() >= self.attempt_timeout / 2 && (ticket.is_ok() || !call.allowance.is_zero()) {
-                    call.note_congestion(since.elapsed(), self.attempt_timeout);
+                if write_time >= self.attempt_timeout / 2 && (ticket.is_ok() || !call.allowance.is_zero()) {
+                    call.note_congestion(write_time, self.attempt_timeout);
+                } else if spans > 0 {
+                    // Under overload, each caller's turn comes just before its deadline. If all were sent, none would finish.
+                    call.keep_in_reserve((2 * write_time).min(waited / 4));
                 }
                 ticket
             }

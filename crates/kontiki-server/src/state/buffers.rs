@@ -7,13 +7,13 @@
 //! **Invariant:** a caller that has stopped sending or reading does not lock others out. When a pool is short of room, it
 //! aborts the transfers that have stalled.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kontiki_types::Retry;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// A request up to this size is not counted. The limits on the number of calls bound such requests, and they must get
@@ -72,7 +72,6 @@ pub(crate) struct Pool {
     what: &'static str,
     bytes_max: usize,
     state: Mutex<State>,
-    freed: Notify,
 }
 
 #[derive(Default)]
@@ -83,6 +82,15 @@ struct State {
     transfers: BTreeMap<u64, (Account, Weak<dyn Transfer>)>,
     last_transfer: u64,
     searched_at: Option<Instant>,
+    waiting: VecDeque<Waiter>,
+}
+
+/// A caller that waits for a reservation.
+#[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the lists of etcd's API wait"))]
+struct Waiter {
+    account: Account,
+    bytes: usize,
+    grant: oneshot::Sender<Hold>,
 }
 
 impl State {
@@ -101,7 +109,7 @@ impl State {
 
 impl Pool {
     fn new(what: &'static str, bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { what, bytes_max, state: Mutex::default(), freed: Notify::new() })
+        Arc::new(Self { what, bytes_max, state: Mutex::default() })
     }
 
     fn account_bytes_max(&self) -> usize {
@@ -126,15 +134,48 @@ impl Pool {
     /// than a quarter could take indefinitely, because one slow caller may hold the rest.
     #[cfg(any(feature = "etcd", test))]
     pub(crate) async fn reserve(self: &Arc<Self>, account: Account, bytes: usize) -> Hold {
-        let mut hold = self.hold(account);
+        let (grant, mut granted) = oneshot::channel();
+        self.state.lock().waiting.push_back(Waiter { account, bytes, grant });
         loop {
-            let freed = self.freed.notified();
-            if hold.try_grow_to(bytes.min(self.bytes_max / 4)).is_ok() {
-                hold.grow_to(bytes);
+            self.serve_waiters();
+            if let Ok(hold) = granted.try_recv() {
                 return hold;
             }
-            // Poll as well, because there is no notification when a transfer stalls.
-            let _ = tokio::time::timeout(SEARCH_EVERY, freed).await;
+
+            // Search again from time to time, because there is no notification when a transfer stalls.
+            self.abort_stalled(account);
+            if let Ok(Ok(hold)) = tokio::time::timeout(SEARCH_EVERY, &mut granted).await {
+                return hold;
+            }
+        }
+    }
+
+    /// Grants reservations in the order of arrival. A waiter whose own account is full does not hold up the others.
+    fn serve_waiters(self: &Arc<Self>) {
+        let mut served = Vec::new();
+        let mut state = self.state.lock();
+        let mut at = 0;
+        while let Some(waiter) = state.waiting.get(at) {
+            let needed = waiter.bytes.min(self.bytes_max / 4);
+            let held = state.accounts.get(&waiter.account).copied().unwrap_or(0);
+            if waiter.grant.is_closed() {
+                state.waiting.remove(at);
+            } else if held + needed > self.account_bytes_max() {
+                at += 1;
+            } else if state.bytes + needed > self.bytes_max {
+                break;
+            } else if let Some(Waiter { account, bytes, grant }) = state.waiting.remove(at) {
+                let mut hold = self.hold(account);
+                state.note(&hold, bytes);
+                hold.bytes = bytes;
+                served.push((grant, hold));
+            }
+        }
+
+        // Release the lock first, because a hold whose waiter has just left is dropped here.
+        drop(state);
+        for (grant, hold) in served {
+            let _ = grant.send(hold);
         }
     }
 
@@ -220,20 +261,33 @@ impl Drop for Hold {
         if let Some(number) = self.transfer {
             state.transfers.remove(&number);
         }
+        let is_awaited = self.bytes > 0 && !state.waiting.is_empty();
         drop(state);
-        if self.bytes > 0 {
-            self.pool.freed.notify_waiters();
+        if is_awaited {
+            self.pool.serve_waiters();
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::{Context, Wake, Waker};
+
     use futures::FutureExt as _;
 
     use super::*;
 
     const KIB: usize = 1024;
+
+    #[derive(Default)]
+    struct WakeUps(AtomicUsize);
+
+    impl Wake for WakeUps {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 
     #[tokio::test]
     async fn one_account_leaves_room_for_others_and_small_requests_always_pass() {
@@ -261,5 +315,27 @@ mod tests {
         assert!((&mut third).now_or_never().is_none());
         drop(large);
         assert!(third.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn freed_bytes_wake_only_the_first_waiter_that_can_use_them() {
+        let pool = Pool::new("bytes", 400 * KIB);
+        let _most = pool.reserve(0, 300 * KIB).await;
+        let mut last = pool.reserve(1, 100 * KIB).await;
+
+        // The first waiter's own account is full, and the second one gives up.
+        let wake_ups = Arc::new(WakeUps::default());
+        let waker = Waker::from(wake_ups.clone());
+        let mut cx = Context::from_waker(&waker);
+        let mut waiters: Vec<_> =
+            [0].into_iter().chain(2..50).map(|account| Box::pin(pool.reserve(account, 100 * KIB))).collect();
+        assert!(waiters.iter_mut().all(|waiter| waiter.poll_unpin(&mut cx).is_pending()));
+        drop(waiters.remove(1));
+
+        for (waiter, served) in waiters[1..].iter_mut().zip(1..) {
+            drop(last);
+            assert_eq!(wake_ups.0.load(Ordering::Relaxed), served);
+            last = waiter.now_or_never().expect("its turn");
+        }
     }
 }
