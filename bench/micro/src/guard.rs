@@ -3,7 +3,7 @@
 //! ```text
 //!   guard ── valgrind --tool=callgrind micro count storage/apply      one process per path
 //!              │ stdout: allocations, bytes                           by the allocator of the process
-//!              └ storage-apply.callgrind.1: "totals: N"               instructions between two functions (meter.rs)
+//!              └ storage-apply.callgrind.1: "totals: N M"             instructions and atomic operations between two functions (meter.rs)
 //! ```
 
 use std::path::{Path as File, PathBuf};
@@ -15,8 +15,8 @@ use kontiki_micro::{Cost, Figures};
 use crate::meter;
 use crate::paths::{ALL, Kind, Path};
 
-/// Runs a hot path `path.count` times. Returns the line for the counting process to print: the number of allocations and their
-/// total bytes.
+/// Runs a hot path `path.count` times. Returns the line for the counting process to print: the number of allocations, their
+/// total bytes, and the atomic operations that counting them took.
 pub(crate) fn count(path: &Path) -> Result<String, Failure> {
     let allocated = match path.kind {
         Kind::Cluster(run) => run(path.count)?,
@@ -30,7 +30,7 @@ pub(crate) fn count(path: &Path) -> Result<String, Failure> {
             meter::counting_ends(&begun)
         }
     };
-    Ok(format!("{} {}", allocated.allocations, allocated.bytes))
+    Ok(format!("{} {} {}", allocated.allocations, allocated.bytes, allocated.own_atomics))
 }
 
 /// Measures the hot paths whose names contain one of `only`, or all paths if `only` is empty. The callgrind profiles are kept in
@@ -68,7 +68,7 @@ fn cost(path: &Path, profile: &File) -> Result<Cost, Failure> {
     let _ = std::fs::remove_file(profile);
     let own = std::env::current_exe().map_err(Failure::doing("finding this program's own path"))?;
     let mut valgrind = Command::new("valgrind");
-    valgrind.args(["--tool=callgrind", "--quiet"]);
+    valgrind.args(["--tool=callgrind", "--collect-bus=yes", "--quiet"]);
     valgrind.arg(format!("--callgrind-out-file={}", profile.with_extension("").display()));
     valgrind.args([format!("--zero-before={}", meter::BEGIN), format!("--dump-before={}", meter::END)]);
 
@@ -80,15 +80,24 @@ fn cost(path: &Path, profile: &File) -> Result<Cost, Failure> {
 
     let said = String::from_utf8_lossy(&output.stdout);
     let numbers: Vec<f64> = said.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-    let [allocations, bytes] = numbers[..] else {
-        return Err(Failure::new(format!("{} gave `{}`, not two numbers", doing("counting"), said.trim())));
+    let [allocations, bytes, own_atomics] = numbers[..] else {
+        return Err(Failure::new(format!("{} gave `{}`, not three numbers", doing("counting"), said.trim())));
     };
 
     let seen = std::fs::read_to_string(profile).map_err(Failure::doing(format!("reading {}", profile.display())))?;
-    let totals = seen.lines().find_map(|line| line.strip_prefix("totals: ")?.trim().parse::<f64>().ok());
-    let instructions = totals.ok_or_else(|| Failure::new(format!("{} names no totals", profile.display())))?;
+    let totals = seen.lines().find_map(|line| line.strip_prefix("totals: ")).unwrap_or_default();
+    let mut totals = totals.split_whitespace().filter_map(|total| total.parse::<f64>().ok());
+    let instructions = totals.next().ok_or_else(|| Failure::new(format!("{} names no totals", profile.display())))?;
+    // callgrind leaves out a trailing zero.
+    let atomics = (totals.next().unwrap_or(0.0) - own_atomics).max(0.0);
+
     let each = |total: f64| total / path.count as f64;
-    Ok(Cost { instructions: each(instructions), allocations: each(allocations), bytes: each(bytes) })
+    Ok(Cost {
+        instructions: each(instructions),
+        allocations: each(allocations),
+        bytes: each(bytes),
+        atomics: Some(each(atomics)),
+    })
 }
 
 /// Returns the tool versions and CPU features that affect the counts. CPU features select the implementations of both the C

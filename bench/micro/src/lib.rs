@@ -14,9 +14,9 @@ use std::fmt::{self, Write as _};
 /// A cost that exceeds the recorded one by more than this percentage is a regression.
 pub const WORSE_PERCENT: f64 = 3.0;
 
-/// The noise floor per operation for instructions, allocations and bytes. Work that happens once in a few hundred operations may
+/// The noise floor per operation for each number of a [`Cost`]. Work that happens once in a few hundred operations may
 /// or may not fall within the measured operations.
-const CHANCE: [f64; 3] = [0.0, 0.02, 1.0];
+const CHANCE: [f64; 4] = [0.0, 0.02, 1.0, 0.2];
 
 /// What one operation costs.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -27,13 +27,17 @@ pub struct Cost {
     pub allocations: f64,
     /// The bytes that these allocations requested.
     pub bytes: f64,
+    /// The atomic read-modify-write operations, which limit a path on many cores. `None` if a file of figures lacks them.
+    pub atomics: Option<f64>,
 }
 
 impl Cost {
-    const NAMES: [&str; 3] = ["instructions", "allocations", "bytes allocated"];
+    /// The name of each number, and the decimals with which it is printed.
+    const COLUMNS: [(&str, usize); 4] =
+        [("instructions", 0), ("allocations", 2), ("bytes allocated", 0), ("atomic operations", 1)];
 
-    fn numbers(self) -> [f64; 3] {
-        [self.instructions, self.allocations, self.bytes]
+    fn numbers(self) -> impl Iterator<Item = f64> {
+        [self.instructions, self.allocations, self.bytes].into_iter().chain(self.atomics)
     }
 }
 
@@ -59,9 +63,10 @@ impl fmt::Display for Figures {
         for (name, version) in &self.counted_with {
             writeln!(f, "{name:<12}{version}")?;
         }
-        writeln!(f, "\n{PATH:<22}{:>14}{:>13}{:>11}", "instructions", "allocations", "bytes")?;
-        for (path, Cost { instructions, allocations, bytes }) in &self.paths {
-            writeln!(f, "{path:<22}{instructions:>14.0}{allocations:>13.2}{bytes:>11.0}")?;
+        writeln!(f, "\n{PATH:<22}{:>14}{:>13}{:>11}{:>11}", "instructions", "allocations", "bytes", "atomics")?;
+        for (path, Cost { instructions, allocations, bytes, atomics }) in &self.paths {
+            let atomics = atomics.map_or_else(String::new, |atomics| format!("{atomics:>11.1}"));
+            writeln!(f, "{path:<22}{instructions:>14.0}{allocations:>13.2}{bytes:>11.0}{atomics}")?;
         }
         Ok(())
     }
@@ -85,10 +90,12 @@ impl Figures {
                 continue;
             }
             let numbers: Result<Vec<f64>, _> = rest.split_whitespace().map(str::parse).collect();
-            let Ok([instructions, allocations, bytes]) = numbers.as_deref() else {
-                return Err(format!("line {number} is `{line}`; it should be a path and three numbers"));
+            let numbers = numbers.ok().filter(|numbers| numbers.len() <= Cost::COLUMNS.len());
+            let Some([instructions, allocations, bytes, atomics @ ..]) = numbers.as_deref() else {
+                return Err(format!("line {number} is `{line}`; it should be a path and three or four numbers"));
             };
-            let cost = Cost { instructions: *instructions, allocations: *allocations, bytes: *bytes };
+            let cost =
+                Cost { instructions: *instructions, allocations: *allocations, bytes: *bytes, atomics: atomics.first().copied() };
             figures.paths.push((name.to_owned(), cost));
         }
         Ok(figures)
@@ -106,7 +113,7 @@ pub struct Comparison {
     pub table: String,
     /// One sentence for each hot path that has regressed or has no recorded cost. Empty if the check passes.
     pub worse: Vec<String>,
-    /// The hot paths that improved by more than the regression threshold. Their new costs should be recorded, or the gain may be
+    /// The hot paths that improved by more than the regression threshold, or lack a recorded number. Their new costs should be recorded, or the gain may be
     /// lost unnoticed.
     pub better: Vec<String>,
     /// The differences from the recorded environment, which may explain a change.
@@ -123,7 +130,7 @@ pub fn compare(recorded: &Figures, now: &Figures) -> Comparison {
         }
     }
 
-    let _ = writeln!(comparison.table, "{PATH:<22}{:>20}{:>20}{:>20}", "instructions", "allocations", "bytes");
+    let _ = writeln!(comparison.table, "{PATH:<22}{:>20}{:>20}{:>20}{:>20}", "instructions", "allocations", "bytes", "atomics");
     for (path, cost) in &now.paths {
         let Some(before) = recorded.get(path) else {
             comparison.worse.push(format!("{path} has no recorded figure"));
@@ -132,10 +139,15 @@ pub fn compare(recorded: &Figures, now: &Figures) -> Comparison {
 
         let _ = write!(comparison.table, "{path:<22}");
         let mut improved = false;
-        let numbers = Cost::NAMES.into_iter().zip(cost.numbers()).zip(before.numbers()).zip(CHANCE);
-        for (((name, now), before), chance) in numbers {
+        let mut recorded_numbers = before.numbers();
+        for (((name, decimals), now), chance) in Cost::COLUMNS.into_iter().zip(cost.numbers()).zip(CHANCE) {
+            let Some(before) = recorded_numbers.next() else {
+                let _ = write!(comparison.table, "{now:>13.decimals$}    new");
+                improved = true;
+                continue;
+            };
+
             let percent = change_percent(before, now);
-            let decimals = if name == "allocations" { 2 } else { 0 };
             let _ = write!(comparison.table, "{now:>13.decimals$}{percent:>+6.1}%");
             if percent > WORSE_PERCENT && now - before > chance {
                 comparison.worse.push(format!(
@@ -165,7 +177,7 @@ mod tests {
     use super::*;
 
     fn figures(rustc: &str, paths: &[(&str, [f64; 3])]) -> Figures {
-        let cost = |[instructions, allocations, bytes]: [f64; 3]| Cost { instructions, allocations, bytes };
+        let cost = |[instructions, allocations, bytes]: [f64; 3]| Cost { instructions, allocations, bytes, atomics: None };
         Figures {
             counted_with: vec![("rustc".to_owned(), rustc.to_owned())],
             paths: paths.iter().map(|(name, numbers)| ((*name).to_owned(), cost(*numbers))).collect(),
@@ -180,7 +192,7 @@ mod tests {
         );
         assert_eq!(Figures::parse(&written.to_string()), Ok(written));
         let broken = Figures::parse("path a b c\nstorage/apply 1 many 3\n").expect_err("no number");
-        assert_eq!(broken, "line 2 is `storage/apply 1 many 3`; it should be a path and three numbers");
+        assert_eq!(broken, "line 2 is `storage/apply 1 many 3`; it should be a path and three or four numbers");
     }
 
     #[test]
@@ -191,6 +203,19 @@ mod tests {
         assert_eq!(worse([1031.0, 10.0, 500.0]), ["a: 1031 instructions per operation, recorded are 1000 (+3 %)"]);
         assert_eq!(worse([1000.0, 12.0, 500.0]), ["a: 12.00 allocations per operation, recorded are 10.00 (+20 %)"]);
         assert_eq!(worse([1000.0, 10.0, 1000.0]), ["a: 1000 bytes allocated per operation, recorded are 500 (+100 %)"]);
+    }
+
+    #[test]
+    fn atomic_operations_are_compared_once_they_are_recorded() {
+        let parse = |numbers: &str| Figures::parse(&format!("path\na 1000 10 500 {numbers}")).expect("valid");
+        assert_eq!(Figures::parse(&parse("30").to_string()), Ok(parse("30")));
+        assert_eq!(
+            compare(&parse("30"), &parse("32")).worse,
+            ["a: 32.0 atomic operations per operation, recorded are 30.0 (+7 %)"]
+        );
+
+        let unrecorded = compare(&parse(""), &parse("32"));
+        assert!(unrecorded.worse.is_empty() && unrecorded.better == ["a"]);
     }
 
     #[test]

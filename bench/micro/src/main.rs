@@ -42,7 +42,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Count instructions and allocations, and compare with the recorded figures: fails if a path costs over 3 % more
+    /// Count instructions, allocations and atomic operations, and compare with the recorded figures: fails if a path costs over 3 % more
     Guard(Guard),
     /// Time the hot paths that need no simulated cluster, with criterion
     Time {

@@ -1,5 +1,5 @@
 //! Counts the work between two marker functions. This program's allocator counts allocations, and callgrind, which is given
-//! the functions' names, counts instructions.
+//! the functions' names, counts instructions and atomic operations.
 
 use std::alloc::System;
 
@@ -21,6 +21,8 @@ pub(crate) struct Begun(Stats);
 pub(crate) struct Allocated {
     pub(crate) allocations: usize,
     pub(crate) bytes: usize,
+    /// The atomic operations that counting them took.
+    pub(crate) own_atomics: usize,
 }
 
 #[inline(never)]
@@ -30,6 +32,7 @@ pub(crate) fn counting_begins() -> Begun {
 
 #[inline(never)]
 pub(crate) fn counting_ends(begun: &Begun) -> Allocated {
-    let Stats { allocations, reallocations, bytes_allocated, .. } = ALLOCATOR.stats() - begun.0;
-    Allocated { allocations: allocations + reallocations, bytes: bytes_allocated }
+    let Stats { allocations, deallocations, reallocations, bytes_allocated, .. } = ALLOCATOR.stats() - begun.0;
+    let own_atomics = 2 * (allocations + deallocations) + 3 * reallocations;
+    Allocated { allocations: allocations + reallocations, bytes: bytes_allocated, own_atomics }
 }
