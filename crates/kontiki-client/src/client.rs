@@ -59,7 +59,7 @@ use crate::endpoint::interceptor::Interceptor;
 use crate::options::ClientOptions;
 use crate::remote::{KnownCluster, Remote, Unusable};
 use crate::router::peers::{Connect, Peers};
-use crate::router::{Call, Router};
+use crate::router::{Call, Recent, Router};
 
 /// The result of a call, together with the partition versions that the call observed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,6 +77,8 @@ struct Shared {
     router: Router,
     /// The highest version that this client has read or written in each partition.
     token: Mutex<Token>,
+    /// Lower bounds of the versions in `token`.
+    recent_versions: Recent,
     /// The highest version in any token passed to `merge_token`.
     merged: AtomicU64,
     contended: Mutex<contention::Queues>,
@@ -88,6 +90,7 @@ impl Shared {
         Self {
             router: Router::new(peers, options),
             token: Mutex::default(),
+            recent_versions: Recent::default(),
             merged: AtomicU64::new(0),
             contended: Mutex::default(),
             renewer: Renewer::default(),
@@ -236,7 +239,12 @@ impl Client {
 
     fn observe(&self, partition: PartitionId, version: Version) {
         self.note_outside_call();
-        self.shared.token.lock().observe(partition, version);
+        let Shared { token, recent_versions, .. } = self.shared.as_ref();
+        if recent_versions.get(partition).is_none_or(|seen| seen < version.0) {
+            let mut token = token.lock();
+            token.observe(partition, version);
+            recent_versions.set(partition, version.0);
+        }
     }
 
     /// Returns the highest version that this client has observed, directly or in a read token passed to `merge_token`.

@@ -28,6 +28,7 @@ mod partitioning;
 pub(crate) mod peers;
 mod pinned;
 mod read;
+mod recent;
 mod refresh;
 mod replaced;
 pub(crate) mod retry;
@@ -52,6 +53,7 @@ use tracing::debug;
 pub(crate) use call::Call;
 pub(crate) use confirmed::Confirmed;
 pub(crate) use read::Served;
+pub(crate) use recent::Recent;
 pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;
 

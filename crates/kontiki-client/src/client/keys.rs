@@ -1,6 +1,6 @@
 //! Converts between user keys and internal keys by adding or removing the namespace prefix.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use kontiki_types::{Error, NamespaceId, Row, key, limits};
 
 /// Validates a user key and converts it to an internal key.
@@ -18,6 +18,9 @@ pub(super) fn user(internal: &Bytes) -> Bytes {
     }
 }
 
-pub(super) fn user_row(row: Row) -> Row {
-    Row { key: user(&row.key), ..row }
+pub(super) fn user_row(mut row: Row) -> Row {
+    if key::split_internal(&row.key).is_some() {
+        row.key.advance(key::NAMESPACE_PREFIX_BYTES);
+    }
+    row
 }

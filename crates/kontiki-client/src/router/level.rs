@@ -15,7 +15,7 @@ impl Router {
     /// reaches later.
     #[inline]
     pub(crate) fn view(&self) -> Arc<View> {
-        let view = self.map.view();
+        let view = self.map.view_of_thread();
         if view.map.level < Level::NEWEST
             && let Some(level) = self.peers.local_level().filter(|level| *level > view.map.level)
         {

@@ -1,16 +1,20 @@
 //! The client's cache of the partition map and of each partition's leader. Both are only hints. If an entry is stale, a
 //! node responds with `StaleEpoch` or `NotLeader`, and the cache is updated from that error.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use kontiki_types::{Descriptor, Level, NodeId, PartitionId, PartitionMap};
 use parking_lot::{Mutex, RwLock};
+use thread_local::ThreadLocal;
+
+use super::recent::Recent;
 
 /// An immutable snapshot of the cached partition map, with its generation number.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct View {
     /// The map.
     pub(crate) map: Arc<PartitionMap>,
@@ -26,12 +30,17 @@ pub(crate) struct View {
 #[derive(Debug, Default)]
 pub(crate) struct MapCache {
     view: ArcSwap<View>,
+    /// Rises before and after `view` is replaced.
+    replacements: AtomicU64,
+    /// Each thread's copy of `view`, with the value of `replacements` before it was copied.
+    copies: ThreadLocal<RefCell<(u64, Arc<View>)>>,
     /// Held while `view` is being changed. Contains the ids of all partitions seen since the last map that covered the whole key
     /// space.
     change: Mutex<BTreeSet<PartitionId>>,
     /// Held during a refresh, so that concurrent callers share one refresh.
     pub(crate) refreshing: super::takeover::TakeoverLock,
     leaders: RwLock<BTreeMap<PartitionId, NodeId>>,
+    recent_leaders: Recent,
     /// Whether the map stays empty. Accessed only while `change` is held.
     is_closed: AtomicBool,
 }
@@ -39,6 +48,27 @@ pub(crate) struct MapCache {
 impl MapCache {
     pub(crate) fn view(&self) -> Arc<View> {
         self.view.load_full()
+    }
+
+    /// Like [`MapCache::view`], but threads do not contend for the reference count.
+    pub(crate) fn view_of_thread(&self) -> Arc<View> {
+        let replacements = self.replacements.load(Ordering::Acquire);
+        if !replacements.is_multiple_of(2) {
+            return self.view();
+        }
+
+        let mut copy = self.copies.get_or_default().borrow_mut();
+        if copy.0 != replacements {
+            *copy = (replacements, Arc::new(View::clone(&self.view.load())));
+        }
+        Arc::clone(&copy.1)
+    }
+
+    /// The caller must hold `change`.
+    fn replace(&self, view: View) {
+        self.replacements.fetch_add(1, Ordering::AcqRel);
+        self.view.store(Arc::new(view));
+        self.replacements.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Empties the map for good, so that a refresh that is under way cannot bring it back.
@@ -58,11 +88,13 @@ impl MapCache {
         if map.tiles() {
             for id in std::mem::take(known).difference(&now) {
                 Arc::make_mut(&mut gone).insert(*id);
-                self.leaders.write().remove(id);
+                let mut leaders = self.leaders.write();
+                leaders.remove(id);
+                self.recent_leaders.remove(*id);
             }
         }
         known.extend(now);
-        self.view.store(Arc::new(View { map: Arc::new(map), generation: before.generation + 1, gone }));
+        self.replace(View { map: Arc::new(map), generation: before.generation + 1, gone });
     }
 
     /// Installs a map fetched from a node. Cached descriptors that came from replies and are newer than the fetched ones are
@@ -85,7 +117,7 @@ impl MapCache {
         let _changing = self.change.lock();
         let View { map, generation, gone } = &*self.view();
         let map = Arc::new(PartitionMap { level: level.max(map.level), ..PartitionMap::clone(map) });
-        self.view.store(Arc::new(View { map, generation: *generation, gone: gone.clone() }));
+        self.replace(View { map, generation: *generation, gone: gone.clone() });
     }
 
     /// Adds descriptors from a `StaleEpoch` reply. Returns whether any of them was new.
@@ -104,12 +136,14 @@ impl MapCache {
     }
 
     pub(crate) fn leader(&self, partition: PartitionId) -> Option<NodeId> {
-        self.leaders.read().get(&partition).copied()
+        self.recent_leaders.get(partition).map(NodeId).or_else(|| self.leaders.read().get(&partition).copied())
     }
 
     pub(crate) fn set_leader(&self, partition: PartitionId, node: NodeId) {
         if self.leader(partition) != Some(node) {
-            self.leaders.write().insert(partition, node);
+            let mut leaders = self.leaders.write();
+            leaders.insert(partition, node);
+            self.recent_leaders.set(partition, node.0);
         }
     }
 
@@ -118,6 +152,7 @@ impl MapCache {
         let mut leaders = self.leaders.write();
         if leaders.get(&partition) == Some(&node) {
             leaders.remove(&partition);
+            self.recent_leaders.remove(partition);
         }
     }
 }
@@ -148,13 +183,14 @@ mod tests {
     }
 
     fn ids(cache: &MapCache) -> Vec<u64> {
-        cache.view().map.partitions.iter().map(|descriptor| descriptor.id.0).collect()
+        cache.view_of_thread().map.partitions.iter().map(|descriptor| descriptor.id.0).collect()
     }
 
     #[test]
     fn an_old_map_does_not_undo_what_a_reply_has_taught() {
         let cache = MapCache::default();
         cache.install(whole());
+        assert_eq!(ids(&cache), [1, 2]);
         assert!(cache.learn(&split()));
         assert_eq!(ids(&cache), [1, 2, 3]);
         let before = cache.view().generation;

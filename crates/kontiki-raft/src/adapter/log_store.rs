@@ -14,6 +14,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use kontiki_storage::log::{LogReader, Record, RecoveredGroup};
@@ -70,6 +71,7 @@ pub(crate) struct GroupLog {
     queue: LogQueue,
     reader: LogReader,
     state: Arc<Mutex<State>>,
+    votes_saved: Arc<AtomicU64>,
     share: Arc<CacheShare>,
     backlog: Arc<Mutex<Backlog>>,
 }
@@ -103,7 +105,7 @@ impl GroupLog {
 
         let share = Arc::new(CacheShare::new(queue.cached.clone()));
         let backlog = Arc::new(Mutex::new(Backlog::new(queue.backlog().clone())));
-        Ok(Self { group, queue, reader, state: Arc::new(Mutex::new(state)), share, backlog })
+        Ok(Self { group, queue, reader, state: Arc::new(Mutex::new(state)), votes_saved: Arc::default(), share, backlog })
     }
 
     /// Records that the entries before `next` are applied.
@@ -164,6 +166,11 @@ impl GroupLog {
     /// replica until the vote's leader id is durable.
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.state.lock().vote
+    }
+
+    /// Returns a number that rises with each saved vote, before any other replica hears of that vote.
+    pub(crate) fn votes_saved(&self) -> u64 {
+        self.votes_saved.load(Ordering::Acquire)
     }
 
     /// Returns the newest entry that is known to be committed. The Raft core records it before the entry is applied.
@@ -431,6 +438,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
             self.queue.push_and_wait(records).await?;
         }
         self.state.lock().vote = Some(*vote);
+        self.votes_saved.fetch_add(1, Ordering::Release);
         Ok(())
     }
 

@@ -9,7 +9,7 @@
 //! instant, tokio's timer is used after all.
 
 mod mpsc;
-mod watch;
+pub(crate) mod watch;
 
 use std::cell::Cell;
 use std::future::{Ready, ready};

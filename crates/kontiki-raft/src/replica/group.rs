@@ -141,6 +141,7 @@ impl Group {
             partition,
             replica,
             raft: raft.clone(),
+            metrics: raft.metrics(),
             acknowledged: acknowledged.clone(),
             log: log.clone(),
             applied: applied.clone(),
@@ -150,6 +151,7 @@ impl Group {
             places: Semaphore::new(limits::READS_QUEUED_MAX),
             relayed_next: AtomicU64::new(0),
             voted_alone: false.into(),
+            confirmed_alone_at: AtomicU64::new(0),
         });
 
         let announce = move |leader| _ = parts.elected.send((partition, leader));

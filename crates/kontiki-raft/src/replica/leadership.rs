@@ -15,6 +15,7 @@
 //! read.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki_types::{NodeId, PartitionId, ReplicaId};
@@ -38,6 +39,8 @@ pub(crate) type Elected = broadcast::Sender<(PartitionId, NodeId)>;
 /// The leader of a group.
 pub(crate) struct Leadership {
     known: watch::Receiver<Option<NodeId>>,
+    /// Whether `known` names this replica. Every read asks, and the watch would take a lock.
+    is_own: Arc<AtomicBool>,
     /// The term in which this replica has begun to transfer its leadership. Once a transfer has begun, openraft never lets the
     /// replica resume leading in that term.
     handed_over: watch::Sender<Option<u64>>,
@@ -51,15 +54,21 @@ impl Leadership {
         let (sender, known) = watch::channel(None);
         let (handed_over, hands_over) = watch::channel(None);
         let unplanned = Arc::<Mutex<Unplanned>>::default();
+        let is_own = Arc::<AtomicBool>::default();
         // On a follower, openraft's server metrics change with every append and wake this task. It runs on the Raft worker, where
         // that wake-up is cheapest.
-        worker::spawn(follow(raft.clone(), own, sender, hands_over, unplanned.clone(), announce));
-        Self { known, handed_over, unplanned, latency }
+        worker::spawn(follow(raft.clone(), own, sender, is_own.clone(), hands_over, unplanned.clone(), announce));
+        Self { known, is_own, handed_over, unplanned, latency }
     }
 
     /// Returns the leader's node, as currently known.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         *self.known.borrow()
+    }
+
+    /// Returns whether this replica is the leader, as currently known.
+    pub(crate) fn is_own(&self) -> bool {
+        self.is_own.load(Ordering::Acquire)
     }
 
     /// Returns a watch of the leader's node.
@@ -102,6 +111,7 @@ async fn follow(
     raft: Raft,
     own: ReplicaId,
     sender: watch::Sender<Option<NodeId>>,
+    is_own: Arc<AtomicBool>,
     mut hands_over: watch::Receiver<Option<u64>>,
     unplanned: Arc<Mutex<Unplanned>>,
     announce: impl Fn(NodeId),
@@ -125,6 +135,7 @@ async fn follow(
         if let Some(leader) = serves {
             unplanned.lock().note_leader(term, leader, leads_in.is_some());
         }
+        is_own.store(leads_in.is_some() && serves.is_some(), Ordering::Release);
         let has_changed = sender.send_if_modified(|known| std::mem::replace(known, serves) != serves);
         if has_changed && let Some(leader) = serves {
             announce(leader);
@@ -134,6 +145,7 @@ async fn follow(
             biased;
             // The Raft core has exited, so its last state is no longer valid.
             changed = server.changed() => if changed.is_err() {
+                is_own.store(false, Ordering::Release);
                 sender.send_replace(None);
                 return;
             },

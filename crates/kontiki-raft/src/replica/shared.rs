@@ -57,7 +57,7 @@ pub(crate) struct Shared {
 impl Shared {
     /// Returns the node whose replica leads and serves requests, as far as this replica knows.
     pub(super) fn leader(&self) -> Option<NodeId> {
-        self.leadership.leader()
+        if self.leadership.is_own() { Some(self.node) } else { self.leadership.leader() }
     }
 
     /// Returns whether this replica believes that it is the leader.

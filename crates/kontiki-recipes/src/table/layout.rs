@@ -136,17 +136,28 @@ impl RawTable {
     /// Returns the key of the row that an index entry points to. The key is truncated to the size limit, so that reading it is
     /// valid even if the entry is corrupt.
     pub(super) fn target(&self, entry: &Row) -> Bytes {
-        self.rows.as_ref().iter().chain(&entry.value).take(limits::KEY_BYTES_MAX).copied().collect()
+        let mut target = [self.rows.as_ref(), &entry.value[..]].concat();
+        target.truncate(limits::KEY_BYTES_MAX);
+        target.into()
+    }
+
+    fn indexed_values(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<Vec<Key>, Error> {
+        let panicked =
+            |why| self.invalid(key, &format!("has no value for the index `{}`: {why}; correct the row or the code", index.name));
+        panics::catch(|| (index.extract)(value)).map_err(panicked)?.map_err(|why| self.undecodable(key, &why))
+    }
+
+    /// Returns what follows the indexed value in the keys of a row's index entries.
+    fn entry_suffix<'a>(&self, index: &RawIndex, row_key: &'a [u8]) -> &'a [u8] {
+        if index.is_unique { &[] } else { &row_key[self.rows.as_ref().len()..] }
     }
 
     /// Returns the keys of the index entries that a row should have. They are derived from the encoded value, so that writers and
     /// readers agree even if the codec drops a field.
     fn entries(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<BTreeSet<Bytes>, Error> {
-        let suffix = if index.is_unique { Bytes::new() } else { self.pointer(key) };
-        let panicked =
-            |why| self.invalid(key, &format!("has no value for the index `{}`: {why}; correct the row or the code", index.name));
-        let values = panics::catch(|| (index.extract)(value)).map_err(panicked)?.map_err(|why| self.undecodable(key, &why))?;
-        Ok(values.iter().map(|value| [index.entries.as_ref(), value.as_ref(), &suffix[..]].concat().into()).collect())
+        let suffix = self.entry_suffix(index, key);
+        let values = self.indexed_values(index, key, value)?;
+        Ok(values.iter().map(|value| [index.entries.as_ref(), value.as_ref(), suffix].concat().into()).collect())
     }
 
     /// Like [`RawTable::entries`], but fails if an entry is too long to be stored.
@@ -162,7 +173,10 @@ impl RawTable {
     /// Returns whether a row really has the indexed value of an entry that points to it. A row that does not decode is assumed to
     /// have that value.
     pub(super) fn confirms(&self, index: &RawIndex, row: &Row, entry_key: &Bytes) -> bool {
-        self.entries(index, &row.key, &row.value).ok().is_none_or(|entries| entries.contains(entry_key))
+        let Ok(values) = self.indexed_values(index, &row.key, &row.value) else { return true };
+        let suffix = self.entry_suffix(index, &row.key);
+        let indexed = entry_key.strip_prefix(index.entries.as_ref()).and_then(|rest| rest.strip_suffix(suffix));
+        indexed.is_some_and(|indexed| values.iter().any(|value| value.as_ref() == indexed))
     }
 
     /// Describes a row for an error message.

@@ -47,6 +47,13 @@ impl<T> Shared<T> {
     }
 }
 
+impl<T> Receiver<T> {
+    /// Returns the number of updates so far.
+    pub(crate) fn version(&self) -> u64 {
+        self.shared.version.load(Ordering::Acquire)
+    }
+}
+
 impl Watch for Watched {
     type Sender<T: OptionalSend + OptionalSync> = Sender<T>;
     type Receiver<T: OptionalSend + OptionalSync> = Receiver<T>;
