@@ -49,7 +49,8 @@ use kontiki_types::{
     Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
     Reject, Reply, SessionId, Version, Write, WriteReply, limits,
 };
-use tokio::time::{Instant, timeout};
+use tokio::task::coop::unconstrained;
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::report::Timed;
@@ -145,7 +146,7 @@ impl Local {
         // A read that waits for a later write is not counted as in flight. Otherwise the load meter would see the calls of a
         // single sequential writer as concurrent.
         let waits = matches!(level, ReadLevel::AtLeast(token) if token.at(route.partition) > group.reader().clock());
-        let _in_flight = if waits { None } else { self.this.meters().begin_read(route.partition) };
+        let in_flight = if waits { None } else { self.this.meters().begin_read(route.partition) };
 
         // An idle partition's clock is old, and a scan at that version could lose its history before the last page. Only the
         // leader can advance the clock.
@@ -172,7 +173,10 @@ impl Local {
         }
 
         // Account for the read only now, because its cost depends on what it returned.
-        self.this.meters().read(route.partition, read, &reply.data);
+        match &in_flight {
+            Some(in_flight) => in_flight.read(read, &reply.data),
+            None => self.this.meters().read(route.partition, read, &reply.data),
+        }
         if let Some(ticket) = &mut ticket {
             ticket.answered(&reply.data, self.rows_bytes_max as usize);
         }
@@ -248,14 +252,21 @@ impl Local {
             Box::pin(self.this.catch_up(&self.origin)).await?;
         }
 
+        // This future is first polled when the call has to wait, so other calls need no timer and no registration.
+        let interrupted = async {
+            tokio::select! {
+                biased;
+                () = sleep(within) => format!("{} did not finish within {} ms", self.this.node(), within.as_millis()),
+                () = self.this.aborting().cancelled() => format!("{} was stopped meanwhile", self.this.node()),
+            }
+        };
+
         let mut timed = Timed::start(self, operation, partition, since);
         let result = tokio::select! {
             biased;
-            done = timeout(within, poll_fn(|cx| timed.stopwatch.poll(work.as_mut(), cx))) => match done {
-                Ok(done) => done,
-                Err(_) => Err(late(format!("{} did not finish within {} ms", self.this.node(), within.as_millis()))),
-            },
-            () = self.this.aborting().cancelled() => Err(late(format!("{} was stopped meanwhile", self.this.node()))),
+            done = poll_fn(|cx| timed.stopwatch.poll(work.as_mut(), cx)) => done,
+            // The timeout must also end a call that always uses up its task's budget.
+            why = unconstrained(interrupted) => Err(late(why)),
         };
         let took = timed.end(result.as_ref().err());
 
@@ -350,20 +361,21 @@ impl Endpoint for Local {
         let is_page = matches!(read, Read::Scan(_) | Read::Changes(_));
         let is_small_page = matches!(&read, Read::Scan(scan) if scan.rows_max <= SMALL_ROWS_MAX);
         let operation = if is_page { "scan" } else { "read" };
-        let call = |mut local: Self, share| -> Answer<ReadReply> {
+        let is_counted = !is_page && self.origin.link.is_none() && self.this.admission().inline_reads.has_room();
+        let call = |mut local: Self, _| -> Answer<ReadReply> {
             local.is_unconfirmed = level != ReadLevel::Linearizable;
             Box::pin(async move {
-                let _share: Option<InlineShare> = share;
                 let work = pin!(local.read_now(route, &level, &read, timeout));
-                local.serve(operation, Some(route.partition), timeout, work, CallError::unavailable).await
+                let served = pin!(local.serve(operation, Some(route.partition), timeout, work, CallError::unavailable));
+                if is_counted { local.this.admission().inline_reads.count_if_waiting(served).await } else { served.await }
             })
         };
 
         if is_small_page {
             return self.begun_inline(call(self.clone(), None));
         }
-        let share = if is_page { None } else { self.inline_read() };
-        self.admitted(share, CallError::unavailable, call)
+        let is_inline = is_counted || (!is_page && self.origin.link.is_some());
+        self.admitted(is_inline.then_some(InlineShare::FREE), CallError::unavailable, call)
     }
 
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {

@@ -3,11 +3,12 @@
 //! messages bypass admission control, so that they never wait behind user load.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kontiki_types::limits::SCAN_ROWS_MAX;
 use kontiki_types::read::{Changes, Scan};
 use kontiki_types::{NamespaceId, Read, Retry};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::base::options::AdmissionOptions;
 use crate::state::paused::{InlineBudget, PausedStreams};
@@ -26,9 +27,9 @@ pub(crate) type ForwardPlace = (OwnedSemaphorePermit, Option<Arc<()>>);
 /// The admission limits and their current usage.
 pub(crate) struct Admission {
     options: AdmissionOptions,
-    reads: Semaphore,
-    scans: Semaphore,
-    write_bytes: Semaphore,
+    reads: Slots,
+    scans: Slots,
+    write_bytes: Slots,
     forwards: Arc<Semaphore>,
     paused_scans: PausedStreams,
     pub(crate) inline_reads: InlineBudget,
@@ -38,9 +39,9 @@ pub(crate) struct Admission {
 impl Admission {
     /// Creates the limits, with all slots free.
     pub(crate) fn new(options: AdmissionOptions) -> Self {
-        let reads = Semaphore::new(options.reads_max);
-        let scans = Semaphore::new(options.scans_max * SMALL_PAGES);
-        let write_bytes = Semaphore::new(options.write_bytes_max);
+        let reads = Slots::new(options.reads_max);
+        let scans = Slots::new(options.scans_max * SMALL_PAGES);
+        let write_bytes = Slots::new(options.write_bytes_max);
         let forwards = Arc::new(Semaphore::new(options.forwards_max));
         let paused_scans = PausedStreams::new(options.forwards_max);
         let inline_reads = InlineBudget::of(options.reads_max);
@@ -49,10 +50,10 @@ impl Admission {
     }
 
     /// Admits a read.
-    pub(crate) fn read(&self, read: &Read) -> Result<SemaphorePermit<'_>, Retry> {
+    pub(crate) fn read(&self, read: &Read) -> Result<Admitted<'_>, Retry> {
         match read {
             Read::Scan(Scan { rows_max, .. }) | Read::Changes(Changes { rows_max, .. }) => {
-                let permits = if *rows_max <= SMALL_ROWS_MAX { 1 } else { SMALL_PAGES as u32 };
+                let permits = if *rows_max <= SMALL_ROWS_MAX { 1 } else { SMALL_PAGES };
                 take(&self.scans, permits, "concurrent scan pages", self.options.scans_max)
             }
             Read::Get { .. } | Read::Clock => take(&self.reads, 1, "concurrent reads", self.options.reads_max),
@@ -60,12 +61,12 @@ impl Admission {
     }
 
     /// Admits a write with this payload size. A write that has only conditions still takes at least one byte of the limit.
-    pub(crate) fn write(&self, size_bytes: usize) -> Result<SemaphorePermit<'_>, Retry> {
+    pub(crate) fn write(&self, size_bytes: usize) -> Result<Admitted<'_>, Retry> {
         // Only a change to a pinned namespace can be larger than a message. Such a change reserves at most three quarters of the
         // limit, because a steady flow of small writes would otherwise starve it.
         let most = self.options.write_bytes_max;
         let most = if size_bytes > kontiki_types::limits::MESSAGE_BYTES_MAX { most / 4 * 3 } else { most };
-        let permits = u32::try_from(size_bytes.min(most).max(1)).unwrap_or(u32::MAX);
+        let permits = size_bytes.min(most).max(1);
         take(&self.write_bytes, permits, "bytes of concurrent writes", self.options.write_bytes_max)
     }
 
@@ -95,15 +96,44 @@ impl Admission {
     /// Returns whether no admitted call is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         let Self { options, reads, scans, write_bytes, forwards, .. } = self;
-        reads.available_permits() == options.reads_max
-            && scans.available_permits() == options.scans_max * SMALL_PAGES
-            && write_bytes.available_permits() == options.write_bytes_max
-            && forwards.available_permits() == options.forwards_max
+        let is_unused = |slots: &Slots| slots.taken.load(Ordering::Acquire) == 0;
+        is_unused(reads) && is_unused(scans) && is_unused(write_bytes) && forwards.available_permits() == options.forwards_max
     }
 }
 
-fn take<'a>(semaphore: &'a Semaphore, permits: u32, what: &str, limit: usize) -> Result<SemaphorePermit<'a>, Retry> {
-    semaphore.try_acquire_many(permits).map_err(|_| full(what, limit))
+/// A limit for which no call waits. A semaphore would lock its list of waiters for each release.
+#[derive(Debug)]
+struct Slots {
+    max: usize,
+    taken: AtomicUsize,
+}
+
+impl Slots {
+    fn new(max: usize) -> Self {
+        Self { max, taken: AtomicUsize::new(0) }
+    }
+}
+
+/// The slots of an admitted call, released on drop.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Admitted<'a> {
+    slots: &'a Slots,
+    count: usize,
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        self.slots.taken.fetch_sub(self.count, Ordering::Release);
+    }
+}
+
+fn take<'a>(slots: &'a Slots, count: usize, what: &str, limit: usize) -> Result<Admitted<'a>, Retry> {
+    let with_count = |taken: usize| taken.checked_add(count).filter(|taken| *taken <= slots.max);
+    match slots.taken.fetch_update(Ordering::Acquire, Ordering::Relaxed, with_count) {
+        Ok(_) => Ok(Admitted { slots, count }),
+        Err(_) => Err(full(what, limit)),
+    }
 }
 
 fn full(what: &str, limit: usize) -> Retry {

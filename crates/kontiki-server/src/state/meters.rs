@@ -38,25 +38,36 @@ pub(crate) struct Meters {
 }
 
 /// Counts a call as in flight on its partition until this value is dropped.
-pub(crate) struct InFlight(#[expect(dead_code, reason = "it is held, not used")] Arc<()>);
+pub(crate) struct InFlight(Arc<Costs>);
+
+impl InFlight {
+    /// Like [`Meters::read`], without looking for the partition again.
+    pub(crate) fn read(&self, read: &Read, data: &ReadData) {
+        self.0.read(read, data);
+    }
+}
+
+/// The cost of a partition's requests, and samples of their keys.
+struct Costs {
+    /// The total cost of all requests so far, according to the cost model.
+    price_ns: AtomicU64,
+    /// A request is sampled each time that its cost takes `price_ns` past a multiple of `1 << sample_shift`.
+    sample_shift: AtomicU32,
+    samples: Mutex<Vec<Sample>>,
+}
 
 /// The load counters of one partition. They are valid until its leader changes, or it is split or merged.
 pub(crate) struct Meter {
     /// The range epoch.
     pub(crate) range_epoch: u64,
-    /// The total cost of all requests so far, according to the cost model.
-    price_ns: AtomicU64,
+    /// Each call in flight holds a clone.
+    costs: Arc<Costs>,
     /// The total cost of applying all writes so far.
     apply_ns: AtomicU64,
     writes: AtomicU64,
     written_bytes: AtomicU64,
-    /// Each call in flight holds a clone.
-    in_flight: Arc<()>,
     /// Measures concurrency. It rises by 3 for a call that starts while another is in flight, and falls by 1 for any other call.
     overlap: AtomicI64,
-    /// A request is sampled each time that its cost takes `price_ns` past a multiple of `1 << sample_shift`.
-    sample_shift: AtomicU32,
-    samples: Mutex<Vec<Sample>>,
     /// The size figures, once the size has been estimated.
     pub(crate) size: Mutex<Option<SizeFigures>>,
     /// All figures, once size and load are known.
@@ -91,7 +102,7 @@ impl Meters {
         self.led.load().get(&partition).filter(|meter| meter.range_epoch == range_epoch)?.figures.lock().clone()
     }
 
-    /// Records the start of a read. [`Meters::read`] counts its cost later.
+    /// Records the start of a read. [`InFlight::read`] counts its cost later.
     pub(crate) fn begin_read(&self, partition: PartitionId) -> Option<InFlight> {
         self.led.load().get(&partition).map(|meter| meter.begin())
     }
@@ -118,27 +129,15 @@ impl Meters {
     pub(crate) fn pinned(&self, partition: PartitionId, keys: usize, written: Option<usize>) {
         match (self.led.load().get(&partition), written) {
             (Some(meter), Some(bytes)) => meter.write(keys, 0, bytes, std::iter::empty()),
-            (Some(meter), None) => meter.count(price::read_ns(keys), std::iter::empty()),
+            (Some(meter), None) => meter.costs.count(price::read_ns(keys), std::iter::empty()),
             (None, _) => {}
         }
     }
 
     /// Counts a read that was answered with `data`.
     pub(crate) fn read(&self, partition: PartitionId, read: &Read, data: &ReadData) {
-        let led = self.led.load();
-        let Some(meter) = led.get(&partition) else { return };
-        match (read, data) {
-            (Read::Get { keys }, _) => meter.count(price::read_ns(keys.len()), keys.iter().map(AsRef::as_ref)),
-            (Read::Scan(Scan { range, .. }), ReadData::Page { rows, .. }) => {
-                let ends = rows.first().into_iter().chain(rows.last()).map(|row| row.key.as_ref());
-                meter.count(price::scan_ns(rows.len()), ends.chain(rows.is_empty().then_some(range.start.as_ref())));
-            }
-            // A read of changes scans its whole range, however little has changed.
-            (Read::Changes(Changes { range, .. }), ReadData::Changes { changes, .. }) => {
-                let end = if range.end.is_empty() { &[0xff][..] } else { range.end.as_ref() };
-                meter.count(price::scan_ns(changes.len()), [range.start.as_ref(), end].into_iter());
-            }
-            _ => meter.count(price::read_ns(0), std::iter::empty()),
+        if let Some(meter) = self.led.load().get(&partition) {
+            meter.costs.read(read, data);
         }
     }
 }
@@ -146,16 +145,14 @@ impl Meters {
 impl Meter {
     /// A meter that has counted nothing.
     pub(crate) fn new(range_epoch: u64) -> Self {
+        let costs = Costs { price_ns: AtomicU64::new(0), sample_shift: AtomicU32::new(NO_SAMPLES), samples: Mutex::default() };
         Self {
             range_epoch,
-            price_ns: AtomicU64::new(0),
+            costs: Arc::new(costs),
             apply_ns: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
-            in_flight: Arc::new(()),
             overlap: AtomicI64::new(0),
-            sample_shift: AtomicU32::new(NO_SAMPLES),
-            samples: Mutex::default(),
             size: Mutex::default(),
             figures: Mutex::default(),
         }
@@ -163,7 +160,7 @@ impl Meter {
 
     /// Returns the total cost of all requests so far.
     pub(crate) fn price_ns(&self) -> u64 {
-        self.price_ns.load(Relaxed)
+        self.costs.price_ns.load(Relaxed)
     }
 
     /// Returns the total cost of applying all writes so far.
@@ -188,18 +185,18 @@ impl Meter {
 
     /// Takes the key samples collected since the last call.
     pub(crate) fn take_samples(&self) -> Vec<Sample> {
-        std::mem::take(&mut self.samples.lock())
+        std::mem::take(&mut self.costs.samples.lock())
     }
 
     /// Sets the sampling rate for an expected total request cost per tick. `None` disables sampling.
     pub(crate) fn sample_for(&self, tick_price_ns: Option<u64>) {
         let shift = tick_price_ns.map_or(NO_SAMPLES, |price_ns| (price_ns / SAMPLES_PER_TICK).max(price::read_ns(1)).ilog2());
-        self.sample_shift.store(shift, Relaxed);
+        self.costs.sample_shift.store(shift, Relaxed);
     }
 
     fn begin(&self) -> InFlight {
-        self.overlap.fetch_add(if Arc::strong_count(&self.in_flight) > 1 { 3 } else { -1 }, Relaxed);
-        InFlight(self.in_flight.clone())
+        self.overlap.fetch_add(if Arc::strong_count(&self.costs) > 1 { 3 } else { -1 }, Relaxed);
+        InFlight(self.costs.clone())
     }
 
     fn write<'a>(&self, count: usize, conditions: usize, bytes: usize, ops: impl Iterator<Item = &'a Op<Bytes>>) {
@@ -209,7 +206,25 @@ impl Meter {
         // Sample an append by its prefix. A split at its routing key (`slot`) would separate that key from the keys that the
         // append creates.
         let key = |op: &'a Op<Bytes>| if let Op::Append { slot, .. } = op { append_prefix(slot) } else { op.key() };
-        self.count(price::write_ns(count, bytes), ops.map(key));
+        self.costs.count(price::write_ns(count, bytes), ops.map(key));
+    }
+}
+
+impl Costs {
+    fn read(&self, read: &Read, data: &ReadData) {
+        match (read, data) {
+            (Read::Get { keys }, _) => self.count(price::read_ns(keys.len()), keys.iter().map(AsRef::as_ref)),
+            (Read::Scan(Scan { range, .. }), ReadData::Page { rows, .. }) => {
+                let ends = rows.first().into_iter().chain(rows.last()).map(|row| row.key.as_ref());
+                self.count(price::scan_ns(rows.len()), ends.chain(rows.is_empty().then_some(range.start.as_ref())));
+            }
+            // A read of changes scans its whole range, however little has changed.
+            (Read::Changes(Changes { range, .. }), ReadData::Changes { changes, .. }) => {
+                let end = if range.end.is_empty() { &[0xff][..] } else { range.end.as_ref() };
+                self.count(price::scan_ns(changes.len()), [range.start.as_ref(), end].into_iter());
+            }
+            _ => self.count(price::read_ns(0), std::iter::empty()),
+        }
     }
 
     fn count<'a>(&self, price_ns: u64, keys: impl Iterator<Item = &'a [u8]>) {

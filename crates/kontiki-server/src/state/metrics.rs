@@ -13,7 +13,6 @@ use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use self::access::AccessMetrics;
@@ -24,6 +23,7 @@ pub(crate) use self::health::HealthMetrics;
 use self::leases::LeaseMetrics;
 use self::namespaces::NamespaceMetrics;
 use self::partitions::PartitionMetrics;
+use self::per_thread::{CallCounter, CallDurations};
 use self::raft::RaftMetrics;
 pub(crate) use self::text::Form;
 use self::txn::TxnMetrics;
@@ -38,6 +38,7 @@ mod health;
 mod leases;
 mod namespaces;
 mod partitions;
+mod per_thread;
 mod raft;
 mod text;
 mod txn;
@@ -80,11 +81,11 @@ pub(crate) struct Metrics {
 
 struct Inner {
     registry: Registry,
-    operations: Family<OperationLabels, Counter>,
-    durations: Family<DurationLabels, Histogram>,
+    operations: Family<OperationLabels, CallCounter>,
+    durations: Family<DurationLabels, CallDurations>,
     /// The series in `operations` and `durations` that nearly every call updates. They are cached here, because a lookup takes a
     /// lock and hashes the labels.
-    frequent: [OnceLock<(Counter, Histogram)>; 5],
+    frequent: [OnceLock<(CallCounter, CallDurations)>; 5],
     grpc: Family<GrpcLabels, Counter>,
     /// The most frequent series in `grpc`.
     frequent_grpc: [OnceLock<Counter>; 3],
@@ -131,9 +132,7 @@ impl Metrics {
         let operations = Family::default();
         let grpc = Family::default();
 
-        // The buckets span 50 µs (a local read) to 26 s (a call that reaches its deadline).
-        let durations =
-            Family::new_with_constructor((|| Histogram::new(exponential_buckets(0.000_05, 2.0, 20))) as fn() -> Histogram);
+        let durations = Family::default();
         registry.register("operations", "Operations on the replicas of this node, by outcome", Family::clone(&operations));
 
         let help = "Time from a request's admission to its answer";

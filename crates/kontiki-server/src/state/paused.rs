@@ -5,6 +5,8 @@
 //! the caller stops polling. [`InlineBudget`] limits such calls to a fraction of the slots.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -83,5 +85,24 @@ impl InlineBudget {
     pub(crate) fn take(&self, amount: usize) -> Option<InlineShare> {
         let before = self.taken.fetch_add(amount, Ordering::Relaxed);
         Some(InlineShare(Some(self.taken.clone()), amount)).filter(|_| before + amount <= self.max)
+    }
+
+    /// Returns whether another call may run inside its caller's future, through [`InlineBudget::count_if_waiting`].
+    pub(crate) fn has_room(&self) -> bool {
+        self.taken.load(Ordering::Relaxed) < self.max
+    }
+
+    /// Awaits a call, which takes a share only once it has to wait. Until then its caller cannot stop polling it. The budget can
+    /// thus be exceeded by one call for each thread.
+    pub(crate) fn count_if_waiting<F: Future>(&self, mut call: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        let mut share = None;
+        poll_fn(move |cx| {
+            let polled = call.as_mut().poll(cx);
+            if polled.is_pending() && share.is_none() {
+                self.taken.fetch_add(1, Ordering::Relaxed);
+                share = Some(InlineShare(Some(self.taken.clone()), 1));
+            }
+            polled
+        })
     }
 }
