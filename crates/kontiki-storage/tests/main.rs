@@ -3,6 +3,7 @@
 mod adoption;
 mod checks;
 mod common;
+mod compaction_model;
 mod crash;
 mod engine_suite;
 mod expiry;

@@ -7,6 +7,9 @@
 //!   flush ─► durable map, list emptied
 //!   stage ─► rows of its own; install: flush, then ranges replaced in both maps under both locks
 //! ```
+//!
+//! As in RocksDB, the records that an installation replaces stay until a compaction finds no older view, and the compaction
+//! filter sees them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,6 +22,7 @@ use kontiki_types::Fault;
 use parking_lot::{Mutex, RwLock};
 
 use super::horizons::Pin;
+use super::replaced::Spans;
 use super::stage::Ranges;
 use super::{Batch, CacheBudget, Change, Cursor, Engine, EngineStats, Horizons, Part, Sample, Stage, View, garbage, tombstones};
 use crate::schema;
@@ -77,10 +81,43 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Disk {
     durable: Map,
+    /// The data records that installations have replaced, each with the number of the first view that does not see it.
+    replaced: BTreeMap<Bytes, (Bytes, u64)>,
     unflushed: std::collections::VecDeque<Batch>,
     unflushed_bytes: usize,
     /// The error with which the next write or flush fails.
     fail_next: Option<io::ErrorKind>,
+}
+
+impl Shared {
+    /// Lets compactions drop old versions again where no replaced record is left.
+    fn narrow_replaced(&self) {
+        let _no_installation = self.horizons.replacing();
+        let remain: Spans = self.disk.lock().replaced.keys().map(|key| (key.to_vec(), [key.as_ref(), &[0]].concat())).collect();
+        self.horizons.replaced().narrow(&self.horizons.replaced().spans(), &remain);
+    }
+
+    /// Runs the compaction filter over `[from, to)`, and removes the replaced records there that no view needs.
+    fn compact(&self, from: &[u8], to: &[u8]) {
+        let mut disk = self.disk.lock();
+        while disk.settle_one() {}
+        let Disk { durable, replaced, .. } = &mut *disk;
+        let inside = |key: &[u8]| key >= from && (to.is_empty() || key < to);
+
+        let mut filter = self.horizons.filter();
+        let mut hidden = replaced.iter().filter(|(key, _)| inside(key) && !durable.contains_key(*key)).collect::<Vec<_>>();
+        hidden.reverse();
+        durable.retain(|key, record| {
+            while let Some((key, (record, _))) = hidden.pop_if(|(earlier, _)| *earlier < key) {
+                filter.drops(key, record);
+            }
+            !(inside(key) && filter.drops(key, record))
+        });
+
+        let oldest_view = self.horizons.view_numbers().start;
+        replaced.retain(|key, (_, first_view)| !inside(key) || oldest_view < *first_view);
+        *self.live.write() = Arc::new(durable.clone());
+    }
 }
 
 impl Disk {
@@ -134,9 +171,13 @@ impl MemoryEngine {
     /// Returns the engine as a new process would find it: with the durable data, but without in-memory state such as
     /// announced horizons.
     pub fn reopened(&self) -> Arc<Self> {
-        let durable = self.shared.disk.lock().durable.clone();
+        let old = self.shared.disk.lock();
+        let durable = old.durable.clone();
+        let replaced = old.replaced.iter().map(|(key, (record, _))| (key.clone(), (record.clone(), 0))).collect();
+        drop(old);
+
         let live = RwLock::new(Arc::new(durable.clone()));
-        let disk = Mutex::new(Disk { durable, ..Disk::default() });
+        let disk = Mutex::new(Disk { durable, replaced, ..Disk::default() });
         let damage = Damage(Arc::new(Mutex::new(self.damage())));
         Arc::new(Self { shared: Arc::new(Shared { live, disk, damage, ..Shared::default() }), ..Self::default() })
     }
@@ -279,12 +320,7 @@ impl Engine for MemoryEngine {
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault> {
         self.flush()?;
         tombstones::sweep(self, from, to)?;
-        let mut disk = self.shared.disk.lock();
-        while disk.settle_one() {}
-        let mut sieve = self.shared.horizons.sieve();
-        let inside = |key: &[u8]| key >= from && (to.is_empty() || key < to);
-        disk.durable.retain(|key, record| !(inside(key) && sieve.drops(key, record)));
-        *self.shared.live.write() = Arc::new(disk.durable.clone());
+        self.shared.horizons.replaced().compact(from, to, || self.shared.narrow_replaced(), || self.shared.compact(from, to));
         Ok(())
     }
 
@@ -347,10 +383,17 @@ impl Stage for MemoryStage {
         let mut disk = shared.disk.lock();
         disk.fail("installing rows in memory")?;
         while disk.settle_one() {}
+        shared.horizons.replace(&ranges);
+
+        let next_view = shared.horizons.view_numbers().end;
         for (from, to) in &ranges {
             let range = (Bound::Included(from.as_slice()), Bound::Excluded(to.as_slice()));
             let gone: Vec<Bytes> = disk.durable.range::<[u8], _>(range).map(|(key, _)| key.clone()).collect();
-            gone.iter().for_each(|key| drop(disk.durable.remove(key)));
+            for key in gone {
+                if let Some(record) = disk.durable.remove(&key).filter(|_| schema::is_data(&key)) {
+                    disk.replaced.insert(key, (record, next_view));
+                }
+            }
         }
         disk.durable.extend(rows);
         *shared.live.write() = Arc::new(disk.durable.clone());

@@ -23,6 +23,7 @@ mod garbage;
 mod horizons;
 pub mod memory;
 mod options;
+mod replaced;
 #[cfg(feature = "rocksdb")]
 pub mod rocks;
 pub(crate) mod sampler;

@@ -21,7 +21,7 @@ impl Machine {
     /// when this returns. The replica's readers must be retired first, and its state machine must no longer be used.
     ///
     /// Returns the replica's descriptor, or `None` if there was no replica. The disk space is freed by the next compaction
-    /// of the descriptor's range, which the caller may request.
+    /// of the descriptor's range, which the caller may [request](crate::engine::Horizons::request_compaction).
     pub fn destroy(engine: &dyn Engine, partition: PartitionId) -> Result<Option<Descriptor>, Fault> {
         let Some((descriptor, replica)) = header::load_replica(&|key| engine.get(key), partition)? else { return Ok(None) };
         let newest = Self::tombstone(engine, partition)?.map_or(replica, |known| known.max(replica));

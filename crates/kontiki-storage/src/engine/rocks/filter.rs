@@ -12,7 +12,7 @@ use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
 use super::pace::{DutyCycle, Pace};
-use crate::engine::horizons::{Horizons, Sieve};
+use crate::engine::horizons::{self, Horizons};
 
 const NAME: &CStr = c"kontiki.horizons";
 
@@ -24,7 +24,7 @@ pub(super) struct Filters {
 
 /// The filter of one compaction.
 pub(super) struct Filter {
-    sieve: Sieve,
+    versions: horizons::Filter,
     /// The state of this compaction's throttle, or `None` if it is not throttled.
     duty_cycle: Option<(DutyCycle, Arc<Pace>)>,
 }
@@ -35,7 +35,7 @@ impl CompactionFilterFactory for Filters {
     fn create(&mut self, context: CompactionFilterContext) -> Filter {
         // A manual compaction is not throttled, because its caller is waiting.
         let duty_cycle = (!context.is_manual_compaction).then(|| (DutyCycle::begin(), Arc::clone(&self.pace)));
-        Filter { sieve: self.horizons.sieve(), duty_cycle }
+        Filter { versions: self.horizons.filter(), duty_cycle }
     }
 
     fn name(&self) -> &CStr {
@@ -48,7 +48,7 @@ impl CompactionFilter for Filter {
         if let Some((duty_cycle, pace)) = &mut self.duty_cycle {
             duty_cycle.step(pace, key.len() + value.len());
         }
-        if self.sieve.drops(key, value) { CompactionDecision::Remove } else { CompactionDecision::Keep }
+        if self.versions.drops(key, value) { CompactionDecision::Remove } else { CompactionDecision::Keep }
     }
 
     fn name(&self) -> &CStr {

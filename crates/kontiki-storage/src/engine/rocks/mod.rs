@@ -21,6 +21,7 @@ mod level0;
 mod options;
 mod pace;
 mod priority;
+mod range_tombstones;
 mod reset;
 mod stage;
 mod throttle;
@@ -47,6 +48,7 @@ use self::iterator_pool::IteratorPool;
 use self::level0::Level0;
 use self::pace::Pace;
 use self::priority::Priority;
+use self::range_tombstones::RangeTombstones;
 use self::stage::RocksStage;
 use self::throttle::Throttle;
 use self::throttled_deletion::ThrottledDeletion;
@@ -109,6 +111,7 @@ struct Store {
     priority: Priority,
     deferral: Deferral,
     headroom: Headroom,
+    range_tombstones: RangeTombstones,
 }
 
 impl std::fmt::Debug for RocksEngine {
@@ -226,6 +229,7 @@ impl Store {
             priority: Priority::default(),
             deferral: Deferral::new(),
             headroom: Headroom::default(),
+            range_tombstones: RangeTombstones::default(),
         });
 
         store.measure_headroom();
@@ -407,6 +411,7 @@ impl Engine for RocksEngine {
             // extra hard links that throttle the deletion must exist until then.
             store.iterators.clear();
             store.set_thresholds(|| store.room(&self.options));
+            store.range_tombstones.narrow(&store.db, &store.horizons);
             has_more
         })
     }
@@ -536,9 +541,12 @@ impl Engine for RocksEngine {
         }
         self.with(|store| {
             let _urgent = store.pace.urgent();
-            store.db.compact_range_opt(bound(from), bound(to), &options);
-            // Idle iterators must not pin the obsolete files.
-            store.iterators.clear();
+            let narrow = || store.range_tombstones.narrow(&store.db, &store.horizons);
+            store.horizons.replaced().compact(from, to, narrow, || {
+                store.db.compact_range_opt(bound(from), bound(to), &options);
+                // Idle iterators must not pin the obsolete files.
+                store.iterators.clear();
+            });
             Ok(())
         })
     }

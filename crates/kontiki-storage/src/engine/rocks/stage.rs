@@ -242,7 +242,7 @@ impl Stage for RocksStage {
 
     fn install(mut self: Box<Self>) -> Result<(), Fault> {
         self.seal()?;
-        std::mem::take(&mut self.ranges).finish()?;
+        let ranges = std::mem::take(&mut self.ranges).finish()?;
         if self.files.is_empty() {
             return Ok(());
         }
@@ -250,6 +250,8 @@ impl Stage for RocksStage {
         // state after a prefix of all changes.
         let _alone = self.store.horizons.replacing();
         self.store.flush()?;
+        self.store.horizons.replace(&ranges);
+
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         let files = std::mem::take(&mut self.files);
