@@ -6,9 +6,10 @@ use std::fmt;
 
 use bytes::Bytes;
 use kontiki_types::Reply;
+use serde::{Deserialize, Serialize};
 
 /// An encoded `Command`: opaque to Raft, cheap to clone, never encoded again.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Payload(pub(crate) Bytes);
 
 impl fmt::Debug for Payload {
@@ -24,7 +25,7 @@ impl fmt::Display for Payload {
 }
 
 /// The node that holds a replica. Addresses are resolved outside Raft, so that a node can change its address.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaNode {
     /// The node's id.
     pub(crate) node: u64,
@@ -39,6 +40,12 @@ openraft::declare_raft_types!(
         Node = ReplicaNode,
         AsyncRuntime = crate::base::runtime::Runtime,
 );
+
+// Kontiki never encodes these types with serde. But a host may enable openraft's feature `serde`, which demands its traits.
+const _: () = {
+    const fn has_serde<T: Serialize + for<'de> Deserialize<'de>>() {}
+    has_serde::<(Payload, Reply, ReplicaNode)>();
+};
 
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type LeaderId = openraft::type_config::alias::LeaderIdOf<TypeConfig>;
