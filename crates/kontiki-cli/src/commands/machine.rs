@@ -1,4 +1,4 @@
-//! Derives a server's defaults from the memory and the cores that its process may use.
+//! Derives a server's defaults from the memory that its process may use.
 
 use std::path::Path;
 
@@ -49,11 +49,6 @@ fn cgroup_bytes(read: &impl Fn(&Path) -> Option<String>) -> Option<usize> {
         }
     }
     limits.into_iter().min()
-}
-
-/// Returns half of the cores that the process may use, clamped to the range from 2 to 16.
-pub(super) fn default_background_jobs() -> u32 {
-    std::thread::available_parallelism().map_or(2, |cores| (cores.get() / 2).clamp(2, 16) as u32)
 }
 
 /// Disables transparent huge pages if the memory budget is small.

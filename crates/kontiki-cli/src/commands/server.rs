@@ -17,8 +17,7 @@ use crate::settings::{Credentials, Diagnostics, InitialPartitioning, ServerSetti
 use crate::signals::{Received, Signals};
 
 fn options(settings: ServerSettings) -> NodeOptions {
-    let mut options = NodeOptions::default();
-    options.engine.background_jobs_max = settings.background_jobs.unwrap_or_else(machine::default_background_jobs);
+    let options = NodeOptions::default();
 
     let (partitions, boundaries) = match settings.partitioning {
         None => (1, Vec::new()),
@@ -61,6 +60,9 @@ fn budgeted(settings: &ServerSettings) -> NodeBuilder {
         builder = builder.memory(budget.bytes);
     } else {
         tracing::info!("there is no memory budget, because the machine's memory is not known; --memory sets one");
+    }
+    if let Some(count) = settings.background_jobs {
+        builder = builder.background_jobs(count);
     }
     match settings.cache_size {
         Some(bytes) => builder.cache_size(bytes),

@@ -484,7 +484,7 @@ impl Groups {
     }
 
     /// The engine that stores the state machines.
-    pub(crate) fn engine(&self) -> &Arc<dyn Engine> {
+    pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.config.engine
     }
 

@@ -16,12 +16,16 @@ const RESERVED_BYTES: usize = 112 * MIB;
 const ROW_CACHE_BYTES_MAX: usize = 64 * MIB;
 /// The bytes of memory budget that are required for each small call in flight. A call actually uses about a tenth of this amount.
 const BYTES_PER_CALL: usize = 64 * 1024;
+/// The bytes of memory budget that are required for each background thread of the engine. A compaction's buffers take a few MiB
+/// of the reserved part.
+const BYTES_PER_JOB: usize = 32 * MIB;
 
 /// The memory settings of a `NodeBuilder`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MemorySettings {
     pub(crate) budget_bytes: Option<usize>,
     pub(crate) cache_bytes: Option<usize>,
+    pub(crate) background_jobs: Option<u32>,
     /// Whether the caller supplied the engine's options as a whole. If not, only the options that differ from their defaults
     /// count as set explicitly.
     pub(crate) is_engine_given: bool,
@@ -47,6 +51,7 @@ impl MemorySettings {
     pub(crate) fn apply(self, options: &mut NodeOptions) -> Result<Option<Shares>, Error> {
         let NodeOptions { engine, admission, .. } = options;
         engine.block_cache_bytes = self.cache_bytes.unwrap_or(engine.block_cache_bytes);
+        engine.background_jobs_max = self.background_jobs.unwrap_or(engine.background_jobs_max);
         let Some(budget) = self.budget_bytes else { return Ok(None) };
         if budget < MEMORY_BYTES_MIN {
             let why = format!("memory is {budget} bytes, too little for a node; give at least {} MiB", MEMORY_BYTES_MIN / MIB);
@@ -70,6 +75,7 @@ impl MemorySettings {
                 engine.block_cache_bytes = cache_share;
             }
             lower(&mut engine.memtable_bytes, usual.memtable_bytes, divided / 4 / memtables);
+            self.fit_jobs(engine, usual.background_jobs_max, budget);
         }
         if engine.block_cache_bytes.saturating_add(engine.memtable_bytes.saturating_mul(memtables)) > cache_share + divided / 4 {
             tracing::warn!("the cache and the memtables are set above their share of the memory budget; the node may exceed it");
@@ -83,6 +89,13 @@ impl MemorySettings {
             lower(&mut admission.forwards_max, usual.forwards_max, divided / BYTES_PER_CALL);
         }
         Ok(Some(shares))
+    }
+
+    /// Caps the default number of background threads, which follows the cores, at what the budget can afford.
+    fn fit_jobs(self, engine: &mut RocksOptions, default: u32, budget: usize) {
+        if self.background_jobs.is_none() && engine.background_jobs_max == default {
+            engine.background_jobs_max = default.min(u32::try_from(budget / BYTES_PER_JOB).unwrap_or(u32::MAX));
+        }
     }
 }
 
@@ -125,6 +138,16 @@ mod tests {
             let calls = options.admission.write_bytes_max / 4 * 5 + 3 * shares.response_bytes;
             assert!(reserved(budget) + engine + caches + calls <= budget, "{budget}: {options:?} {shares:?}");
         }
+    }
+
+    #[test]
+    fn a_small_budget_caps_the_background_threads_of_a_large_machine_unless_they_are_set() {
+        let jobs = |background_jobs, budget| {
+            let mut engine = RocksOptions { background_jobs_max: 16, ..RocksOptions::default() };
+            MemorySettings { background_jobs, ..within(budget) }.fit_jobs(&mut engine, 16, budget);
+            engine.background_jobs_max
+        };
+        assert_eq!([jobs(None, 128 * MIB), jobs(None, 512 * MIB), jobs(Some(16), 128 * MIB)], [4, 16, 16]);
     }
 
     #[test]

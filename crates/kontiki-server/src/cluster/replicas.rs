@@ -5,6 +5,7 @@ pub(crate) mod disk_recovery;
 pub(crate) mod disk_space;
 mod diverged;
 pub(crate) mod membership;
+mod open_tables;
 pub(crate) mod progress;
 pub(crate) mod reconcile;
 pub(crate) mod replica;

@@ -214,6 +214,13 @@ impl NodeBuilder {
         self
     }
 
+    /// The number of threads for the storage engine's flushes and compactions, at least 2. By default it is half of the cores,
+    /// from 2 to 16, and at most one for each 32 MiB of [`NodeBuilder::memory`]. Overrides [`NodeBuilder::engine`].
+    pub fn background_jobs(mut self, count: u32) -> Self {
+        self.more.memory.background_jobs = Some(count);
+        self
+    }
+
     /// Runs the node on `count` worker threads of its own, from 1 to 1024, until it is stopped or dropped. The node then outlives
     /// the runtime that starts it. The threads log to the `tracing` subscriber of the caller of [`NodeBuilder::start`], and renew
     /// the leases of [`Node::client`]. Do not call such a node from a runtime whose clock is paused.

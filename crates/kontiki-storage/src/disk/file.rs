@@ -66,6 +66,22 @@ pub(crate) fn total_bytes(path: &Path) -> io::Result<u64> {
     Ok(u64::from(about.blocks()).saturating_mul(u64::from(about.fragment_size())))
 }
 
+/// Returns whether the file system of `path` is known to free the preallocated space that a file has not used.
+#[cfg(all(feature = "rocksdb", target_os = "linux"))]
+pub(crate) fn frees_unused_preallocation(path: &Path) -> io::Result<bool> {
+    use nix::sys::statfs::{EXT4_SUPER_MAGIC, FsType, statfs};
+
+    // nix lacks this constant on musl.
+    const XFS_SUPER_MAGIC: FsType = FsType(0x5846_5342);
+    Ok([EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC].contains(&statfs(path)?.filesystem_type()))
+}
+
+/// RocksDB preallocates only on Linux.
+#[cfg(all(feature = "rocksdb", not(target_os = "linux")))]
+pub(crate) fn frees_unused_preallocation(_: &Path) -> io::Result<bool> {
+    Ok(false)
+}
+
 /// Flushes the write cache of the drive that holds `dir`, on systems whose `fsync` does not. Afterwards, everything
 /// previously synced on that drive is durable.
 pub(crate) fn flush_drive_cache(dir: &Path) -> io::Result<()> {

@@ -23,6 +23,8 @@ mod file;
 mod simulated;
 
 pub use call_ages::{CallAges, CallSlot};
+#[cfg(feature = "rocksdb")]
+pub(crate) use file::frees_unused_preallocation;
 pub use file::{FileDisk, FileLock, create_dir, create_private_dir};
 pub(crate) use file::{flush_drive_cache, free_bytes, total_bytes};
 pub use simulated::SimulatedDisk;

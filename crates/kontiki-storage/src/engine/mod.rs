@@ -124,6 +124,11 @@ pub trait Engine: Send + Sync + 'static {
         None
     }
 
+    /// Returns how many table files the engine may keep open, if it has more than that. Does not block.
+    fn exceeded_open_tables(&self) -> Option<u32> {
+        None
+    }
+
     /// Writes, syncs and reads a small file next to the data. Returns once the disk has responded, even with an error.
     fn probe_disk(&self) {}
 

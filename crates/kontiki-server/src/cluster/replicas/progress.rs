@@ -8,6 +8,7 @@ use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{NodeId, PartitionId};
 use tokio::time::sleep;
 
+use super::open_tables;
 use crate::state::this_node::ThisNode;
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
@@ -77,6 +78,7 @@ pub(crate) async fn run(this: ThisNode) {
             let replicas = this.replicas();
             note_stalls(&this, &replicas, &mut waits);
             note_elections(&this, &replicas, &mut terms);
+            open_tables::note(&this);
         }
     };
     this.stopping().run_until_cancelled(watching).await;

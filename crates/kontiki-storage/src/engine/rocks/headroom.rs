@@ -15,6 +15,8 @@ use super::throttle::TABLES_MIN;
 const TABLES_MAX: u64 = 48;
 /// The most that compactions are expected to make obsolete between two measurements.
 const OBSOLETE_BYTES_MAX: u64 = 1 << 30;
+/// What a compaction below level 0 usually writes at most: a table, and the ten or so that it overlaps.
+const COMPACTION_BYTES: u64 = 1 << 30;
 
 /// The free disk space, and what the next compaction of level 0 needs of it.
 #[derive(Clone, Copy)]
@@ -43,6 +45,12 @@ impl Headroom {
         let quarter = (measured.free_bytes.saturating_sub(2 * added) / 4).max(1);
         let excess = (measured.input_bytes + added).checked_sub(quarter);
         excess.map_or(0, |excess| TABLES_MIN + (TABLES_MAX - TABLES_MIN) * excess.min(quarter) / quarter)
+    }
+
+    /// Returns whether so many compactions at once fit into half of the free space. `table_bytes` is the size of all tables.
+    pub(super) fn fits_compactions(&self, count: u32, table_bytes: u64) -> bool {
+        let output_bytes = table_bytes.min(u64::from(count) * COMPACTION_BYTES);
+        self.0.lock().is_none_or(|measured| output_bytes <= measured.free_bytes / 2)
     }
 }
 

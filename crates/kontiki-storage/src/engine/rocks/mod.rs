@@ -18,6 +18,7 @@ mod health;
 mod info_log;
 mod iterator_pool;
 mod level0;
+mod open_tables;
 mod options;
 mod pace;
 mod priority;
@@ -46,6 +47,7 @@ use self::headroom::Headroom;
 use self::info_log::InfoLog;
 use self::iterator_pool::IteratorPool;
 use self::level0::Level0;
+use self::open_tables::OpenTables;
 use self::pace::Pace;
 use self::priority::Priority;
 use self::range_tombstones::RangeTombstones;
@@ -102,6 +104,8 @@ struct Store {
     damage: Damage,
     /// The size of a full memtable, in bytes.
     memtable_bytes: u64,
+    /// The number of threads for flushes and compactions.
+    background_jobs: u32,
     /// The compaction throttle.
     pace: Arc<Pace>,
     /// The write throttle.
@@ -111,6 +115,7 @@ struct Store {
     priority: Priority,
     deferral: Deferral,
     headroom: Headroom,
+    open_tables: OpenTables,
     range_tombstones: RangeTombstones,
 }
 
@@ -185,8 +190,9 @@ impl Store {
         let action = || format!("opening the data in {}", path.display());
         let memtable_bytes = options.memtable_bytes as u64;
         let throttle = Throttle::new(options::compaction_threads(options));
-        let mut options = options::database(options).map_err(|error| fault(action(), path, error))?;
-        options::fit_to_volume(&mut options, path);
+        let background_jobs = options.background_jobs_max;
+        let open_tables = OpenTables::new(open_tables::limit(options));
+        let mut options = options::database_in(path, options).map_err(|error| fault(action(), path, error))?;
         if reset::complete(path, &options)? {
             *damage.lock() = None;
         }
@@ -229,6 +235,8 @@ impl Store {
             priority: Priority::default(),
             deferral: Deferral::new(),
             headroom: Headroom::default(),
+            background_jobs,
+            open_tables,
             range_tombstones: RangeTombstones::default(),
         });
 
@@ -404,6 +412,7 @@ impl Engine for RocksEngine {
             // Update the throttles here too, because compactions also start and finish while nothing is being written.
             store.set_pace();
             store.info_log.write();
+            store.open_tables.count(&store.db);
             // Obsolete tables stay on disk while an iterator pins them.
             let are_held = || store.property("rocksdb.total-sst-files-size") > store.property("rocksdb.live-sst-files-size");
             let has_more = store.deletion.step(store.property("rocksdb.num-running-compactions") > 0 || are_held());
@@ -430,6 +439,10 @@ impl Engine for RocksEngine {
 
     fn flush_progress(&self) -> Option<u64> {
         self.with(|store| Ok(store.flush_progress())).ok().flatten()
+    }
+
+    fn exceeded_open_tables(&self) -> Option<u32> {
+        self.with(|store| Ok(store.open_tables.exceeded())).ok().flatten()
     }
 
     fn probe_disk(&self) {

@@ -1,13 +1,16 @@
 //! RocksDB's configuration: applies the tunable options, and the fixed ones that follow from the key layout and the
 //! durability design.
 
+use std::path::Path;
+
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, DBCompressionType, LruCacheOptions, Options, SliceTransform,
 };
 
 use super::level0::STOP_TABLES;
+use super::open_tables;
 use crate::engine::RocksOptions;
-use crate::{open_files, schema};
+use crate::{disk, schema};
 
 /// The version of RocksDB's table format.
 const TABLE_FORMAT_VERSION: i32 = 7;
@@ -27,7 +30,7 @@ const SHARD_BYTES_MIN: usize = 4 * 1024 * 1024;
 const SHARD_BITS_MAX: u32 = 6;
 /// The estimated compaction debt at which RocksDB slows writes down. It stops them at twice as much. The estimate multiplies the
 /// size of level 0 by about ten for each level, so an import into a large store would reach the default (see `deferral`).
-const DEBT_BYTES_MAX: u64 = 512 << 30;
+pub(super) const DEBT_BYTES_MAX: u64 = 512 << 30;
 
 /// - `avoid_flush_during_shutdown` makes a dropped engine lose exactly its unflushed writes, like a power failure, so that no
 ///   test or user can rely on a clean shutdown.
@@ -35,10 +38,25 @@ const DEBT_BYTES_MAX: u64 = 512 << 30;
 ///   slow disk they would otherwise queue many seconds of writes ahead of the Raft log's fsyncs.
 const OPTIONS_WITHOUT_SETTER: &str = "avoid_flush_during_shutdown=true;strict_bytes_per_sync=true";
 
-/// Returns the options with which a database is opened.
+/// Returns the options with which the database in `path` is opened.
+pub(super) fn database_in(path: &Path, options: &RocksOptions) -> Result<Options, rocksdb::Error> {
+    // A new database has no directory yet.
+    let may_preallocate = path.ancestors().find_map(|folder| disk::frees_unused_preallocation(folder).ok());
+    let mut rocks = with_preallocation(options, may_preallocate.unwrap_or(false))?;
+    fit_to_volume(&mut rocks, path);
+    Ok(rocks)
+}
+
+/// Returns the options that suit any volume.
 pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error> {
+    with_preallocation(options, false)
+}
+
+/// RocksDB preallocates more than a table needs, and truncates the file at the end. btrfs then keeps the whole extent.
+fn with_preallocation(options: &RocksOptions, may_preallocate: bool) -> Result<Options, rocksdb::Error> {
     // These options must be set first, because `get_options_from_string` does not carry over caches that were set earlier.
-    let mut rocks = Options::default().get_options_from_string(OPTIONS_WITHOUT_SETTER)?;
+    let first = format!("{OPTIONS_WITHOUT_SETTER};allow_fallocate={may_preallocate}");
+    let mut rocks = Options::default().get_options_from_string(first)?;
     rocks.create_if_missing(true);
     rocks.set_prefix_extractor(SliceTransform::create("kontiki.key", key_part, Some(has_key_part)));
     rocks.set_block_based_table_factory(&table_options(options));
@@ -55,7 +73,7 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
     // Equal thresholds turn RocksDB's own slowdown off. The `throttle` module takes its place.
     rocks.set_level_zero_slowdown_writes_trigger(int(STOP_TABLES));
     rocks.set_level_zero_stop_writes_trigger(int(STOP_TABLES));
-    rocks.set_max_open_files(int(options.open_files_max.max(64).min(open_files::tables_max())));
+    rocks.set_max_open_files(int(open_tables::limit(options)));
 
     let debt_bytes_max = usize::try_from(DEBT_BYTES_MAX).unwrap_or(0);
     rocks.set_soft_pending_compaction_bytes_limit(debt_bytes_max);
@@ -82,10 +100,9 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, rocksdb::Error
 
 /// Keeps compactions small on a small volume. A compaction frees its input only at the end, so its output must fit in the free
 /// space, and with RocksDB's defaults it may rewrite 1.6 GB.
-pub(super) fn fit_to_volume(rocks: &mut Options, path: &std::path::Path) {
+fn fit_to_volume(rocks: &mut Options, path: &Path) {
     const SMALL_BYTES: u64 = 8 << 30;
-    // A new database has no directory yet.
-    let volume_bytes = path.ancestors().find_map(|folder| crate::disk::total_bytes(folder).ok());
+    let volume_bytes = path.ancestors().find_map(|folder| disk::total_bytes(folder).ok());
     let Some(bytes) = volume_bytes.filter(|bytes| (1..SMALL_BYTES).contains(bytes)) else { return };
     rocks.set_target_file_size_base(bytes / 128);
     rocks.set_max_bytes_for_level_base(bytes / 32);

@@ -10,12 +10,16 @@
 //! compaction falls behind, and restored when compaction has nothing left to do. An import of large values raises it
 //! further (see `deferral`).
 //!
+//! RocksDB runs one compaction at a time until level 0 is well above the trigger: 8 tables for the usual one, but 34 for a trigger
+//! of 24, where writes have long been throttled. So while the trigger is raised, RocksDB is told to use all its threads.
+//!
 //! **Invariant:** only thresholds change. No data is touched, and a failure costs nothing but speed.
 
 use parking_lot::Mutex;
 use rocksdb::DB;
 
 use super::deferral::Portion;
+use super::options::DEBT_BYTES_MAX;
 use super::pace::TABLES_USUAL;
 use super::throttle::TABLES_MIN;
 
@@ -43,28 +47,46 @@ impl Trigger {
     }
 }
 
-/// The current level 0 compaction trigger.
+#[derive(Clone, Copy, Default)]
+struct Thresholds {
+    trigger: Trigger,
+    is_parallel: bool,
+}
+
+impl Thresholds {
+    fn options(self) -> [(&'static str, u64); 3] {
+        let (tables, bytes) = self.trigger.tables_and_bytes();
+        // Without a soft limit, RocksDB always compacts in parallel. It accepts that value only once the database is open.
+        let debt_bytes = if self.is_parallel { 0 } else { DEBT_BYTES_MAX };
+        [
+            ("level0_file_num_compaction_trigger", tables),
+            ("max_bytes_for_level_base", bytes),
+            ("soft_pending_compaction_bytes_limit", debt_bytes),
+        ]
+    }
+}
+
+/// The current thresholds of compaction.
 #[derive(Default)]
-pub(super) struct Priority(Mutex<Trigger>);
+pub(super) struct Priority(Mutex<Thresholds>);
 
 impl Priority {
     /// Raises or restores the level 0 compaction trigger, given the number of flushed tables in level 0 and the portion that an
     /// import collects there. Blocks, because RocksDB writes its options file.
-    pub(super) fn adjust(&self, db: &DB, tables: u64, portion: Option<Portion>) {
+    pub(super) fn adjust(&self, db: &DB, tables: u64, portion: Option<Portion>, may_be_parallel: bool) {
         let is = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0) > 0;
-        let mut trigger = self.0.lock();
+        let mut thresholds = self.0.lock();
         // Check for a pending compaction first. If it starts in between, the second check counts it.
-        let is_behind = match *trigger {
+        let is_behind = match thresholds.trigger {
             Trigger::Behind => is("rocksdb.compaction-pending") || is("rocksdb.num-running-compactions"),
             Trigger::Usual | Trigger::Deferred(_) => tables >= TABLES_MIN && is("rocksdb.num-running-compactions"),
         };
-        let wanted = portion.map_or(if is_behind { Trigger::Behind } else { Trigger::Usual }, Trigger::Deferred);
-        let before = std::mem::replace(&mut *trigger, wanted).tables_and_bytes();
-        let now = wanted.tables_and_bytes();
+        let trigger = portion.map_or(if is_behind { Trigger::Behind } else { Trigger::Usual }, Trigger::Deferred);
+        let wanted = Thresholds { trigger, is_parallel: may_be_parallel && trigger != Trigger::Usual };
+        let before = std::mem::replace(&mut *thresholds, wanted);
+
         // Only changes are set, because a small volume, which never defers compactions, has its own size for the level.
-        for (name, before, now) in
-            [("level0_file_num_compaction_trigger", before.0, now.0), ("max_bytes_for_level_base", before.1, now.1)]
-        {
+        for ((name, before), (_, now)) in before.options().into_iter().zip(wanted.options()) {
             if before != now {
                 // The option takes effect even if RocksDB cannot write its options file, which is never read.
                 let _ = db.set_options(&[(name, &now.to_string())]);
@@ -84,39 +106,65 @@ mod tests {
     use super::*;
     use crate::engine::RocksOptions;
 
+    /// Opens a database whose compactions send a message for each record, and then wait while `gate` is locked.
+    fn gated(dir: &tempfile::TempDir, gate: &Arc<Mutex<()>>, background_jobs_max: u32) -> (DB, mpsc::Receiver<()>) {
+        let (began, has_begun) = mpsc::channel();
+        let mut options = options::database(&RocksOptions { background_jobs_max, ..RocksOptions::default() }).expect("valid");
+        options.set_max_subcompactions(1);
+        let gate = Arc::clone(gate);
+        options.set_compaction_filter("gate", move |_: u32, _: &[u8], _: &[u8]| {
+            let _ = began.send(());
+            drop(gate.lock());
+            CompactionDecision::Keep
+        });
+        (DB::open(&options, dir.path()).expect("opens"), has_begun)
+    }
+
+    /// Adds tables to level 0. Tables of a single key would not overlap, and RocksDB would move them down without reading them.
+    fn flush(db: &DB, tables: u64) {
+        for _ in 0..tables {
+            db.put(b"first", b"").and_then(|()| db.put(b"last", b"")).and_then(|()| db.flush()).expect("a table");
+        }
+    }
+
     #[test]
     fn level_0_waits_longer_only_until_compaction_has_caught_up() {
         let dir = tempfile::tempdir().expect("a directory");
         let gate = Arc::new(Mutex::new(()));
-        let (began, has_begun) = mpsc::channel();
-        let mut options = options::database(&RocksOptions::default()).expect("valid options");
-        let waited_for = Arc::clone(&gate);
-        options.set_compaction_filter("gate", move |_: u32, _: &[u8], _: &[u8]| {
-            let _ = began.send(());
-            drop(waited_for.lock());
-            CompactionDecision::Keep
-        });
-        let db = DB::open(&options, dir.path()).expect("opens");
+        let (db, has_begun) = gated(&dir, &gate, 2);
         let priority = Priority::default();
         let tables = || db.property_int_value("rocksdb.num-files-at-level0").expect("answers").expect("a property");
-        // Tables of a single key would not overlap, and RocksDB would move them down without reading them.
-        let table = || db.put(b"first", b"").and_then(|()| db.put(b"last", b"")).and_then(|()| db.flush());
-        let flush = |count: u64| (0..count).for_each(|_| table().expect("a table"));
         let tables_at_rest = || {
             db.wait_for_compact(&WaitForCompactOptions::default()).expect("compactions end");
             tables()
         };
 
         let closed = gate.lock();
-        flush(TABLES_USUAL);
+        flush(&db, TABLES_USUAL);
         has_begun.recv_timeout(Duration::from_secs(60)).expect("a compaction begins");
-        priority.adjust(&db, tables(), None);
-        assert_eq!(*priority.0.lock(), Trigger::Usual, "a compaction of few tables is not behind");
-        flush(TABLES_MIN);
-        priority.adjust(&db, tables(), None);
+        priority.adjust(&db, tables(), None, false);
+        assert_eq!(priority.0.lock().trigger, Trigger::Usual, "a compaction of few tables is not behind");
+        flush(&db, TABLES_MIN);
+        priority.adjust(&db, tables(), None, false);
         drop(closed);
         assert!(tables_at_rest() >= TABLES_MIN, "the tables that arrived meanwhile wait");
-        priority.adjust(&db, tables(), None);
+        priority.adjust(&db, tables(), None, false);
         assert!(tables_at_rest() < TABLES_USUAL, "they are compacted once nothing else is due");
+    }
+
+    #[test]
+    fn compactions_run_in_parallel_while_they_are_behind() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let gate = Arc::new(Mutex::new(()));
+        let (db, has_begun) = gated(&dir, &gate, 4);
+
+        let _closed = gate.lock();
+        flush(&db, TABLES_USUAL);
+        has_begun.recv_timeout(Duration::from_secs(60)).expect("a compaction begins");
+        Priority::default().adjust(&db, TABLES_MIN, None, true);
+
+        // These are enough for a second compaction, but too few for RocksDB to give it a thread by itself.
+        flush(&db, TABLES_BEHIND + 2);
+        has_begun.recv_timeout(Duration::from_secs(60)).expect("another one begins");
     }
 }

@@ -38,13 +38,17 @@ fn messages_name_the_kind_of_error() {
     }
 }
 
+fn options_file(database: &Path) -> String {
+    let mut files = std::fs::read_dir(database).expect("lists").flatten();
+    let options = files.find(|file| file.file_name().to_string_lossy().starts_with("OPTIONS-")).expect("RocksDB's options file");
+    std::fs::read_to_string(options.path()).expect("reads")
+}
+
 #[test]
 fn background_writes_wait_for_their_write_back() {
     let folder = tempfile::tempdir().expect("a folder");
     let _engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
-    let mut files = std::fs::read_dir(folder.path()).expect("lists").flatten();
-    let options = files.find(|file| file.file_name().to_string_lossy().starts_with("OPTIONS-")).expect("RocksDB's options file");
-    let options = std::fs::read_to_string(options.path()).expect("reads");
+    let options = options_file(folder.path());
     assert!(options.contains(" strict_bytes_per_sync=true") && options.contains(" bytes_per_sync=1048576"), "{options}");
 }
 
@@ -421,4 +425,60 @@ fn an_import_collects_tables_without_slowing_down_until_somebody_reads() {
     assert!(tables_at_rest() < pace::TABLES_USUAL);
     decide();
     assert_eq!(store.level0.extra(), Some(0), "the thresholds are the usual ones again");
+}
+
+#[test]
+fn an_engine_says_when_it_cannot_keep_its_tables_open() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let engine = RocksEngine::open(folder.path(), RocksOptions { open_files_max: 64, ..RocksOptions::default() }).expect("opens");
+    let add_table = |key: u8| {
+        let mut stage = engine.stage_for_load().expect("stages");
+        stage.replace(&[key], &[key + 1]).and_then(|()| stage.put(&[key], b"value")).expect("puts");
+        stage.install().and_then(|()| engine.free_obsolete()).expect("installs");
+    };
+
+    (0..64).for_each(add_table);
+    assert_eq!(engine.exceeded_open_tables(), None);
+    add_table(64);
+    assert_eq!(engine.exceeded_open_tables(), Some(64));
+    engine.compact(b"", b"").and_then(|()| engine.free_obsolete()).expect("compacts");
+    assert_eq!(engine.exceeded_open_tables(), None);
+}
+
+#[test]
+fn by_default_only_the_file_limit_caps_the_open_tables() {
+    assert_eq!(open_tables::limit(&RocksOptions::default()), crate::open_files::tables_max().min(1 << 20));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn tables_are_not_preallocated_on_other_file_systems_than_ext4_and_xfs() {
+    let tmpfs = tempfile::tempdir_in("/dev/shm").expect("a folder");
+    let _engine = RocksEngine::open(tmpfs.path(), RocksOptions::default()).expect("opens");
+    assert!(options_file(tmpfs.path()).contains(" allow_fallocate=false"));
+}
+
+#[test]
+fn the_filter_is_suspended_only_where_a_range_tombstone_is_left() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
+    let suspended = || {
+        engine.free_obsolete().expect("examines the tables");
+        [b"\x10a", b"\x10m"].map(|key| engine.horizons.replaced().spans().contains(key))
+    };
+    let mut batch = Batch::new();
+    batch.put(b"\x10a", b"value");
+    batch.put(b"\x10m", b"value");
+    engine.write(&batch).and_then(|()| engine.flush()).expect("a table");
+    assert_eq!(suspended(), [false, false]);
+
+    let view = engine.view();
+    let mut stage = engine.stage().expect("stages");
+    stage.replace(b"\x10k", b"\x10n").and_then(|()| stage.install()).expect("installs");
+    engine.compact(b"", b"").expect("compacts");
+    assert_eq!(suspended(), [false, true], "the view needs the replaced record");
+
+    drop(view);
+    engine.compact(b"", b"").expect("compacts");
+    assert_eq!(suspended(), [false, false]);
 }

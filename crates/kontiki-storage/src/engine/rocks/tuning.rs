@@ -27,8 +27,15 @@ impl Store {
         let portion = self.deferral.portion(room);
         self.level0.adjust(&self.db, portion.map(|portion| portion.tables));
         if let Some(extra) = self.level0.extra() {
-            self.priority.adjust(&self.db, self.property("rocksdb.num-files-at-level0").saturating_sub(extra), portion);
+            let tables = self.property("rocksdb.num-files-at-level0").saturating_sub(extra);
+            self.priority.adjust(&self.db, tables, portion, self.may_compact_in_parallel());
         }
+    }
+
+    /// Returns whether there are threads and disk space for several compactions at once. One thread is for flushes.
+    fn may_compact_in_parallel(&self) -> bool {
+        let compactions = self.background_jobs.saturating_sub(1);
+        compactions > 1 && self.headroom.fits_compactions(compactions, self.property("rocksdb.live-sst-files-size"))
     }
 
     /// Returns the room for deferring compactions. There is none once half of the cache is pinned, as level 0's indexes are.
@@ -39,7 +46,7 @@ impl Store {
         let tables = self.db.live_files().ok()?;
         Some(Room {
             free_bytes: crate::disk::free_bytes(&self.path).ok()??,
-            open_tables_max: options.open_files_max.min(crate::open_files::tables_max()).into(),
+            open_tables_max: self.open_tables.limit.into(),
             table_sizes: tables.iter().filter(|table| table.level == 0).map(|table| table.size as u64).collect(),
         })
     }

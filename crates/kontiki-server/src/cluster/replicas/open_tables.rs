@@ -1,0 +1,18 @@
+//! Reports a node that has more table files than it may keep open.
+
+use kontiki_types::problem::{Problem, Severity, code};
+
+use crate::state::this_node::ThisNode;
+
+const REMEDY: &str = "raise the limit of open files (ulimit -n, LimitNOFILE), of which tables get a quarter, or `open_files_max` if \
+                      you have set it, and restart the node";
+
+/// Lists or clears the problem.
+pub(super) fn note(this: &ThisNode) {
+    let node = this.node();
+    let problem = this.groups().and_then(|groups| groups.engine().exceeded_open_tables()).map(|open_max| {
+        let summary = format!("{node} has more table files than the {open_max} that it may keep open, which slows reads down");
+        Problem::new(code::BAD_SETTING, Severity::Note, summary, REMEDY).on(node)
+    });
+    this.note_problems("open tables", problem);
+}
