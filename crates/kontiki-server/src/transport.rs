@@ -13,7 +13,7 @@
 //! of the whole connection. Heartbeats and votes must not wait behind entries, and nothing may wait behind snapshots. Keep-alive
 //! pings detect a peer that has vanished silently.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -50,10 +50,12 @@ mod distance;
 pub(crate) mod handshake;
 pub(crate) mod incoming;
 mod line;
+pub(crate) mod probe;
 mod shared_timeout;
 
 use distance::Distance;
 use line::MultiplexedStream;
+use probe::{Disrupted, Probed};
 
 /// The maximum number of calls or responses batched into one message between nodes. Each is a few hundred bytes long. Larger
 /// batches are refused.
@@ -88,6 +90,7 @@ pub(crate) struct Peers {
     paused_relays: Arc<PausedStreams>,
     /// Receives the peer's id whenever a connection closes.
     ended: Sender<NodeId>,
+    disrupted: Disrupted,
     traffic: Arc<Traffic>,
     distance: Distance,
 }
@@ -147,6 +150,7 @@ impl Peers {
             unreachable,
             paused_relays,
             ended,
+            disrupted: Disrupted::default(),
             traffic,
             distance: Distance::default(),
         }
@@ -203,7 +207,8 @@ impl Peers {
         activity.enable_reports();
         // Forwarded calls do not count as Raft traffic.
         let traffic = if lane == Lane::Calls { Arc::default() } else { self.traffic() };
-        let channel = channel(&addr, lane, self.dial.clone(), (activity.clone(), traffic), (to, self.ended.clone()))
+        let reports = (to, self.ended.clone(), self.disrupted.clone());
+        let channel = channel(&addr, lane, self.dial.clone(), (activity.clone(), traffic), reports)
             .map_err(|error| unreachable(format!("address {addr}: {error}")))?;
         channels.insert((to, lane), (addr, channel.clone(), activity));
         Ok(channel)
@@ -253,8 +258,7 @@ impl Peers {
         refused: impl FnOnce(),
     ) -> Result<v1::PingResponse, TransportError> {
         let mut client = self.client(to, Lane::Messages)?;
-        let message = v1::PingRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), to_node_id: to.0 };
-        let call = client.ping(message).inspect_err(|status| {
+        let call = client.ping(ping_request(own, to)).inspect_err(|status| {
             if status.code() == Code::Unauthenticated {
                 refused();
             }
@@ -264,6 +268,17 @@ impl Peers {
         let answered = answer(to, within, call).await;
         self.distance.note(to, answered.is_ok().then(|| sent_at.elapsed()));
         answered
+    }
+
+    /// Returns the peers to which a connection has ended or failed since the last call.
+    pub(crate) fn take_disrupted(&self) -> BTreeSet<NodeId> {
+        self.disrupted.take()
+    }
+
+    /// Tests whether a new connection to a node works, and carries large packets. Each step may take `within`.
+    pub(crate) async fn probe(&self, own: &Identity, to: NodeId, within: Duration) -> Probed {
+        let Ok(addr) = self.addr(to) else { return Probed::Inconclusive };
+        probe::run(self.dial.as_ref(), addr, ping_request(own, to), KEEP_ALIVE, within).await
     }
 
     /// Fetches a node's encoded access rules. The result is empty unless they are newer than `known_version`.
@@ -295,6 +310,11 @@ impl Peers {
     }
 }
 
+fn ping_request(own: &Identity, to: NodeId) -> v1::PingRequest {
+    let cluster_id = Bytes::copy_from_slice(&own.cluster.0);
+    v1::PingRequest { cluster_id, to_node_id: to.0, from_node_id: own.node.0, padding: Bytes::new() }
+}
+
 /// Waits for the answer to one call.
 async fn answer<T>(
     to: NodeId,
@@ -315,10 +335,12 @@ fn late(to: NodeId, within: Duration) -> TransportError {
 struct Connected {
     to: NodeId,
     ended: Sender<NodeId>,
+    disrupted: Disrupted,
 }
 
 impl Drop for Connected {
     fn drop(&mut self) {
+        self.disrupted.note(self.to);
         // A failed send is harmless. If there is no receiver, this node is stopping. If the queue is full, the election timeout
         // still detects a dead peer.
         let _ = self.ended.try_send(self.to);
@@ -326,13 +348,13 @@ impl Drop for Connected {
 }
 
 /// Creates a channel that connects on first use and reconnects after a failure. Each closed connection is reported to
-/// `ended`.
+/// `ended`, and each closed or failed one to `disrupted`.
 fn channel(
     addr: &str,
     lane: Lane,
     dial: Arc<dyn Dial>,
     (activity, traffic): (Arc<Activity>, Arc<Traffic>),
-    (to, ended): (NodeId, Sender<NodeId>),
+    (to, ended, disrupted): (NodeId, Sender<NodeId>, Disrupted),
 ) -> Result<Channel, tonic::transport::Error> {
     let http2 = if lane == Lane::Calls { Http2::RELAY } else { Http2::NODE };
     let endpoint = http2.channel(Endpoint::from_shared(format!("http://{addr}"))?, KEEP_ALIVE);
@@ -344,18 +366,20 @@ fn channel(
         let connector = connector.clone();
         let activity = activity.clone();
         let ended = ended.clone();
+        let disrupted = disrupted.clone();
         let sent = traffic.clone();
         let received = traffic.clone();
         let shared = shared.clone();
 
         async move {
-            let io = match shared {
-                Some(shared) => shared.connect(connector.connect()).await?,
-                None => connector.connect().await?,
+            let connected = match shared {
+                Some(shared) => shared.connect(connector.connect()).await,
+                None => connector.connect().await,
             };
+            let io = connected.inspect_err(|_| disrupted.note(to))?;
 
             let connection = Monitored::client(io, activity, KEEP_ALIVE);
-            let connected = Connected { to, ended };
+            let connected = Connected { to, ended, disrupted };
             let connection = InspectWriter::new(connection, move |bytes: &[u8]| sent.note_sent(bytes.len()));
             Ok::<_, std::io::Error>(TokioIo::new(InspectReader::new(connection, move |bytes: &[u8]| {
                 received.note_received(bytes.len());

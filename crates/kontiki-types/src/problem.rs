@@ -98,12 +98,19 @@ pub struct NodeProblems {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerLink {
-    /// How long ago the last answered ping was sent, if any was answered.
+    /// How long ago the last answered ping was sent, if any was answered. `None` too if the last probe of the link has
+    /// failed, so that clients of every release refuse a stop that relies on it.
     pub answered_ago_ms: Option<u64>,
     /// Whether all pings have failed for some seconds.
     pub is_broken: bool,
     /// The round-trip time that the election timeout allows, if most recent pings took longer.
     pub slower_than_ms: Option<u64>,
+    /// Whether the other member's pings still arrive, although the link to it is broken.
+    pub is_one_way: bool,
+    /// Whether new connections fail, although pings on an older one are answered.
+    pub blocks_connections: bool,
+    /// Whether large pings are lost, although small ones are answered.
+    pub drops_large_packets: bool,
 }
 
 impl NodeProblems {

@@ -62,6 +62,12 @@ impl Member {
         self.own.iter().flat_map(|own| &own.problems).any(|problem| problem.code == code::DISK_FULL)
     }
 
+    /// Returns whether this member hears from a peer to which it cannot connect. That peer need not answer the caller either.
+    pub(super) fn only_hears(&self, peer: &Self) -> bool {
+        let link = self.own.as_ref().and_then(|own| own.links.get(&peer.info.id));
+        link.is_some_and(|link| link.is_one_way || link.blocks_connections)
+    }
+
     /// Returns the link from this member to another. Nothing is known about it unless both work.
     pub(super) fn link_to(&self, peer: &Self) -> PeerLink {
         let mut link = PeerLink::default();

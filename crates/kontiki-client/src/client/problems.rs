@@ -55,6 +55,7 @@ impl Health {
             let found = self.of_node(node, now_ms).into_iter().chain(self.of_links_to(node)).chain(self.of_clock(node));
             problems.extend(found.map(|one| one.on(node.info.id)));
         }
+        problems.extend(self.of_large_packets());
         problems.extend(self.of_elections());
         problems.extend(self.of_versions());
         problems.extend(self.of_backups(now_ms));
@@ -160,6 +161,13 @@ impl Health {
             |code, severity, summary: String, remedy: &str| problems.push(Problem::new(code, severity, summary, remedy));
         let status = match &node.status {
             Ok(status) => status,
+            Err(_) if self.nodes.iter().any(|peer| peer.only_hears(node)) => {
+                let peers: Vec<_> = self.nodes.iter().filter(|peer| peer.only_hears(node)).map(|peer| peer.info.id).collect();
+                let summary = format!("{id} runs and reaches {}, but its own port accepts no connections", named(&peers));
+                let remedy = format!("open {} in the firewalls, and check that this address leads to {id}", node.info.addr);
+                add(code::LINK_BROKEN, Warning, summary, &remedy);
+                return problems;
+            }
             Err(error) => {
                 // No partition depends on a member without replicas, such as a crashed instance that has been replaced.
                 let holds_replicas = self.partitions.iter().any(|one| one.descriptor.replica_on(id).is_some());
@@ -232,6 +240,13 @@ impl Health {
             problems.push(Problem::new(code::LINK_BROKEN, Warning, summary, remedy));
         }
 
+        let blocked: Vec<_> = links.iter().filter(|(_, link)| link.blocks_connections).map(|(peer, _)| peer).collect();
+        if !blocked.is_empty() {
+            let summary = format!("{id} runs, but {} cannot open new connections to it", named(&blocked));
+            let remedy = format!("open {} in the firewalls; with TLS, check the MTU too", node.info.addr);
+            problems.push(Problem::new(code::LINK_BROKEN, Warning, summary, remedy));
+        }
+
         let (slow, limits): (Vec<_>, Vec<_>) =
             links.iter().filter_map(|(peer, link)| Some((*peer, link.slower_than_ms?))).unzip();
         if let Some(limit_ms) = limits.iter().min() {
@@ -241,6 +256,24 @@ impl Health {
             problems.push(Problem::new(code::LINK_SLOW, Warning, summary, remedy));
         }
         problems
+    }
+
+    /// Lists the links that drop large packets. Each is blamed on the end that has more such links.
+    fn of_large_packets(&self) -> Vec<Problem> {
+        let drops = |a: &Member, b: &Member| a.link_to(b).drops_large_packets || b.link_to(a).drops_large_packets;
+        let mut unblamed: Vec<_> = self.nodes.iter().collect();
+        let mut problems = Vec::new();
+        loop {
+            let peers_of =
+                |node: &Member| -> Vec<_> { unblamed.iter().filter(|peer| drops(node, peer)).map(|peer| peer.info.id).collect() };
+            let worst = unblamed.iter().map(|node| (node.info.id, peers_of(node))).max_by_key(|(_, peers)| peers.len());
+            let Some((id, peers)) = worst.filter(|(_, peers)| !peers.is_empty()) else { return problems };
+
+            let summary = format!("large packets are lost between {id} and {}, although small ones arrive", named(&peers));
+            let remedy = format!("correct the MTU of {id}'s network interface, or of the path between them");
+            problems.push(Problem::new(code::LINK_BROKEN, Warning, summary, remedy).on(id));
+            unblamed.retain(|node| node.info.id != id);
+        }
     }
 
     /// Joins the nodes' accounts, because only a majority takes part in each election.

@@ -14,8 +14,14 @@ impl From<NodeProblems> for v1::ProblemsResponse {
             summary,
             remedy,
         });
-        let links = own.links.into_iter().map(|(peer, PeerLink { answered_ago_ms, is_broken, slower_than_ms, .. })| {
-            v1::PeerLink { node_id: peer.0, answered_ago_ms, is_broken, slower_than_ms }
+        let links = own.links.into_iter().map(|(peer, link)| v1::PeerLink {
+            node_id: peer.0,
+            answered_ago_ms: link.answered_ago_ms,
+            is_broken: link.is_broken,
+            slower_than_ms: link.slower_than_ms,
+            is_one_way: link.is_one_way,
+            blocks_connections: link.blocks_connections,
+            drops_large_packets: link.drops_large_packets,
         });
         let election = |((PartitionId(partition_id), term), ago_ms)| v1::UnplannedElection { partition_id, term, ago_ms };
 
@@ -47,6 +53,9 @@ impl From<v1::ProblemsResponse> for NodeProblems {
             link.answered_ago_ms = wire.answered_ago_ms;
             link.is_broken = wire.is_broken;
             link.slower_than_ms = wire.slower_than_ms;
+            link.is_one_way = wire.is_one_way;
+            link.blocks_connections = wire.blocks_connections;
+            link.drops_large_packets = wire.drops_large_packets;
             (NodeId(wire.node_id), link)
         });
         let elections = response.elections.into_iter().map(|wire| ((PartitionId(wire.partition_id), wire.term), wire.ago_ms));

@@ -5489,6 +5489,12 @@ pub struct PingRequest {
     /// The intended receiver.
     #[prost(uint64, tag = "2")]
     pub to_node_id: u64,
+    /// The sender, or 0 from an older release.
+    #[prost(uint64, tag = "3")]
+    pub from_node_id: u64,
+    /// Ignored. It makes the ping fill the largest packets, to test whether the network carries them.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// The response to `Ping`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5513,6 +5519,9 @@ pub struct PingResponse {
     /// Whether one of the node's data files has failed its checksum.
     #[prost(bool, tag = "6")]
     pub is_damaged: bool,
+    /// The members to which the node has no working link. Older releases report none.
+    #[prost(uint64, repeated, tag = "7")]
+    pub unreached_node_ids: ::prost::alloc::vec::Vec<u64>,
 }
 /// Requests the access rules.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6710,7 +6719,7 @@ pub struct PeerLink {
     /// The other member.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// How long ago the last answered ping was sent. Absent if none was answered.
+    /// How long ago the last answered ping was sent. Absent if none was answered, or if one of the last two fields is set.
     #[prost(uint64, optional, tag = "2")]
     pub answered_ago_ms: ::core::option::Option<u64>,
     /// Whether all pings have failed for some seconds.
@@ -6719,6 +6728,15 @@ pub struct PeerLink {
     /// The round-trip time that the node's election timeout allows. Present only if most recent pings took longer.
     #[prost(uint64, optional, tag = "4")]
     pub slower_than_ms: ::core::option::Option<u64>,
+    /// Whether the other member's pings still arrive, although the link to it is broken.
+    #[prost(bool, tag = "5")]
+    pub is_one_way: bool,
+    /// Whether new connections fail, although pings on an older one are answered.
+    #[prost(bool, tag = "6")]
+    pub blocks_connections: bool,
+    /// Whether large pings are lost, although small ones are answered.
+    #[prost(bool, tag = "7")]
+    pub drops_large_packets: bool,
 }
 /// An election that replaced a leader which had not handed over.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

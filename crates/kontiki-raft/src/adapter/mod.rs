@@ -4,6 +4,7 @@
 //!
 //! **Invariant:** no other folder implements an openraft trait, except for the runtime in `base`.
 
+pub(crate) mod abstention;
 pub(crate) mod acknowledged;
 pub(crate) mod applier;
 mod heartbeat;

@@ -13,6 +13,7 @@ use openraft::network::RPCOption;
 use openraft::raft::SnapshotResponse;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 
+use crate::adapter::abstention::Abstention;
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::heartbeat::Heartbeats;
 use crate::adapter::link::Links;
@@ -32,6 +33,7 @@ pub(crate) struct Factory {
     from: ReplicaIdentity,
     transport: Arc<dyn Transport>,
     acknowledged: Arc<Acknowledged>,
+    abstention: Arc<Abstention>,
     snapshots: SnapshotSending,
     log: GroupLog,
     links: Arc<Links>,
@@ -54,12 +56,27 @@ impl Factory {
         links: Arc<Links>,
         options: RaftOptions,
     ) -> Self {
-        Self { from, transport, acknowledged: Arc::default(), snapshots, log, links, options, running: Arc::default() }
+        Self {
+            from,
+            transport,
+            acknowledged: Arc::default(),
+            abstention: Arc::default(),
+            snapshots,
+            log,
+            links,
+            options,
+            running: Arc::default(),
+        }
     }
 
     /// Returns what the followers have acknowledged, for the group's status.
     pub(crate) fn acknowledged(&self) -> Arc<Acknowledged> {
         self.acknowledged.clone()
+    }
+
+    /// Returns the switch that keeps the replica from campaigning.
+    pub(crate) fn abstention(&self) -> Arc<Abstention> {
+        self.abstention.clone()
     }
 
     /// Creates the connection to one target replica.
@@ -82,7 +99,8 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> Client {
-        Client { peer: self.peer(target, node), within: self.options.reply_timeout(), heartbeats: None }
+        let within = self.options.reply_timeout();
+        Client { peer: self.peer(target, node), within, heartbeats: None, abstention: self.abstention() }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &ReplicaNode) -> Client {
@@ -98,6 +116,7 @@ pub(crate) struct Client {
     within: Duration,
     /// Set if openraft uses this client for heartbeats.
     heartbeats: Option<Heartbeats>,
+    abstention: Arc<Abstention>,
 }
 
 impl Client {
@@ -151,6 +170,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteReply, RPCError<TypeConfig>> {
+        if self.abstention.holds() {
+            let why = TransportError::Unreachable("this replica has just resigned, and does not campaign".to_owned());
+            return Err(self.rpc_error(RPCTypes::Vote, why));
+        }
         self.ask_vote(kind::PRE_VOTE, &rpc).await
     }
 

@@ -29,6 +29,7 @@ use openraft::errors::{InitializeError, RaftError};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Duration;
 
+use crate::adapter::abstention::Abstention;
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 use crate::adapter::raft::Raft;
@@ -104,6 +105,7 @@ pub(crate) struct Parts {
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) applied: watch::Receiver<u64>,
     pub(crate) acknowledged: Arc<Acknowledged>,
+    pub(crate) abstention: Arc<Abstention>,
     pub(crate) rounds: Rounds,
     pub(crate) range_memory: Arc<OnceLock<RangeMemory>>,
     pub(crate) log: GroupLog,
@@ -167,6 +169,7 @@ impl Group {
             disk,
             bypass,
             acknowledged,
+            abstention: parts.abstention,
             quiescence,
             leadership,
             latency: parts.latency,

@@ -15,6 +15,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant, timeout};
 
+use crate::adapter::abstention::Abstention;
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 use crate::adapter::raft::Raft;
@@ -48,6 +49,7 @@ pub(crate) struct Shared {
     pub(crate) bypass: Bypass,
     pub(crate) latency: Latency,
     pub(super) acknowledged: Arc<Acknowledged>,
+    pub(super) abstention: Arc<Abstention>,
     pub(super) quiescence: Arc<Quiescence>,
     pub(super) leadership: Leadership,
     pub(crate) proposer: Proposer,

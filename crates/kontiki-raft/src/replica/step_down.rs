@@ -1,5 +1,5 @@
-//! Makes a leader step down when its disk hangs. The followers still commit its entries, but this replica cannot apply
-//! them, and its heartbeats would keep the followers from electing another leader.
+//! Makes a leader step down when it cannot complete writes, because its disk hangs or its entries do not reach the followers.
+//! Its heartbeats would keep the followers from electing another leader.
 //!
 //! Unlike a graceful leadership transfer, this does not wait for writes in flight. Their callers get an ambiguous result,
 //! and retry at the new leader with the same request ids.
@@ -23,12 +23,45 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 /// A leader with a hung disk steps down after this long if no majority replies to it. Another leader may have been elected, and
 /// this replica cannot learn that while it cannot save its vote.
 const UNCONFIRMED_AFTER: Duration = Duration::from_secs(5);
+/// A leader that has resigned leaves the elections to the others for this many leader leases. That is enough for several split
+/// votes.
+const ABSTAINS_LEASES: u32 = 8;
 
 /// Steps down if the replica is the leader and another replica can take over. Called at each disk check while the disk
 /// hangs.
 pub(crate) fn step_down(shared: &Shared, hang: &DiskHang, options: &RaftOptions) {
     let Some((to, term)) = shared.is_leader().then(|| successor(shared, hang, options)).flatten() else { return };
     tracing::info!(partition = %shared.partition, to, "the leader steps down, because the disk hangs");
+    transfer(shared, to, term);
+}
+
+/// Steps down in favour of a voter for which `fit` returns true, even if that voter lacks entries. It then refuses the transfer,
+/// and an ordinary election follows, in which this replica neither campaigns nor votes for a shorter log. So the other voters
+/// must be a quorum by themselves.
+pub(super) fn resign(shared: &Shared, fit: impl Fn(NodeId) -> bool) {
+    let Some((to, term)) = shared.is_leader().then(|| fit_successor(shared, fit)).flatten() else { return };
+    tracing::info!(partition = %shared.partition, to, "the leader steps down, because its links do not let it hand over");
+    shared.abstention.begin(shared.quiescence.lease() * ABSTAINS_LEASES);
+    transfer(shared, to, term);
+}
+
+fn fit_successor(shared: &Shared, fit: impl Fn(NodeId) -> bool) -> Option<(u64, u64)> {
+    let watched = shared.raft.metrics();
+    let now = watched.borrow_watched();
+    let members = now.membership_config.membership();
+    let since = Instant::now().checked_sub(shared.latency.allow(shared.quiescence.lease(), 1));
+    let alive = shared.acknowledged.alive_since(now.current_term, since);
+    let node = |id: u64| members.get_node(&id).map(|on| NodeId(on.node));
+    let works = |id: u64| alive.contains(&ReplicaId(id)) && node(id).is_some_and(|node| !shared.disk.is_stalled(node));
+
+    let is_majority = |set: &BTreeSet<u64>| set.iter().filter(|id| works(**id)).count() > set.len() / 2;
+    let has_quorum = members.get_joint_config().iter().all(is_majority);
+    let able = members.voter_ids().filter(|id| has_quorum && works(*id) && node(*id).is_some_and(&fit));
+    let best = able.max_by_key(|id| shared.acknowledged.next_of(ReplicaId(*id), now.current_term))?;
+    Some((best, now.current_term))
+}
+
+fn transfer(shared: &Shared, to: u64, term: u64) {
     shared.leadership.hands_over(term);
     let raft = shared.raft.clone();
     // An error means that the replica has stopped.

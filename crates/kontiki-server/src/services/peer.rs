@@ -111,6 +111,7 @@ implement!(
                 return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));
             }
             self.this.note_reached();
+            self.this.links().note_pinged(NodeId(asked.from_node_id));
             let fsync_us = self.this.groups().map_or(0, |groups| groups.fsync_us());
             let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
             let distrust =
@@ -122,7 +123,16 @@ implement!(
             let rules_age_ms = self.this.rules_age().map(|age| age.as_millis() as u64 + 1);
             let rules_version = self.this.access().version();
             let Condition { is_full, is_damaged } = self.this.fitness().own();
-            Ok(Response::new(v1::PingResponse { fsync_us, rules_age_ms, rules_version, distrust, is_full, is_damaged }))
+            let unreached_node_ids = self.this.links().unreached().iter().map(|node| node.0).collect();
+            Ok(Response::new(v1::PingResponse {
+                fsync_us,
+                rules_age_ms,
+                rules_version,
+                distrust,
+                is_full,
+                is_damaged,
+                unreached_node_ids,
+            }))
         }
 
         async fn rules(&self, request: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {

@@ -14,7 +14,7 @@ use crate::cluster::access::rules;
 use crate::cluster::identity::{bootstrap, own_address, restored, rivals};
 use crate::cluster::members::{level, readmission};
 use crate::cluster::namespaces;
-use crate::cluster::peers::{address_discovery, announce, failure_detector, map_sync, ping};
+use crate::cluster::peers::{address_discovery, announce, failure_detector, link_probe, map_sync, ping};
 use crate::cluster::placement::{driver, measure, readiness};
 use crate::cluster::replicas::{checks, disk_recovery, disk_space, membership, progress, reconcile, unfit};
 use crate::cluster::system::audit;
@@ -104,6 +104,7 @@ impl Loops<'_> {
                 "pinging peers",
                 ping::run(this.clone(), peers.clone(), Duration::from_millis(options.raft.election_max_ms)),
             ),
+            loops.spawn("probing suspect links", link_probe::run(this.clone(), peers.clone())),
             loops.spawn(
                 "notifying clients of leaders",
                 map_sync::inform_of_leaders(

@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod allowance;
 pub(crate) mod buffers;
 pub(crate) mod commit_queue;
+pub(crate) mod connectivity;
 pub(crate) mod feeds;
 pub(crate) mod fitness;
 pub(crate) mod leaders;

@@ -262,6 +262,7 @@ impl Groups {
         );
 
         let acknowledged = factory.acknowledged();
+        let abstention = factory.abstention();
         let raft = Raft::new(replica.0, self.raft_config.clone(), factory, log.clone(), state_machine).await;
         let raft = raft.map_err(|fatal| Fault::Invariant(format!("{partition} cannot start: {fatal}")))?;
         let wall_ms = self.config.wall_ms.clone();
@@ -275,6 +276,7 @@ impl Groups {
             disk: self.disk.clone(),
             applied,
             acknowledged,
+            abstention,
             rounds: self.rounds.clone(),
             range_memory: self.range_memory.clone(),
             log,

@@ -8,6 +8,7 @@ use openraft::ChangeMembers;
 use super::Group;
 use crate::base::type_config::ReplicaNode;
 use crate::replica::membership::{GroupMembership, MembershipSeen};
+use crate::replica::step_down;
 
 impl Group {
     /// Returns the group's membership as this replica knows it.
@@ -111,5 +112,15 @@ impl Group {
     /// or the leader is unknown.
     pub async fn hand_over(&self, fit: impl Fn(NodeId) -> bool, turn: usize) -> Result<(), CallError> {
         self.inner.hand_over.run(fit, turn, self.record_lease_clock()).await
+    }
+
+    /// Like [`Group::hand_over`], for a leader whose entries may never reach its followers. If the transfer fails, the leader
+    /// steps down without it, provided that the other voters can elect a successor. The error is that of the transfer.
+    pub async fn resign(&self, fit: impl Fn(NodeId) -> bool, turn: usize) -> Result<(), CallError> {
+        let transferred = self.hand_over(&fit, turn).await;
+        if transferred.is_err() {
+            step_down::resign(self.shared(), fit);
+        }
+        transferred
     }
 }

@@ -2,7 +2,8 @@
 //! The node's status reports the moving averages, and the placement driver compares them across nodes to find slow ones.
 //!
 //! Each response also carries the peer's fsync latency. If one node's disk is slow, all nodes measure their own disks again so
-//! that the latencies can be compared. The response also carries the version and age of the peer's access rules (`rules`).
+//! that the latencies can be compared. The response also carries the version and age of the peer's access rules (`rules`),
+//! and the members that the peer does not reach.
 //!
 //! Raft's own messages are unsuitable for this. They wait for disks, and a node that leads nothing sends hardly any.
 
@@ -57,6 +58,9 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
                 answered.as_ref().ok().map(|answer| Condition { is_full: answer.is_full, is_damaged: answer.is_damaged });
             this.metrics().etcd().ping(*node, answered.is_ok().then(|| since.elapsed()));
             this.links().note(*node, since, answered.is_ok(), slow_after);
+            if let Ok(answer) = &answered {
+                this.links().note_unreached(this.node(), *node, answer.unreached_node_ids.iter().copied().map(NodeId).collect());
+            }
             trips.note(*node, answered.map(drop), since.elapsed());
             ((*node, fsync_us), condition.map(|condition| (*node, condition)))
         }));
@@ -66,6 +70,8 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
             () = this.stopping().cancelled() => return,
         };
         this.fitness().note_peers(conditions.into_iter().flatten().collect());
+        let connectivity = this.links().end_round(this.node());
+        this.fitness().note_connectivity(connectivity, &map);
         this.round_trips().note_fsyncs(&fsyncs_us);
         if let Some(groups) = this.groups() {
             groups.note_peer_disks(&fsyncs_us);

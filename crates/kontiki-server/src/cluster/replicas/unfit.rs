@@ -1,8 +1,8 @@
-//! Reports diverged replicas and damage to this node's data files, and moves leaderships away while the files are damaged or the
-//! disk is full.
+//! Reports diverged replicas and damage to this node's data files, and moves leaderships away while the files are damaged, the
+//! disk is full, or the node is cut off from a majority.
 //!
 //! The node does not wait for the placement driver, which moves no leadership during a change of replicas. A damaged leader
-//! cannot send the snapshot that such a change waits for.
+//! cannot send the snapshot that such a change waits for, and the driver may not reach a leader that is cut off.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::diverged;
 use crate::cluster::members::replication::way_to_three_replicas;
+use crate::state::fitness::Condition;
 use crate::state::this_node::ThisNode;
 
 const POLL_EVERY: Duration = Duration::from_millis(250);
@@ -23,6 +24,9 @@ pub(crate) async fn run(this: ThisNode) {
             sleep(POLL_EVERY).await;
             note_damage(&this).await;
             diverged::note(&this);
+            if this.fitness().is_cut_off(this.node()) {
+                resign(&this).await;
+            }
             if !this.fitness().own().is_fit() {
                 hand_over(&this).await;
             }
@@ -55,11 +59,26 @@ async fn note_damage(this: &ThisNode) {
 async fn hand_over(this: &ThisNode) {
     // Damage is worse than a full disk, with which a node still serves every read.
     let is_damaged = this.fitness().own().is_damaged;
-    let is_better = |node| this.fitness().of_peer(node).is_some_and(|peer| !peer.is_damaged && (is_damaged || !peer.is_full));
+    let has_better_disk = |peer: Condition| !peer.is_damaged && (is_damaged || !peer.is_full);
+    let is_better = |node| this.fitness().of_peer(node).is_some_and(has_better_disk) && !this.fitness().is_cut_off(node);
     let mut led = this.replicas();
     led.retain(|group| group.is_leader() && group.descriptor().replicas.iter().any(|replica| is_better(replica.node)));
     let transfers: Vec<_> = led.iter().enumerate().map(|(turn, group)| group.hand_over(is_better, turn)).collect();
     for error in join_all(transfers).await.into_iter().filter_map(Result::err) {
         tracing::debug!(%error, "a leadership is not handed over yet");
     }
+}
+
+/// Gives up each partition from which this node is cut off. Any connected voter is better, whatever the state of its disk.
+async fn resign(this: &ThisNode) {
+    let led = this.replicas().into_iter().filter(|group| group.is_leader());
+    let resignations = led.enumerate().map(|(turn, group)| async move {
+        let successors = this.fitness().successors(this.node(), &group.descriptor());
+        if !successors.is_empty()
+            && let Err(error) = group.resign(|node| successors.contains(&node), turn).await
+        {
+            tracing::debug!(%error, "a leadership is not handed over in order");
+        }
+    });
+    join_all(resignations.collect::<Vec<_>>()).await;
 }

@@ -45,7 +45,7 @@ pub(super) struct Noted {
 }
 
 impl ThisNode {
-    /// Which nodes have a full disk or damaged data files.
+    /// Which nodes should lead nothing.
     pub(crate) fn fitness(&self) -> &Fitness {
         &self.inner.fitness
     }

@@ -1,17 +1,19 @@
 //! The status of this node: its faults, what it still lacks to be ready, and its metrics.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use kontiki_client::{NodeStatus, PartitionStatus};
 use kontiki_raft::{DiskHang, Group, Groups};
 use kontiki_types::partition::Replica;
-use kontiki_types::{Descriptor, PartitionId, Version};
+use kontiki_types::{Descriptor, NodeId, PartitionId, Version};
 use tokio_util::task::TaskTracker;
 
 use super::ThisNode;
 use crate::state::metrics::{Form, HealthMetrics};
 use crate::state::redundancy::Observed;
+use crate::state::round_trips::REQUEST_TIMEOUT;
 use crate::state::system_partition::Held;
 
 impl ThisNode {
@@ -134,13 +136,24 @@ impl ThisNode {
             data_bytes,
             fault: self.fault_or_hang(),
             fsync_us: serving.as_ref().map_or(0, |serving| serving.groups.log_stats().fsync_us),
-            round_trips_us: self.round_trips().all(),
+            round_trips_us: self.round_trips_us(),
             known_level: self.level().known(),
             cluster_level: self.level().now(),
             earlier_starts: self.earlier_starts(),
             access: self.access_status(),
             replicas: self.last_held().map_or(0, |held| held.replicas),
         }
+    }
+
+    /// Returns the average round trips. A link whose probes fail counts like one that loses its pings, so that placement drivers
+    /// of every release keep leaders away from it.
+    fn round_trips_us(&self) -> BTreeMap<NodeId, u64> {
+        let mut trips = self.round_trips().all();
+        let defective = self.links().defective();
+        for (_, took_us) in trips.iter_mut().filter(|(peer, _)| defective.contains(peer)) {
+            *took_us = REQUEST_TIMEOUT.as_micros() as u64;
+        }
+        trips
     }
 
     /// Returns the content of the system partition as this node last read it. Returns `None` if this node has no replica of that

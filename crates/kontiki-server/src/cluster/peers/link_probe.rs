@@ -1,0 +1,46 @@
+//! Probes the links that carry pings but may fail otherwise, as behind a wrong MTU or a firewall that spares established
+//! connections. A link is probed from the moment one of its connections fails until a probe succeeds.
+//!
+//! **Invariant:** the verdict on a link does not depend on who leads, so it lasts after the leaders have moved.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_types::NodeId;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::state::this_node::ThisNode;
+use crate::transport::Peers;
+use crate::transport::probe::Probed;
+
+const PROBE_EVERY: Duration = Duration::from_secs(1);
+/// The timeout of each step of a probe. It outlasts TCP's retransmission of a lost SYN.
+const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Runs until the node stops.
+pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
+    let probing = async {
+        let mut ticks = interval(PROBE_EVERY);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            for peer in peers.take_disrupted() {
+                this.links().suspect(peer);
+            }
+
+            let suspects = this.links().suspects();
+            join_all(suspects.into_iter().map(|peer| probe(&this, &peers, peer))).await;
+        }
+    };
+    this.stopping().run_until_cancelled(probing).await;
+}
+
+async fn probe(this: &ThisNode, peers: &Peers, peer: NodeId) {
+    let defect = match peers.probe(this.identity(), peer, this.allow(STEP_TIMEOUT, 3)).await {
+        Probed::Sound => None,
+        Probed::Defective(defect) => Some(defect),
+        Probed::Inconclusive => return,
+    };
+    this.links().note_probe(peer, defect);
+}

@@ -1,0 +1,88 @@
+//! Tests what the ordinary pings cannot show: that a peer accepts new connections, and that the path to it carries large packets.
+//! A probe has a connection of its own, because a lost packet blocks everything behind it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper_util::rt::TokioIo;
+use kontiki_client::{Activity, Dial, Http2, Io, KeepAlive, Monitored, unless_stalled};
+use kontiki_proto::v1;
+use kontiki_proto::v1::peer_client::PeerClient;
+use kontiki_types::NodeId;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use tonic::transport::{Channel, Endpoint};
+
+use crate::state::links::Defect;
+
+/// The padding of a large ping. It fills a jumbo frame, and fits into TCP's initial window.
+static PADDING: [u8; 10 * 1024] = [0; 10 * 1024];
+/// The time for which a large ping may keep arriving on a slow link.
+const TRANSFER_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The peers to which a connection has ended or failed. Only their links are probed, so a healthy cluster sends no probes.
+#[derive(Clone, Default)]
+pub(super) struct Disrupted(Arc<Mutex<BTreeSet<NodeId>>>);
+
+impl Disrupted {
+    pub(super) fn note(&self, peer: NodeId) {
+        self.0.lock().insert(peer);
+    }
+
+    pub(super) fn take(&self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.0.lock())
+    }
+}
+
+/// The result of a probe.
+pub(crate) enum Probed {
+    Sound,
+    Defective(Defect),
+    /// It failed for a reason that says nothing about the network, such as a busy peer or a refused certificate.
+    Inconclusive,
+}
+
+/// Connects to `addr`, and sends `ping` without and with padding. Each step may take `within`.
+pub(super) async fn run(dial: &dyn Dial, addr: String, ping: v1::PingRequest, keep_alive: KeepAlive, within: Duration) -> Probed {
+    let io = match timeout(within, dial.dial(addr.clone())).await {
+        Ok(Ok(io)) => io,
+        Ok(Err(error)) if !is_blocked(&error) => return Probed::Inconclusive,
+        _ => return Probed::Defective(Defect::BlocksConnections),
+    };
+
+    let activity = Arc::<Activity>::default();
+    let Some(channel) = channel(&addr, Box::new(Monitored::client(io, activity.clone(), keep_alive)), keep_alive) else {
+        return Probed::Inconclusive;
+    };
+    let mut client = PeerClient::new(channel);
+    if !matches!(timeout(within, client.ping(ping.clone())).await, Ok(Ok(_))) {
+        return Probed::Inconclusive;
+    }
+
+    let large = v1::PingRequest { padding: Bytes::from_static(&PADDING), ..ping };
+    let deadline = Instant::now() + TRANSFER_TIME_MAX;
+    match unless_stalled(within, Some(deadline), || activity.last_transfer(), client.ping(large)).await {
+        Some(Ok(_)) => Probed::Sound,
+        _ if Instant::now() >= deadline => Probed::Inconclusive,
+        _ => Probed::Defective(Defect::DropsLargePackets),
+    }
+}
+
+/// Returns whether a connection has failed in one of the ways in which a firewall rejects it.
+fn is_blocked(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, PermissionDenied, TimedOut};
+    matches!(error.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | PermissionDenied | TimedOut)
+}
+
+/// Returns a channel that uses this connection, and never opens another.
+fn channel(addr: &str, io: Box<dyn Io>, keep_alive: KeepAlive) -> Option<Channel> {
+    let endpoint = Http2::NODE.channel(Endpoint::from_shared(format!("http://{addr}")).ok()?, keep_alive);
+    let mut unused = Some(TokioIo::new(io));
+    let connector = tower::service_fn(move |_: http::Uri| {
+        std::future::ready(unused.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
+    });
+    Some(endpoint.connect_with_connector_lazy(connector))
+}
