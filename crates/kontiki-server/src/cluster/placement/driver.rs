@@ -126,6 +126,9 @@ pub(crate) async fn run(
             () = driver.this.stopping().cancelled() => return,
         }
 
+        let leads = |node| driver.this.replicas().iter().any(|group| group.leader() == Some(node));
+        driver.slowness.observe(&driver.this.round_trips().all(), leads);
+
         let system = driver.this.replica(PartitionId::SYSTEM).filter(Group::is_leader);
         pause = match system {
             Some(_) if driver.lull.as_ref().is_some_and(|lull| lull.lasts(&driver.this)) => {
@@ -375,6 +378,7 @@ impl Driver {
         let fsyncs = heard().map(|(node, status)| (node, status.fsync_us)).collect();
         let round_trips = heard().map(|(node, status)| (node, status.round_trips_us.clone())).collect();
         view.slow = self.slowness.judge(&fsyncs, &round_trips);
+        view.slow.extend(self.slowness.no_better(&view.leaders.values().copied().collect()));
         view.slow.extend(self.this.fitness().unfit(self.this.node()));
         view
     }

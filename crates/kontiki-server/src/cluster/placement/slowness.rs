@@ -1,6 +1,7 @@
 //! Finds nodes whose disk or network is too slow to lead: far slower than the others, and slow in absolute terms. A node
 //! that was classified as slow must become clearly faster before it may lead again, so that leaderships do not move back
-//! and forth.
+//! and forth. A leader's own traffic may be what delays its links, so a slow leader does not give way to a node that was recently
+//! slow as a leader too.
 //!
 //! ```text
 //!   fsync of each node's log ─────────────────────────── latency of a node ──┐
@@ -10,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_types::NodeId;
+use tokio::time::{Duration, Instant};
 
 /// A latency below this, in µs, never counts as slow, because a leadership transfer would cause more disruption than the latency
 /// does.
@@ -18,12 +20,18 @@ const FLOOR_US: u64 = 20_000;
 const TIMES: u64 = 5;
 /// A slow node counts as normal again below this multiple of the other nodes' median latency.
 const TIMES_AGAIN: u64 = 2;
+/// How long it is remembered that a node's links were slow while it led.
+const REMEMBERED_FOR: Duration = Duration::from_secs(600);
 
 /// The nodes that were slow in the last round, separately for disk and network.
 #[derive(Debug, Default)]
 pub(crate) struct Slowness {
     disk: Judgement,
     network: Judgement,
+    /// The peers that are slow by this node's own pings.
+    peers: Judgement,
+    /// When each node was last seen to lead with slow links.
+    slow_leaders: BTreeMap<NodeId, Instant>,
 }
 
 impl Slowness {
@@ -37,6 +45,23 @@ impl Slowness {
         self.disk.judge(fsyncs);
         self.network.judge(&between(round_trips));
         self.disk.slow.union(&self.network.slow).copied().collect()
+    }
+
+    /// Remembers the slow leaders among this node's peers. Every node does that, because the placement driver moves with the
+    /// leaders. `leads` says whether a node leads anything.
+    pub(crate) fn observe(&mut self, own_round_trips: &BTreeMap<NodeId, u64>, leads: impl Fn(NodeId) -> bool) {
+        self.peers.judge(own_round_trips);
+        self.slow_leaders.retain(|_, at| at.elapsed() < REMEMBERED_FOR);
+        let slow = self.peers.slow.iter().filter(|node| own_round_trips.contains_key(node) && leads(**node));
+        self.slow_leaders.extend(slow.map(|node| (*node, Instant::now())));
+    }
+
+    /// Returns the nodes that would do no better than the leaders whose links are slow now.
+    pub(crate) fn no_better(&self, leaders: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        if self.network.slow.is_disjoint(leaders) {
+            return Vec::new();
+        }
+        self.slow_leaders.keys().copied().filter(|node| !leaders.contains(node)).collect()
     }
 }
 
@@ -128,6 +153,21 @@ mod tests {
         let far_apart = [[0, 70_000, 80_000], [70_000, 0, 90_000], [80_000, 90_000, 0]];
         assert!(by_network(&mut slowness, far_apart).is_empty(), "all are far from each other");
         assert!(by_network(&mut slowness, [[0, 0], [0, 0]]).is_empty(), "nothing is known yet");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slowness_that_follows_the_leader_does_not_send_it_back() {
+        let mut slowness = Slowness::default();
+        slowness.observe(&[(NodeId(1), 90_000), (NodeId(3), 300)].into(), |node| node == NodeId(1));
+        let leaders = [NodeId(2)].into();
+        assert!(slowness.no_better(&leaders).is_empty(), "the new leader is not slow");
+
+        by_network(&mut slowness, [[0, 90_000, 300], [90_000, 0, 90_000], [300, 90_000, 0]]);
+        assert_eq!(slowness.no_better(&leaders), [NodeId(1)]);
+
+        tokio::time::advance(REMEMBERED_FOR).await;
+        slowness.observe(&BTreeMap::new(), |_| true);
+        assert!(slowness.no_better(&leaders).is_empty());
     }
 
     #[test]
