@@ -7,18 +7,23 @@ mod frames;
 pub(crate) mod home;
 pub(crate) mod http2;
 pub(crate) mod monitor;
-mod names;
+pub(crate) mod names;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use futures::future::BoxFuture;
 use kontiki_tls::{Credentials, Guard, Io, Tls};
 use kontiki_types::Error;
 use parking_lot::Mutex;
 
+use self::names::Names;
 use crate::options::ClientOptions;
+
+/// The whole process shares the last known addresses, because a node opens many short connections whose timeouts are shorter than
+/// a slow lookup.
+static NAMES: LazyLock<Names> = LazyLock::new(Names::default);
 
 /// Opens connections to nodes. Implement it to run a client over a custom network.
 pub trait Dial: Send + Sync + 'static {
@@ -33,6 +38,14 @@ pub trait Dial: Send + Sync + 'static {
         self.dial(addr)
     }
 
+    /// Returns the addresses of a name, each of which [`Dial::dial`] accepts. The default knows none. A new node calls it to
+    /// learn whether a listed member is one machine.
+    #[doc(hidden)]
+    fn addresses_of_name(&self, addr: String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        let _ = addr;
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
     /// Returns the layer that secures connections with the given credentials. This is TLS, except in a simulated network.
     fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
         Ok(Arc::new(Tls::new(credentials)?))
@@ -41,7 +54,7 @@ pub trait Dial: Send + Sync + 'static {
 
 /// Connects over TCP. Nagle's algorithm is disabled, because it would delay small requests.
 ///
-/// The addresses of a name are tried 250 ms apart. While a name server is slow, the name's previous addresses are used.
+/// The addresses of a name are tried 250 ms apart. While a name server is slow or fails, the last known ones are used.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpDial;
 
@@ -57,14 +70,21 @@ impl Dial for TcpDial {
             let stream = if let Ok(ip) = addr.parse::<SocketAddr>() {
                 open(ip).await?
             } else {
-                let name = addr.clone();
-                let lookup = async move { tokio::net::lookup_host(addr).await.map(Vec::from_iter) };
-                names::connect(name, first, lookup, open).await?
+                NAMES.connect(addr.clone(), first, look_up(addr), open).await?
             };
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Box<dyn Io>)
         })
     }
+
+    fn addresses_of_name(&self, addr: String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        Box::pin(async move { NAMES.addresses(addr.clone(), look_up(addr)).await })
+    }
+}
+
+#[allow(clippy::disallowed_methods, reason = "this is the network seam of the client")]
+async fn look_up(addr: String) -> io::Result<Vec<SocketAddr>> {
+    tokio::net::lookup_host(addr).await.map(Vec::from_iter)
 }
 
 /// Wraps `dial` so that each connection begins with a name's address at index `first`.

@@ -80,6 +80,7 @@ pub use dial::{
     connector::Connector,
     http2::Http2,
     monitor::{KeepAlive, Monitored},
+    names::Names,
     rotated,
 };
 #[doc(hidden)]
