@@ -350,6 +350,12 @@ impl NodeBuilder {
     pub async fn start(self) -> Result<Node, Error> {
         Node::start_with(self.options, self.more).await
     }
+
+    /// Starts the node as [`Node::start_in`] does. For the simulator.
+    #[doc(hidden)]
+    pub async fn start_in(self, env: crate::base::env::Env) -> Result<Node, Error> {
+        Node::start_in_with(env, self.options, self.more).await
+    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@
 //!
 //! A wiped node must not return under its old id, because it has forgotten votes and entries that it acknowledged.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ use crate::directory::identity::Identity;
 use crate::directory::readmitted::Readmitted;
 use crate::services::http::Probes;
 use crate::start::member_list::{MemberList, advertised};
+use crate::start::own_port::Prober;
 
 /// How long a node keeps trying to join. The cluster may be starting too, or holding an election.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,6 +51,8 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 const RESERVED_WITHIN: Duration = Duration::from_secs(5);
 /// The shorter timeout that applies when a node with an existing data directory only verifies its cluster.
 const MOMENT: Duration = Duration::from_secs(1);
+/// The number of different failures of join requests that a node remembers having logged.
+const LOGGED_MAX: usize = 256;
 
 /// A node with a new directory.
 pub(super) struct Newcomer<'a> {
@@ -108,15 +111,14 @@ impl Newcomer<'_> {
 
         let addrs = options.join.clone();
         let join = self.request(options, listening);
-        let why = format!(
-            "its address {} is not in members ({}), so it waits to join a cluster there; if it is meant to be a \
-             founding member, correct advertise or members",
-            join.addr,
-            addrs.join(", ")
-        );
+        let own = join.addr.clone();
+        let prober = Prober { dial: self.bare_dial.as_ref(), listen: self.env.listen.as_ref(), store: self.store };
+        let mut why = list.why_unlisted(prober, &own).await;
         tracing::info!("this node is new, and {why}");
 
-        if let [sole] = &addrs[..] {
+        if let [sole] = &addrs[..]
+            && !list.is_shared(sole)
+        {
             tracing::warn!(
                 "members lists only {sole}, which would create a second cluster if it lost its disk; list three nodes"
             );
@@ -127,12 +129,15 @@ impl Newcomer<'_> {
         let mut warn_at = Instant::now() + PROBE_EVERY;
         loop {
             self.probes.note(if requests.is_held_back { requests.last.clone() } else { format!("{why}; {}", requests.last) });
-            if let Some(joined) = requests.round().await? {
+            // The cluster could not tell this node from the others at a shared address.
+            if !list.is_shared(&own)
+                && let Some(joined) = requests.round().await?
+            {
                 return Ok(Some(joined));
             }
 
             if Instant::now() >= probe_at && !requests.is_held_back {
-                list.own = list.probe(self.bare_dial, self.store).await;
+                list.find_own(prober).await;
                 if list.own.is_none() && requests.since.elapsed() >= MEMBERS_TIMEOUT {
                     list.own = list.missing_first(&self.env.dial).await;
                     if let Some(first) = list.own {
@@ -148,6 +153,7 @@ impl Newcomer<'_> {
                     return Ok(None);
                 }
 
+                why = list.why_unlisted(prober, &own).await;
                 probe_at = Instant::now() + PROBE_EVERY;
                 if Instant::now() >= warn_at {
                     tracing::warn!("this node has not joined yet: {why}");
@@ -384,8 +390,9 @@ struct Requests<'a> {
     join: Join,
     retry_policy: RetryPolicy,
     since: Instant,
-    /// The last failure at each address, so that a failure that repeats is logged once.
-    logged: BTreeMap<String, String>,
+    /// The addresses and their failures so far, so that a failure that repeats is logged once. A name with several addresses
+    /// alternates between failures.
+    logged: BTreeSet<(String, String)>,
     /// The last failure at any address.
     last: String,
     /// Whether the last round found that this node needs a readmission.
@@ -396,7 +403,7 @@ struct Requests<'a> {
 impl<'a> Requests<'a> {
     fn new(env: &'a Env, addrs: &'a [String], join: Join, retry_policy: RetryPolicy) -> Self {
         let since = Instant::now();
-        let logged = BTreeMap::new();
+        let logged = BTreeSet::new();
         let last = String::new();
         Self { env, addrs, join, retry_policy, since, logged, last, is_held_back: false, rounds: 0 }
     }
@@ -445,7 +452,10 @@ impl<'a> Requests<'a> {
                 }
                 Err(error) => {
                     self.last = error.to_string();
-                    if self.logged.insert(addr.clone(), self.last.clone()).as_ref() != Some(&self.last) {
+                    if self.logged.len() >= LOGGED_MAX {
+                        self.logged.clear();
+                    }
+                    if self.logged.insert((addr.clone(), self.last.clone())) {
                         tracing::info!(%addr, why = %self.last, "this node has not joined yet; retrying");
                     }
                 }

@@ -3,35 +3,27 @@
 //!
 //! ```text
 //!   its address is listed, or a listed address leads to its port ──> `node_id` and `members`
+//!   that address leads to other machines too ──> `join`
 //!   it is not listed, or its directory does not come from this list ──> `join`
 //!   it is not listed, and no other node is member 1 of a list with ids ──> member 1, the default id
 //! ```
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::{ClientOptions, Dial, Endpoint as _};
-use kontiki_types::{Error, ErrorKind, NodeId, StoreId, address};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::{sleep, timeout};
+use kontiki_types::{Error, ErrorKind, NodeId, address};
 
 use crate::base::env::Listener;
 use crate::base::options::NodeOptions;
 use crate::base::remote::remote;
 use crate::directory::identity::Identity;
+use crate::start::own_port::{PROBE_TIMEOUT, Prober, Sharing, answer_probes, is_name};
 
 /// The id of a node whose options give none.
 const FIRST: NodeId = NodeId(1);
-/// How long a node that probes a listed address waits for the answer from its own port.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the port waits for a request before it treats a connection as a probe by which a node looks for its own address.
-/// Other callers send a request at once.
-const SILENCE_MAX: Duration = Duration::from_millis(200);
 
 /// How a node is told which member it is.
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,6 +41,8 @@ pub(super) struct MemberList {
     members: Vec<(NodeId, String)>,
     /// The entry that has this node's address, if one is known.
     pub(super) own: Option<NodeId>,
+    /// The address of the entry that leads to this node and to other machines, if there is one.
+    shared: Option<String>,
     /// Whether the ids were assigned in the order of the addresses. Such ids are meaningless in a cluster that was created from a
     /// different list.
     pub(super) is_plain: bool,
@@ -103,7 +97,7 @@ impl MemberList {
         let entry = |own: &String| members.iter().find(|(_, addr)| address::same(addr, own)).map(|(id, _)| *id);
         let own = options.advertise.iter().chain([&options.listen]).find_map(entry);
         options.node_id = own.unwrap_or_default();
-        Ok(Some(Self { members, own, is_plain }))
+        Ok(Some(Self { members, own, shared: None, is_plain }))
     }
 
     /// Decides whether the node runs as a listed member, and rewrites the options. `known` is the directory's identity, unless
@@ -111,19 +105,14 @@ impl MemberList {
     pub(super) async fn resolve(
         &mut self,
         options: &mut NodeOptions,
-        (known, store): (Option<&mut Identity>, StoreId),
-        dial: &Arc<dyn Dial>,
+        known: Option<&mut Identity>,
+        prober: Prober<'_>,
         listener: &mut dyn Listener,
     ) -> Result<(), Error> {
-        // Only a directory that was created from this list remembers which entry it is. With any other directory, the node must
-        // find its own address in the list.
-        let needs_address = |known: &Identity| known.is_restored() || known.former.is_some() || self.id_of(known).is_none();
-        if self.own.is_none() && known.as_deref().is_none_or(needs_address) {
-            let found = tokio::select! {
-                found = self.probe(dial, store) => found,
-                never = answer_probes(listener, store) => match never {},
-            };
-            self.own = found;
+        tokio::select! {
+            biased;
+            () = self.search(known.as_deref(), prober) => {}
+            never = answer_probes(listener, prober.store) => match never {},
         }
 
         let Some(known) = known else {
@@ -135,6 +124,21 @@ impl MemberList {
             known.former = Some(options.node_id);
         }
         known.check(&options.data_dir, options)
+    }
+
+    /// Probes the listed addresses, as far as the options and the directory leave doubt about this node's entry.
+    async fn search(&mut self, known: Option<&Identity>, prober: Prober<'_>) {
+        match (known, self.own) {
+            // A node that is listed alone asks no other member, so nothing else would reveal that its name is not its own.
+            (None, Some(_)) if matches!(&self.members[..], [(_, sole)] if is_name(sole)) => {
+                self.reject_shared(prober, &[Sharing::Proven]).await;
+            }
+            (_, Some(_)) => {}
+            (Some(known), None) if known.is_restored() => self.own = self.probe(prober).await,
+            // Only a directory that was created from this list remembers which entry it is.
+            (Some(known), None) if known.former.is_none() && self.id_of(known).is_some() => {}
+            (_, None) => self.find_own(prober).await,
+        }
     }
 
     /// Returns the id of the entry that an existing directory runs as, or `None` if the node uses the list only to find other
@@ -175,7 +179,7 @@ impl MemberList {
     /// knows of a cluster, and member 1 would form a majority with those that respond. This node may be that member, because
     /// member 1 needs no id, and may be unable to reach its own listed address, for example behind NAT.
     pub(super) async fn missing_first(&self, dial: &Arc<dyn Dial>) -> Option<NodeId> {
-        if self.is_plain || self.members[0].0 != FIRST {
+        if self.is_plain || self.shared.is_some() || self.members[0].0 != FIRST {
             return None;
         }
         let asked = self.members.iter().map(|(_, addr)| async move {
@@ -188,43 +192,50 @@ impl MemberList {
         is_missing.then_some(FIRST)
     }
 
-    /// Returns the entry whose address leads to this node's port, on which [`answer_probes`] must be running. This recognizes the
-    /// node even if it is listed by a host name instead of its IP address, by a short name, or by a forwarded port. The probe
-    /// sends nothing, so other nodes ignore it.
-    pub(super) async fn probe(&self, dial: &Arc<dyn Dial>, store: StoreId) -> Option<NodeId> {
-        let mut probes = Vec::new();
-        for (id, addr) in &self.members {
-            let id = *id;
-            let connecting = dial.dial(addr.clone());
-            let answer = async move {
-                let mut connection = connecting.await?;
-                let mut told = StoreId::default();
-                connection.shutdown().await?;
-                connection.read_exact(&mut told.0).await?;
-                Ok::<_, io::Error>((told == store).then_some(id))
-            };
-            probes.push(timeout(PROBE_TIMEOUT, answer));
-        }
-        join_all(probes).await.into_iter().find_map(|answer| answer.ok()?.ok()?)
+    /// Looks for the entry whose address leads to this node's port, and to no other node.
+    pub(super) async fn find_own(&mut self, prober: Prober<'_>) {
+        self.own = self.probe(prober).await;
+        self.reject_shared(prober, &[Sharing::Likely, Sharing::Proven]).await;
     }
-}
 
-/// Sends the directory's store id to each caller that sends nothing, and closes all connections.
-pub(super) async fn answer_probes(listener: &mut dyn Listener, store: StoreId) -> Infallible {
-    loop {
-        let Ok(mut accepted) = listener.accept().await else {
-            sleep(SILENCE_MAX).await;
-            continue;
+    async fn probe(&self, prober: Prober<'_>) -> Option<NodeId> {
+        let leads_here = join_all(self.members.iter().map(|(_, addr)| prober.leads_here(addr))).await;
+        self.members.iter().zip(leads_here).find_map(|((id, _), leads_here)| leads_here.then_some(*id))
+    }
+
+    /// Gives up this node's entry if other nodes could take it for theirs too. Each of them would create a cluster.
+    async fn reject_shared(&mut self, prober: Prober<'_>, evidence: &[Sharing]) {
+        let Some((_, addr)) = self.members.iter().find(|(id, _)| Some(*id) == self.own) else { return };
+        let is_shared = evidence.contains(&prober.sharing(addr).await);
+        self.shared = is_shared.then(|| addr.clone());
+        self.own = self.own.filter(|_| !is_shared);
+    }
+
+    /// Explains why a node with the address `own` is none of the members, and what to do about it.
+    pub(super) async fn why_unlisted(&self, prober: Prober<'_>, own: &str) -> String {
+        if let Some(shared) = &self.shared {
+            return format!(
+                "{shared} in members leads to this node and to other machines, so it waits to join a cluster there; to create \
+                 one, give each node an address of its own in advertise, and list those in members"
+            );
+        }
+
+        let addrs: Vec<_> = self.members.iter().map(|(_, addr)| addr.as_str()).collect();
+        let loopbacks = join_all(addrs.iter().map(|addr| prober.loopback_of(addr))).await;
+        let remedy = match addrs.iter().zip(loopbacks).find_map(|(addr, loopback)| Some((addr, loopback?.ip()))) {
+            Some((addr, ip)) => format!("set advertise, because {addr} leads to the loopback address {ip} on this machine"),
+            None => "correct advertise or members".to_owned(),
         };
-        let answer = async move {
-            let mut first = [0];
-            if accepted.io.read(&mut first).await? == 0 {
-                accepted.io.write_all(&store.0).await?;
-            }
-            Ok::<_, io::Error>(())
-        };
-        // A failure affects only that caller, so it is ignored.
-        let _ = timeout(SILENCE_MAX, answer).await;
+        format!(
+            "its address {own} is not in members ({}), so it waits to join a cluster there; if it is meant to be a founding \
+             member, {remedy}",
+            addrs.join(", ")
+        )
+    }
+
+    /// Returns whether this is the listed address that leads to several machines.
+    pub(super) fn is_shared(&self, addr: &str) -> bool {
+        self.shared.as_ref().is_some_and(|shared| address::same(shared, addr))
     }
 }
 
@@ -247,6 +258,8 @@ pub(super) fn advertised(options: &NodeOptions, identity: Option<&Identity>, lis
 
 #[cfg(test)]
 mod tests {
+    use kontiki_types::StoreId;
+
     use super::*;
 
     const NUMBERED: Naming = Naming { finds_itself: true, is_list_plain: false };

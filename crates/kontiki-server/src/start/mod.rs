@@ -11,6 +11,7 @@ pub(crate) mod joining;
 mod loops;
 mod member_list;
 pub(crate) mod node;
+mod own_port;
 pub(crate) mod running;
 mod site;
 mod sockets;

@@ -92,7 +92,11 @@ impl Node {
 
     /// Like [`Node::start`], in an environment that the caller supplies, and always on the caller's runtime.
     pub async fn start_in(env: Env, options: NodeOptions) -> Result<Self, Error> {
-        Ok(Self { parts: Self::boxed_start(env, options, BuilderOptions::default(), None).await?, threads: Threads::Shared })
+        Self::start_in_with(env, options, BuilderOptions::default()).await
+    }
+
+    pub(super) async fn start_in_with(env: Env, options: NodeOptions, more: BuilderOptions) -> Result<Self, Error> {
+        Ok(Self { parts: Self::boxed_start(env, options, more, None).await?, threads: Threads::Shared })
     }
 
     /// Boxes the start future, which contains all loops and services. As an `async fn` it would be compiled in each crate that

@@ -23,7 +23,8 @@ use crate::directory::readmitted::Readmitted;
 use crate::directory::{self, incarnation};
 use crate::services::http::{self, Probes};
 use crate::start::joining::{self, Newcomer};
-use crate::start::member_list::{MemberList, Naming, advertised, answer_probes};
+use crate::start::member_list::{MemberList, Naming, advertised};
+use crate::start::own_port::{Prober, answer_probes};
 use crate::start::sockets::Sockets;
 use crate::state::access::Access;
 use crate::transport::handshake::{Acceptor, secured};
@@ -135,7 +136,8 @@ impl Member {
             open_dir(env, options, finds_itself).await?;
         if let Some(list) = &mut list {
             probes.note("it looks for its own address among the members");
-            list.resolve(options, (known.as_mut(), store), &env.dial, sockets.grpc.as_mut()).await?;
+            let prober = Prober { dial: env.dial.as_ref(), listen: env.listen.as_ref(), store };
+            list.resolve(options, known.as_mut(), prober, sockets.grpc.as_mut()).await?;
         }
 
         let guard = options.security.guard(env, store, vec![advertised(options, known.as_ref(), &sockets.addr)], "h2")?;

@@ -10,6 +10,7 @@ use kontiki_types::{Error, ErrorKind};
 
 use crate::base::env::{Accepted, Env, Listener};
 use crate::base::options::{LISTEN_ANYWHERE, NodeOptions, TlsOnly};
+use crate::start::own_port::is_name;
 use crate::state::this_node::ThisNode;
 use crate::transport::handshake::Acceptor;
 
@@ -39,6 +40,12 @@ impl Sockets {
         } else {
             (Box::new(NoPort) as _, LISTEN_ANYWHERE.to_owned())
         };
+        if options.network
+            && let Some(warning) = loopback_warning(&options.listen, &addr)
+        {
+            tracing::warn!("{warning}");
+        }
+
         let http = match &options.http_listen {
             Some(address) => Some(listen(env, "http_listen", address).await?),
             None => None,
@@ -78,6 +85,17 @@ async fn listen(env: &Env, option: &str, address: &str) -> Result<(Box<dyn Liste
     }
 }
 
+/// Warns of a host name that was bound on loopback. Debian and Ubuntu map a machine's own name to 127.0.1.1.
+fn loopback_warning(listen: &str, bound: &str) -> Option<String> {
+    let bound = bound.parse::<SocketAddr>().ok().filter(|bound| bound.ip().is_loopback() && is_name(listen))?;
+    Some(format!(
+        "listen is {listen}, which leads to the loopback address {} here, so no other machine can reach this node; correct \
+         /etc/hosts, or listen on 0.0.0.0:{} and give the name in advertise",
+        bound.ip(),
+        bound.port()
+    ))
+}
+
 /// The listener of a node without a network.
 struct NoPort;
 
@@ -88,5 +106,18 @@ impl Listener for NoPort {
 
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Accepted>> {
         Box::pin(std::future::pending())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_name_that_leads_to_loopback_draws_a_warning() {
+        assert!(loopback_warning("db1:7601", "127.0.1.1:7601").is_some_and(|warning| warning.contains("127.0.1.1")));
+        for (listen, bound) in [("db1:1", "10.0.0.1:1"), ("localhost:1", "[::1]:1"), ("127.0.0.1:0", "127.0.0.1:1")] {
+            assert_eq!(loopback_warning(listen, bound), None);
+        }
     }
 }
