@@ -75,6 +75,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-server",
             "kontiki-storage",
             "kontiki-testing",
+            "kontiki-tls",
             "kontiki-types",
             "kontiki-workload",
         ],

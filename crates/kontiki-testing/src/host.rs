@@ -97,6 +97,8 @@ pub struct Host {
     join: Mutex<Option<Vec<String>>>,
     /// The address that replaces the configured `advertise`.
     advertise: Mutex<Option<String>>,
+    /// The members without ids, among which the node looks for itself.
+    member_addresses: Mutex<Option<Vec<String>>>,
     engine: Mutex<Arc<MemoryEngine>>,
     locked: AtomicBool,
     starts: AtomicU64,
@@ -164,6 +166,7 @@ impl Host {
             options,
             join: Mutex::default(),
             advertise: Mutex::default(),
+            member_addresses: Mutex::default(),
             engine: Mutex::new(MemoryEngine::new()),
             locked: AtomicBool::new(false),
             starts: AtomicU64::new(0),
@@ -194,7 +197,7 @@ impl Host {
             options = NodeOptions { node_id: NodeOptions::default().node_id, members: Vec::new(), join, ..options };
         }
         options.advertise = self.advertise.lock().clone().or(options.advertise);
-        match Node::start_in(env_of(&self, self.seed.wrapping_add(start)), options).await {
+        match self.start_node(env_of(&self, self.seed.wrapping_add(start)), options).await {
             Ok(node) => {
                 let node = (self.embed.lock())(node);
                 let NodeInfo { id, store, incarnation, .. } = node.status().node;
@@ -209,6 +212,14 @@ impl Host {
                 std::future::pending::<()>().await;
             }
         }
+    }
+
+    async fn start_node(&self, env: Env, options: NodeOptions) -> Result<Node, kontiki_types::Error> {
+        let addrs = self.member_addresses.lock().clone();
+        let Some(addrs) = addrs else { return Node::start_in(env, options).await };
+        let mut builder = Node::builder(options.data_dir.clone());
+        *builder.options() = options;
+        builder.member_addresses(addrs).start_in(env).await
     }
 
     /// Runs the service and the test's work alongside the node. It never returns on its own.
@@ -252,6 +263,12 @@ impl Host {
     #[doc(hidden)]
     pub fn advertise(&self, addr: String) {
         *self.advertise.lock() = Some(addr);
+    }
+
+    /// Makes the node look for itself among these members, from its next start on. For Kontiki's own tests.
+    #[doc(hidden)]
+    pub fn find_itself_among(&self, addrs: Vec<String>) {
+        *self.member_addresses.lock() = Some(addrs);
     }
 
     /// Sets the time windows over which the node measures partition sizes and loads, from its next start on.

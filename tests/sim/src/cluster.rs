@@ -22,6 +22,7 @@ use kontiki_types::{Bytes, NodeId, PartitionMap};
 use crate::faults::{Fault, Kind, Lost, Set, What, has};
 use crate::host::{Death, Hang, Host};
 use crate::invariants::flapping::Asked;
+use crate::network::{Defects, Network};
 use crate::plan::{Extra, PERIODS, Plan};
 use crate::story::Story;
 use crate::workload::{self, Order, Shared};
@@ -58,7 +59,13 @@ impl Cluster {
     /// Creates all machines of the plan, and starts all but the spares.
     pub fn new(plan: &Plan, shared: &Arc<Shared>) -> Self {
         let mut machines = Machines::new(plan.seed, plan.latency_ms_max);
-        (0..plan.machines()).for_each(|index| machines.add_host(host(plan, index, shared)));
+        for index in 0..plan.machines() {
+            if plan.has_defects() {
+                machines.add_host_with(host(plan, index, shared), shared.network.for_node(index));
+            } else {
+                machines.add_host(host(plan, index, shared));
+            }
+        }
         for (at, name) in plan.client_names().iter().enumerate() {
             let shared = Arc::clone(shared);
             machines.add(name, true, move || workload::machine(Arc::clone(&shared), at));
@@ -79,10 +86,15 @@ impl Cluster {
         &self.shared.story
     }
 
+    /// Returns the faults of connections and names.
+    pub fn network(&self) -> &Network {
+        &self.shared.network
+    }
+
     /// Sets the state of all network links to reflect the active network faults, `troubles`.
     pub fn settle_links(&mut self, troubles: &[Trouble]) {
         self.machines.settle_links(troubles);
-        self.shared.note_trouble(!troubles.is_empty());
+        self.shared.note_trouble(!troubles.is_empty() || self.network().defects() != Defects::default());
     }
 
     /// Whether links between machines are cut or slow.
@@ -177,6 +189,13 @@ impl Cluster {
                 format!("messages to and from {} take up to {ms_max} ms more for {for_ms} ms", of(*side))
             }
             What::Loss { side, one_in } => format!("one message in {one_in} to and from {} is lost for {for_ms} ms", of(*side)),
+            What::ClosedPort { node, spares_established } => {
+                let which = if *spares_established { "new" } else { "all" };
+                format!("the port of {} is closed to {which} incoming connections for {for_ms} ms", name(*node))
+            }
+            What::WrongMtu { node } => format!("large packets to and from {} are lost for {for_ms} ms", name(*node)),
+            What::FailedLookups => format!("no name resolves for {for_ms} ms"),
+            What::ExtraAddress { nodes } => format!("the names of {} gain a silent address for {for_ms} ms", of(*nodes)),
             What::Crash { nodes, death, silent } => {
                 let how = if *death == Death::PowerCut { "lose their power" } else { "are killed" };
                 let silent = if *silent { ", without a word to anybody" } else { "" };

@@ -57,6 +57,14 @@ pub enum What {
     Delay { side: Set, ms_max: u64 },
     /// The links between `side` and the other machines lose one in `one_in` messages.
     Loss { side: Set, one_in: u64 },
+    /// The node's port drops what others send to it, or only their attempts to connect.
+    ClosedPort { node: usize, spares_established: bool },
+    /// Large packets between the node and the other nodes are lost.
+    WrongMtu { node: usize },
+    /// No name resolves.
+    FailedLookups,
+    /// The names of these nodes have a first address at which nothing answers.
+    ExtraAddress { nodes: Set },
     /// The processes of these nodes crash.
     Crash { nodes: Set, death: Death, silent: bool },
     /// Crashes the node that leads this key's partition when the fault starts.
@@ -253,6 +261,7 @@ impl Faults {
     fn settle_links(&self, cluster: &mut Cluster) {
         let nodes = cluster.hosts().len();
         let troubles: Vec<_> = self.going_on.iter().filter_map(|(_, _, fault)| troubles::of(&fault.what, nodes)).collect();
+        cluster.network().settle(troubles::defects(self.going_on.iter().map(|(_, _, fault)| &fault.what)));
         cluster.settle_links(&troubles);
         let stands = |node| {
             self.going_on.iter().any(|(_, _, fault)| fault.what == What::Freeze { node } || fault.what == What::Pause { node })
@@ -308,6 +317,7 @@ impl Faults {
             What::Ambush(_) => {}
             What::Cut { .. } | What::OneWay { .. } | What::Bridge { .. } | What::Apart { .. } => {}
             What::Hold { .. } | What::Delay { .. } | What::Loss { .. } => {}
+            What::ClosedPort { .. } | What::WrongMtu { .. } | What::FailedLookups | What::ExtraAddress { .. } => {}
         }
 
         Ok(())

@@ -56,6 +56,7 @@ pub mod faults;
 pub mod invariants;
 pub mod judge;
 pub mod large;
+pub mod network;
 pub mod outage;
 pub mod plan;
 pub mod run;

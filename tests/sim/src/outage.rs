@@ -9,12 +9,15 @@ use crate::cluster::Cluster;
 use crate::dice::Dice;
 use crate::faults::{Set, has};
 use crate::host::{Death, Hang};
+use crate::network::Defects;
 
 /// What fails for good, and what the operator does meanwhile.
 #[derive(Clone, Debug, Default)]
 pub struct Outage {
     /// The faulty links between nodes. The operator reaches all nodes.
     pub links: Vec<Trouble>,
+    /// The nodes whose ports are closed to the other nodes.
+    pub closed: Set,
     /// The nodes that lose their power.
     pub dead: Set,
     /// The nodes whose fsyncs hang.
@@ -66,6 +69,7 @@ impl Outage {
 
     pub(crate) fn inject(&self, cluster: &mut Cluster) {
         cluster.story().tell(format!("the outage begins: {self:?}"));
+        cluster.network().settle(Defects { closed: self.closed, ..Defects::default() });
         cluster.settle_links(&self.links);
         for node in 0..cluster.hosts().len() {
             if has(self.dead, node) {

@@ -36,6 +36,8 @@ pub const PERIODS: Periods =
 /// The first seed that may have very low resource limits or very little CPU per node. The seeds that search for planted bugs
 /// are below it.
 const SMALL_BUDGETS_FROM: u64 = 1_000;
+/// The first seed that may have faults of connections and names. It spares the seeds that search for planted bugs too.
+const DEFECTS_FROM: u64 = 1_000;
 /// The first seed that ends with an outage. The test suite scripts its outages instead.
 const OUTAGES_FROM: u64 = 111;
 
@@ -226,7 +228,8 @@ impl Plan {
         // (Groce et al., "Swarm testing", ISSTA 2012).
         let mut dice = Dice::of(seed, "kinds");
         let few = dice.chance(1, 3);
-        let mut own: BTreeSet<_> = Kind::all().filter(|_| if few { dice.chance(1, 5) } else { dice.chance(1, 2) }).collect();
+        let of_most_seeds = Kind::all().filter(|kind| !kind.is_defect());
+        let mut own: BTreeSet<_> = of_most_seeds.filter(|_| if few { dice.chance(1, 5) } else { dice.chance(1, 2) }).collect();
         own.retain(|kind| {
             !kind.reshapes() && !kind.aims_at_leases() && !matches!(kind, Kind::Replicas | Kind::MoveAmbush | Kind::CommitAmbush)
         });
@@ -260,6 +263,7 @@ impl Plan {
         // Few seeds change the replication factor, because copying whole partitions makes a run slow.
         own.extend((seed % 5 == 3).then_some(Kind::Replicas));
         plan.draw_ambushes(&mut own);
+        plan.draw_defects(&mut own);
         if Dice::of(seed, "hangs alone").chance(1, 16) {
             // Make hanging disks the only faults of this run. The check that writes resume within a deadline after a disk hangs
             // applies only to such runs, because other faults could delay the writes further.
@@ -294,6 +298,9 @@ impl Plan {
         }
 
         plan.outage = (seed >= OUTAGES_FROM).then(|| Outage::draw(seed, plan.machines()));
+        if let Some(outage) = plan.outage.as_mut().filter(|_| plan.kinds.contains(&Kind::ClosedPort)) {
+            outage.closed = 1 << Dice::of(seed, "closed in the outage").below(plan.nodes as u64);
+        }
 
         // Draw the faults before overriding the duration, so that a shortened run has the same faults until it ends.
         plan.faults = draw::faults(&plan).into_iter().enumerate().collect();
@@ -384,6 +391,19 @@ impl Plan {
         if dice.chance(1, 2) && self.transactors > 0 && self.draw_millicores().is_none() {
             kinds.insert(Kind::CommitAmbush);
         }
+    }
+
+    /// Gives a fifth of the seeds faults of connections and names.
+    fn draw_defects(&self, kinds: &mut BTreeSet<Kind>) {
+        let mut dice = Dice::of(self.seed, "defects");
+        if self.seed >= DEFECTS_FROM && dice.chance(1, 5) && self.draw_millicores().is_none() {
+            kinds.extend(Kind::all().filter(|kind| kind.is_defect() && dice.chance(2, 3)));
+        }
+    }
+
+    /// Returns whether the nodes and clients dial through [`crate::network`].
+    pub(crate) fn has_defects(&self) -> bool {
+        self.kinds.iter().any(|kind| kind.is_defect())
     }
 
     fn sizes(seed: u64) -> Self {

@@ -46,7 +46,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kontiki_checker::history::{ListOp, Operation, Outcome, Recorder, Ticket, Transaction};
-use kontiki_client::{Client, ClientOptions, Replication, UserToken};
+use kontiki_client::{Client, ClientOptions, Dial, Replication, UserToken};
 use kontiki_testing::machines::{Ended, PORT};
 use kontiki_types::{NodeId, PartitionId, PartitionMap};
 pub use kontiki_workload::STALE_MS_MAX;
@@ -61,6 +61,7 @@ use crate::clock;
 use crate::dice::Dice;
 use crate::env::SimulatedDial;
 use crate::invariants::flapping::Asked;
+use crate::network::Network;
 use crate::plan::{Extra, Plan};
 use crate::story::Story;
 
@@ -145,6 +146,7 @@ pub struct Shared {
     /// The run's event log.
     pub story: Arc<Story>,
     plan: Plan,
+    pub(crate) network: Arc<Network>,
     /// The credentials, if the cluster requires authentication.
     pub(crate) credentials: Option<access::Credentials>,
     is_prepared: AtomicBool,
@@ -179,6 +181,7 @@ impl Shared {
         Arc::new(Self {
             story,
             plan: plan.clone(),
+            network: Network::new(plan.node_names()),
             credentials: plan.is_closed.then(access::Credentials::new),
             is_prepared: AtomicBool::new(!plan.is_closed),
             recorder: Mutex::default(),
@@ -292,11 +295,16 @@ impl Shared {
 
     /// Connects a client that may read and write.
     async fn connect(&self, seed: u64) -> Client {
-        self.connect_as(self.credentials.as_ref().map(|all| all.worker.clone()), seed).await
+        let dial: Arc<dyn Dial> = if self.plan.has_defects() { self.network.dial(None) } else { Arc::new(SimulatedDial) };
+        self.connect_over(dial, self.credentials.as_ref().map(|all| all.worker.clone()), seed).await
     }
 
-    /// Connects a client with `token`, or as `root` if there is none.
+    /// Connects a client with `token`, or as `root` if there is none. No defect of the [`Network`] affects it.
     async fn connect_as(&self, token: Option<UserToken>, seed: u64) -> Client {
+        self.connect_over(Arc::new(SimulatedDial), token, seed).await
+    }
+
+    async fn connect_over(&self, dial: Arc<dyn Dial>, token: Option<UserToken>, seed: u64) -> Client {
         let addrs: Vec<String> =
             self.plan.node_names().into_iter().take(self.plan.nodes).map(|name| format!("{name}:{PORT}")).collect();
         let options = ClientOptions {
@@ -309,7 +317,7 @@ impl Shared {
             ..ClientOptions::default()
         };
         loop {
-            match Client::connect_by(Arc::new(SimulatedDial), addrs.clone(), options.clone()).await {
+            match Client::connect_by(Arc::clone(&dial), addrs.clone(), options.clone()).await {
                 Ok(client) => return client,
                 Err(error) => tracing::debug!(%error, "not connected yet"),
             }

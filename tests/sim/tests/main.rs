@@ -8,6 +8,7 @@ mod gathering;
 mod health;
 mod large_transactions;
 mod leaving;
+mod network;
 mod older_copy;
 mod overload;
 mod programs;

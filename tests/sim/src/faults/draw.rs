@@ -20,6 +20,7 @@ pub fn faults(plan: &Plan) -> Vec<Fault> {
         let gaps_ms = match kind {
             Kind::Split | Kind::Merge => [600, 1_500, 4_000],
             Kind::Ambush | Kind::CommitAmbush => [600, 1_200, 2_500],
+            Kind::ClosedPort | Kind::WrongMtu => [4_000, 8_000, 12_000],
             _ => [1_500, 4_000, 12_000],
         };
         let mean_gap_ms = *dice.pick(&gaps_ms);
@@ -96,6 +97,11 @@ fn draw(kind: Kind, plan: &Plan, dice: &mut Dice) -> (u64, What) {
         }
         Kind::Delay => What::Delay { side: side(plan, dice), ms_max: *dice.pick(&[20, 100, 400, 1_500]) },
         Kind::Loss => What::Loss { side: side(plan, dice), one_in: *dice.pick(&[50, 300, 2_000]) },
+        // Most of these faults last until a leader has given way.
+        Kind::ClosedPort => return (hang_ms(dice) + 3_000, What::ClosedPort { node, spares_established: dice.chance(1, 3) }),
+        Kind::WrongMtu => return (hang_ms(dice) + 3_000, What::WrongMtu { node }),
+        Kind::FailedLookups => return (hang_ms(dice), What::FailedLookups),
+        Kind::ExtraAddress => return (hang_ms(dice), What::ExtraAddress { nodes: dice.some_of(plan.machines()) }),
         Kind::Crash => return (restart_ms(dice), crash(dice.some_of(plan.machines()), Death::PowerCut, dice)),
         Kind::Kill => return (restart_ms(dice), crash(dice.some_of(plan.machines()), Death::Killed, dice)),
         Kind::Blackout => return (restart_ms(dice), crash((1 << plan.machines()) - 1, Death::PowerCut, dice)),

@@ -49,6 +49,10 @@ pub enum Kind {
     Replicas,
     MoveAmbush,
     CommitAmbush,
+    ClosedPort,
+    WrongMtu,
+    FailedLookups,
+    ExtraAddress,
 }
 
 impl Kind {
@@ -97,6 +101,10 @@ impl Kind {
         (Self::Replicas, "replicas", "the replication factor of the cluster or of a namespace changes"),
         (Self::MoveAmbush, "move-ambush", "a replica is moved, and a fault waits for the learner or the joint membership"),
         (Self::CommitAmbush, "commit-ambush", "a fault or a split waits for a step of a two-phase commit"),
+        (Self::ClosedPort, "closed-port", "a node's port is closed to incoming connections, while its own work"),
+        (Self::WrongMtu, "wrong-mtu", "large packets between a node and the others are lost"),
+        (Self::FailedLookups, "failed-lookups", "no name resolves"),
+        (Self::ExtraAddress, "extra-address", "the names of some nodes gain an address at which nothing answers"),
     ];
 
     /// All kinds.
@@ -117,6 +125,11 @@ impl Kind {
     /// Returns whether this kind of fault makes disk calls hang.
     pub(crate) fn hangs(self) -> bool {
         matches!(self, Self::SyncHang | Self::WriteHang | Self::ReadHang)
+    }
+
+    /// Returns whether this kind of fault acts on connections or names.
+    pub(crate) fn is_defect(self) -> bool {
+        matches!(self, Self::ClosedPort | Self::WrongMtu | Self::FailedLookups | Self::ExtraAddress)
     }
 
     /// Returns whether this kind of fault splits or merges partitions.

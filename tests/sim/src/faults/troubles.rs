@@ -3,6 +3,7 @@
 use kontiki_testing::links::{How, Trouble};
 
 use super::What;
+use crate::network::Defects;
 
 /// Returns a fault's effect on the links of a cluster with `nodes` nodes, or `None` if it does not affect the network.
 pub(super) fn of(what: &What, nodes: usize) -> Option<Trouble> {
@@ -21,4 +22,20 @@ pub(super) fn of(what: &What, nodes: usize) -> Option<Trouble> {
         _ => return None,
     };
     Some(Trouble { from, to, how })
+}
+
+/// Returns the effect of these faults on connections and names.
+pub(super) fn defects<'a>(faults: impl Iterator<Item = &'a What>) -> Defects {
+    let mut defects = Defects::default();
+    for what in faults {
+        match *what {
+            What::ClosedPort { node, spares_established: false } => defects.closed |= 1 << node,
+            What::ClosedPort { node, spares_established: true } => defects.closed_to_new |= 1 << node,
+            What::WrongMtu { node } => defects.wrong_mtu |= 1 << node,
+            What::FailedLookups => defects.fails_lookups = true,
+            What::ExtraAddress { nodes } => defects.extra_address |= nodes,
+            _ => {}
+        }
+    }
+    defects
 }
