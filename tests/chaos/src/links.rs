@@ -60,6 +60,20 @@ impl Links {
         }
     }
 
+    /// Returns whether `to` drops what `from` sends to this port.
+    pub fn is_closed(&self, from: Ipv4Addr, to: Ipv4Addr, port: u16) -> bool {
+        self.0.links.lock().get(&(from, to)).is_some_and(|link| link.rule.closed_port == Some(port))
+    }
+
+    /// Waits until the port is no longer closed.
+    pub async fn port_opens(&self, from: Ipv4Addr, to: Ipv4Addr, port: u16) {
+        let mut changed = self.0.changed.subscribe();
+        while self.is_closed(from, to, port) {
+            // This cannot fail, because the channel's sender lives as long as `self`.
+            let _ = changed.changed().await;
+        }
+    }
+
     /// Decides whether and when a packet of `bytes` arrives.
     pub fn pass(&self, from: Ipv4Addr, to: Ipv4Addr, now: Instant, bytes: usize) -> Fate {
         self.0.links.lock().get_mut(&(from, to)).map_or(Fate::Now, |link| link.pass(now, bytes))

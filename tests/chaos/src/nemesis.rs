@@ -27,6 +27,8 @@ pub enum Kind {
     Pause,
     /// Network partitions: majority from minority, one-way, bridged, leader isolated, or clients cut off from the leader
     Partition,
+    /// The port of a node is closed to incoming connections, while its own connections work
+    ClosedPort,
     /// Packets are delayed
     Delay,
     /// Packets are lost
@@ -62,7 +64,7 @@ pub enum Kind {
 impl Kind {
     /// Whether this is a network fault.
     fn is_of_links(self) -> bool {
-        matches!(self, Self::Partition | Self::Delay | Self::Loss | Self::SlowLink)
+        matches!(self, Self::Partition | Self::ClosedPort | Self::Delay | Self::Loss | Self::SlowLink)
     }
 
     /// Whether this fault requires each node to have its own file system.
@@ -154,6 +156,8 @@ pub enum Fault {
     Pause(Whom),
     /// Links are cut.
     Partition(Shape),
+    /// The nodes drop all packets that other nodes and clients send to their gRPC ports.
+    ClosedPort(Whom),
     /// The rule applies to the links between these nodes and all other nodes and clients.
     Links(Whom, Rule),
     /// The disks are full. Either they are really filled and the nodes restarted, or writes fail with an injected `ENOSPC`.
@@ -189,6 +193,7 @@ impl Fault {
             Self::Kill(_) => Kind::Kill,
             Self::Pause(_) => Kind::Pause,
             Self::Partition(_) => Kind::Partition,
+            Self::ClosedPort(_) => Kind::ClosedPort,
             Self::Links(_, rule) if rule.loss_permille > 0 => Kind::Loss,
             Self::Links(_, rule) if rule.rate_bytes > 0 => Kind::SlowLink,
             Self::Links(..) => Kind::Delay,
@@ -240,6 +245,7 @@ impl fmt::Display for Fault {
             Self::Kill(whom) => write!(f, "SIGKILL: {whom}"),
             Self::Pause(whom) => write!(f, "pause: {whom}"),
             Self::Partition(shape) => write!(f, "{shape}"),
+            Self::ClosedPort(whom) => write!(f, "closed port: {whom}"),
             Self::Links(whom, rule) if rule.loss_permille > 0 => write!(f, "packet loss: {whom}"),
             Self::Links(whom, rule) if rule.rate_bytes > 0 => write!(f, "slow links: {whom}"),
             Self::Links(whom, _) => write!(f, "delay: {whom}"),

@@ -90,6 +90,7 @@ async fn carry(links: Links, ends: (Ipv4Addr, Ipv4Addr), mut near: TcpStream, be
         links.opens(to, from).await;
     }
 
+    links.port_opens(from, to, behind.port()).await;
     sleep(links.greeting(from, to)).await;
     let Ok(mut far) = connect(behind).await else {
         let _ = near.set_zero_linger();
@@ -100,8 +101,8 @@ async fn carry(links: Links, ends: (Ipv4Addr, Ipv4Addr), mut near: TcpStream, be
     let broken = {
         let (near_read, near_write) = near.split();
         let (far_read, far_write) = far.split();
-        let there = pump(&links, (from, to), near_read, far_write);
-        let back = pump(&links, (to, from), far_read, near_write);
+        let there = pump(&links, (from, to), Some(behind.port()), near_read, far_write);
+        let back = pump(&links, (to, from), None, far_read, near_write);
         tokio::try_join!(there, back).err()
     };
     if let Some(Broken { end, other }) = broken {
@@ -122,10 +123,11 @@ struct Broken {
     other: Ipv4Addr,
 }
 
-/// Forwards one direction until the stream ends.
+/// Forwards one direction until the stream ends. `port` is the one that was dialed, if the direction leads to it.
 async fn pump(
     links: &Links,
     (from, to): (Ipv4Addr, Ipv4Addr),
+    port: Option<u16>,
     mut read: ReadHalf<'_>,
     mut write: WriteHalf<'_>,
 ) -> Result<(), Broken> {
@@ -135,6 +137,9 @@ async fn pump(
         loop {
             let length = read.read(&mut piece).await.map_err(|_| Broken { end: from, other: to })?;
             links.opens(from, to).await;
+            if let Some(port) = port {
+                links.port_opens(from, to, port).await;
+            }
             let passage = links.carry(from, to, Instant::now(), length);
             // If the send fails, the half of this pump that writes to the socket has failed, and that half returns the error.
             if under_way.send((passage.arrives, piece[..length].to_vec())).await.is_err() || length == 0 {

@@ -89,6 +89,10 @@ impl Wire {
     }
 
     fn carry(&self, from: Ipv4Addr, to: Ipv4Addr, packet: &[u8]) {
+        if tcp_port(packet).is_some_and(|port| self.0.links.is_closed(from, to, port)) {
+            return;
+        }
+
         let now = Instant::now();
         match self.0.links.pass(from, to, now, packet.len()) {
             Fate::Lost => {}
@@ -133,6 +137,14 @@ fn ends(packet: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let address = |at: usize| packet.get(at..at + 4)?.try_into().ok().map(|bytes: [u8; 4]| Ipv4Addr::from(bytes));
     let is_ipv4 = packet.first().is_some_and(|first| first >> 4 == 4);
     if is_ipv4 { Some((address(12)?, address(16)?)) } else { None }
+}
+
+/// Returns the destination port of an IPv4 packet that carries TCP.
+fn tcp_port(packet: &[u8]) -> Option<u16> {
+    const TCP: u8 = 6;
+    let header_bytes = usize::from(packet.first()? & 0xf) * 4;
+    let port = packet.get(header_bytes + 2..header_bytes + 4)?.try_into().ok()?;
+    (packet.get(9) == Some(&TCP)).then(|| u16::from_be_bytes(port))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Checks that writes resume while the disk of one node hangs.
+//! Checks that writes resume while the disk of one node hangs, or its port is closed.
 
 use kontiki_checker::history::Operation;
 
@@ -8,20 +8,38 @@ use crate::report::gaps;
 
 /// Writes must resume within this time after a disk begins to hang.
 const RESUME_WITHIN_US: u64 = 3_000_000;
+/// Writes must resume within this time after a port is closed.
+const RESUME_BESIDE_CLOSED_PORT_WITHIN_US: u64 = 12_000_000;
 
 /// Checks each hang of a single node's disk that overlaps no other fault. Returns `None` if there was no such hang.
 pub fn check(history: &[Operation], windows: &[Window], end_us: u64) -> Option<Check> {
     let of = |whom| [Calls::Syncs, Calls::Writes, Calls::Reads].map(|calls| Fault::DiskHang(whom, calls).to_string());
     let names = [of(Whom::Leader), of(Whom::One)].concat();
+    let promise = "Writes resume within 3 s while the disk of one node hangs";
+    check_gaps((history, windows, end_us), &names, RESUME_WITHIN_US, promise)
+}
+
+/// Like [`check`], for the closed port of a single node.
+pub fn check_closed_ports(history: &[Operation], windows: &[Window], end_us: u64) -> Option<Check> {
+    let names = [Whom::Leader, Whom::One].map(|whom| Fault::ClosedPort(whom).to_string());
+    let promise = "Writes resume within 12 s while the port of one node is closed";
+    check_gaps((history, windows, end_us), &names, RESUME_BESIDE_CLOSED_PORT_WITHIN_US, promise)
+}
+
+fn check_gaps(
+    (history, windows, end_us): (&[Operation], &[Window], u64),
+    names: &[String],
+    gap_us_max: u64,
+    promise: &'static str,
+) -> Option<Check> {
     let overlapping =
         |window: &Window| windows.iter().filter(|it| it.from_us <= window.to_us && window.from_us <= it.to_us).count();
     let is_judged = |window: &Window| names.contains(&window.name) && overlapping(window) == 1 && window.to_us <= end_us;
     let judged: Vec<_> = windows.iter().zip(gaps(history, windows, end_us)).filter(|(window, _)| is_judged(window)).collect();
-    let late = judged.iter().filter(|(_, gap)| gap.longest_us > RESUME_WITHIN_US).map(|(window, gap)| {
+    let late = judged.iter().filter(|(_, gap)| gap.longest_us > gap_us_max).map(|(window, gap)| {
         Finding::plain(format!("{} ({}): a partition took no write for {} ms", window.name, window.detail, gap.longest_us / 1000))
     });
-    let promise = "Writes resume within 3 s while the disk of one node hangs";
-    (!judged.is_empty()).then(|| Check::of(promise, format!("{} hangs without another fault", judged.len()), late.collect()))
+    (!judged.is_empty()).then(|| Check::of(promise, format!("{} times without another fault", judged.len()), late.collect()))
 }
 
 #[cfg(test)]

@@ -28,6 +28,9 @@ const DOUBLED_MAX: u32 = 5;
 pub struct Rule {
     /// Whether all traffic is blocked.
     pub cut: bool,
+    /// The port at the receiving end to which all traffic is blocked. Connections that this end has opened still work.
+    #[serde(default)]
+    pub closed_port: Option<u16>,
     /// The number of packets lost per thousand.
     pub loss_permille: u64,
     /// The delay of each packet.

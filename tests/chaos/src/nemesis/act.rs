@@ -28,7 +28,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 /// The minimum and maximum delay that is added to each fsync shortly before a power cut.
 const SLOW_BEFORE_CUT_MS: (u64, u64) = (50, 250);
 
-const CUT: Rule = Rule { cut: true, loss_permille: 0, delay_ms: 0, jitter_ms: 0, rate_bytes: 0 };
+const CUT: Rule = Rule { cut: true, closed_port: None, loss_permille: 0, delay_ms: 0, jitter_ms: 0, rate_bytes: 0 };
 
 /// An active fault.
 #[derive(Debug)]
@@ -63,6 +63,7 @@ pub async fn begin(operator: &Operator, planned: &Planned) -> Result<Going, Stri
         Fault::Kill(_) => operator.kill(victims).await?,
         Fault::Pause(_) => operator.each(victims, Node::pause).await?,
         Fault::Partition(shape) => going.detail = cut(operator, shape, &mut dice).await?,
+        Fault::ClosedPort(_) => close_ports(operator, victims).await,
         Fault::Links(_, rule) => {
             going.detail = format!("{}: {}", going.detail, told(rule));
             links(operator, victims, rule).await;
@@ -123,7 +124,7 @@ pub async fn end(operator: &Operator, going: &Going) -> Result<Option<String>, S
     match going.fault {
         Fault::Kill(_) => operator.start(victims).await?,
         Fault::Pause(_) => operator.each(victims, Node::go_on).await?,
-        Fault::Partition(_) | Fault::Links(..) => operator.cluster().await.links.mend(),
+        Fault::Partition(_) | Fault::ClosedPort(_) | Fault::Links(..) => operator.cluster().await.links.mend(),
         Fault::DiskFull(_) => {
             suffer(operator, victims, |told| told.write_errno = 0).await?;
             operator.each(victims, |node| node.disk.empty()).await?;
@@ -202,7 +203,7 @@ async fn victims(operator: &Operator, fault: Fault, dice: &mut Dice) -> Vec<u64>
     let whom = match fault {
         Fault::Kill(whom) | Fault::Pause(whom) | Fault::Links(whom, _) | Fault::DiskFull(whom) | Fault::DiskSlow(whom, _) => whom,
         Fault::DiskHang(whom, _) | Fault::DiskError(whom, _) | Fault::DiskGone(whom) | Fault::PowerCut(whom) => whom,
-        Fault::ClockJump(whom, _) | Fault::ClockDrift(whom, _) => whom,
+        Fault::ClockJump(whom, _) | Fault::ClockDrift(whom, _) | Fault::ClosedPort(whom) => whom,
         Fault::Wipe => Whom::One,
         Fault::RollingRestart => Whom::All,
         Fault::Partition(_) | Fault::Churn | Fault::TransferStorm => return Vec::new(),
@@ -238,6 +239,20 @@ async fn links(operator: &Operator, numbers: &[u64], rule: Rule) {
         for other in all.iter().filter(|other| **other != one) {
             cluster.links.set(one, *other, rule);
             cluster.links.set(*other, one, rule);
+        }
+    }
+}
+
+/// Closes the gRPC ports of these nodes to all other nodes and to the clients.
+async fn close_ports(operator: &Operator, numbers: &[u64]) {
+    let cluster = operator.cluster().await;
+    let mut all: Vec<Ipv4Addr> = cluster.nodes.keys().map(|number| cluster.address_of(*number)).collect();
+    all.extend(cluster.client_addresses());
+    for (number, node) in cluster.nodes.iter().filter(|(number, _)| numbers.contains(number)) {
+        let closed = cluster.address_of(*number);
+        let closed_port = node.addr.rsplit(':').next().and_then(|port| port.parse().ok());
+        for other in all.iter().filter(|other| **other != closed) {
+            cluster.links.set(*other, closed, Rule { closed_port, ..Rule::default() });
         }
     }
 }

@@ -11,6 +11,8 @@ use crate::links::Rule;
 const LASTS_MS: (u64, u64) = (1_500, 4_000);
 /// The extra duration of a disk hang. It makes the hang outlast the deadline by which writes must resume.
 const HANGS_LONGER_MS: u64 = 4_000;
+/// The extra duration of a closed port, for the same reason.
+const CLOSED_LONGER_MS: u64 = 12_000;
 /// The minimum and maximum quiet period between faults. The cluster recovers from most faults within this period.
 const RESTS_MS: (u64, u64) = (2_000, 4_000);
 
@@ -77,7 +79,11 @@ impl Iterator for Plan {
         let fault = self.deck.pop()?;
         let rests_ms = self.dice.between(RESTS_MS.0, RESTS_MS.1);
         let lasts_ms = self.dice.between(LASTS_MS.0, LASTS_MS.1);
-        let lasts_ms = lasts_ms + if matches!(fault, Fault::DiskHang(..)) { HANGS_LONGER_MS } else { 0 };
+        let lasts_ms = match fault {
+            Fault::DiskHang(..) => lasts_ms + HANGS_LONGER_MS,
+            Fault::ClosedPort(_) => lasts_ms + CLOSED_LONGER_MS,
+            _ => lasts_ms,
+        };
         Some(Planned { rests_ms, fault, lasts_ms, salt: self.dice.below(u64::MAX) })
     }
 }
@@ -97,6 +103,7 @@ fn offered(kind: Kind, dice: &mut Dice) -> Vec<Fault> {
             let others = [deaf, mute, Shape::Bridge, Shape::LeaderAlone, Shape::ClientsFromLeader];
             halves.into_iter().chain(others).map(Fault::Partition).collect()
         }
+        Kind::ClosedPort => [Leader, One].map(Fault::ClosedPort).to_vec(),
         Kind::Delay => {
             let mut rule = |most| Rule { delay_ms: size(10, most) as u64, jitter_ms: size(1, most) as u64, ..Rule::default() };
             vec![Fault::Links(Leader, rule(400)), Fault::Links(One, rule(400)), Fault::Links(All, rule(80))]

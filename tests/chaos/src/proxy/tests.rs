@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::links::Rule;
 
-const CUT: Rule = Rule { cut: true, loss_permille: 0, delay_ms: 0, jitter_ms: 0, rate_bytes: 0 };
+const CUT: Rule = Rule { cut: true, closed_port: None, loss_permille: 0, delay_ms: 0, jitter_ms: 0, rate_bytes: 0 };
 /// How long to wait for data that must not arrive.
 const SILENCE: Duration = Duration::from_millis(300);
 /// The time limit for everything else.

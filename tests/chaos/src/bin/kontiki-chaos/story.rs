@@ -96,7 +96,8 @@ pub fn judge_again(report: &Path) -> Result<Verdict, String> {
 fn finish(report: &Path, outcome: &Outcome, history: &[Operation]) -> Result<Verdict, String> {
     let mut judgement = judge(history, &outcome.noticed());
     let hangs = kontiki_chaos::judge::hangs::check(history, &outcome.windows, outcome.stopped_us);
-    judgement.checks.extend(hangs.map(|check| check.unless_starved(outcome.lateness)));
+    let closed_ports = kontiki_chaos::judge::hangs::check_closed_ports(history, &outcome.windows, outcome.stopped_us);
+    judgement.checks.extend(hangs.into_iter().chain(closed_ports).map(|check| check.unless_starved(outcome.lateness)));
     std::fs::write(report.join(REPORT), kontiki_chaos::report::html(outcome, history, &judgement)).map_err(text)?;
     print(outcome, &judgement);
     print_gaps(outcome, history);
