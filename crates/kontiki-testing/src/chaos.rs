@@ -11,7 +11,7 @@
 //!     workload   the service and its callers, in each node's process ── history: what the check sees
 //!     nemesis    injects the faults of the plan
 //!     endpoint   stands between the service's client and the nodes ── injector ── traps: the faults that wait for a call
-//!     plan       the faults of a seed            describe: calls as text            timeline: what happened
+//!     plan       the faults of a seed            describe, table_keys: calls as text            timeline: what happened
 //! ```
 //!
 //! **Invariant:** all trials of a seed are identical until the warm-up ends, so they draw the same plan.
@@ -35,6 +35,7 @@ mod settings;
 mod shrinking;
 mod simulation;
 mod summary;
+mod table_keys;
 mod timeline;
 mod trace;
 mod traps;

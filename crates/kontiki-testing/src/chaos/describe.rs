@@ -13,6 +13,7 @@ use kontiki_types::{
 };
 
 use super::plan::LOCK_INFIX;
+use super::table_keys;
 use super::timeline::{Access, Event, Kind, seconds};
 
 const KEY_BYTES_MAX: usize = 64;
@@ -47,7 +48,7 @@ impl Request for Read {
 fn get(keys: &[Bytes], rows: &[Option<Row>], clock: Version, staleness: &str) -> Event {
     let found: Vec<_> = keys.iter().zip(rows).collect();
     let items = list(&found, |(key, row)| match row {
-        Some(row) => format!("{} → {} @{}", name(key), value(&row.value), row.version),
+        Some(row) => format!("{} → {} @{}", name(key), value_of(key, &row.value), row.version),
         None => format!("{} → absent", name(key)),
     });
 
@@ -58,7 +59,7 @@ fn get(keys: &[Bytes], rows: &[Option<Row>], clock: Version, staleness: &str) ->
 
 fn scan(asked: &Scan, rows: &[Row], staleness: &str) -> Event {
     let items = list(rows, |row| {
-        let value = if asked.keys_only { String::new() } else { format!(" = {}", value(&row.value)) };
+        let value = if asked.keys_only { String::new() } else { format!(" = {}", value_of(&row.key, &row.value)) };
         format!("{}{value} @{}", name(&row.key), row.version)
     });
 
@@ -125,7 +126,7 @@ fn operation(op: &Op<Bytes>) -> String {
     };
     match op {
         Op::Put { key, value: new } | Op::PutFor { key, value: new, .. } | Op::PutKeepingTtl { key, value: new } => {
-            format!("put {} = {}{life}", name(key), value(new))
+            format!("put {} = {}{life}", name(key), value_of(key, new))
         }
         Op::Append { slot, value: new, .. } => format!("append {} to {}{life}", value(new), name(append_prefix(slot))),
         Op::Add { key, increment } => format!("add {} to {}", increment.delta, name(key)),
@@ -142,7 +143,7 @@ fn condition(condition: &Condition<Bytes>) -> String {
         Condition::Exists { .. } => format!("{key} exists"),
         Condition::Absent { .. } | Condition::VersionIs { version: Version::ZERO, .. } => format!("{key} is absent"),
         Condition::VersionIs { version, .. } => format!("{key} is @{version}"),
-        Condition::ValueIs { value: old, .. } => format!("{key} is {}", value(old)),
+        Condition::ValueIs { value: old, .. } => format!("{key} is {}", value_of(condition.key(), old)),
         Condition::VersionAbove { version, .. } => format!("{key} is after @{version}"),
         Condition::VersionBelow { version, .. } => format!("{key} is before @{version}"),
         Condition::Unchanged { since, .. } => format!("{} is unchanged since @{since}", range(&condition.span())),
@@ -166,7 +167,7 @@ pub(super) fn delivery(asked: &Subscription, events: &[watch::Event]) -> Event {
     let items = list(events, |event| {
         let change = match &event.value {
             Some(_) if asked.filters.keys_only => "written".to_owned(),
-            Some(new) => format!("= {}", value(new)),
+            Some(new) => format!("= {}", value_of(&event.key, new)),
             None if event.expired => "expired".to_owned(),
             None => "deleted".to_owned(),
         };
@@ -189,7 +190,7 @@ pub(super) fn name(internal: &[u8]) -> String {
     let place = if namespace == NamespaceId::DEFAULT { String::new() } else { format!(" in {namespace}") };
     match user.strip_suffix(LOCK_INFIX.as_bytes()) {
         Some(lock) => format!("lock {}{place}", quoted(lock, '`', KEY_BYTES_MAX)),
-        None => format!("{}{place}", quoted(user, '`', KEY_BYTES_MAX)),
+        None => format!("{}{place}", quoted(table_keys::decoded(user).as_deref().unwrap_or(user), '`', KEY_BYTES_MAX)),
     }
 }
 
@@ -197,12 +198,28 @@ pub(super) fn range(range: &KeyRange) -> String {
     let KeyRange { start, end } = range;
     if range.is_one_key() || subject(start).ends_with(LOCK_INFIX.as_bytes()) {
         name(start)
-    } else if *end == key::prefix_end(start) {
+    } else if *end == key::prefix_end(start) || end.strip_suffix(b"\xff") == Some(start) {
         format!("prefix {}", name(start))
     } else if end.is_empty() || *end == KeyRange::namespace(key::namespace_of(start)).end {
         format!("from {} on", name(start))
     } else {
-        format!("{} to {}", name(start), name(end))
+        format!("{} to {}", bound(start), bound(end))
+    }
+}
+
+/// Names one end of a range. A table's range often starts or ends right after a row, at a key that is no tuple itself.
+fn bound(internal: &[u8]) -> String {
+    match internal {
+        [row @ .., 0x00 | 0xff] if table_keys::decoded(row).is_some() => format!("after {}", name(row)),
+        _ => name(internal),
+    }
+}
+
+/// Shows the value of a key. That of an index entry is the key of its row.
+fn value_of(key: &[u8], stored: &[u8]) -> String {
+    match table_keys::pointer(key, stored) {
+        Some(row) => quoted(&row, '`', VALUE_BYTES_MAX),
+        None => value(stored),
     }
 }
 
@@ -249,7 +266,30 @@ fn list<T>(items: &[T], describe: impl Fn(&T) -> String) -> String {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_client::Key;
+
     use super::*;
+
+    #[test]
+    fn the_keys_of_a_table_are_decoded() {
+        let internal = |user: &Key| key::internal(NamespaceId::DEFAULT, user.as_ref());
+        let rows = Key::new("sessions/.rows/");
+        let entries = Key::new("sessions/.index/user/");
+
+        assert_eq!(name(&internal(&rows.with(58))), "`sessions/.rows/(58)`");
+        assert_eq!(name(&internal(&rows.with((-3, true, None::<u8>, b"\xff")))), r#"`sessions/.rows/(-3, true, None, b"\xff")`"#);
+        assert_eq!(name(&internal(&entries.with(("a/.rows/`\n", 58)))), r#"`sessions/.index/user/("a/.rows/\`\n", 58)`"#);
+        assert_eq!(value_of(&internal(&entries.with(7)), Key::tuple(58).as_ref()), "`(58)`");
+
+        let uuid = Key::new([rows.as_ref(), &[0x30], &[0xab; 16]].concat());
+        assert_eq!(name(&internal(&uuid)), "`sessions/.rows/(abababab-abab-abab-abab-abababababab)`");
+        assert_eq!(name(&internal(&Key::new("sessions/.rows/plain"))), "`sessions/.rows/plain`");
+
+        let (start, end) = entries.with(7).range();
+        assert_eq!(range(&KeyRange::in_namespace(NamespaceId::DEFAULT, &start, &end)), "prefix `sessions/.index/user/(7)`");
+        let through_58 = KeyRange::new(internal(&rows), key::successor(&internal(&rows.with(58))));
+        assert_eq!(range(&through_58), "`sessions/.rows/` to after `sessions/.rows/(58)`");
+    }
 
     #[test]
     fn keys_and_values_stay_short_and_inert_text() {
