@@ -59,6 +59,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-workload",
         ],
     ),
+    ("kontiki-applications", &["kontiki-client", "kontiki-recipes"]),
     ("kontiki-checker", &[]),
     ("kontiki-examples", &["kontiki"]),
     ("kontiki-launcher", &[]),
@@ -67,6 +68,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "kontiki-sim",
         &[
+            "kontiki-applications",
             "kontiki-checker",
             "kontiki-client",
             "kontiki-etcd",
@@ -85,6 +87,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "kontiki-tests",
         &[
             "kontiki",
+            "kontiki-applications",
             "kontiki-backup",
             "kontiki-tls",
             "kontiki-checker",
