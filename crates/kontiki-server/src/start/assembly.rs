@@ -8,6 +8,7 @@ use kontiki_types::limits::TAIL_BYTES_MAX;
 use kontiki_types::{Error, ErrorKind, NodeId, PartitionId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::base::env::Env;
@@ -33,7 +34,7 @@ use crate::state::feeds::Feeds;
 use crate::state::map::MapCopy;
 use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
-use crate::state::this_node::{Parts, ThisNode};
+use crate::state::this_node::{Parts, Serving, ThisNode};
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::{GRPC_SHARE, Incoming};
@@ -150,9 +151,36 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         slow_calls: SlowCalls::new(more.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
         stopping: ports.stopping.clone(),
         aborting: ports.aborting.clone(),
+        founded: Default::default(),
+        serving: arc_swap::ArcSwapOption::from_pointee(Serving { groups: ground.groups.clone(), engine: ground.engine() }),
+        started: Instant::now(),
+        loops: ground.groups.loops().clone(),
+        broken: Default::default(),
+        counted: member.lineage.newest().starts.into(),
+        adopted_start: Default::default(),
+        excluded: Default::default(),
+        refused: Default::default(),
+        leave_calls: Default::default(),
+        lost: Default::default(),
+        may_start_again: false.into(),
+        unannounced: Default::default(),
+        is_reached: false.into(),
+        catching_up: Some("its replicas have not been checked yet".to_owned()).into(),
+        held: Default::default(),
+        view: Default::default(),
+        leaders: Default::default(),
+        round_trips: Default::default(),
+        transactions: Default::default(),
+        repartitioning: Default::default(),
+        meters: Default::default(),
+        usage: Default::default(),
+        fitness: Default::default(),
+        problems: Default::default(),
+        verification: watch::Sender::default(),
+        requested_check: Default::default(),
     };
 
-    (ThisNode::new(parts, ground.groups.clone(), ground.engine()), audit_rows)
+    (Arc::new(parts), audit_rows)
 }
 
 fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {

@@ -55,61 +55,12 @@ use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
 
 /// The state of this node. Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct ThisNode {
-    inner: Arc<Inner>,
-}
-
-struct Inner {
-    parts: Parts,
-    /// The node's identity with the cluster's final, unique id, if the node has learned that id since it started.
-    founded: OnceLock<Identity>,
-    /// `None` once the node has stopped, so that a client that the application still holds keeps no files open.
-    serving: ArcSwapOption<Serving>,
-    started: Instant,
-    loops: Loops,
-    /// Replicas that could not be opened, and why.
-    broken: Mutex<BTreeMap<PartitionId, String>>,
-    /// Why this node must not take part in the cluster, if it is excluded.
-    excluded: Mutex<Option<String>>,
-    /// Set once the node is excluded from the cluster and the map that shows this has been published.
-    refused: CancellationToken,
-    leave_calls: TaskTracker,
-    /// The current value of the incarnation's start counter, which also grows while the node runs.
-    counted: AtomicU64,
-    /// A registered start that is this directory's own, although the lineage lacks it.
-    adopted_start: OnceLock<Incarnation>,
-    /// Set when the data directory has been deleted, moved or replaced.
-    lost: CancellationToken,
-    /// Whether a restart recovers from the loss of the data directory, by joining as a new node.
-    may_start_again: AtomicBool,
-    /// Why the other members do not use the address of this node.
-    unannounced: Mutex<Option<String>>,
-    /// Whether a message that another member addressed to this node has arrived since its start.
-    is_reached: AtomicBool,
-    /// What the node is still waiting for after its start, or `None` once its replicas have caught up.
-    catching_up: Mutex<Option<String>>,
-    /// The content of the system partition when it was last read here, and its version.
-    held: Mutex<Option<(Version, Held)>>,
-    /// The cluster state that the placement driver last observed, while the driver runs on this node.
-    view: Mutex<Option<View>>,
-    leaders: Leaders,
-    round_trips: RoundTrips,
-    transactions: Transactions,
-    repartitioning: Repartitioning,
-    meters: Meters,
-    usage: UsageBook,
-    fitness: Fitness,
-    problems: problems::Noted,
-    verification: watch::Sender<verification::Verification>,
-    /// Held during a replica check that a caller has requested.
-    requested_check: tokio::sync::Mutex<()>,
-}
+pub(crate) type ThisNode = Arc<Parts>;
 
 /// The replicas and their storage engine.
-struct Serving {
-    groups: Arc<Groups>,
-    engine: Arc<dyn Engine>,
+pub(crate) struct Serving {
+    pub groups: Arc<Groups>,
+    pub engine: Arc<dyn Engine>,
 }
 
 /// The parts that a node is made of.
@@ -165,56 +116,59 @@ pub(crate) struct Parts {
     pub stopping: CancellationToken,
     /// Set when the stopping node aborts its remaining work.
     pub aborting: CancellationToken,
+    /// The node's identity with the cluster's final, unique id, if the node has learned that id since it started.
+    pub founded: OnceLock<Identity>,
+    /// `None` once the node has stopped, so that a client that the application still holds keeps no files open.
+    pub serving: ArcSwapOption<Serving>,
+    pub started: Instant,
+    pub loops: Loops,
+    /// Replicas that could not be opened, and why.
+    pub broken: Mutex<BTreeMap<PartitionId, String>>,
+    /// Why this node must not take part in the cluster, if it is excluded.
+    pub excluded: Mutex<Option<String>>,
+    /// Set once the node is excluded from the cluster and the map that shows this has been published.
+    pub refused: CancellationToken,
+    pub leave_calls: TaskTracker,
+    /// The current value of the incarnation's start counter, which also grows while the node runs.
+    pub counted: AtomicU64,
+    /// A registered start that is this directory's own, although the lineage lacks it.
+    pub adopted_start: OnceLock<Incarnation>,
+    /// Set when the data directory has been deleted, moved or replaced.
+    pub lost: CancellationToken,
+    /// Whether a restart recovers from the loss of the data directory, by joining as a new node.
+    pub may_start_again: AtomicBool,
+    /// Why the other members do not use the address of this node.
+    pub unannounced: Mutex<Option<String>>,
+    /// Whether a message that another member addressed to this node has arrived since its start.
+    pub is_reached: AtomicBool,
+    /// What the node is still waiting for after its start, or `None` once its replicas have caught up.
+    pub catching_up: Mutex<Option<String>>,
+    /// The content of the system partition when it was last read here, and its version.
+    pub held: Mutex<Option<(Version, Held)>>,
+    /// The cluster state that the placement driver last observed, while the driver runs on this node.
+    pub view: Mutex<Option<View>>,
+    pub leaders: Leaders,
+    pub round_trips: RoundTrips,
+    pub transactions: Transactions,
+    pub repartitioning: Repartitioning,
+    pub meters: Meters,
+    pub usage: UsageBook,
+    pub fitness: Fitness,
+    pub problems: problems::Noted,
+    pub verification: watch::Sender<verification::Verification>,
+    /// Held during a replica check that a caller has requested.
+    pub requested_check: tokio::sync::Mutex<()>,
 }
 
-impl ThisNode {
-    /// A node that serves these replicas.
-    pub(crate) fn new(parts: Parts, groups: Arc<Groups>, engine: Arc<dyn Engine>) -> Self {
-        let loops = groups.loops().clone();
-        let serving = ArcSwapOption::from_pointee(Serving { groups, engine });
-        let starts = parts.lineage.newest().starts;
-        let inner = Inner {
-            parts,
-            founded: OnceLock::new(),
-            serving,
-            started: Instant::now(),
-            loops,
-            broken: Mutex::default(),
-            counted: AtomicU64::new(starts),
-            adopted_start: OnceLock::new(),
-            excluded: Mutex::default(),
-            refused: CancellationToken::new(),
-            leave_calls: TaskTracker::new(),
-            lost: CancellationToken::new(),
-            may_start_again: AtomicBool::new(false),
-            unannounced: Mutex::default(),
-            is_reached: AtomicBool::new(false),
-            catching_up: Mutex::new(Some("its replicas have not been checked yet".to_owned())),
-            held: Mutex::default(),
-            view: Mutex::default(),
-            leaders: Leaders::default(),
-            round_trips: RoundTrips::default(),
-            transactions: Transactions::default(),
-            repartitioning: Repartitioning::default(),
-            meters: Meters::default(),
-            usage: UsageBook::default(),
-            fitness: Fitness::default(),
-            problems: problems::Noted::default(),
-            verification: watch::Sender::new(verification::Verification::default()),
-            requested_check: tokio::sync::Mutex::default(),
-        };
-
-        Self { inner: Arc::new(inner) }
-    }
-
+impl Parts {
     /// This node's id.
     pub(crate) fn node(&self) -> NodeId {
-        self.inner.parts.identity.node
+        self.identity.node
     }
 
     /// The cluster and node that the data directory belongs to.
     pub(crate) fn identity(&self) -> &Identity {
-        self.inner.founded.get().unwrap_or(&self.inner.parts.identity)
+        self.founded.get().unwrap_or(&self.identity)
     }
 
     /// Returns whether the cluster's id may still change. The id may change as long as it is the one derived from the options,
@@ -225,7 +179,7 @@ impl ThisNode {
             && self.map_copy().current().partitions.is_empty()
             && self.map_copy().heard().borrow().partitions.is_empty()
             && self.replicas().is_empty()
-            && self.inner.broken.lock().is_empty()
+            && self.broken.lock().is_empty()
     }
 
     /// Switches to the cluster's unique id, which must already be stored in the directory.
@@ -233,7 +187,7 @@ impl ThisNode {
         if let Some(groups) = self.groups() {
             groups.adopt_cluster(identity.cluster);
         }
-        self.inner.founded.get_or_init(|| identity);
+        self.founded.get_or_init(|| identity);
     }
 
     /// Returns this node's entry as it should appear in the map.
@@ -241,8 +195,8 @@ impl ThisNode {
         NodeInfo {
             id: self.node(),
             store: Some(self.identity().store),
-            addr: self.inner.parts.addr.clone(),
-            zone: self.inner.parts.zone.clone(),
+            addr: self.addr.clone(),
+            zone: self.zone.clone(),
             incarnation: self.incarnation(),
             state: self.map_copy().current().node(self.node()).map(|known| known.state).unwrap_or_default(),
         }
@@ -250,12 +204,12 @@ impl ThisNode {
 
     /// The node's background loops.
     pub(crate) fn loops(&self) -> &Loops {
-        &self.inner.loops
+        &self.loops
     }
 
     /// The node's transaction state.
     pub(crate) fn transactions(&self) -> &Transactions {
-        &self.inner.transactions
+        &self.transactions
     }
 
     /// Returns the client with which this node sends internal requests, such as transaction steps, to other nodes, with the given
@@ -267,87 +221,87 @@ impl ThisNode {
 
     /// The watched replicas.
     pub(crate) fn feeds(&self) -> &Feeds {
-        &self.inner.parts.feeds
+        &self.feeds
     }
 
     /// The wall clock, in ms since the Unix epoch.
     pub(crate) fn wall_ms(&self) -> u64 {
-        (self.inner.parts.wall_ms)()
+        (self.wall_ms)()
     }
 
     /// The state for the placement of leaders.
     pub(crate) fn leader_placement(&self) -> &Leaders {
-        &self.inner.leaders
+        &self.leaders
     }
 
     /// The state of the splits and merges that this node drives.
     pub(crate) fn repartitioning(&self) -> &Repartitioning {
-        &self.inner.repartitioning
+        &self.repartitioning
     }
 
     /// The split and merge settings, as last received from the placement driver.
     pub(crate) fn partition_settings(&self) -> PartitionSettings {
-        *self.inner.repartitioning.received_settings.lock()
+        *self.repartitioning.received_settings.lock()
     }
 
     /// The load meters of the partitions that this node leads.
     pub(crate) fn meters(&self) -> &Meters {
-        &self.inner.meters
+        &self.meters
     }
 
     /// Returns a partition's size and load, if this node leads it and has measured them at its current range epoch.
     pub(crate) fn figures(&self, group: &Group) -> Option<Figures> {
-        self.inner.meters.figures(group.partition(), group.descriptor().epoch.bounds).filter(|_| group.is_leader())
+        self.meters.figures(group.partition(), group.descriptor().epoch.bounds).filter(|_| group.is_leader())
     }
 
     /// The engine, until the node has stopped.
     pub(crate) fn engine(&self) -> Option<Arc<dyn Engine>> {
-        self.inner.serving.load().as_ref().map(|serving| serving.engine.clone())
+        self.serving.load().as_ref().map(|serving| serving.engine.clone())
     }
 
     /// The data directory, until the node has stopped.
     pub(crate) fn dir(&self) -> Option<Arc<dyn DataDir>> {
-        self.inner.parts.dir.upgrade()
+        self.dir.upgrade()
     }
 
     /// The lock that is held during a replica check that a caller has requested.
     pub(crate) fn requested_check(&self) -> &tokio::sync::Mutex<()> {
-        &self.inner.requested_check
+        &self.requested_check
     }
 
     /// The node's slow calls.
     pub(crate) fn slow_calls(&self) -> &SlowCalls {
-        &self.inner.parts.slow_calls
+        &self.slow_calls
     }
 
     /// The round-trip times to the other nodes.
     pub(crate) fn round_trips(&self) -> &RoundTrips {
-        &self.inner.round_trips
+        &self.round_trips
     }
 
     /// The cluster level, which determines the features that may be used.
     pub(crate) fn level(&self) -> &ClusterLevel {
-        &self.inner.parts.level
+        &self.level
     }
 
     /// Opens outgoing connections.
     pub(crate) fn dial(&self) -> &Arc<dyn Dial> {
-        &self.inner.parts.dial
+        &self.dial
     }
 
     /// Opens connections without TLS, to test whether a port accepts them.
     pub(crate) fn bare_dial(&self) -> &Arc<dyn Dial> {
-        &self.inner.parts.bare_dial
+        &self.bare_dial
     }
 
     /// The current incarnation of this node.
     pub(crate) fn incarnation(&self) -> Incarnation {
-        Incarnation { starts: self.inner.counted.load(Ordering::Relaxed), ..self.inner.parts.lineage.newest() }
+        Incarnation { starts: self.counted.load(Ordering::Relaxed), ..self.lineage.newest() }
     }
 
     /// Whether this data directory is an older copy of the directory that the cluster has registered with incarnation `known`.
     pub(crate) fn is_older_copy_of(&self, known: Incarnation) -> bool {
-        self.inner.adopted_start.get() != Some(&known) && self.inner.parts.lineage.is_older_copy_of(known)
+        self.adopted_start.get() != Some(&known) && self.lineage.is_older_copy_of(known)
     }
 
     /// Accepts the registered start as an earlier start of this directory, if this node is the only member and the only replica
@@ -356,18 +310,18 @@ impl ThisNode {
         let Some(known) = map.node(self.node()).filter(|known| self.is_older_copy_of(known.incarnation)) else { return };
         let is_sole_replica = self.replica(PartitionId::SYSTEM).is_some_and(|system| system.is_sole_replica());
         if is_sole_replica && self.is_sole_node(map) {
-            self.inner.adopted_start.get_or_init(|| known.incarnation);
+            self.adopted_start.get_or_init(|| known.incarnation);
         }
     }
 
     /// Returns the earlier starts that led to this incarnation, if the cluster level allows reporting them. A node that has adopted
     /// a start reports none, so this incarnation is registered once the watchdog has raised its count above that start's.
     fn earlier_starts(&self) -> Vec<Incarnation> {
-        if !self.level().allows(Level::STATED) || self.inner.adopted_start.get().is_some() {
+        if !self.level().allows(Level::STATED) || self.adopted_start.get().is_some() {
             return Vec::new();
         }
         let newest = self.incarnation().nonce;
-        self.inner.parts.lineage.starts().filter(|start| start.nonce != newest).collect()
+        self.lineage.starts().filter(|start| start.nonce != newest).collect()
     }
 
     /// Returns whether this directory belongs to a founding member and has never held a replica, while the cluster lists that
@@ -376,7 +330,7 @@ impl ThisNode {
     pub(crate) fn is_new_after_all(&self) -> bool {
         let identity = self.identity();
         let map = self.map_copy().current();
-        let serving = self.inner.serving.load();
+        let serving = self.serving.load();
         let (Some(known), Some(serving)) = (map.node(identity.node), serving.as_ref()) else { return false };
         let holds_nothing = Machine::list(serving.engine.as_ref()).is_ok_and(|held| held.is_empty());
         let held_nothing = holds_nothing && matches!(serving.groups.was_removed(PartitionId::SYSTEM), Ok(false));
@@ -385,34 +339,34 @@ impl ThisNode {
 
     /// Records the new value of the incarnation's start counter.
     pub(crate) fn note_counted(&self, now: Incarnation) {
-        self.inner.counted.store(now.starts, Ordering::Relaxed);
+        self.counted.store(now.starts, Ordering::Relaxed);
     }
 
     /// Stores the cluster state that the placement driver has observed.
     pub(crate) fn note_view(&self, view: Option<View>) {
-        *self.inner.view.lock() = view;
+        *self.view.lock() = view;
     }
 
     /// Returns the cluster state that the placement driver last observed, or `None` if the driver does not run on this node.
     pub(crate) fn view(&self) -> Option<View> {
-        self.inner.view.lock().clone()
+        self.view.lock().clone()
     }
 
     /// The replicas, until the node has stopped.
     pub(crate) fn groups(&self) -> Option<Arc<Groups>> {
-        self.inner.serving.load().as_ref().map(|serving| serving.groups.clone())
+        self.serving.load().as_ref().map(|serving| serving.groups.clone())
     }
 
     /// This node's replica of a partition.
     pub(crate) fn replica(&self, partition: PartitionId) -> Option<Group> {
-        self.inner.serving.load().as_ref()?.groups.get(partition)
+        self.serving.load().as_ref()?.groups.get(partition)
     }
 
     /// Returns the content of the system partition from this node's replica. It is read again only if something was written
     /// since, and newer access rules are then adopted.
     pub(crate) async fn held(&self, system: &Group) -> Result<Held, Fault> {
         let at = system.reader().clock();
-        if let Some((_, held)) = self.inner.held.lock().as_ref().filter(|(version, _)| *version == at) {
+        if let Some((_, held)) = self.held.lock().as_ref().filter(|(version, _)| *version == at) {
             return Ok(held.clone());
         }
         let reader = system.reader().clone();
@@ -428,16 +382,16 @@ impl ThisNode {
             Ok::<_, Fault>(held)
         };
         let held = self.blocking(read).await??;
-        *self.inner.held.lock() = Some((at, held.clone()));
+        *self.held.lock() = Some((at, held.clone()));
         Ok(held)
     }
 
     /// Runs blocking work, such as reading the engine, off the runtime's threads.
     pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
-        blocking(self.inner.parts.exec.as_ref(), work).await
+        blocking(self.exec.as_ref(), work).await
     }
 
-    /// Runs a read of the engine for a caller. Unlike [`ThisNode::blocking`], it fails if the disk hangs, so callers that retry
+    /// Runs a read of the engine for a caller. Unlike [`Self::blocking`], it fails if the disk hangs, so callers that retry
     /// cannot use up the blocking threads.
     pub(crate) async fn read_blocking<T: Send + 'static>(
         &self,
@@ -449,43 +403,43 @@ impl ThisNode {
 
     /// Returns the disk call that is hanging, if any.
     pub(crate) fn disk_hang(&self) -> Option<DiskHang> {
-        self.inner.serving.load().as_ref()?.groups.disk_hang()
+        self.serving.load().as_ref()?.groups.disk_hang()
     }
 
     /// This node's replicas, by partition.
     pub(crate) fn replicas(&self) -> Vec<Group> {
-        self.inner.serving.load().as_ref().map(|serving| serving.groups.all()).unwrap_or_default()
+        self.serving.load().as_ref().map(|serving| serving.groups.all()).unwrap_or_default()
     }
 
     /// Returns the fault that stopped the Raft log, if any.
     pub(crate) fn log_fault(&self) -> Option<Fault> {
-        self.inner.serving.load().as_ref()?.groups.fault()
+        self.serving.load().as_ref()?.groups.fault()
     }
 
     /// Releases everything that keeps files open. Later calls fail because the node has stopped.
     pub(crate) fn release(&self) {
-        self.inner.serving.store(None);
-        self.inner.transactions.client.store(None);
+        self.serving.store(None);
+        self.transactions.client.store(None);
     }
 
     /// The node's copy of the map.
     pub(crate) fn map_copy(&self) -> &Arc<MapCopy> {
-        &self.inner.parts.map
+        &self.map
     }
 
     /// The node's TLS layer and its copy of the access rules.
     pub(crate) fn access(&self) -> &Arc<Access> {
-        &self.inner.parts.access
+        &self.access
     }
 
     /// Subscribes to changes of this node's replica of the system partition.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
-        self.inner.parts.changes.clone()
+        self.changes.clone()
     }
 
     /// Queues an audit row for a change outside the system partition.
     pub(crate) fn audit_later(&self, user: String, change: String) {
-        if let Err(full) = self.inner.parts.audit.try_send((user, change)) {
+        if let Err(full) = self.audit.try_send((user, change)) {
             let (user, change) = full.into_inner();
             tracing::warn!(target: "kontiki::audit", user, "{change} (no audit row is written: the queue is full)");
         }
@@ -493,32 +447,32 @@ impl ThisNode {
 
     /// Admission control.
     pub(crate) fn admission(&self) -> &Admission {
-        &self.inner.parts.admission
+        &self.admission
     }
 
     /// The memory pools for requests and responses, if the node has a memory budget.
     pub(crate) fn buffers(&self) -> Option<&Arc<Buffers>> {
-        self.inner.parts.buffers.as_ref()
+        self.buffers.as_ref()
     }
 
     /// The node's metrics.
     pub(crate) fn metrics(&self) -> &Metrics {
-        &self.inner.parts.metrics
+        &self.metrics
     }
 
     /// Set when the node begins to stop.
     pub(crate) fn stopping(&self) -> &CancellationToken {
-        &self.inner.parts.stopping
+        &self.stopping
     }
 
     /// Set when the stopping node aborts its remaining work.
     pub(crate) fn aborting(&self) -> &CancellationToken {
-        &self.inner.parts.aborting
+        &self.aborting
     }
 
     /// Records why a replica could not be opened. `None` records that it has now been opened.
     pub(crate) fn note_broken(&self, partition: PartitionId, why: Option<String>) {
-        let mut broken = self.inner.broken.lock();
+        let mut broken = self.broken.lock();
         let Some(why) = why else { return drop(broken.remove(&partition)) };
         if broken.get(&partition) != Some(&why) {
             tracing::error!(node = %self.node(), %partition, why, "the replica cannot be opened; the others go on");
@@ -529,7 +483,7 @@ impl ThisNode {
     /// Forgets each recorded failure to open a replica, unless `is_missing` returns true for that replica's partition. A split
     /// may have created the replica since, or a merge may have removed its partition.
     pub(crate) fn forget_broken_unless(&self, is_missing: impl Fn(PartitionId) -> bool) {
-        self.inner.broken.lock().retain(|partition, _| is_missing(*partition));
+        self.broken.lock().retain(|partition, _| is_missing(*partition));
     }
 
     /// Returns whether another replica on this node holds some of a partition's keys, because a split or merge has not been
@@ -542,18 +496,18 @@ impl ThisNode {
 
     /// Returns the partitions whose replicas could not be opened.
     pub(crate) fn broken_partitions(&self) -> Vec<PartitionId> {
-        self.inner.broken.lock().keys().copied().collect()
+        self.broken.lock().keys().copied().collect()
     }
 
     /// Whether a replica could not be opened.
     pub(crate) fn is_broken(&self, partition: PartitionId) -> bool {
-        self.inner.broken.lock().contains_key(&partition)
+        self.broken.lock().contains_key(&partition)
     }
 
     /// Records that this node must not take part in its cluster, for example because its id belongs to a node whose disk
     /// was lost. Stops its replicas, so that they no longer vote or acknowledge.
     pub(crate) fn note_excluded(&self, why: String) {
-        let mut excluded = self.inner.excluded.lock();
+        let mut excluded = self.excluded.lock();
         if excluded.as_ref() == Some(&why) {
             return;
         }
@@ -568,49 +522,49 @@ impl ThisNode {
     /// Records that the data directory has been lost, and stops the replicas.
     pub(crate) fn note_lost(&self, why: String) {
         self.note_excluded(why);
-        self.inner.lost.cancel();
+        self.lost.cancel();
     }
 
-    /// Like [`ThisNode::note_lost`], for a data directory whose next start joins the cluster as a new node.
+    /// Like [`Self::note_lost`], for a data directory whose next start joins the cluster as a new node.
     pub(crate) fn note_start_again(&self, why: String) {
-        self.inner.may_start_again.store(true, Ordering::Release);
+        self.may_start_again.store(true, Ordering::Release);
         self.note_lost(why);
     }
 
-    /// Returns whether [`ThisNode::note_start_again`] was called.
+    /// Returns whether [`Self::note_start_again`] was called.
     pub(crate) fn may_start_again(&self) -> bool {
-        self.inner.may_start_again.load(Ordering::Acquire)
+        self.may_start_again.load(Ordering::Acquire)
     }
 
     /// Waits until the data directory is lost, and returns what happened to it.
     pub(crate) async fn lost(&self) -> String {
-        self.inner.lost.cancelled().await;
-        self.inner.excluded.lock().clone().unwrap_or_default()
+        self.lost.cancelled().await;
+        self.excluded.lock().clone().unwrap_or_default()
     }
 
     /// Returns whether the data directory has been lost.
     pub(crate) fn is_lost(&self) -> bool {
-        self.inner.lost.is_cancelled()
+        self.lost.is_cancelled()
     }
 
     /// Signals that the map that excludes this node has been published.
     pub(crate) fn note_refused(&self) {
-        self.inner.refused.cancel();
+        self.refused.cancel();
     }
 
     /// Waits until this node is excluded and its copy of the map reflects that.
     pub(crate) async fn refused(&self) {
-        self.inner.refused.cancelled().await;
+        self.refused.cancelled().await;
     }
 
     /// Whether this node must not take part in the cluster.
     pub(crate) fn is_excluded(&self) -> bool {
-        self.inner.excluded.lock().is_some()
+        self.excluded.lock().is_some()
     }
 
     /// Records why the other members do not use this node's address, or `None` if they do.
     pub(crate) fn note_unannounced(&self, why: Option<String>) {
-        let mut known = self.inner.unannounced.lock();
+        let mut known = self.unannounced.lock();
         if *known != why {
             if let Some(why) = &why {
                 tracing::warn!(node = %self.node(), "{why}");

@@ -15,14 +15,14 @@ use kontiki_types::access::{ANONYMOUS, AccessStatus, Caller, Facts, Fingerprint,
 use kontiki_types::{CallError, Denial, Denied, NodeId, PartitionId, StoreId};
 use tokio::time::{Instant, timeout};
 
-use super::ThisNode;
+use super::Parts;
 use crate::base::security::RULES_CURRENT_WITHIN;
 use crate::state::origin::{Link, Origin, is_etcd_anonymous};
 
 /// How long a forwarded call waits for this node to fetch access rules as new as the forwarding node's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Facts for ThisNode {
+impl Facts for Parts {
     fn now_ms(&self) -> u64 {
         self.wall_ms()
     }
@@ -54,13 +54,13 @@ enum Heed {
     Acting,
 }
 
-impl ThisNode {
+impl Parts {
     /// Authorizes a call. `method` identifies it in counters and logs.
     pub(crate) fn authorize(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
         self.authorize_counting(origin, method, need).map(drop)
     }
 
-    /// Like [`ThisNode::authorize`]. Returns whether rehearsal mode (a dry run of access control) has counted the call as a
+    /// Like [`Self::authorize`]. Returns whether rehearsal mode (a dry run of access control) has counted the call as a
     /// would-be refusal.
     #[inline]
     pub(crate) fn authorize_counting(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
@@ -255,14 +255,9 @@ impl ThisNode {
     /// Returns how long ago the access rules were last known to be current. The leader of the system partition knows this
     /// directly, and other nodes learn it from pings.
     pub(crate) fn rules_age(&self) -> Option<Duration> {
-        let led_within = self.inner.parts.led_within;
+        let led_within = self.led_within;
         if let Some(system) = self.replica(PartitionId::SYSTEM).filter(|system| system.has_led_within(led_within))
-            && self
-                .inner
-                .held
-                .lock()
-                .as_ref()
-                .is_some_and(|(read_at, held)| *read_at == system.reader().clock() && held.replicas > 0)
+            && self.held.lock().as_ref().is_some_and(|(read_at, held)| *read_at == system.reader().clock() && held.replicas > 0)
         {
             let now = Instant::now();
             self.access().confirm(now.checked_sub(led_within).unwrap_or(now));

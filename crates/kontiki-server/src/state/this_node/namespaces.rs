@@ -6,13 +6,13 @@ use kontiki_types::access::{Caller, Need};
 use kontiki_types::namespace::{DEFAULT_NAME, check_name};
 use kontiki_types::{Bytes, CallError, Denial, Descriptor, KeyRange, NamespaceId, PartitionMap, key};
 
-use super::ThisNode;
+use super::Parts;
 use crate::base::security::RULES_CURRENT_WITHIN;
 use crate::state::origin::Origin;
 use crate::state::tenants::Tenants;
 use crate::state::usage::UsageBook;
 
-impl ThisNode {
+impl Parts {
     /// The namespaces' quotas, and their usage of this node.
     #[inline]
     pub(crate) fn tenants(&self) -> &Tenants {
@@ -21,7 +21,7 @@ impl ThisNode {
 
     /// The namespaces' sizes, and their usage on other nodes.
     pub(crate) fn usage(&self) -> &UsageBook {
-        &self.inner.usage
+        &self.usage
     }
 
     /// Looks up a namespace by name. It must exist, not be deleted, and be visible to the caller. A namespace that the caller may

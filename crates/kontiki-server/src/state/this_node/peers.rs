@@ -6,10 +6,10 @@ use std::time::Duration;
 use kontiki_client::{Client, ClientOptions, Remote};
 use kontiki_types::CallError;
 
-use super::ThisNode;
+use super::Parts;
 use crate::base::remote::{QUESTION_TIME_MAX, remote};
 
-impl ThisNode {
+impl Parts {
     /// Returns a handle to the member of this cluster at an address.
     pub(crate) fn member_at(&self, addr: &str) -> Result<Remote, CallError> {
         remote(self.dial(), addr, Some(self.identity().cluster), &ClientOptions::default())
@@ -18,13 +18,13 @@ impl ThisNode {
     /// Records that another member has opened a connection to this node, and sent a message that is meant for it.
     pub(crate) fn note_reached(&self) {
         if !self.is_reached() {
-            self.inner.is_reached.store(true, Ordering::Relaxed);
+            self.is_reached.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Returns whether [`ThisNode::note_reached`] was called.
+    /// Returns whether [`Self::note_reached`] was called.
     pub(crate) fn is_reached(&self) -> bool {
-        self.inner.is_reached.load(Ordering::Relaxed)
+        self.is_reached.load(Ordering::Relaxed)
     }
 
     /// Returns the timeout for a step that may take `base` without a network, and needs this many round trips between nodes. A

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::ThisNode;
+use super::Parts;
 use crate::state::fitness::Fitness;
 use crate::state::links::PeerLinks;
 use crate::state::port_limit::PortLimit;
@@ -32,7 +32,7 @@ const ELECTIONS_WINDOW: Duration = Duration::from_secs(600);
 const ELECTIONS_MAX: usize = 4096;
 
 #[derive(Default)]
-pub(super) struct Noted {
+pub(crate) struct Noted {
     /// The current problems that each background loop has found.
     by_finder: Mutex<BTreeMap<&'static str, Vec<Problem>>>,
     /// The problems of the whole cluster, if a recent survey has listed them.
@@ -44,25 +44,25 @@ pub(super) struct Noted {
     elections: Mutex<VecDeque<(PartitionId, u64, Instant)>>,
 }
 
-impl ThisNode {
+impl Parts {
     /// Which nodes should lead nothing.
     pub(crate) fn fitness(&self) -> &Fitness {
-        &self.inner.fitness
+        &self.fitness
     }
 
     /// The state of the links to the other members.
     pub(crate) fn links(&self) -> MutexGuard<'_, PeerLinks> {
-        self.inner.problems.links.lock()
+        self.problems.links.lock()
     }
 
     /// Lists a problem whenever this port is at its limit of connections.
     pub(crate) fn monitor_port(&self, limit: Arc<PortLimit>) {
-        self.inner.problems.ports.lock().push(limit);
+        self.problems.ports.lock().push(limit);
     }
 
     /// Records an unplanned election.
     pub(crate) fn note_election(&self, partition: PartitionId, term: u64) {
-        let mut elections = self.inner.problems.elections.lock();
+        let mut elections = self.problems.elections.lock();
         elections.truncate(ELECTIONS_MAX - 1);
         elections.push_front((partition, term, Instant::now()));
     }
@@ -75,7 +75,7 @@ impl ThisNode {
     /// Replaces the problems that `finder` has reported, and logs each kind when it appears.
     pub(crate) fn note_problems(&self, finder: &'static str, problems: impl IntoIterator<Item = Problem>) {
         let problems: Vec<_> = problems.into_iter().collect();
-        let before = self.inner.problems.by_finder.lock().insert(finder, problems.clone()).unwrap_or_default();
+        let before = self.problems.by_finder.lock().insert(finder, problems.clone()).unwrap_or_default();
         for new in problems.iter().filter(|new| before.iter().all(|old| (&old.code, old.severity) != (&new.code, new.severity))) {
             if new.severity == Severity::Critical {
                 tracing::error!(node = %self.node(), "{new}");
@@ -87,19 +87,19 @@ impl ThisNode {
 
     /// Returns the problems that this node's status does not show. It waits neither for the disk nor for another node.
     pub(crate) fn own_problems(&self) -> NodeProblems {
-        let mut problems: Vec<_> = self.inner.problems.by_finder.lock().values().flatten().cloned().collect();
+        let mut problems: Vec<_> = self.problems.by_finder.lock().values().flatten().cloned().collect();
         problems.extend(self.too_few_replicas().or_else(|| self.single_replicas()));
         problems.extend(self.stale_rules());
         problems.extend(self.stopped_loops());
         problems.extend(few_node_ids(self.map_copy().current().nodes.len()));
-        problems.extend(self.inner.problems.ports.lock().iter().filter_map(|port| port.problem(self.node())));
+        problems.extend(self.problems.ports.lock().iter().filter_map(|port| port.problem(self.node())));
 
         let backups = self.metrics().backups();
         let mut own = backups.with_findings(NodeProblems::new(self.node(), problems, self.wall_ms(), backups.get_ms()));
         own.links = self.links().report();
         own.certificate_due_ms = self.certificate_due_ms();
 
-        let elections = self.inner.problems.elections.lock();
+        let elections = self.problems.elections.lock();
         let recent = elections.iter().take_while(|(.., at)| at.elapsed() < ELECTIONS_WINDOW);
         own.elections = recent.map(|(partition, term, at)| ((*partition, *term), at.elapsed().as_millis() as u64)).collect();
         own
@@ -178,14 +178,14 @@ impl ThisNode {
 
     /// Returns the problems for a scrape of the metrics, which must not wait. The first scrape gets only this node's own.
     pub(super) fn scrape_problems(&self) -> Vec<Problem> {
-        self.inner.problems.scraped.notify_one();
-        let surveyed = self.inner.problems.surveyed.lock().clone();
+        self.problems.scraped.notify_one();
+        let surveyed = self.problems.surveyed.lock().clone();
         surveyed.unwrap_or_else(|| self.own_problems().problems)
     }
 
     /// Surveys the cluster for as long as the metrics are scraped, so that an unmonitored node sends nothing.
-    pub(crate) async fn survey_for_scrapes(self) {
-        let Noted { surveyed, scraped, .. } = &self.inner.problems;
+    pub(crate) async fn survey_for_scrapes(self: Arc<Self>) {
+        let Noted { surveyed, scraped, .. } = &self.problems;
         let surveying = async {
             loop {
                 scraped.notified().await;

@@ -6,13 +6,13 @@ use kontiki_raft::Group;
 use kontiki_storage::size::{self, Precision, Size};
 use kontiki_types::{Fault, KeyRange};
 
-use super::ThisNode;
+use super::Parts;
 use crate::state::allowance::Allowance;
 
 /// The cost that is assumed for a thorough measurement that has failed, because it may have read much before.
 const FAILED_EFFORT_BYTES: u64 = 500_000_000;
 
-impl ThisNode {
+impl Parts {
     /// Measures a range of a replica, and verifies a doubtful sample if there is an allowance for it. Returns the size, and the
     /// effort of the requested measurement alone.
     pub(crate) async fn measure(

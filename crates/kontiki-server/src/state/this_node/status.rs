@@ -10,25 +10,25 @@ use kontiki_types::partition::Replica;
 use kontiki_types::{Descriptor, NodeId, PartitionId, Version};
 use tokio_util::task::TaskTracker;
 
-use super::ThisNode;
+use super::Parts;
 use crate::state::metrics::{Form, HealthMetrics};
 use crate::state::redundancy::Observed;
 use crate::state::round_trips::REQUEST_TIMEOUT;
 use crate::state::system_partition::Held;
 
-impl ThisNode {
-    /// Returns why the node as a whole has failed, if it has. Faults of individual replicas are in [`ThisNode::now`].
+impl Parts {
+    /// Returns why the node as a whole has failed, if it has. Faults of individual replicas are in [`Self::now`].
     pub(crate) fn fault(&self) -> Option<String> {
         let log =
             self.log_fault().map(|fault| format!("the raft log is broken, this node neither votes nor acknowledges: {fault}"));
-        log.or_else(|| self.inner.excluded.lock().clone()).or_else(|| self.vital_panic())
+        log.or_else(|| self.excluded.lock().clone()).or_else(|| self.vital_panic())
     }
 
     fn vital_panic(&self) -> Option<String> {
         self.loops().stopped_vital().map(|name| format!("the background loop for {name} has panicked; restart the node"))
     }
 
-    /// Like [`ThisNode::fault`], but also reports a hanging disk. The placement driver gives such a node neither leaderships nor
+    /// Like [`Self::fault`], but also reports a hanging disk. The placement driver gives such a node neither leaderships nor
     /// replicas.
     fn fault_or_hang(&self) -> Option<String> {
         self.fault().or_else(|| self.disk_hang().map(|hang| hang.to_string()))
@@ -57,12 +57,12 @@ impl ThisNode {
 
     /// The running calls of `Node::leave`. While there is one, it is no fault that the node has been decommissioned.
     pub(crate) fn leave_calls(&self) -> &TaskTracker {
-        &self.inner.leave_calls
+        &self.leave_calls
     }
 
     /// Records what the node is still waiting for after its start, or `None` if nothing.
     pub(crate) fn note_catching_up(&self, missing: Option<String>) {
-        *self.inner.catching_up.lock() = missing;
+        *self.catching_up.lock() = missing;
     }
 
     /// Whether the node is ready: its replicas have caught up at least once since it started, it gives callers its map, and
@@ -77,7 +77,7 @@ impl ThisNode {
             return Some("the node is stopping".to_owned());
         }
 
-        if let Some(why) = self.fault_or_hang().or_else(|| self.inner.unannounced.lock().clone()) {
+        if let Some(why) = self.fault_or_hang().or_else(|| self.unannounced.lock().clone()) {
             return Some(why);
         }
 
@@ -100,27 +100,26 @@ impl ThisNode {
             let Some(group) = self.replica(partition) else {
                 // Ignore a replica that is missing only because a split has not been applied here yet. That is ordinary
                 // replication lag.
-                let why = self.inner.broken.lock().get(&partition).cloned();
+                let why = self.broken.lock().get(&partition).cloned();
                 let why = why.filter(|_| !self.is_overlapped(descriptor))?;
                 return Some(format!("the replica of {partition} is not open: {why}"));
             };
             group.fault().map(|fault| format!("the replica of {partition} has stopped: {fault}"))
         });
-        let missing = fault.or_else(|| self.inner.catching_up.lock().clone());
+        let missing = fault.or_else(|| self.catching_up.lock().clone());
         missing.or_else(|| self.check_verified(&map).and_then(|()| self.check_map_history()).err().map(|error| error.to_string()))
     }
 
     /// The current status of the node.
     pub(crate) fn now(&self) -> NodeStatus {
-        let mut partitions: Vec<_> =
-            self.replicas().iter().map(|group| partition_status(group, self.inner.parts.led_within)).collect();
-        for (partition, why) in self.inner.broken.lock().iter() {
+        let mut partitions: Vec<_> = self.replicas().iter().map(|group| partition_status(group, self.led_within)).collect();
+        for (partition, why) in self.broken.lock().iter() {
             if partitions.iter().all(|status| status.id != *partition) {
                 partitions.push(unopened(*partition, why.clone()));
             }
         }
 
-        let serving = self.inner.serving.load();
+        let serving = self.serving.load();
         let log_bytes = serving.as_ref().map_or(0, |serving| serving.groups.log_stats().size_bytes);
         let data_bytes = serving.as_ref().map_or(0, |serving| serving.groups.engine_stats().data_bytes);
         partitions.sort_by_key(|status| status.id);
@@ -128,8 +127,8 @@ impl ThisNode {
             node: self.info(),
             cluster: self.identity().cluster,
             cluster_name: self.identity().cluster_name.clone(),
-            version: self.inner.parts.version.to_owned(),
-            uptime_ms: self.inner.started.elapsed().as_millis() as u64,
+            version: self.version.to_owned(),
+            uptime_ms: self.started.elapsed().as_millis() as u64,
             ready: self.is_ready(),
             partitions,
             log_bytes,
@@ -160,7 +159,7 @@ impl ThisNode {
     /// partition any more, because the replication factors may have changed since.
     pub(super) fn last_held(&self) -> Option<Held> {
         self.replica(PartitionId::SYSTEM)?;
-        self.inner.held.lock().as_ref().map(|(_, held)| held.clone())
+        self.held.lock().as_ref().map(|(_, held)| held.clone())
     }
 
     /// Renders the node's metrics. It waits neither for the disk nor for another node.
@@ -168,9 +167,8 @@ impl ThisNode {
         let status = self.now();
         let groups = self.groups();
         let peers_up = self.round_trips().answered();
-        let leader = |group: &Group| {
-            group.leader().filter(|leader| *leader != self.node() || group.has_led_within(self.inner.parts.led_within))
-        };
+        let leader =
+            |group: &Group| group.leader().filter(|leader| *leader != self.node() || group.has_led_within(self.led_within));
 
         let working = self.replicas().into_iter().filter(|group| group.fault().is_none());
         let replication = self.last_held().map(|held| held.replication).unwrap_or_default();

@@ -18,7 +18,7 @@ use std::time::Duration;
 use kontiki_types::{CallError, NodeState, PartitionId, PartitionMap};
 use tokio::time::timeout;
 
-use super::ThisNode;
+use super::Parts;
 
 /// The end of every message about a copy of a data directory.
 pub(crate) const SNAPSHOT_RECIPES: &str = "to go back to volume snapshots, follow docs/operate/backup.md#restore-volume-snapshots; \
@@ -28,40 +28,40 @@ const PROBE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// What this node has found out about its identity since it started.
 #[derive(Default)]
-pub(super) struct Verification {
+pub(crate) struct Verification {
     is_rejected: bool,
     /// The address that was probed last, and whether it led to this process.
     probe: Option<(String, bool)>,
 }
 
-impl ThisNode {
+impl Parts {
     /// Records the result of asking who runs at `addr`.
     pub(crate) fn note_probe(&self, addr: String, leads_here: bool) {
-        self.inner.verification.send_modify(|known| known.probe = Some((addr, leads_here)));
+        self.verification.send_modify(|known| known.probe = Some((addr, leads_here)));
     }
 
-    /// Like [`ThisNode::note_excluded`], for a data directory that is not the one that its cluster uses. A former member, in
+    /// Like [`Self::note_excluded`], for a data directory that is not the one that its cluster uses. A former member, in
     /// contrast, goes on leading its callers to the other members.
     pub(crate) fn note_rejected(&self, why: String) {
         self.note_excluded(why);
-        self.inner.verification.send_modify(|known| known.is_rejected = true);
+        self.verification.send_modify(|known| known.is_rejected = true);
     }
 
     /// Waits until this node is rejected.
     pub(crate) async fn rejected(&self) {
         // The wait cannot fail, because `self` holds the sender.
-        let _ = self.inner.verification.subscribe().wait_for(|known| known.is_rejected).await.map(drop);
+        let _ = self.verification.subscribe().wait_for(|known| known.is_rejected).await.map(drop);
     }
 
     /// Returns the address at which callers would look for this node, if the map lists the node.
     pub(crate) fn listed_addr<'a>(&'a self, map: &'a PartitionMap) -> Option<&'a str> {
         let listed = map.node(self.node())?;
-        Some(if self.is_sole_node(map) { &self.inner.parts.addr } else { &listed.addr })
+        Some(if self.is_sole_node(map) { &self.addr } else { &listed.addr })
     }
 
     /// Returns whether this start has created the data directory's log.
     pub(crate) fn is_first_start(&self) -> bool {
-        self.inner.parts.is_new
+        self.is_new
     }
 
     pub(super) fn is_sole_node(&self, map: &PartitionMap) -> bool {
@@ -70,17 +70,17 @@ impl ThisNode {
 
     /// Returns whether this process is known to be the node that `map` lists.
     pub(crate) fn is_verified(&self, map: &PartitionMap) -> bool {
-        if self.inner.parts.is_new || map.partitions.is_empty() {
+        if self.is_new || map.partitions.is_empty() {
             return true;
         }
         let Some(addr) = self.listed_addr(map) else { return false };
-        if addr == self.inner.parts.listening {
+        if addr == self.listening {
             return true;
         }
 
         // A recent copy can register its start too, so a registration counts only once a probe has not found the original.
         let is_registered = map.node(self.node()).is_some_and(|listed| listed.incarnation.nonce == self.incarnation().nonce);
-        match &self.inner.verification.borrow().probe {
+        match &self.verification.borrow().probe {
             Some((probed, leads_here)) if probed == addr => *leads_here || is_registered || self.is_sole_node(map),
             _ => false,
         }
@@ -88,12 +88,12 @@ impl ThisNode {
 
     /// Fails unless this node may lead callers to the addresses in `map`.
     pub(crate) fn check_verified(&self, map: &PartitionMap) -> Result<(), CallError> {
-        let is_rejected = self.inner.verification.borrow().is_rejected;
+        let is_rejected = self.verification.borrow().is_rejected;
         if !is_rejected && self.is_verified(map) {
             return Ok(());
         }
 
-        let excluded = self.inner.excluded.lock().clone();
+        let excluded = self.excluded.lock().clone();
         let why = excluded.unwrap_or_else(|| {
             format!(
                 "its cluster knows it at {}, and has not confirmed this process yet; if the node has moved, start a majority of the \
@@ -141,7 +141,7 @@ impl ThisNode {
     async fn map_once_verified(&self, wait: Duration) -> Result<Arc<PartitionMap>, CallError> {
         // A caller that does not wait may have no runtime, which a timer needs.
         if !wait.is_zero() && !self.is_verified(&self.map_copy().current()) {
-            let mut verification = self.inner.verification.subscribe();
+            let mut verification = self.verification.subscribe();
             let probed = verification.wait_for(|known| known.is_rejected || known.probe.is_some());
             // After a timeout, the check below fails.
             let _ = timeout(wait, probed).await.map(drop);
@@ -151,7 +151,7 @@ impl ThisNode {
         self.check_verified(&map)?;
 
         // A sole node needs no confirmation, so its map may still have the address of the directory that it was copied from.
-        let addr = &self.inner.parts.addr;
+        let addr = &self.addr;
         let stale = map.nodes.iter().position(|node| node.id == self.node() && node.addr != *addr);
         if let Some(at) = stale.filter(|_| self.is_sole_node(&map)) {
             Arc::make_mut(&mut map).nodes[at].addr.clone_from(addr);
@@ -163,7 +163,7 @@ impl ThisNode {
     /// history is good enough, because a client takes it only as a hint.
     pub(crate) async fn embedded_map(&self, time: Duration) -> Result<Arc<PartitionMap>, CallError> {
         let map = self.advertised_map();
-        let is_rejected = self.inner.verification.borrow().is_rejected;
+        let is_rejected = self.verification.borrow().is_rejected;
         if self.is_sole_node(&map) && !is_rejected { Ok(map) } else { self.map_once_verified(time.min(PROBE_WAIT_MAX)).await }
     }
 }
