@@ -197,7 +197,7 @@ async fn walk(this: &ThisNode, group: &Group) -> Result<(), CallError> {
     let mut from = Some(Bytes::new());
     while let Some(key) = from {
         let reader = group.reader().clone();
-        let page = this.blocking(move || reader.walk_timed(&key)).await.map_err(CallError::from).and_then(|page| page);
+        let page = this.disk.blocking(move || reader.walk_timed(&key)).await.map_err(CallError::from).and_then(|page| page);
         from = page.inspect_err(|_| expiry.lock().forget_soon())?;
     }
     Ok(())

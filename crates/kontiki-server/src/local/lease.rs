@@ -77,7 +77,7 @@ impl Local {
         let local = self.clone();
         let leader = group.reader().clone();
         let now_ms = group.turn_led_time();
-        let page = self.this.blocking(move || local.listed(&leader, namespace, listing, now_ms)).await?;
+        let page = self.this.disk.blocking(move || local.listed(&leader, namespace, listing, now_ms)).await?;
         self.of_whole(&group, route, Ok(page))
     }
 

@@ -128,7 +128,7 @@ impl Local {
         split.halves(&parent.descriptor())?;
         let child = split.child;
         let is_known = groups.get(child).is_some() || self.this.map_copy().current().get(child).is_some();
-        if is_known || child.0 > ID_MAX || self.this.blocking(move || groups.was_removed(child)).await?? {
+        if is_known || child.0 > ID_MAX || self.this.disk.blocking(move || groups.was_removed(child)).await?? {
             return Err(Reject::invalid(format!("the child needs an unused id up to {ID_MAX}, and {child} is not one")).into());
         }
         Ok(())

@@ -366,7 +366,7 @@ impl Caller for EtcdCaller {
                 let _turn = turn;
                 work();
             };
-            let _ = self.this.blocking(hashing).await;
+            let _ = self.this.disk.blocking(hashing).await;
         })
     }
 

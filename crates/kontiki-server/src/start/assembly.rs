@@ -28,6 +28,7 @@ use crate::start::running::{Ground, Running};
 use crate::start::site::{BuilderOptions, Member, Ports, Settings};
 use crate::start::sockets::{Sockets, acceptor};
 use crate::start::upkeep;
+use crate::state::Disk;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
@@ -125,9 +126,9 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     let Settings { env, options, more, shares, .. } = settings;
     let event_buffer_bytes = shares.map_or(TAIL_BYTES_MAX, |shares| shares.event_buffer_bytes);
     let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
+    let disk = Disk::new(&member.dir, ground.groups.watched_exec());
     let parts = Parts {
         identity: member.identity.clone(),
-        dir: Arc::downgrade(&member.dir),
         addr: member.addr.clone(),
         listening: ports.sockets.addr.clone(),
         is_new: !member.had_log,
@@ -138,7 +139,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         led_within: LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms),
         dial: env.dial.clone(),
         bare_dial: member.bare_dial.clone(),
-        exec: ground.groups.watched_exec(),
+        disk,
         map: links.map.clone(),
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),
@@ -228,7 +229,7 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
         this.note_broken(partition, Some(fault.to_string()));
     }
 
-    let was_moved_away = this.blocking(move || groups.was_removed(PartitionId::SYSTEM)).await.flatten();
+    let was_moved_away = this.disk.blocking(move || groups.was_removed(PartitionId::SYSTEM)).await.flatten();
     let was_moved_away = was_moved_away.map_err(|fault| Error::new(ErrorKind::Storage, fault.to_string()))?;
     let has_system = this.replica(PartitionId::SYSTEM).is_some() || this.is_broken(PartitionId::SYSTEM);
     for group in this.replicas() {

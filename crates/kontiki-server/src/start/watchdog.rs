@@ -63,7 +63,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
         let due = due(written, known, this.is_older_copy_of(known), written_at.elapsed());
         if !is_registered && known.nonce == written.nonce {
             let of = dir.clone();
-            is_registered = matches!(this.blocking(move || incarnation::note_registered(of.as_ref())).await, Ok(Ok(())));
+            is_registered = matches!(this.disk.blocking(move || incarnation::note_registered(of.as_ref())).await, Ok(Ok(())));
         }
 
         let looked_at = dir.clone();
@@ -73,7 +73,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
             None => Ok(due.map(|due| incarnation::write(looked_at.as_ref(), due))),
         };
 
-        match this.blocking(look).await {
+        match this.disk.blocking(look).await {
             Ok(Err(why)) => {
                 return this.note_lost(format!(
                     "data directory {} {why} while the node ran; bring it back and start the node again, or start it with an empty directory: then it joins as \
@@ -103,7 +103,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
 async fn begin_again(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
     let of = this.clone();
     let node = dir.clone();
-    let done = this.blocking(move || of.is_new_after_all().then(|| of.identity().forget(node.as_ref()))).await.ok()??;
+    let done = this.disk.blocking(move || of.is_new_after_all().then(|| of.identity().forget(node.as_ref()))).await.ok()??;
     match done {
         Ok(()) => Some(format!(
             "data directory {} is new, but the cluster knows {} with another disk: start this node again, and it joins as a new one",

@@ -6,6 +6,7 @@ pub(crate) mod allowance;
 pub(crate) mod buffers;
 pub(crate) mod commit_queue;
 pub(crate) mod connectivity;
+mod disk;
 pub(crate) mod feeds;
 pub(crate) mod fitness;
 pub(crate) mod leaders;
@@ -26,3 +27,5 @@ pub(crate) mod tenants;
 pub(crate) mod this_node;
 pub(crate) mod transactions;
 pub(crate) mod usage;
+
+pub(crate) use self::disk::Disk;

@@ -11,13 +11,13 @@ mod verification;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use kontiki_client::{Client, Dial};
 use kontiki_placement::View;
-use kontiki_raft::{DiskHang, Exec, Group, Groups, Loops};
+use kontiki_raft::{DiskHang, Group, Groups, Loops};
 use kontiki_storage::engine::Engine;
 use kontiki_storage::machine::Machine;
 use kontiki_storage::system::access::read_policy;
@@ -34,13 +34,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub(crate) use self::verification::SNAPSHOT_RECIPES;
-use crate::base::blocking::blocking;
-use crate::base::env::DataDir;
 use crate::directory::cluster_ids::is_derived;
 use crate::directory::identity::Identity;
 use crate::state::access::Access;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
+use crate::state::disk::Disk;
 use crate::state::feeds::Feeds;
 use crate::state::fitness::Fitness;
 use crate::state::leaders::Leaders;
@@ -67,8 +66,6 @@ pub(crate) struct Serving {
 pub(crate) struct Parts {
     /// The cluster and node that the data directory belongs to.
     pub identity: Identity,
-    /// The data directory. It is unlocked when the node stops, even if a client still holds this state.
-    pub dir: Weak<dyn DataDir>,
     /// The address at which others reach the node.
     pub addr: String,
     /// The address to which its gRPC port is bound.
@@ -90,8 +87,8 @@ pub(crate) struct Parts {
     pub dial: Arc<dyn Dial>,
     /// Like `dial`, but without TLS.
     pub bare_dial: Arc<dyn Dial>,
-    /// Runs blocking work.
-    pub exec: Arc<dyn Exec>,
+    /// The data directory, and the threads for blocking work.
+    pub disk: Disk,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
     /// The node's TLS layer and its copy of the access rules.
@@ -259,11 +256,6 @@ impl Parts {
         self.serving.load().as_ref().map(|serving| serving.engine.clone())
     }
 
-    /// The data directory, until the node has stopped.
-    pub(crate) fn dir(&self) -> Option<Arc<dyn DataDir>> {
-        self.dir.upgrade()
-    }
-
     /// The lock that is held during a replica check that a caller has requested.
     pub(crate) fn requested_check(&self) -> &tokio::sync::Mutex<()> {
         &self.requested_check
@@ -381,17 +373,12 @@ impl Parts {
             }
             Ok::<_, Fault>(held)
         };
-        let held = self.blocking(read).await??;
+        let held = self.disk.blocking(read).await??;
         *self.held.lock() = Some((at, held.clone()));
         Ok(held)
     }
 
-    /// Runs blocking work, such as reading the engine, off the runtime's threads.
-    pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
-        blocking(self.exec.as_ref(), work).await
-    }
-
-    /// Runs a read of the engine for a caller. Unlike [`Self::blocking`], it fails if the disk hangs, so callers that retry
+    /// Runs a read of the engine for a caller. Unlike `Disk::blocking`, it fails if the disk hangs, so callers that retry
     /// cannot use up the blocking threads.
     pub(crate) async fn read_blocking<T: Send + 'static>(
         &self,

@@ -164,7 +164,7 @@ async fn change_namespace_if(
 /// Returns the former names of pinned (etcd-compatible) namespaces.
 pub(crate) async fn former_pinned_names(this: &ThisNode, system: &Group) -> Result<Vec<String>, CallError> {
     let reader = system.reader().clone();
-    Ok(this.blocking(move || read_former_pinned_names(&reader)).await??)
+    Ok(this.disk.blocking(move || read_former_pinned_names(&reader)).await??)
 }
 
 fn hash_of(change: &impl Serialize) -> u64 {

@@ -117,7 +117,7 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
         let policy = Arc::clone(&access.policy());
         let dir = dir.clone();
         let version = policy.rules().head.version;
-        let Ok(kept) = this.blocking(move || directory::rules::keep(dir.as_ref(), &policy)).await else { return };
+        let Ok(kept) = this.disk.blocking(move || directory::rules::keep(dir.as_ref(), &policy)).await else { return };
         match &kept {
             Ok(()) => drop(access.kept.send_replace(version)),
             Err(error) if !has_failed => {

@@ -44,7 +44,7 @@ pub(crate) async fn note(
     has_versions: bool,
 ) -> Result<Option<Op<Bytes>>, CallError> {
     let reader = system.reader().clone();
-    let stored = this.blocking(move || read_former_names(&reader)).await??;
+    let stored = this.disk.blocking(move || read_former_names(&reader)).await??;
     let last_owner = |name: &String| match before.named(name) {
         Some(owner) => Some(owner.id),
         None => stored.iter().find(|(freed, _)| freed == name).map(|(_, owner)| *owner),

@@ -189,7 +189,7 @@ impl Founding<'_> {
         loop {
             let dir = self.dir.clone();
             let kept = identity.clone();
-            let why = match self.this.blocking(move || kept.keep(dir.as_ref())).await {
+            let why = match self.this.disk.blocking(move || kept.keep(dir.as_ref())).await {
                 Ok(Ok(())) => break,
                 Ok(Err(error)) => error.to_string(),
                 Err(fault) => fault.to_string(),

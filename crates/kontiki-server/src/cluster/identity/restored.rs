@@ -53,7 +53,7 @@ pub(crate) fn note_seen(dir: &dyn DataDir) -> Result<(), Error> {
 /// Returns whether [`note_seen`] was called for this directory. If the directory cannot be read, it returns `true` to be
 /// safe.
 pub(crate) async fn was_seen(this: &ThisNode, dir: Arc<dyn DataDir>) -> bool {
-    let names = this.blocking(move || dir.entries()).await;
+    let names = this.disk.blocking(move || dir.entries()).await;
     !matches!(names, Ok(Ok(names)) if names.iter().all(|name| name != SAW_CLUSTER_FILE))
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn was_seen(this: &ThisNode, dir: Arc<dyn DataDir>) -> bool {
 pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>, why: &str) {
     let identity = this.identity().clone();
     let forget = move || note_seen(dir.as_ref()).and_then(|()| identity.forget(dir.as_ref()));
-    match this.blocking(forget).await {
+    match this.disk.blocking(forget).await {
         Ok(Ok(())) => this.note_start_again(why.to_owned()),
         Ok(Err(error)) => this.note_lost(error.to_string()),
         Err(fault) => this.note_lost(fault.to_string()),

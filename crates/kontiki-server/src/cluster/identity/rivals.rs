@@ -100,7 +100,7 @@ fn problems(own: &Answer, rivals: &[&Answer], strangers: &[&Answer]) -> Vec<Prob
 
 /// Stops this node, so that its next start joins the rival's cluster.
 async fn yield_to(this: &ThisNode, rival: &Answer) {
-    let Some((groups, dir)) = this.groups().zip(this.dir()) else { return };
+    let Some((groups, dir)) = this.groups().zip(this.disk.dir()) else { return };
     let why =
         format!("this node has created an empty cluster while the member at {} was silent, which has an older one", rival.addr);
 
@@ -122,7 +122,7 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
     let store = this.identity().store;
     let members = vec![rival.addr.clone()];
     let next = Readmitted { node, store, cluster: rival.cluster, cluster_name: rival.cluster_name.clone(), members };
-    match this.blocking(move || next.keep(dir.as_ref())).await.map_err(Into::into).flatten() {
+    match this.disk.blocking(move || next.keep(dir.as_ref())).await.map_err(Into::into).flatten() {
         Ok(()) => this.note_start_again(format!(
             "{why}; start this node again, and it joins that cluster once that has a majority; if its volume was not mounted, mount it; \
              if most volumes are lost, follow docs/operate/repair.md#a-majority-is-lost"

@@ -161,7 +161,7 @@ async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<
     let readmitted = Readmitted::of(identity, this.map_copy().others(node));
     let event = if has_left { "has left" } else { "was readmitted" };
     let dir = dir.clone();
-    match this.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
+    match this.disk.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
         Ok(()) => this.note_start_again(format!(
             "{node} {event}: start this node again, and it sets its data aside and joins as a new one"
         )),

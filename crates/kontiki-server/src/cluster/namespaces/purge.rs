@@ -98,7 +98,7 @@ async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -
 
         let epoch = group.descriptor().epoch;
         let own = group.descriptor().range.clone();
-        let (leases, keys) = this.blocking(look).await??;
+        let (leases, keys) = this.disk.blocking(look).await??;
         if leases.is_empty() && keys.is_empty() {
             break;
         }
@@ -146,7 +146,7 @@ async fn first_key(this: &ThisNode, group: &Group, mut range: KeyRange) -> Resul
     loop {
         let scan = Read::Scan(Scan { range: range.clone(), reverse: false, keys_only: true, rows_max: 1, bytes_max: 1 });
         let reader = group.reader().clone();
-        match this.blocking(move || reader.read(&scan, None)).await??.data {
+        match this.disk.blocking(move || reader.read(&scan, None)).await??.data {
             ReadData::Page { rows, resume: Some(next) } if rows.is_empty() => range.start = next,
             ReadData::Page { rows, .. } => return Ok(rows.into_iter().next().map(|row| row.key)),
             _ => return Ok(None),

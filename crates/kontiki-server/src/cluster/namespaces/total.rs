@@ -67,7 +67,7 @@ async fn recount(this: &ThisNode, group: &Group) -> Result<(), CallError> {
     let mut begun = None;
     loop {
         let reader = group.reader().clone();
-        begun = this.blocking(move || reader.recount(begun)).await??;
+        begun = this.disk.blocking(move || reader.recount(begun)).await??;
         if begun.is_none() {
             return Ok(());
         }

@@ -112,7 +112,7 @@ pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept
         let has_news = others.iter().any(|other| !kept.contains(other) && !this.identity().members.contains(other));
         if has_news && this.level().allows(Level::BATCHED) && !this.is_excluded() {
             let dir = dir.clone();
-            match this.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
+            match this.disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
                 Ok(Ok(stored)) => kept = stored,
                 Ok(Err(error)) => tracing::debug!(%error, "the addresses of the members are not stored yet"),
                 Err(_) => return,

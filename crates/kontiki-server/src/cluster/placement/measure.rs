@@ -296,7 +296,7 @@ async fn estimate(
     let mut lease_split_key = None;
     if lease_percent(group) > LEASE_PERCENT_MAX {
         let expiry = group.reader().ends();
-        lease_split_key = this.blocking(move || expiry.middle()).await?;
+        lease_split_key = this.disk.blocking(move || expiry.middle()).await?;
     }
 
     *meter.size.lock() = Some(SizeFigures {

@@ -30,7 +30,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: Opti
         loop {
             let dir = dir.clone();
             let sizes = move || dir.root().and_then(|disk| Ok(disk.total_bytes()?.zip(disk.free_bytes()?)));
-            let pause_ms = match this.blocking(sizes).await {
+            let pause_ms = match this.disk.blocking(sizes).await {
                 Ok(Ok(Some((all @ 1.., free)))) => note(&this, all, free, reserve_max) / BYTES_PER_MS_MAX,
                 // This file system has no size.
                 Ok(Ok(_)) => return,

@@ -61,7 +61,7 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
 /// still list that replica. Being asked to open it is therefore no defect.
 async fn was_deleted(this: &ThisNode, partition: PartitionId, replica: ReplicaId) -> bool {
     let Some(engine) = this.engine() else { return false };
-    let newest = this.blocking(move || Machine::tombstone(engine.as_ref(), partition)).await.flatten();
+    let newest = this.disk.blocking(move || Machine::tombstone(engine.as_ref(), partition)).await.flatten();
     newest.is_ok_and(|newest| Some(replica) <= newest)
 }
 

@@ -61,7 +61,7 @@ async fn write_if(
 ) -> Result<bool, CallError> {
     if this.level().allows(Level::ACCESS) {
         let reader = system.reader().clone();
-        let number = this.blocking(move || last_audit_row(&reader)).await?? + 1;
+        let number = this.disk.blocking(move || last_audit_row(&reader)).await?? + 1;
         let (is_next, row) = append_audit(&AuditRow { number, at_ms: this.now_ms(), user: user.into(), change: change.into() });
         conditions.push(is_next);
         ops.extend(row);

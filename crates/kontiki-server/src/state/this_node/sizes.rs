@@ -44,6 +44,6 @@ impl Parts {
         let engine = self.engine().ok_or_else(|| Fault::io("measuring a key range", std::io::ErrorKind::Interrupted.into()))?;
         let seed = self.wall_ms();
         let stopping = self.stopping().clone();
-        self.blocking(move || size::measure(engine.as_ref(), &range, precision, seed, &|| stopping.is_cancelled())).await?
+        self.disk.blocking(move || size::measure(engine.as_ref(), &range, precision, seed, &|| stopping.is_cancelled())).await?
     }
 }

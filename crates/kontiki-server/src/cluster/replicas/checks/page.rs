@@ -47,7 +47,7 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
         None => {
             let view = group.check_view(request.begun).await?;
             let wall_ms = this.wall_ms();
-            let dir = this.dir().filter(|_| request.saves);
+            let dir = this.disk.dir().filter(|_| request.saves);
             let read = move || {
                 let export = Machine::export(view, partition)?.filter(|export| export.header().applied_index == request.begun);
                 let export =
