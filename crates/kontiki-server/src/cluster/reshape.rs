@@ -195,7 +195,7 @@ impl<'a> Repartitioner<'a> {
     /// Waits until the disk of one of a partition's nodes is stalled, and returns that node. A partition that is sealed for a
     /// merge accepts no writes, so the merge must not wait for such a disk until the step times out.
     async fn stalled_disk(&self, of: &Descriptor) -> NodeId {
-        let is_stalled = |node: &NodeId| self.this.groups().is_some_and(|groups| groups.is_disk_stalled(*node));
+        let is_stalled = |node: &NodeId| self.this.replicas.groups().is_some_and(|groups| groups.is_disk_stalled(*node));
         loop {
             sleep(CHECK_DISKS_EVERY).await;
             if let Some(node) = of.replicas.iter().map(|replica| replica.node).find(is_stalled) {
@@ -250,7 +250,7 @@ impl<'a> Repartitioner<'a> {
     /// which is transient.
     async fn step(&self, to: &Descriptor, step: ReshapeStep) -> Result<Reply, CallError> {
         self.client.learn(std::slice::from_ref(to));
-        if let Some(leader) = self.this.replica(to.id).and_then(|group| group.leader()) {
+        if let Some(leader) = self.this.replicas.get(to.id).and_then(|group| group.leader()) {
             self.client.suggest_leader(to.id, leader);
         }
         self.client.reshape_step(to.id, None, step).await.map_err(|error| match error {

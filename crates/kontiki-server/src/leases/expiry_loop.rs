@@ -55,7 +55,7 @@ pub(crate) async fn run(this: ThisNode) {
             _ = ticks.tick() => {
                 tick_count += 1;
                 let counts_before = std::mem::take(&mut counts);
-                for group in this.replicas().into_iter().filter(|group| group.reader().has_ends()) {
+                for group in this.replicas.all().into_iter().filter(|group| group.reader().has_ends()) {
                     let is_new = !counts_before.contains_key(&group.partition());
                     for (job, remotes) in due_jobs(&this, &group, (is_new, tick_count % REMOTES_EVERY == 0), &mut counts) {
                         if busy.insert((group.partition(), job)) {
@@ -73,7 +73,7 @@ pub(crate) async fn run(this: ThisNode) {
 /// Records the lease clocks, and removes what has expired, after the loop has ended. A leader with followers records its clock
 /// when it hands over.
 pub(crate) async fn finish(this: &ThisNode) {
-    let mut groups = this.replicas();
+    let mut groups = this.replicas.all();
     groups.retain(|group| group.reader().has_ends() && group.is_sole_replica());
     for finished in join_all(groups.iter().map(|group| jobs::finish(this, group))).await {
         if let Err(error) = finished {

@@ -45,7 +45,7 @@ impl Local {
             return Ok(());
         }
 
-        let group = this.replica(partition).ok_or(Retry::UnknownPartition { partition })?;
+        let group = this.replicas.get(partition).ok_or(Retry::UnknownPartition { partition })?;
         if this.may(origin, Need::Admin) {
             newest = group.version_max();
         }
@@ -59,7 +59,7 @@ impl Local {
         // The clock of a pinned partition counts revisions, which an import may set.
         let has_reached = |partition, clock| clock >= version && map.get(partition).is_none_or(|one| !one.is_pinned());
 
-        if !this.replicas().iter().any(|own| has_reached(own.partition(), own.reader().clock())) {
+        if !this.replicas.all().iter().any(|own| has_reached(own.partition(), own.reader().clock())) {
             let members = map.nodes.iter().filter(|node| node.state.is_member());
             let statuses = join_all(members.map(|node| changes::answer(this, node))).await;
             let mut replicas = statuses.iter().flatten().flat_map(|status| &status.partitions);
@@ -140,7 +140,7 @@ impl Local {
             changes.mark_unchanged();
             let reader = system_write::newest(&self.this).await?.reader().clone();
             self.authorize("Access/Audit", Need::Admin)?;
-            let rows = self.this.read_blocking(move || read_audit(&reader, after)).await??;
+            let rows = self.this.replicas.read_blocking(move || read_audit(&reader, after)).await??;
             if !follow || !rows.is_empty() {
                 return Ok(rows);
             }

@@ -34,7 +34,7 @@ impl Local {
         };
         // Read the version of the access rules first, so that the checks use rules at least as new as that version.
         let version = self.this.access().version();
-        match self.this.replica(route.partition) {
+        match self.this.replicas.get(route.partition) {
             Some(group) if is_fit(&group) => Ok(Some(version)),
             _ => Err(self.redirect(route.partition)),
         }
@@ -42,6 +42,6 @@ impl Local {
 
     /// Returns the error that sends the caller to the leader.
     pub(super) fn redirect(&self, partition: PartitionId) -> CallError {
-        Retry::NotLeader { partition, leader: self.this.replica(partition).and_then(|group| group.leader()) }.into()
+        Retry::NotLeader { partition, leader: self.this.replicas.get(partition).and_then(|group| group.leader()) }.into()
     }
 }

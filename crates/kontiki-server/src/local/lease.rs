@@ -120,7 +120,7 @@ impl Local {
         let group = self.group(route).await?;
         let reader = group.reader().clone();
         let lease_clock_ms = group.turn_led_time().unwrap_or_default();
-        self.with_successors(&group, route, self.this.read_blocking(move || reader.ttl(&key, at, lease_clock_ms)).await?)
+        self.with_successors(&group, route, self.this.replicas.read_blocking(move || reader.ttl(&key, at, lease_clock_ms)).await?)
     }
 
     pub(super) async fn lifetimes_now(
@@ -139,6 +139,6 @@ impl Local {
         // below that version are resolved.
         self.with_successors(&group, route, group.read(&ReadLevel::Snapshot(at), &read, wait).await)?;
         let reader = group.reader().clone();
-        self.with_successors(&group, route, self.this.read_blocking(move || reader.lifetimes(&range, at)).await?)
+        self.with_successors(&group, route, self.this.replicas.read_blocking(move || reader.lifetimes(&range, at)).await?)
     }
 }

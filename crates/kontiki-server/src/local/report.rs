@@ -118,7 +118,7 @@ impl Local {
     }
 
     fn stages_of_write(&self, call: &Ended, stopwatch: &Stopwatch) -> Vec<StageTime> {
-        let (Some(group), Some(queued_at)) = (self.this.replica(call.partition), stopwatch.queued_at()) else {
+        let (Some(group), Some(queued_at)) = (self.this.replicas.get(call.partition), stopwatch.queued_at()) else {
             return Vec::new();
         };
         group.stages_of_write(queued_at, call.at, &|node| self.about(node), self.engine_trouble())
@@ -151,7 +151,7 @@ impl Local {
     }
 
     fn engine_trouble(&self) -> String {
-        let Some(groups) = self.this.groups() else { return String::new() };
+        let Some(groups) = self.this.replicas.groups() else { return String::new() };
         match groups.disk_hang() {
             Some(hang) => hang.to_string(),
             None if groups.engine_stats().stalled => "the engine holds writes back until its compactions catch up".to_owned(),

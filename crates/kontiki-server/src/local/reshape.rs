@@ -53,7 +53,7 @@ impl Local {
     pub(super) async fn reshape_step_now(&self, partition: PartitionId, step: ReshapeStep) -> Result<Reply, CallError> {
         self.authorize("Partitioning/Step", Need::Node)?;
         let (groups, group) =
-            self.this.groups().zip(self.this.replica(partition)).ok_or(Retry::UnknownPartition { partition })?;
+            self.this.replicas.groups().zip(self.this.replicas.get(partition)).ok_or(Retry::UnknownPartition { partition })?;
         match step {
             ReshapeStep::Split(split) => {
                 self.check_is_new(groups, &group, &split).await?;
@@ -72,12 +72,12 @@ impl Local {
                 match command {
                     Reshape::Absorb { right, seal } => {
                         self.check_is_sealed(&group, right, seal).await?;
-                        record_time(&group, self.this.replica(right)).await?;
+                        record_time(&group, self.this.replicas.get(right)).await?;
                     }
                     Reshape::Seal { into, .. } if group.reader().seal().is_none() => {
                         // Both partitions of a merge have their replicas on the same nodes, so the left partition can be checked
                         // locally.
-                        if let Some(left) = self.this.replica(into.partition) {
+                        if let Some(left) = self.this.replicas.get(into.partition) {
                             left.reader().ends().check_room_to_merge(&group.reader().ends())?;
                         }
                         record_time(&group, None).await?;
@@ -141,12 +141,12 @@ impl Local {
         let own = left.descriptor();
         check_may_reshape(&own, seal.into.epoch)?;
         let is_meant = |right: Group| right.reader().seal() == Some(seal) && right.descriptor().range.start == own.range.end;
-        if seal.into.partition != own.id || !self.this.replica(right).is_some_and(is_meant) {
+        if seal.into.partition != own.id || !self.this.replicas.get(right).is_some_and(is_meant) {
             return Err(
                 Reject::invalid(format!("{right} is not a neighbour that is sealed for {}; seal it first", own.id)).into()
             );
         }
-        if let Some(lease) = self.this.replica(right).and_then(|right| shared_number(left, &right)) {
+        if let Some(lease) = self.this.replicas.get(right).and_then(|right| shared_number(left, &right)) {
             let why = format!(
                 "{} and {right} have different leases with the number {lease}; revoke one, and choose lease ids at random",
                 own.id

@@ -23,7 +23,7 @@ const SUCCESSORS_MAX: usize = 4;
 impl Local {
     /// Returns this node's replica of the partition that `route` names, if it exists and has the same range epoch.
     pub(super) async fn group(&self, route: Route) -> Result<Group, CallError> {
-        let group = match self.this.replica(route.partition) {
+        let group = match self.this.replicas.get(route.partition) {
             Some(group) if serves(&group, route) => group,
             found => waiting(Stage::Routing, Box::pin(self.await_group(route, found))).await?,
         };
@@ -35,13 +35,13 @@ impl Local {
 
     async fn await_group(&self, route: Route, mut found: Option<Group>) -> Result<Group, CallError> {
         let partition = route.partition;
-        if let Some(groups) = self.this.groups().filter(|_| found.is_none() && route.epoch.bounds > 1) {
+        if let Some(groups) = self.this.replicas.groups().filter(|_| found.is_none() && route.epoch.bounds > 1) {
             let is_for_here =
                 self.this.map_copy().current().get(partition).is_none_or(|known| known.replica_on(groups.node()).is_some());
             let asked = groups.clone();
             if is_for_here
-                && !self.this.is_broken(partition)
-                && matches!(self.this.read_blocking(move || asked.was_removed(partition)).await, Ok(Ok(false)))
+                && !self.this.replicas.is_broken(partition)
+                && matches!(self.this.replicas.read_blocking(move || asked.was_removed(partition)).await, Ok(Ok(false)))
             {
                 found = groups.await_open(partition, WAITS).await;
             }

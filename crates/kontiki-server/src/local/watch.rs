@@ -51,7 +51,7 @@ impl Local {
         // no reference to the replica, so that an unread stream cannot keep the node from closing.
         let local = self.called_from(Origin { is_counted: true, ..self.origin.clone() });
         let authorized = deliveries.map(move |next| match next {
-            Err(error) => match local.this.replica(route.partition) {
+            Err(error) => match local.this.replicas.get(route.partition) {
                 Some(group) => local.with_successors(&group, route, Err(error)),
                 None => Err(error),
             },

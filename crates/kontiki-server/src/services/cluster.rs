@@ -130,7 +130,7 @@ implement!(
                 Ok(map) => self.local.this().map_for(&origin(request.extensions()), map),
                 Err(error) => return counted(&self.local, "Cluster/Partitions", Err(failed(error))),
             };
-            let mut response = Response::new(convert::partitions_response(&map, &self.local.this().leaders()));
+            let mut response = Response::new(convert::partitions_response(&map, &self.local.this().replicas.leaders()));
             // Omit the cluster id while it is provisional, because a client keeps the first id that it receives.
             if !self.local.this().is_id_provisional()
                 && let Ok(cluster) = self.local.this().identity().cluster.to_string().parse()

@@ -89,7 +89,7 @@ impl Host for EtcdHost {
     }
 
     fn disk_hangs(&self) -> bool {
-        self.0.disk_hang().is_some()
+        self.0.replicas.disk_hang().is_some()
     }
 
     fn is_corrupt(&self) -> bool {
@@ -98,7 +98,7 @@ impl Host for EtcdHost {
 
     fn metrics(&self, namespace: &str) -> String {
         let quota = self.0.access().policy().namespaces().named(namespace).map(|found| found.quotas.total_bytes);
-        let fsyncs = self.0.groups().map(|groups| groups.fsync_histogram());
+        let fsyncs = self.0.replicas.groups().map(|groups| groups.fsync_histogram());
         self.0.metrics().etcd().text(fsyncs, quota.filter(|bytes| *bytes != Quotas::UNLIMITED))
     }
 

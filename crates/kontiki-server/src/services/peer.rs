@@ -89,7 +89,7 @@ implement!(
         type SnapshotStream = Self::AppendStream;
 
         async fn converse(&self, request: Request<Streaming<v1::PeerCalls>>) -> Result<Response<Self::ConverseStream>, Status> {
-            let groups = self.this.groups().ok_or_else(stopping)?;
+            let groups = self.this.replicas.groups().ok_or_else(stopping)?;
             Ok(Response::new(self.until_stopped(Answers::new(groups, self.sender(&request), request.into_inner()))))
         }
 
@@ -112,7 +112,7 @@ implement!(
             }
             self.this.note_reached();
             self.this.links().note_pinged(NodeId(asked.from_node_id));
-            let fsync_us = self.this.groups().map_or(0, |groups| groups.fsync_us());
+            let fsync_us = self.this.replicas.groups().map_or(0, |groups| groups.fsync_us());
             let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
             let distrust =
                 is_encrypted.then(|| self.this.as_if_closed(&origin, Need::Node).err()).flatten().map(|denied| denied.message);
@@ -186,7 +186,7 @@ impl PeerService {
         request: Request<Streaming<v1::Envelope>>,
         receive: impl FnOnce(&Arc<Groups>, BoxStream<'static, Envelope>) -> Received,
     ) -> Result<Response<Envelopes>, Status> {
-        let groups = self.this.groups().ok_or_else(stopping)?;
+        let groups = self.this.replicas.groups().ok_or_else(stopping)?;
         let unreadable = Unreadable::default();
         let messages = readable(unreadable.clone(), self.sender(&request), request.into_inner());
         // An unreadable message ends the stream. Report that cause to the sender, rather than just the end of the stream.
@@ -232,7 +232,7 @@ async fn open(this: &ThisNode, wire: v1::OpenReplicaRequest) -> Result<(), Trans
     let Some(replica) = descriptor.replica_on(own.node).map(|replica| replica.id) else {
         return misdelivered(format!("the descriptor gives {} no replica of {partition}", own.node));
     };
-    if let Some(held) = this.replica(partition).map(|group| group.replica()).filter(|held| *held != replica) {
+    if let Some(held) = this.replicas.get(partition).map(|group| group.replica()).filter(|held| *held != replica) {
         this.map_copy().suspect(Suspicion::UnknownReplica { partition });
         return Err(TransportError::Unreachable(format!(
             "replica {held} of {partition} is still here and must be deleted first"

@@ -28,14 +28,14 @@ use crate::start::running::{Ground, Running};
 use crate::start::site::{BuilderOptions, Member, Ports, Settings};
 use crate::start::sockets::{Sockets, acceptor};
 use crate::start::upkeep;
-use crate::state::Disk;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
 use crate::state::map::MapCopy;
 use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
-use crate::state::this_node::{Parts, Serving, ThisNode};
+use crate::state::this_node::{Parts, ThisNode};
+use crate::state::{Disk, Replicas};
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::{GRPC_SHARE, Incoming};
@@ -127,6 +127,8 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     let event_buffer_bytes = shares.map_or(TAIL_BYTES_MAX, |shares| shares.event_buffer_bytes);
     let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
     let disk = Disk::new(&member.dir, ground.groups.watched_exec());
+    let led_within = LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms);
+    let replicas = Arc::new(Replicas::new(ground.groups.clone(), ground.engine(), led_within));
     let parts = Parts {
         identity: member.identity.clone(),
         addr: member.addr.clone(),
@@ -136,10 +138,10 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
         lineage: member.lineage.clone(),
         level: member.level.clone(),
-        led_within: LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms),
         dial: env.dial.clone(),
         bare_dial: member.bare_dial.clone(),
         disk,
+        replicas,
         map: links.map.clone(),
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),
@@ -153,10 +155,8 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         stopping: ports.stopping.clone(),
         aborting: ports.aborting.clone(),
         founded: Default::default(),
-        serving: arc_swap::ArcSwapOption::from_pointee(Serving { groups: ground.groups.clone(), engine: ground.engine() }),
         started: Instant::now(),
         loops: ground.groups.loops().clone(),
-        broken: Default::default(),
         counted: member.lineage.newest().starts.into(),
         adopted_start: Default::default(),
         excluded: Default::default(),
@@ -218,21 +218,21 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
         ));
     }
 
-    if let Some(system) = this.replica(PartitionId::SYSTEM) {
+    if let Some(system) = this.replicas.get(PartitionId::SYSTEM) {
         // Read the system partition to adopt its access rules, which may be newer than those in the file ACCESS. A replica
         // that cannot be read is reported below.
         let _ = this.held(&system).await;
     }
 
-    let Some(groups) = this.groups() else { return Ok(false) };
+    let Some(groups) = this.replicas.groups() else { return Ok(false) };
     for (partition, fault) in groups.broken() {
-        this.note_broken(partition, Some(fault.to_string()));
+        this.replicas.note_broken(partition, Some(fault.to_string()));
     }
 
     let was_moved_away = this.disk.blocking(move || groups.was_removed(PartitionId::SYSTEM)).await.flatten();
     let was_moved_away = was_moved_away.map_err(|fault| Error::new(ErrorKind::Storage, fault.to_string()))?;
-    let has_system = this.replica(PartitionId::SYSTEM).is_some() || this.is_broken(PartitionId::SYSTEM);
-    for group in this.replicas() {
+    let has_system = this.replicas.get(PartitionId::SYSTEM).is_some() || this.replicas.is_broken(PartitionId::SYSTEM);
+    for group in this.replicas.all() {
         replica::wake(this, &group);
     }
     Ok(!this.identity().joined && !was_moved_away && !has_system)

@@ -91,7 +91,7 @@ impl FirstPort {
 /// Returns whether the map has a real address for any node.
 async fn has_address(this: &ThisNode) -> bool {
     let mut map = this.map_copy().current();
-    if let Some(system) = this.replica(PartitionId::SYSTEM) {
+    if let Some(system) = this.replicas.get(PartitionId::SYSTEM) {
         // After a crash, the newest map may be only in the log.
         let replayed = async {
             while system_write::newest(this).await.is_err() {

@@ -284,7 +284,7 @@ impl Node {
     /// keeps the data directory open.
     #[doc(hidden)]
     pub fn groups(&self) -> Option<Arc<Groups>> {
-        self.parts.this.groups()
+        self.parts.this.replicas.groups()
     }
 
     /// The node's copy of the partition map, even if it withholds the map from callers. For the simulator's invariants.

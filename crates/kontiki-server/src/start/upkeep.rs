@@ -13,7 +13,7 @@ const UPKEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Catches up if earlier processes have left a long log, because they ended without a stop.
 pub(super) async fn after_start(this: &ThisNode) {
-    if let Some(groups) = this.groups().filter(|groups| groups.has_long_log() && groups.is_alone()) {
+    if let Some(groups) = this.replicas.groups().filter(|groups| groups.has_long_log() && groups.is_alone()) {
         in_time(this, groups.run_overdue_upkeep()).await;
     }
 }
@@ -22,7 +22,7 @@ pub(super) async fn after_start(this: &ThisNode) {
 pub(super) async fn before_stop(this: &ThisNode) {
     let upkeep = async {
         expiry_loop::finish(this).await;
-        if let Some(groups) = this.groups().filter(|groups| groups.is_alone()) {
+        if let Some(groups) = this.replicas.groups().filter(|groups| groups.is_alone()) {
             groups.run_overdue_upkeep().await;
             // This comes last, because a large namespace may take the time of several stops.
             namespaces::run_overdue_upkeep(this).await;
@@ -32,7 +32,8 @@ pub(super) async fn before_stop(this: &ThisNode) {
 }
 
 async fn in_time(this: &ThisNode, upkeep: impl Future<Output = ()>) {
-    let has_sound_disk = this.groups().is_some_and(|groups| !groups.is_disk_stalled(this.node()) && groups.damage().is_none());
+    let has_sound_disk =
+        this.replicas.groups().is_some_and(|groups| !groups.is_disk_stalled(this.node()) && groups.damage().is_none());
     if has_sound_disk && this.fault().is_none() && timeout(UPKEEP_TIMEOUT, upkeep).await.is_err() {
         tracing::debug!(node = %this.node(), "some upkeep is left for later");
     }

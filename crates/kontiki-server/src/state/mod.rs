@@ -20,6 +20,7 @@ pub(crate) mod port_limit;
 pub(crate) mod redundancy;
 pub(crate) mod refusals;
 pub(crate) mod repartitioning;
+mod replicas;
 pub(crate) mod round_trips;
 pub(crate) mod slow_calls;
 pub(crate) mod system_partition;
@@ -29,3 +30,4 @@ pub(crate) mod transactions;
 pub(crate) mod usage;
 
 pub(crate) use self::disk::Disk;
+pub(crate) use self::replicas::Replicas;

@@ -9,23 +9,19 @@ mod sizes;
 mod status;
 mod verification;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
 use kontiki_client::{Client, Dial};
 use kontiki_placement::View;
-use kontiki_raft::{DiskHang, Group, Groups, Loops};
-use kontiki_storage::engine::Engine;
+use kontiki_raft::{Group, Loops};
 use kontiki_storage::machine::Machine;
 use kontiki_storage::system::access::read_policy;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::partitioning::{Figures, PartitionSettings};
 use kontiki_types::{
-    CallError, ClusterId, ClusterLevel, Descriptor, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, PartitionMap, Reject,
-    Version,
+    CallError, ClusterId, ClusterLevel, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, Version,
 };
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -47,6 +43,7 @@ use crate::state::map::MapCopy;
 use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
 use crate::state::repartitioning::Repartitioning;
+use crate::state::replicas::Replicas;
 use crate::state::round_trips::RoundTrips;
 use crate::state::slow_calls::SlowCalls;
 use crate::state::system_partition::Held;
@@ -55,12 +52,6 @@ use crate::state::usage::UsageBook;
 
 /// The state of this node. Cheap to clone.
 pub(crate) type ThisNode = Arc<Parts>;
-
-/// The replicas and their storage engine.
-pub(crate) struct Serving {
-    pub groups: Arc<Groups>,
-    pub engine: Arc<dyn Engine>,
-}
 
 /// The parts that a node is made of.
 pub(crate) struct Parts {
@@ -80,15 +71,14 @@ pub(crate) struct Parts {
     pub lineage: Lineage,
     /// The cluster level, which determines the features that may be used.
     pub level: ClusterLevel,
-    /// A leader reports its partition's voters only if a quorum has confirmed its leadership within this time. Other nodes use
-    /// that report to decide which nodes may be removed.
-    pub led_within: Duration,
     /// Opens outgoing connections.
     pub dial: Arc<dyn Dial>,
     /// Like `dial`, but without TLS.
     pub bare_dial: Arc<dyn Dial>,
     /// The data directory, and the threads for blocking work.
     pub disk: Disk,
+    /// Which replicas are open or broken here?
+    pub replicas: Arc<Replicas>,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
     /// The node's TLS layer and its copy of the access rules.
@@ -115,12 +105,8 @@ pub(crate) struct Parts {
     pub aborting: CancellationToken,
     /// The node's identity with the cluster's final, unique id, if the node has learned that id since it started.
     pub founded: OnceLock<Identity>,
-    /// `None` once the node has stopped, so that a client that the application still holds keeps no files open.
-    pub serving: ArcSwapOption<Serving>,
     pub started: Instant,
     pub loops: Loops,
-    /// Replicas that could not be opened, and why.
-    pub broken: Mutex<BTreeMap<PartitionId, String>>,
     /// Why this node must not take part in the cluster, if it is excluded.
     pub excluded: Mutex<Option<String>>,
     /// Set once the node is excluded from the cluster and the map that shows this has been published.
@@ -175,13 +161,13 @@ impl Parts {
             && self.level().now() == Level::FIRST
             && self.map_copy().current().partitions.is_empty()
             && self.map_copy().heard().borrow().partitions.is_empty()
-            && self.replicas().is_empty()
-            && self.broken.lock().is_empty()
+            && self.replicas.all().is_empty()
+            && self.replicas.broken_partitions().is_empty()
     }
 
     /// Switches to the cluster's unique id, which must already be stored in the directory.
     pub(crate) fn note_founded(&self, identity: Identity) {
-        if let Some(groups) = self.groups() {
+        if let Some(groups) = self.replicas.groups() {
             groups.adopt_cluster(identity.cluster);
         }
         self.founded.get_or_init(|| identity);
@@ -251,11 +237,6 @@ impl Parts {
         self.meters.figures(group.partition(), group.descriptor().epoch.bounds).filter(|_| group.is_leader())
     }
 
-    /// The engine, until the node has stopped.
-    pub(crate) fn engine(&self) -> Option<Arc<dyn Engine>> {
-        self.serving.load().as_ref().map(|serving| serving.engine.clone())
-    }
-
     /// The lock that is held during a replica check that a caller has requested.
     pub(crate) fn requested_check(&self) -> &tokio::sync::Mutex<()> {
         &self.requested_check
@@ -300,7 +281,7 @@ impl Parts {
     /// of the system partition. The record is then part of the same directory, which cannot be older than itself.
     pub(crate) fn adopt_start_if_alone(&self, map: &PartitionMap) {
         let Some(known) = map.node(self.node()).filter(|known| self.is_older_copy_of(known.incarnation)) else { return };
-        let is_sole_replica = self.replica(PartitionId::SYSTEM).is_some_and(|system| system.is_sole_replica());
+        let is_sole_replica = self.replicas.get(PartitionId::SYSTEM).is_some_and(|system| system.is_sole_replica());
         if is_sole_replica && self.is_sole_node(map) {
             self.adopted_start.get_or_init(|| known.incarnation);
         }
@@ -322,10 +303,10 @@ impl Parts {
     pub(crate) fn is_new_after_all(&self) -> bool {
         let identity = self.identity();
         let map = self.map_copy().current();
-        let serving = self.serving.load();
-        let (Some(known), Some(serving)) = (map.node(identity.node), serving.as_ref()) else { return false };
-        let holds_nothing = Machine::list(serving.engine.as_ref()).is_ok_and(|held| held.is_empty());
-        let held_nothing = holds_nothing && matches!(serving.groups.was_removed(PartitionId::SYSTEM), Ok(false));
+        let Some((groups, engine)) = self.replicas.groups().zip(self.replicas.engine()) else { return false };
+        let Some(known) = map.node(identity.node) else { return false };
+        let holds_nothing = Machine::list(engine.as_ref()).is_ok_and(|held| held.is_empty());
+        let held_nothing = holds_nothing && matches!(groups.was_removed(PartitionId::SYSTEM), Ok(false));
         held_nothing && !identity.joined && known.store != Some(identity.store)
     }
 
@@ -342,16 +323,6 @@ impl Parts {
     /// Returns the cluster state that the placement driver last observed, or `None` if the driver does not run on this node.
     pub(crate) fn view(&self) -> Option<View> {
         self.view.lock().clone()
-    }
-
-    /// The replicas, until the node has stopped.
-    pub(crate) fn groups(&self) -> Option<Arc<Groups>> {
-        self.serving.load().as_ref().map(|serving| serving.groups.clone())
-    }
-
-    /// This node's replica of a partition.
-    pub(crate) fn replica(&self, partition: PartitionId) -> Option<Group> {
-        self.serving.load().as_ref()?.groups.get(partition)
     }
 
     /// Returns the content of the system partition from this node's replica. It is read again only if something was written
@@ -378,34 +349,9 @@ impl Parts {
         Ok(held)
     }
 
-    /// Runs a read of the engine for a caller. Unlike `Disk::blocking`, it fails if the disk hangs, so callers that retry
-    /// cannot use up the blocking threads.
-    pub(crate) async fn read_blocking<T: Send + 'static>(
-        &self,
-        read: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, CallError> {
-        let groups = self.groups().ok_or_else(|| CallError::unavailable(format!("{} has stopped", self.node())))?;
-        groups.read_blocking(read).await
-    }
-
-    /// Returns the disk call that is hanging, if any.
-    pub(crate) fn disk_hang(&self) -> Option<DiskHang> {
-        self.serving.load().as_ref()?.groups.disk_hang()
-    }
-
-    /// This node's replicas, by partition.
-    pub(crate) fn replicas(&self) -> Vec<Group> {
-        self.serving.load().as_ref().map(|serving| serving.groups.all()).unwrap_or_default()
-    }
-
-    /// Returns the fault that stopped the Raft log, if any.
-    pub(crate) fn log_fault(&self) -> Option<Fault> {
-        self.serving.load().as_ref()?.groups.fault()
-    }
-
     /// Releases everything that keeps files open. Later calls fail because the node has stopped.
     pub(crate) fn release(&self) {
-        self.serving.store(None);
+        self.replicas.release();
         self.transactions.client.store(None);
     }
 
@@ -457,40 +403,6 @@ impl Parts {
         &self.aborting
     }
 
-    /// Records why a replica could not be opened. `None` records that it has now been opened.
-    pub(crate) fn note_broken(&self, partition: PartitionId, why: Option<String>) {
-        let mut broken = self.broken.lock();
-        let Some(why) = why else { return drop(broken.remove(&partition)) };
-        if broken.get(&partition) != Some(&why) {
-            tracing::error!(node = %self.node(), %partition, why, "the replica cannot be opened; the others go on");
-            broken.insert(partition, why);
-        }
-    }
-
-    /// Forgets each recorded failure to open a replica, unless `is_missing` returns true for that replica's partition. A split
-    /// may have created the replica since, or a merge may have removed its partition.
-    pub(crate) fn forget_broken_unless(&self, is_missing: impl Fn(PartitionId) -> bool) {
-        self.broken.lock().retain(|partition, _| is_missing(*partition));
-    }
-
-    /// Returns whether another replica on this node holds some of a partition's keys, because a split or merge has not been
-    /// fully applied here.
-    pub(crate) fn is_overlapped(&self, descriptor: &Descriptor) -> bool {
-        self.replicas()
-            .iter()
-            .any(|other| other.partition() != descriptor.id && other.descriptor().range.overlaps(&descriptor.range))
-    }
-
-    /// Returns the partitions whose replicas could not be opened.
-    pub(crate) fn broken_partitions(&self) -> Vec<PartitionId> {
-        self.broken.lock().keys().copied().collect()
-    }
-
-    /// Whether a replica could not be opened.
-    pub(crate) fn is_broken(&self, partition: PartitionId) -> bool {
-        self.broken.lock().contains_key(&partition)
-    }
-
     /// Records that this node must not take part in its cluster, for example because its id belongs to a node whose disk
     /// was lost. Stops its replicas, so that they no longer vote or acknowledge.
     pub(crate) fn note_excluded(&self, why: String) {
@@ -500,7 +412,7 @@ impl Parts {
         }
         tracing::error!(node = %self.node(), "{why}");
         if excluded.replace(why).is_none()
-            && let Some(groups) = self.groups()
+            && let Some(groups) = self.replicas.groups()
         {
             tokio::spawn(async move { groups.shutdown().await });
         }
@@ -558,11 +470,6 @@ impl Parts {
             }
             *known = why;
         }
-    }
-
-    /// The leader of each partition, as far as this node's replicas know it.
-    pub(crate) fn leaders(&self) -> BTreeMap<PartitionId, NodeId> {
-        self.replicas().iter().filter_map(|group| Some((group.partition(), group.leader()?))).collect()
     }
 
     /// Rejects a call addressed to another cluster.

@@ -222,7 +222,7 @@ impl Coordinator {
         let mut claim = None;
         if self.is_barrier() {
             let keys = self.txn.write.conditions.iter().map(Condition::span).collect();
-            claim = this.replica(self.home).map(|home| home.claim_keys(keys));
+            claim = this.replicas.get(self.home).map(|home| home.claim_keys(keys));
         }
         let mut contention = Contention::default();
         loop {
@@ -263,7 +263,7 @@ impl Coordinator {
                                 )
                                 .await;
                         }
-                        claim = claim.or_else(|| Some(this.replica(self.home)?.claim(self.txn.ops())));
+                        claim = claim.or_else(|| Some(this.replicas.get(self.home)?.claim(self.txn.ops())));
                         self.id.attempt = attempt.saturating_add(1);
                         continue;
                     }

@@ -193,7 +193,7 @@ impl Watcher {
         let reading = self.this.feeds().runtime.spawn(async move {
             let _permit = this.feeds().pages.acquire().await;
             this.metrics().watch().pages.inc();
-            this.read_blocking(move || reader.events_with(&missing, backlog.as_ref())).await
+            this.replicas.read_blocking(move || reader.events_with(&missing, backlog.as_ref())).await
         });
         match reading.await {
             // The replica was replaced meanwhile. The watcher did not request a future version, so the error is transient.

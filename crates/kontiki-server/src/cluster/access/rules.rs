@@ -64,7 +64,8 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>
 async fn follow(this: &ThisNode) {
     let mut changes = this.changes();
     while changes.changed().await.is_ok() {
-        if let Some(system) = this.replica(PartitionId::SYSTEM).filter(|_| !this.access().is_unused() || this.tenants().is_used())
+        if let Some(system) =
+            this.replicas.get(PartitionId::SYSTEM).filter(|_| !this.access().is_unused() || this.tenants().is_used())
         {
             // An unreadable replica is reported elsewhere, and pings still trigger a fetch of the rules.
             let _ = this.held(&system).await;

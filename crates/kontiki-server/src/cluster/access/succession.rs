@@ -105,7 +105,7 @@ pub(crate) async fn raise(group: &Group, to: Version) {
 pub(crate) async fn run(this: &ThisNode, every: Duration) {
     loop {
         sleep(every).await;
-        for group in this.replicas() {
+        for group in this.replicas.all() {
             if let Some(version) = due(this, &group) {
                 raise(&group, version).await;
             }

@@ -124,7 +124,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
 /// Writes the first map as soon as this node leads the system partition, unless a map exists. Returns once this node has a
 /// map.
 async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo]) {
-    let Some(mut leadership) = this.replica(PartitionId::SYSTEM).map(|system| system.leadership()) else { return };
+    let Some(mut leadership) = this.replicas.get(PartitionId::SYSTEM).map(|system| system.leadership()) else { return };
     if nodes.len() == 1 {
         // A single node elects itself at once, so it need not lose a whole pause below.
         let _ = tokio::time::timeout(RETRY_EVERY, leadership.wait_for(Option::is_some)).await;
@@ -132,7 +132,7 @@ async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo]) {
     let mut map = this.map_copy().subscribe();
     while map.borrow_and_update().partitions.is_empty() {
         // Look the replica up each time, because it is reopened if a disk fault stops it.
-        if let Some(system) = this.replica(PartitionId::SYSTEM).filter(Group::is_leader) {
+        if let Some(system) = this.replicas.get(PartitionId::SYSTEM).filter(Group::is_leader) {
             match write_first_map(this, &system, plan, nodes).await {
                 Ok(()) => tracing::debug!(node = %this.node(), "the cluster has a map"),
                 Err(error) => tracing::info!(node = %this.node(), %error, "the first map is not written yet"),

@@ -100,7 +100,7 @@ fn problems(own: &Answer, rivals: &[&Answer], strangers: &[&Answer]) -> Vec<Prob
 
 /// Stops this node, so that its next start joins the rival's cluster.
 async fn yield_to(this: &ThisNode, rival: &Answer) {
-    let Some((groups, dir)) = this.groups().zip(this.disk.dir()) else { return };
+    let Some((groups, dir)) = this.replicas.groups().zip(this.disk.dir()) else { return };
     let why =
         format!("this node has created an empty cluster while the member at {} was silent, which has an older one", rival.addr);
 

@@ -29,7 +29,7 @@ pub(crate) async fn factors(this: &ThisNode, map: &PartitionMap) -> Option<Repli
     if map.level < Level::MEMBERSHIP {
         return None;
     }
-    match this.replica(PartitionId::SYSTEM) {
+    match this.replicas.get(PartitionId::SYSTEM) {
         Some(system) => this.held(&system).await.ok().map(|held| Replication::clone(&held.replication)),
         None => {
             let client = this.client(REQUEST_TIMEOUT).ok()?;

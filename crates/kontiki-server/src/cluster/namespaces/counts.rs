@@ -89,7 +89,7 @@ fn sums(this: &ThisNode) -> Usages {
     // An election that ends meanwhile must show in one of the two steps, so look for elections first.
     let policy = this.access().policy();
     let mut incomplete = BTreeSet::new();
-    for group in this.replicas().iter().filter(|group| group.leader().is_none()) {
+    for group in this.replicas.all().iter().filter(|group| group.leader().is_none()) {
         incomplete.extend(policy.namespaces().within(&group.descriptor().range).map(|namespace| namespace.id));
     }
 

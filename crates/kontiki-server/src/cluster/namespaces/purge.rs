@@ -29,7 +29,7 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
     loop {
         sleep(tick * ROUND_TICKS).await;
         let before = std::mem::take(&mut seen);
-        for group in this.replicas().into_iter().filter(Group::is_leader) {
+        for group in this.replicas.all().into_iter().filter(Group::is_leader) {
             let gone = gone_in(this, &group);
             let is_done = match before.get(&group.partition()) {
                 Some((known, is_done)) if *known == gone => *is_done || purge(this, &group, &gone).await,
@@ -42,7 +42,7 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
 
 /// Purges without waiting for writes in flight.
 pub(super) async fn run_once(this: &ThisNode) {
-    for group in this.replicas().into_iter().filter(Group::is_leader) {
+    for group in this.replicas.all().into_iter().filter(Group::is_leader) {
         purge(this, &group, &gone_in(this, &group)).await;
     }
 }

@@ -42,7 +42,7 @@ pub(super) struct Piece {
 pub(super) fn pieces(this: &ThisNode) -> Vec<Piece> {
     let policy = this.access().policy();
     let mut pieces = Vec::new();
-    for group in this.replicas().into_iter().filter(Group::is_leader) {
+    for group in this.replicas.all().into_iter().filter(Group::is_leader) {
         let own = group.descriptor();
         pieces.extend(policy.namespaces().within(&own.range).map(|namespace| Piece {
             group: group.clone(),

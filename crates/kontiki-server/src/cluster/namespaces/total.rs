@@ -40,7 +40,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         // The sender lives as long as the node.
         let _ = this.access().adopted.subscribe().wait_for(|_| is_needed()).await.map(drop);
         let limited: Vec<(u64, Group)> =
-            this.replicas().into_iter().filter_map(|group| Some((quota_of(this, &group)?, group))).collect();
+            this.replicas.all().into_iter().filter_map(|group| Some((quota_of(this, &group)?, group))).collect();
         counts.retain(|partition, _| limited.iter().any(|(_, group)| group.partition() == *partition));
 
         for (quota, group) in limited {
@@ -117,7 +117,7 @@ pub(crate) async fn check_room(this: &ThisNode, group: &Group, within: Duration)
 /// Returns the size of each namespace that has the quota `total_bytes`, and whose partition this node leads.
 pub(super) fn led(this: &ThisNode) -> Usages {
     let mut usages = Usages::new();
-    for group in this.replicas().into_iter().filter(|group| group.is_leader() && quota_of(this, group).is_some()) {
+    for group in this.replicas.all().into_iter().filter(|group| group.is_leader() && quota_of(this, group).is_some()) {
         usages.entry(namespace_of(&group)).or_default().total_bytes = group.reader().total_bytes().unwrap_or(0);
     }
     usages

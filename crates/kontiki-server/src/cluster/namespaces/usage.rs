@@ -44,7 +44,7 @@ pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
 /// Returns the namespaces' usage, summed over all nodes that respond. A size that may lack a partition is marked as unverified.
 pub(crate) async fn total(this: &ThisNode) -> Usages {
     // Only a partition's leader reports its size. One that is elected during the poll may have answered before that.
-    let leaders: BTreeMap<_, _> = this.replicas().iter().map(|group| (group.partition(), group.leader())).collect();
+    let leaders: BTreeMap<_, _> = this.replicas.all().iter().map(|group| (group.partition(), group.leader())).collect();
 
     let query = UsageQuery::default();
     let (own, others) = tokio::join!(own(this, &query), of_others(this, &query));

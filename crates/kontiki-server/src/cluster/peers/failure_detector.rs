@@ -62,7 +62,7 @@ pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver
             },
             Some((node, has_died)) = looks.next() => {
                 let again = looked_at.remove(&node) == Some(true);
-                if has_died && let Some(groups) = this.groups() {
+                if has_died && let Some(groups) = this.replicas.groups() {
                     tracing::info!(%node, "the process of a peer has died: its connections have ended, and its address refuses new ones");
                     groups.succeed(node);
                 } else if again {

@@ -70,7 +70,7 @@ pub(crate) async fn run(this: ThisNode) {
 }
 
 fn polling_interval(this: &ThisNode) -> Duration {
-    if this.replica(PartitionId::SYSTEM).is_none() {
+    if this.replicas.get(PartitionId::SYSTEM).is_none() {
         return ASK_EVERY;
     }
     let partitions = this.map_copy().current().partitions.len() as u32;
@@ -90,7 +90,7 @@ pub(crate) async fn inform(this: ThisNode, clients: [Client; 3]) {
 
 /// Notifies the node's own clients of the leaders that its replicas learn of. Runs until the node stops.
 pub(crate) async fn inform_of_leaders(this: ThisNode, clients: [Client; 3]) {
-    let Some(mut leaders) = this.groups().map(|groups| groups.new_leaders()) else { return };
+    let Some(mut leaders) = this.replicas.groups().map(|groups| groups.new_leaders()) else { return };
     loop {
         match this.stopping().run_until_cancelled(leaders.recv()).await {
             Some(Ok((partition, leader))) => clients.iter().for_each(|client| client.note_elected(partition, leader)),

@@ -73,7 +73,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
         let connectivity = this.links().end_round(this.node());
         this.fitness().note_connectivity(connectivity, &map);
         this.round_trips().note_fsyncs(&fsyncs_us);
-        if let Some(groups) = this.groups() {
+        if let Some(groups) = this.replicas.groups() {
             groups.note_peer_disks(&fsyncs_us);
         }
     }

@@ -126,10 +126,10 @@ pub(crate) async fn run(
             () = driver.this.stopping().cancelled() => return,
         }
 
-        let leads = |node| driver.this.replicas().iter().any(|group| group.leader() == Some(node));
+        let leads = |node| driver.this.replicas.all().iter().any(|group| group.leader() == Some(node));
         driver.slowness.observe(&driver.this.round_trips().all(), leads);
 
-        let system = driver.this.replica(PartitionId::SYSTEM).filter(Group::is_leader);
+        let system = driver.this.replicas.get(PartitionId::SYSTEM).filter(Group::is_leader);
         pause = match system {
             Some(_) if driver.lull.as_ref().is_some_and(|lull| lull.lasts(&driver.this)) => {
                 // All members answer pings.
@@ -419,7 +419,7 @@ impl Driver {
                 .await
                 .map_err(Error::from),
             Step::ChangeReplicas { partition, conf, add, remove } => {
-                let leads_here = self.this.replica(partition).is_some_and(|group| group.is_leader());
+                let leads_here = self.this.replicas.get(partition).is_some_and(|group| group.is_leader());
                 if leads_here {
                     let change = ClusterChange::Replicas { partition, conf, add, remove };
                     self.own.change_cluster(change, CALL_TIMEOUT).await.map(drop).map_err(Error::from)

@@ -38,7 +38,7 @@ impl Lull {
 }
 
 fn signs(this: &ThisNode) -> Option<Signs> {
-    let replicas = this.replicas();
+    let replicas = this.replicas.all();
     let is_idle = replicas.iter().all(|group| group.partition() == PartitionId::SYSTEM || group.is_resting());
     // Without peers, a round sends nothing.
     let answered = this.round_trips().answered();

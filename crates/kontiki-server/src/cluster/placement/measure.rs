@@ -79,7 +79,7 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
         sleep(periods.tick).await;
         let mut before = std::mem::take(&mut loads);
         let mut has_new_meters = false;
-        for group in this.replicas().iter().filter(|group| group.is_leader()) {
+        for group in this.replicas.all().iter().filter(|group| group.is_leader()) {
             let range_epoch = group.descriptor().epoch.bounds;
             let load = match before.remove(&group.partition()).filter(|load| load.meter.range_epoch == range_epoch) {
                 Some(load) => load.tick(this, group),
@@ -100,7 +100,7 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
             this.meters().set(loads.iter().map(|(partition, load)| (*partition, load.meter.clone())).collect());
         }
 
-        if let Some(groups) = this.groups() {
+        if let Some(groups) = this.replicas.groups() {
             this.metrics().partitions().child_starts(&groups.take_birth_times(), groups.births_waiting());
             this.metrics().partitions().write_window(groups.widest_window());
         }
@@ -219,7 +219,7 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
         estimates.retain(|partition, last| meters.get(partition).is_some_and(|meter| Arc::ptr_eq(meter, &last.meter)));
         let mut due = Vec::new();
         for (partition, meter) in meters.iter() {
-            let Some(group) = this.replica(*partition) else { continue };
+            let Some(group) = this.replicas.get(*partition) else { continue };
             match estimates.get(partition) {
                 Some(last) if last.clock == group.reader().clock() && !last.may_have_shrunk(periods) => {}
                 Some(last) if !last.is_urgent(limit_bytes) => due.push((Some(last.at), group, meter)),
@@ -240,7 +240,7 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
         let next = unverified.min_by_key(|(_, last)| last.verified_at).map(|(id, last)| (*id, last.meter.clone()));
         if this.meters().allowance.allows_in_turn()
             && let Some((partition, meter)) = next
-            && let Some(group) = this.replica(partition)
+            && let Some(group) = this.replicas.get(partition)
         {
             update(this, &group, &meter, Precision::Thorough, &mut estimates).await;
         }

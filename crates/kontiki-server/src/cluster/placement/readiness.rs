@@ -52,7 +52,7 @@ struct Readiness {
 pub(crate) async fn run(this: ThisNode, moves: bool) {
     let started = Instant::now();
     let stopping = this.stopping().clone();
-    let is_new = this.identity().joined && this.replicas().is_empty();
+    let is_new = this.identity().joined && this.replicas.all().is_empty();
     let mut readiness = Readiness { this, moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
     let waiting = async {
         let mut has_logged = false;
@@ -154,7 +154,8 @@ impl Readiness {
 /// Waits briefly for this node's replica of a partition to catch up with its leader.
 async fn catch_up(this: &ThisNode, descriptor: &Descriptor) -> Result<PartitionId, String> {
     let partition = descriptor.id;
-    let group = this.replica(partition).ok_or_else(|| format!("the replica of {partition} is not open: it is being created"))?;
+    let group =
+        this.replicas.get(partition).ok_or_else(|| format!("the replica of {partition} is not open: it is being created"))?;
     if group.leader().is_none() {
         return Err(format!("{partition} has no known leader"));
     }

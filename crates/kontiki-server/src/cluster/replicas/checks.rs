@@ -70,8 +70,8 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
         }
 
         failed_at.retain(|_, at| at.elapsed() < delay);
-        for partition in this.replicas().iter().filter(|group| group.is_leader()).map(Group::partition).collect::<Vec<_>>() {
-            let Some(group) = this.replica(partition).filter(|_| !failed_at.contains_key(&partition)) else { continue };
+        for partition in this.replicas.all().iter().filter(|group| group.is_leader()).map(Group::partition).collect::<Vec<_>>() {
+            let Some(group) = this.replicas.get(partition).filter(|_| !failed_at.contains_key(&partition)) else { continue };
             let state = group.reader().check_state();
             if is_urgent(&state) || !is_due(&state, this.wall_ms(), period) {
                 continue;
@@ -102,7 +102,7 @@ async fn remove_stopped(this: &ThisNode) {
     let mut retries = 0;
     loop {
         let mut has_tried = false;
-        for group in this.replicas().into_iter().filter(Group::is_leader) {
+        for group in this.replicas.all().into_iter().filter(Group::is_leader) {
             let descriptor = group.descriptor();
             let state = group.reader().check_state();
             let stopped: Vec<_> = descriptor.replicas.iter().map(|one| one.id).filter(|id| state.stops(*id)).collect();
@@ -135,7 +135,7 @@ fn is_damaged(this: &ThisNode, peer: NodeId) -> bool {
 /// Returns whether a replica of a partition reports that it has diverged. A leader cannot tell a node's request for a check from
 /// an operator's, and would replace that replica. Silent nodes are skipped, because a check fails without them.
 async fn has_diverged_replica(this: &ThisNode, descriptor: &Descriptor) -> bool {
-    if this.replica(descriptor.id).is_some_and(|group| group.has_diverged()) {
+    if this.replicas.get(descriptor.id).is_some_and(|group| group.has_diverged()) {
         return true;
     }
 
@@ -170,7 +170,7 @@ async fn give_up_damaged(this: &ThisNode) {
     let mut retries = 0;
     let mut stopped = BTreeSet::new();
     loop {
-        let Some(groups) = this.groups() else { return };
+        let Some(groups) = this.replicas.groups() else { return };
         groups.all().iter().filter_map(Group::corruption).for_each(|fault| groups.note_fault(&fault));
         let damaged: Vec<_> =
             groups.damage().iter().flat_map(|_| groups.all()).map(|group| (group.partition(), group.replica())).collect();

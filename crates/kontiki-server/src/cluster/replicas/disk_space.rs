@@ -52,20 +52,20 @@ fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
     }
 
     let node = this.node();
-    let stats = this.groups().map(|groups| groups.engine_stats()).unwrap_or_default();
+    let stats = this.replicas.groups().map(|groups| groups.engine_stats()).unwrap_or_default();
     let reserve = reserve_bytes(all, stats.data_bytes).min(reserve_max);
     let left = free.saturating_sub(stats.unflushed_bytes);
 
     // A full node needs some more room to recover, or its leaderships would move back and forth.
     let is_full = left < reserve + if this.fitness().own().is_full { reserve / 8 } else { 0 };
     this.fitness().note_full(is_full);
-    if let Some(groups) = this.groups() {
+    if let Some(groups) = this.replicas.groups() {
         groups.note_free_space(free, reserve);
         groups.note_disk_full(is_full);
     }
 
     let problem = (left < reserve + warning_bytes(all, stats.data_bytes).max(reserve / 2)).then(|| {
-        let refuses = || this.replicas().iter().any(|group| blamed(this, &group.descriptor()).is_some());
+        let refuses = || this.replicas.all().iter().any(|group| blamed(this, &group.descriptor()).is_some());
         let (code, severity, what) = match is_full {
             true if refuses() => (code::DISK_FULL, Severity::Critical, "full, so writes that add data are refused"),
             true => (code::DISK_FULL, Severity::Warning, "full"),
@@ -96,7 +96,7 @@ pub(crate) fn check_room(this: &ThisNode, partition: &Descriptor) -> Result<(), 
             .into());
     }
     // Disks of one size fill up together, so the followers may be full too, and not have said so yet.
-    if this.fitness().own().is_full && this.replica(partition.id).is_some_and(|group| group.is_leader()) {
+    if this.fitness().own().is_full && this.replicas.get(partition.id).is_some_and(|group| group.is_leader()) {
         return Err(CallError::unavailable(format!("the disk of {} is full, and it hands over {}", this.node(), partition.id)));
     }
     Ok(())

@@ -12,7 +12,7 @@ const NAMED_MAX: usize = 8;
 /// Updates the node's list of problems.
 pub(super) fn note(this: &ThisNode) {
     let node = this.node();
-    let replicas = this.replicas();
+    let replicas = this.replicas.all();
     let map = this.map_copy().current();
     let is_member = |group: &Group| map.get(group.partition()).and_then(|one| one.node_of(group.replica())) == Some(node);
 
@@ -35,7 +35,7 @@ pub(super) fn note(this: &ThisNode) {
 
     // No check reaches a replica that has left its partition.
     let removed = replicas.iter().filter(|group| group.has_diverged() && !is_member(group)).filter_map(|group| {
-        let mark = this.groups()?.kept_by(group)?;
+        let mark = this.replicas.groups()?.kept_by(group)?;
         let summary = format!(
             "{node} keeps its removed replica of {}, which has committed writes that the majority lacks, and takes no new one",
             group.partition()

@@ -37,7 +37,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::R
     let tasks = TaskTracker::new();
     loop {
         changes.mark_unchanged();
-        for group in this.replicas().into_iter().filter(may_change) {
+        for group in this.replicas.all().into_iter().filter(may_change) {
             if !busy.lock().contains(&group.partition()) && step(&group).is_some() {
                 busy.lock().insert(group.partition());
                 let this = this.clone();

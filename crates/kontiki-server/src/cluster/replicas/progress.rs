@@ -75,7 +75,7 @@ pub(crate) async fn run(this: ThisNode) {
         let mut terms = BTreeMap::new();
         loop {
             sleep(POLL_EVERY).await;
-            let replicas = this.replicas();
+            let replicas = this.replicas.all();
             note_stalls(&this, &replicas, &mut waits);
             note_elections(&this, &replicas, &mut terms);
             open_tables::note(&this);

@@ -34,7 +34,7 @@ pub(crate) async fn run(this: ThisNode, mut changes: watch::Receiver<u64>) {
 }
 
 async fn once(this: &ThisNode, heard: &PartitionMap) {
-    let held = match this.replica(PartitionId::SYSTEM) {
+    let held = match this.replicas.get(PartitionId::SYSTEM) {
         Some(system) => Some(this.held(&system).await),
         None => None,
     };
@@ -49,7 +49,7 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
     };
 
     let mut map = PartitionMap::clone(&map);
-    if !heard.partitions.is_empty() && this.replica(PartitionId::SYSTEM).is_some_and(|system| system.has_diverged()) {
+    if !heard.partitions.is_empty() && this.replicas.get(PartitionId::SYSTEM).is_some_and(|system| system.has_diverged()) {
         // The epochs of two histories cannot be compared, so a merge could keep the wrong descriptors for good.
         map.partitions.clone_from(&heard.partitions);
     }
@@ -67,23 +67,23 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         return;
     }
 
-    if let Some(groups) = this.groups() {
+    if let Some(groups) = this.replicas.groups() {
         groups.release_unmarked().await;
     }
 
     let map = this.map_copy().current();
-    if this.groups().is_some_and(|groups| groups.damage().is_some()) {
+    if this.replicas.groups().is_some_and(|groups| groups.damage().is_some()) {
         return reset_engine(this, &map).await;
     }
 
-    for group in this.replicas().iter().filter(|group| is_merged_away(this, group, &map)) {
+    for group in this.replicas.all().iter().filter(|group| is_merged_away(this, group, &map)) {
         remove(this, group).await;
     }
 
     forget_outdated_failures(this, &map).await;
 
     for descriptor in &map.partitions {
-        match (this.replica(descriptor.id), descriptor.replica_on(this.node())) {
+        match (this.replicas.get(descriptor.id), descriptor.replica_on(this.node())) {
             (Some(group), _) if has_left(&group, descriptor, this.node()) => remove(this, &group).await,
             // A joining replica is opened only when the partition's leader requests it. The leader does so only once its own log
             // starts with a snapshot.
@@ -99,23 +99,24 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
 /// Forgets the failures to open replicas that are no longer missing. Nothing opens such a replica again, so its failure would be
 /// listed as a problem until the node restarts.
 async fn forget_outdated_failures(this: &ThisNode, map: &PartitionMap) {
-    this.forget_broken_unless(|partition| {
-        let exists = map.get(partition).is_some() || this.groups().is_some_and(|all| all.broken().contains_key(&partition));
-        exists && this.replica(partition).is_none()
+    this.replicas.forget_broken_unless(|partition| {
+        let exists =
+            map.get(partition).is_some() || this.replicas.groups().is_some_and(|all| all.broken().contains_key(&partition));
+        exists && this.replicas.get(partition).is_none()
     });
 
     // The replica was moved away since, or only a stale map had assigned it to this node. If some of it is stored here, the
     // failure still explains why that data is not deleted.
-    let mut elsewhere = this.broken_partitions();
+    let mut elsewhere = this.replicas.broken_partitions();
     elsewhere.retain(|partition| map.get(*partition).is_some_and(|listed| listed.replica_on(this.node()).is_none()));
     if elsewhere.is_empty() {
         return;
     }
 
     // This read fails if the disk hangs, so the loop goes on publishing maps.
-    let Some(engine) = this.engine() else { return };
-    let Ok(Ok(stored)) = this.read_blocking(move || Machine::list(engine.as_ref())).await else { return };
-    this.forget_broken_unless(|partition| !elsewhere.contains(&partition) || stored.contains(&partition));
+    let Some(engine) = this.replicas.engine() else { return };
+    let Ok(Ok(stored)) = this.replicas.read_blocking(move || Machine::list(engine.as_ref())).await else { return };
+    this.replicas.forget_broken_unless(|partition| !elsewhere.contains(&partition) || stored.contains(&partition));
 }
 
 /// Returns whether a replica is no longer part of its partition. The descriptor of a diverged one may be of another history, so
@@ -144,17 +145,17 @@ fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
         return false;
     }
     let Some(Seal { into, .. }) = group.reader().seal() else { return true };
-    match this.replica(into.partition).map(|left| left.descriptor()) {
+    match this.replicas.get(into.partition).map(|left| left.descriptor()) {
         // If the left replica has absorbed this one, `Groups` itself removes the absorbed replica.
         Some(left) => left.epoch.bounds > into.epoch.bounds && !left.range.overlaps(&own.range),
-        None => !this.is_broken(into.partition),
+        None => !this.replicas.is_broken(into.partition),
     }
 }
 
 /// Replaces the damaged engine once the map proves that all its replicas have been removed. They cannot be deleted one by one,
 /// because the engine may no longer accept writes.
 async fn reset_engine(this: &ThisNode, map: &PartitionMap) {
-    let Some(groups) = this.groups() else { return };
+    let Some(groups) = this.replicas.groups() else { return };
     let is_gone = |group: &Group| match map.get(group.partition()) {
         Some(listed) => has_left(group, listed, this.node()),
         None => is_superseded(&group.descriptor(), map),
@@ -172,7 +173,7 @@ fn is_superseded(own: &Descriptor, map: &PartitionMap) -> bool {
 
 /// Deletes a replica, unless it has diverged and no operator has released it.
 async fn remove(this: &ThisNode, group: &Group) {
-    let Some(groups) = this.groups().filter(|groups| groups.kept_by(group).is_none()) else { return };
+    let Some(groups) = this.replicas.groups().filter(|groups| groups.kept_by(group).is_none()) else { return };
     let partition = group.partition();
     let replica = group.replica();
     let destroyed = groups.destroy(partition, replica).await;

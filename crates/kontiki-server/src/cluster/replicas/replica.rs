@@ -20,7 +20,7 @@ const NUDGE_FOR: Duration = Duration::from_secs(3);
 /// has registered this store. Otherwise an empty disk could vote in place of a lost one.
 pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), Fault> {
     let partition = descriptor.id;
-    let Some(groups) = this.groups().filter(|_| !this.stopping().is_cancelled()) else {
+    let Some(groups) = this.replicas.groups().filter(|_| !this.stopping().is_cancelled()) else {
         return Err(Fault::io(format!("opening the replica of {partition}"), std::io::Error::other("this node is stopping")));
     };
 
@@ -31,7 +31,7 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
 
-    if this.is_overlapped(&descriptor) {
+    if this.replicas.is_overlapped(&descriptor) {
         let why = std::io::Error::other("another replica here holds its keys, and has not applied a split or a merge yet");
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
@@ -39,7 +39,7 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
     let wanted = descriptor.replica_on(this.node()).map(|replica| replica.id);
     match groups.create(descriptor).await {
         Ok(group) => {
-            this.note_broken(partition, None);
+            this.replicas.note_broken(partition, None);
             wake(this, &group);
             Ok(())
         }
@@ -51,7 +51,7 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
                 }
                 _ => fault.to_string(),
             };
-            this.note_broken(partition, Some(why));
+            this.replicas.note_broken(partition, Some(why));
             Err(fault)
         }
     }
@@ -60,7 +60,7 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
 /// Returns whether this node has deleted a replica, or a successor of it. A member that lags, or runs on an older snapshot, may
 /// still list that replica. Being asked to open it is therefore no defect.
 async fn was_deleted(this: &ThisNode, partition: PartitionId, replica: ReplicaId) -> bool {
-    let Some(engine) = this.engine() else { return false };
+    let Some(engine) = this.replicas.engine() else { return false };
     let newest = this.disk.blocking(move || Machine::tombstone(engine.as_ref(), partition)).await.flatten();
     newest.is_ok_and(|newest| Some(replica) <= newest)
 }

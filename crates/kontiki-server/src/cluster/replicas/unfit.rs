@@ -36,7 +36,7 @@ pub(crate) async fn run(this: ThisNode) {
 }
 
 async fn note_damage(this: &ThisNode) {
-    let Some((groups, engine)) = this.groups().zip(this.engine()) else { return };
+    let Some((groups, engine)) = this.replicas.groups().zip(this.replicas.engine()) else { return };
     let node = this.node();
     let was_damaged = this.fitness().own().is_damaged;
     let damage = engine.damage().or_else(|| groups.damage());
@@ -61,7 +61,7 @@ async fn hand_over(this: &ThisNode) {
     let is_damaged = this.fitness().own().is_damaged;
     let has_better_disk = |peer: Condition| !peer.is_damaged && (is_damaged || !peer.is_full);
     let is_better = |node| this.fitness().of_peer(node).is_some_and(has_better_disk) && !this.fitness().is_cut_off(node);
-    let mut led = this.replicas();
+    let mut led = this.replicas.all();
     led.retain(|group| group.is_leader() && group.descriptor().replicas.iter().any(|replica| is_better(replica.node)));
     let transfers: Vec<_> = led.iter().enumerate().map(|(turn, group)| group.hand_over(is_better, turn)).collect();
     for error in join_all(transfers).await.into_iter().filter_map(Result::err) {
@@ -71,7 +71,7 @@ async fn hand_over(this: &ThisNode) {
 
 /// Gives up each partition from which this node is cut off. Any connected voter is better, whatever the state of its disk.
 async fn resign(this: &ThisNode) {
-    let led = this.replicas().into_iter().filter(|group| group.is_leader());
+    let led = this.replicas.all().into_iter().filter(|group| group.is_leader());
     let resignations = led.enumerate().map(|(turn, group)| async move {
         let successors = this.fitness().successors(this.node(), &group.descriptor());
         if !successors.is_empty()

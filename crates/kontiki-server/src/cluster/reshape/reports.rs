@@ -33,7 +33,7 @@ pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
         report.finding = checks.finding.as_ref().map(|(finding, _)| finding.clone());
         report
     };
-    this.replicas().iter().filter(|group| group.fault().is_none()).map(report).collect()
+    this.replicas.all().iter().filter(|group| group.fault().is_none()).map(report).collect()
 }
 
 /// Adds the reason for each split key to the system partition's report, if this node leads that partition. If the disk hangs, the

@@ -22,7 +22,7 @@ pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
 
 /// Returns this node's replica of a partition if it is the leader.
 pub(crate) fn leading(this: &ThisNode, partition: PartitionId) -> Result<Group, CallError> {
-    let group = this.replica(partition).ok_or(Retry::UnknownPartition { partition })?;
+    let group = this.replicas.get(partition).ok_or(Retry::UnknownPartition { partition })?;
     if !group.is_leader() {
         return Err(Retry::NotLeader { partition, leader: group.leader() }.into());
     }

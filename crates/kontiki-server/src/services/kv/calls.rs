@@ -81,7 +81,7 @@ impl KvService {
         let Some(v1::read_level::Level::Linearizable(v1::Linearizable { allow_follower: true })) = level?.level else {
             return None;
         };
-        (!self.local.this().replica(route.partition)?.is_leader()).then(|| self.local.following())
+        (!self.local.this().replicas.get(route.partition)?.is_leader()).then(|| self.local.following())
     }
 
     /// Serves one call of a stream. `question` is `None` for a kind of call that this version does not know.

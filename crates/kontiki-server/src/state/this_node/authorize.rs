@@ -255,8 +255,8 @@ impl Parts {
     /// Returns how long ago the access rules were last known to be current. The leader of the system partition knows this
     /// directly, and other nodes learn it from pings.
     pub(crate) fn rules_age(&self) -> Option<Duration> {
-        let led_within = self.led_within;
-        if let Some(system) = self.replica(PartitionId::SYSTEM).filter(|system| system.has_led_within(led_within))
+        let led_within = self.replicas.led_within;
+        if let Some(system) = self.replicas.get(PartitionId::SYSTEM).filter(|system| system.has_led_within(led_within))
             && self.held.lock().as_ref().is_some_and(|(read_at, held)| *read_at == system.reader().clock() && held.replicas > 0)
         {
             let now = Instant::now();

@@ -35,7 +35,7 @@ impl Parts {
 
     /// The round trip to the farthest peer that responds.
     pub(crate) fn round_trip(&self) -> Duration {
-        self.groups().map_or(Duration::ZERO, |groups| groups.round_trip())
+        self.replicas.groups().map_or(Duration::ZERO, |groups| groups.round_trip())
     }
 
     /// Returns a client for polling individual nodes once. A call times out after `silence`, unless its response is still

@@ -123,7 +123,7 @@ impl Parts {
     /// Compares the partitions with their replication factors, which the leader of the system partition knows best. A store that
     /// has always been a single node is meant to have one replica.
     fn too_few_replicas(&self) -> Option<Problem> {
-        self.replica(PartitionId::SYSTEM).filter(|system| system.is_leader())?;
+        self.replicas.get(PartitionId::SYSTEM).filter(|system| system.is_leader())?;
         let held = self.last_held().filter(|held| held.map.nodes.len() > 1)?;
         let voters = |one: &Descriptor| one.replicas.iter().filter(|replica| replica.votes()).count();
         let short =
@@ -150,7 +150,7 @@ impl Parts {
 
     /// Points out a cluster that has the nodes for redundancy, but is set to keep a single replica.
     fn single_replicas(&self) -> Option<Problem> {
-        self.replica(PartitionId::SYSTEM).filter(|system| system.is_leader())?;
+        self.replicas.get(PartitionId::SYSTEM).filter(|system| system.is_leader())?;
         let held = self.last_held().filter(|held| held.replication.cluster == 1)?;
         let nodes = Some(active_nodes(&held.map)).filter(|nodes| *nodes >= REDUNDANT_MIN as usize)?;
 

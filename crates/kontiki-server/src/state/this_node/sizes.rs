@@ -41,7 +41,8 @@ impl Parts {
     }
 
     async fn read_size(&self, range: KeyRange, precision: Precision) -> Result<Size, Fault> {
-        let engine = self.engine().ok_or_else(|| Fault::io("measuring a key range", std::io::ErrorKind::Interrupted.into()))?;
+        let engine =
+            self.replicas.engine().ok_or_else(|| Fault::io("measuring a key range", std::io::ErrorKind::Interrupted.into()))?;
         let seed = self.wall_ms();
         let stopping = self.stopping().clone();
         self.disk.blocking(move || size::measure(engine.as_ref(), &range, precision, seed, &|| stopping.is_cancelled())).await?

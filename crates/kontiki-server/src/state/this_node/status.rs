@@ -1,13 +1,12 @@
 //! The status of this node: its faults, what it still lacks to be ready, and its metrics.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_client::{NodeStatus, PartitionStatus};
+use kontiki_client::NodeStatus;
 use kontiki_raft::{DiskHang, Group, Groups};
 use kontiki_types::partition::Replica;
-use kontiki_types::{Descriptor, NodeId, PartitionId, Version};
+use kontiki_types::{Descriptor, NodeId, PartitionId};
 use tokio_util::task::TaskTracker;
 
 use super::Parts;
@@ -19,8 +18,10 @@ use crate::state::system_partition::Held;
 impl Parts {
     /// Returns why the node as a whole has failed, if it has. Faults of individual replicas are in [`Self::now`].
     pub(crate) fn fault(&self) -> Option<String> {
-        let log =
-            self.log_fault().map(|fault| format!("the raft log is broken, this node neither votes nor acknowledges: {fault}"));
+        let log = self
+            .replicas
+            .log_fault()
+            .map(|fault| format!("the raft log is broken, this node neither votes nor acknowledges: {fault}"));
         log.or_else(|| self.excluded.lock().clone()).or_else(|| self.vital_panic())
     }
 
@@ -31,14 +32,15 @@ impl Parts {
     /// Like [`Self::fault`], but also reports a hanging disk. The placement driver gives such a node neither leaderships nor
     /// replicas.
     fn fault_or_hang(&self) -> Option<String> {
-        self.fault().or_else(|| self.disk_hang().map(|hang| hang.to_string()))
+        self.fault().or_else(|| self.replicas.disk_hang().map(|hang| hang.to_string()))
     }
 
     /// Why a scheduler should restart the node, if it should: its log is broken, its directory is gone, its disk has
     /// not answered for a long time, or a loop that it needs to serve has panicked.
     pub(crate) fn not_live(&self) -> Option<String> {
-        let stuck = || self.disk_hang().filter(DiskHang::is_stuck).map(|hang| hang.to_string());
-        self.log_fault()
+        let stuck = || self.replicas.disk_hang().filter(DiskHang::is_stuck).map(|hang| hang.to_string());
+        self.replicas
+            .log_fault()
             .map(|fault| fault.to_string())
             .or_else(|| self.lost().now_or_never())
             .or_else(stuck)
@@ -52,7 +54,7 @@ impl Parts {
             let state = group.reader().check_state();
             state.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|found| found.id == group.replica()))
         };
-        self.fitness().own().is_damaged || self.replicas().iter().any(is_blamed)
+        self.fitness().own().is_damaged || self.replicas.all().iter().any(is_blamed)
     }
 
     /// The running calls of `Node::leave`. While there is one, it is no fault that the node has been decommissioned.
@@ -97,11 +99,10 @@ impl Parts {
         let votes = |descriptor: &&Descriptor| descriptor.replica_on(self.node()).is_some_and(Replica::votes);
         let fault = map.partitions.iter().filter(votes).find_map(|descriptor| {
             let partition = descriptor.id;
-            let Some(group) = self.replica(partition) else {
+            let Some(group) = self.replicas.get(partition) else {
                 // Ignore a replica that is missing only because a split has not been applied here yet. That is ordinary
                 // replication lag.
-                let why = self.broken.lock().get(&partition).cloned();
-                let why = why.filter(|_| !self.is_overlapped(descriptor))?;
+                let why = self.replicas.why_broken(partition).filter(|_| !self.replicas.is_overlapped(descriptor))?;
                 return Some(format!("the replica of {partition} is not open: {why}"));
             };
             group.fault().map(|fault| format!("the replica of {partition} has stopped: {fault}"))
@@ -112,17 +113,10 @@ impl Parts {
 
     /// The current status of the node.
     pub(crate) fn now(&self) -> NodeStatus {
-        let mut partitions: Vec<_> = self.replicas().iter().map(|group| partition_status(group, self.led_within)).collect();
-        for (partition, why) in self.broken.lock().iter() {
-            if partitions.iter().all(|status| status.id != *partition) {
-                partitions.push(unopened(*partition, why.clone()));
-            }
-        }
-
-        let serving = self.serving.load();
-        let log_bytes = serving.as_ref().map_or(0, |serving| serving.groups.log_stats().size_bytes);
-        let data_bytes = serving.as_ref().map_or(0, |serving| serving.groups.engine_stats().data_bytes);
-        partitions.sort_by_key(|status| status.id);
+        let partitions = self.replicas.statuses();
+        let groups = self.replicas.groups();
+        let log_bytes = groups.as_ref().map_or(0, |groups| groups.log_stats().size_bytes);
+        let data_bytes = groups.as_ref().map_or(0, |groups| groups.engine_stats().data_bytes);
         NodeStatus {
             node: self.info(),
             cluster: self.identity().cluster,
@@ -134,7 +128,7 @@ impl Parts {
             log_bytes,
             data_bytes,
             fault: self.fault_or_hang(),
-            fsync_us: serving.as_ref().map_or(0, |serving| serving.groups.log_stats().fsync_us),
+            fsync_us: groups.map_or(0, |groups| groups.log_stats().fsync_us),
             round_trips_us: self.round_trips_us(),
             known_level: self.level().known(),
             cluster_level: self.level().now(),
@@ -158,19 +152,20 @@ impl Parts {
     /// Returns the content of the system partition as this node last read it. Returns `None` if this node has no replica of that
     /// partition any more, because the replication factors may have changed since.
     pub(super) fn last_held(&self) -> Option<Held> {
-        self.replica(PartitionId::SYSTEM)?;
+        self.replicas.get(PartitionId::SYSTEM)?;
         self.held.lock().as_ref().map(|(_, held)| held.clone())
     }
 
     /// Renders the node's metrics. It waits neither for the disk nor for another node.
     pub(crate) fn metrics_text(&self, form: Form) -> String {
         let status = self.now();
-        let groups = self.groups();
+        let groups = self.replicas.groups();
         let peers_up = self.round_trips().answered();
-        let leader =
-            |group: &Group| group.leader().filter(|leader| *leader != self.node() || group.has_led_within(self.led_within));
+        let leader = |group: &Group| {
+            group.leader().filter(|leader| *leader != self.node() || group.has_led_within(self.replicas.led_within))
+        };
 
-        let working = self.replicas().into_iter().filter(|group| group.fault().is_none());
+        let working = self.replicas.all().into_iter().filter(|group| group.fault().is_none());
         let replication = self.last_held().map(|held| held.replication).unwrap_or_default();
         let observed = Observed {
             node: self.node(),
@@ -193,40 +188,5 @@ impl Parts {
             fsyncs,
         };
         self.metrics().text(health, groups.as_deref(), self.wall_ms(), form)
-    }
-}
-
-fn partition_status(group: &Group, led_within: Duration) -> PartitionStatus {
-    let status = group.status();
-    PartitionStatus {
-        id: status.partition,
-        replica: status.replica,
-        leader: status.leader,
-        term: status.term,
-        applied_index: status.applied_next.saturating_sub(1),
-        committed_index: status.committed_next.saturating_sub(1),
-        last_index: status.last_next.saturating_sub(1),
-        clock: status.clock,
-        keys_hint: None,
-        fault: status.fault,
-        descriptor: group.is_leader().then(|| Descriptor::clone(&group.descriptor())),
-        voters: if group.has_led_within(led_within) { status.voters } else { Vec::new() },
-    }
-}
-
-fn unopened(partition: PartitionId, why: String) -> PartitionStatus {
-    PartitionStatus {
-        id: partition,
-        replica: Default::default(),
-        leader: None,
-        term: 0,
-        applied_index: 0,
-        committed_index: 0,
-        last_index: 0,
-        clock: Version::ZERO,
-        keys_hint: None,
-        fault: Some(why),
-        descriptor: None,
-        voters: Vec::new(),
     }
 }

@@ -107,7 +107,7 @@ impl Parts {
     /// Fails if this node's map may be of another history than the majority's. The other nodes would merge it into theirs, and
     /// delete the replicas that were moved or merged away in that history.
     pub(super) fn check_map_history(&self) -> Result<(), CallError> {
-        let why = match self.replica(PartitionId::SYSTEM) {
+        let why = match self.replicas.get(PartitionId::SYSTEM) {
             Some(system) if system.has_diverged() => "has diverged from the majority; run `kontiki doctor` at another node",
             Some(system) if system.refuses_leader() => {
                 "and its leader have committed different writes; start the missing nodes, so that a majority decides"

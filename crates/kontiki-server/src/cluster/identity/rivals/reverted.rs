@@ -80,7 +80,7 @@ impl Reverted {
 
     fn report(&self, this: &ThisNode) {
         let older = self.older.keys().copied().map(older_copy);
-        let led = this.replicas().into_iter().filter(|group| group.is_leader());
+        let led = this.replicas.all().into_iter().filter(|group| group.is_leader());
         let forgetful: BTreeMap<_, _> = led
             .flat_map(|group| {
                 // The leader remembers a follower for its whole term, even after the follower was replaced.

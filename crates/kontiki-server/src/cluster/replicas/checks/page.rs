@@ -28,7 +28,7 @@ pub(super) const MALFORMED_RECORD: &str = "a record is wrong";
 pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageReply, CallError> {
     let partition = request.partition;
     let node = this.node();
-    let held = this.groups().zip(this.replica(partition).filter(|group| group.replica() == request.replica));
+    let held = this.replicas.groups().zip(this.replicas.get(partition).filter(|group| group.replica() == request.replica));
     let missing = || CallError::unavailable(format!("replica {} of {partition} is not open on {node}", request.replica));
     let (groups, group) = held.ok_or_else(missing)?;
     if request.stops {
@@ -75,7 +75,7 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
             tracing::error!(%partition, %fault, "a check has found damage in this node's replica");
             // Return the fault's text only for damaged files. Other faults name a record, whose key must not appear in the
             // check's reported finding.
-            let is_of_files = this.engine().is_some_and(|engine| engine.is_damage(&fault));
+            let is_of_files = this.replicas.engine().is_some_and(|engine| engine.is_damage(&fault));
             Ok(Err(if is_of_files {
                 fault.to_string()
             } else {

@@ -22,7 +22,7 @@ pub(super) async fn run(this: &ThisNode) {
     let mut stuck_since: BTreeMap<_, Instant> = BTreeMap::new();
     loop {
         sleep(LOOK_EVERY).await;
-        let mut stuck = if this.fitness().unfit(this.node()).is_empty() { Vec::new() } else { this.replicas() };
+        let mut stuck = if this.fitness().unfit(this.node()).is_empty() { Vec::new() } else { this.replicas.all() };
         stuck.retain(|group| group.is_leader() && damaged_partner(this, &group.descriptor()).is_some());
         stuck_since.retain(|partition, _| stuck.iter().any(|group| group.partition() == *partition));
         for group in stuck {
@@ -60,12 +60,12 @@ async fn remove_partner(this: &ThisNode, group: &Group) -> Result<(), CallError>
     let partition = group.partition();
     let mut from = Some(Bytes::new());
     while let Some(at) = from {
-        let engine = this.engine().ok_or_else(|| CallError::unavailable("this node has stopped"))?;
+        let engine = this.replicas.engine().ok_or_else(|| CallError::unavailable("this node has stopped"))?;
         let read = move || {
             let export = Machine::export(engine.view(), partition)?;
             export.ok_or_else(|| Fault::Invariant(format!("{partition} has no data here")))?.digest(&at, b"", PAGE_BYTES)
         };
-        from = Some(this.read_blocking(read).await??.to).filter(|to| !to.is_empty());
+        from = Some(this.replicas.read_blocking(read).await??.to).filter(|to| !to.is_empty());
     }
     let descriptor = group.descriptor();
     let Some(partner) = damaged_partner(this, &descriptor) else { return Ok(()) };

@@ -30,7 +30,8 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 pub(super) async fn run(this: &ThisNode) {
     let completed_ms = |group: &Group| group.reader().check_state().completed_ms;
     // The replicas that may need a round, each with its last complete one.
-    let mut restarted: BTreeMap<_, _> = this.replicas().iter().map(|group| (group.partition(), completed_ms(group))).collect();
+    let mut restarted: BTreeMap<_, _> =
+        this.replicas.all().iter().map(|group| (group.partition(), completed_ms(group))).collect();
     // The number of failed steps in a row, and the time of the next attempt.
     let mut failed: BTreeMap<PartitionId, (u32, Instant)> = BTreeMap::new();
     let mut has_work = false;
@@ -43,14 +44,14 @@ pub(super) async fn run(this: &ThisNode) {
         }
 
         restarted.retain(|partition, before| {
-            this.replica(*partition).is_some_and(|group| completed_ms(&group) == *before && needs_round(&group))
+            this.replicas.get(*partition).is_some_and(|group| completed_ms(&group) == *before && needs_round(&group))
         });
-        failed.retain(|partition, _| this.replica(*partition).is_some_and(|group| group.is_leader()));
+        failed.retain(|partition, _| this.replicas.get(*partition).is_some_and(|group| group.is_leader()));
 
         has_work = false;
-        for partition in this.replicas().iter().filter(|group| group.is_leader()).map(Group::partition).collect::<Vec<_>>() {
+        for partition in this.replicas.all().iter().filter(|group| group.is_leader()).map(Group::partition).collect::<Vec<_>>() {
             let (failures, retry_at) = failed.get(&partition).copied().unwrap_or((0, Instant::now()));
-            let Some(group) = this.replica(partition).filter(|_| retry_at <= Instant::now()) else { continue };
+            let Some(group) = this.replicas.get(partition).filter(|_| retry_at <= Instant::now()) else { continue };
             let starts = restarted.contains_key(&partition);
             // Start all rounds before the first span, which may take seconds.
             let is_due = || is_urgent(&group.reader().check_state()) && !is_starting(this, &restarted, &failed);
@@ -83,7 +84,7 @@ fn needs_round(group: &Group) -> bool {
 /// Returns whether this node leads a partition whose round it has yet to start.
 fn is_starting(this: &ThisNode, restarted: &BTreeMap<PartitionId, u64>, failed: &BTreeMap<PartitionId, (u32, Instant)>) -> bool {
     let mut untried = restarted.keys().filter(|partition| !failed.contains_key(partition));
-    untried.any(|partition| this.replica(*partition).is_some_and(|group| group.is_leader()))
+    untried.any(|partition| this.replicas.get(*partition).is_some_and(|group| group.is_leader()))
 }
 
 fn all_voters_respond(this: &ThisNode, group: &Group) -> bool {

@@ -115,7 +115,7 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     let stopped = || CallError::unavailable(format!("{} has stopped", this.node()));
     let descriptor = group.descriptor();
     let until = Instant::now() + pace.time;
-    let page_bytes = pace.page_bytes_max.min(this.groups().ok_or_else(stopped)?.check_page_bytes() * pace.page_units);
+    let page_bytes = pace.page_bytes_max.min(this.replicas.groups().ok_or_else(stopped)?.check_page_bytes() * pace.page_units);
     let mut replicas: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.role == Role::Voter).copied().collect();
     if replicas.is_empty() {
         return Err(CallError::unavailable(format!("all replicas of {} are being moved", descriptor.id)));
@@ -130,7 +130,7 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     }
 
     let (span, is_complete) = comparison.run(&mut state, from, until).await?;
-    let engine = this.engine().ok_or_else(stopped)?;
+    let engine = this.replicas.engine().ok_or_else(stopped)?;
     let of = descriptor.clone();
     let next = span.next.clone();
     state.next = span.next.clone();
@@ -138,7 +138,7 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
         true => ROUND_PPM,
         // If estimating the progress fails, keep the old value. The value only paces the checks, and failing here would lose a
         // finding.
-        false => this.read_blocking(move || share_before(engine.as_ref(), &of, &next)).await?.unwrap_or(state.done_ppm),
+        false => this.replicas.read_blocking(move || share_before(engine.as_ref(), &of, &next)).await?.unwrap_or(state.done_ppm),
     };
 
     if span.is_last() && is_urgent(&state) {
