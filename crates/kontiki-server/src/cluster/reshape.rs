@@ -54,7 +54,7 @@ impl<'a> Repartitioner<'a> {
     /// Waits for any split or merge in progress, and checks that the map still contains the descriptors in `seen`.
     async fn turn(&self, seen: &[&Descriptor]) -> Result<(MutexGuard<'a, ()>, Held), CallError> {
         let turn = self.this.repartitioning().one_at_a_time.lock().await;
-        let held = self.this.held(self.system).await?;
+        let held = self.this.system.read(self.system).await?;
         match seen.iter().find(|seen| held.map.get(seen.id) != Some(seen)) {
             Some(changed) => Err(has_changed(changed.id)),
             None => Ok((turn, held)),
@@ -106,7 +106,7 @@ impl<'a> Repartitioner<'a> {
 
     /// Ensures that no partition id up to `id` is allocated again, and applies `ops` in the same write.
     async fn take_id(&self, id: PartitionId, mut ops: Vec<Op<Bytes>>) -> Result<(), CallError> {
-        let partitioning = self.this.held(self.system).await?.partitioning;
+        let partitioning = self.this.system.read(self.system).await?.partitioning;
         if partitioning.next > Some(id) {
             return Err(CallError::unavailable("another split happened first; ask again"));
         }
@@ -226,7 +226,7 @@ impl<'a> Repartitioner<'a> {
     /// Resolves an interrupted merge, at whatever step it stopped. Returns the merged partition if the left one has absorbed the
     /// right one after all. Otherwise it unseals the right partition, which then accepts writes again.
     async fn give_up(&self, right: &Descriptor, seal: Seal) -> Result<Option<Descriptor>, CallError> {
-        let newest = async || self.this.held(&system_write::newest(self.this).await?).await.map_err(CallError::from);
+        let newest = async || self.this.system.read(&system_write::newest(self.this).await?).await.map_err(CallError::from);
         if let Some(left) = newest().await?.map.get(seal.into.partition) {
             let Reply::Descriptor(left) = self.step(left, ReshapeStep::Fence(seal.into.epoch)).await? else {
                 return Err(mixed_up());

@@ -135,7 +135,7 @@ impl Local {
 
     /// Returns the next page of audit rows, waiting for some if `follow` is set. Each page is authorized separately.
     async fn audit_page(&self, after: u64, follow: bool) -> Result<Vec<AuditRow>, CallError> {
-        let mut changes = self.this.changes();
+        let mut changes = self.this.system.changes();
         loop {
             changes.mark_unchanged();
             let reader = system_write::newest(&self.this).await?.reader().clone();

@@ -34,6 +34,6 @@ impl Local {
     async fn newest_held(&self, method: &'static str, need: Need<'static>) -> Result<Held, CallError> {
         let system = system_write::newest(&self.this).await?;
         self.authorize(method, need)?;
-        Ok(self.this.held(&system).await?)
+        Ok(self.this.system.read(&system).await?)
     }
 }

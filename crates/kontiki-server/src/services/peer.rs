@@ -120,7 +120,7 @@ implement!(
                 link.refused.notify_one();
             }
             // Read the age of the access rules before their version, so that the age is also valid for that version.
-            let rules_age_ms = self.this.rules_age().map(|age| age.as_millis() as u64 + 1);
+            let rules_age_ms = self.this.system.rules_age().map(|age| age.as_millis() as u64 + 1);
             let rules_version = self.this.access().version();
             let Condition { is_full, is_damaged } = self.this.fitness().own();
             let unreached_node_ids = self.this.links().unreached().iter().map(|node| node.0).collect();

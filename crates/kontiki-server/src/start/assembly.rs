@@ -31,11 +31,10 @@ use crate::start::upkeep;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
-use crate::state::map::MapCopy;
 use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
 use crate::state::this_node::{Parts, ThisNode};
-use crate::state::{Disk, Replicas};
+use crate::state::{Disk, MapCopy, Replicas, SystemPartition};
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::{GRPC_SHARE, Incoming};
@@ -129,6 +128,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     let disk = Disk::new(&member.dir, ground.groups.watched_exec());
     let led_within = LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms);
     let replicas = Arc::new(Replicas::new(ground.groups.clone(), ground.engine(), led_within));
+    let system = Arc::new(SystemPartition::new(replicas.clone(), member.access.clone(), disk.clone(), links.changes.clone()));
     let parts = Parts {
         identity: member.identity.clone(),
         addr: member.addr.clone(),
@@ -142,10 +142,10 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         bare_dial: member.bare_dial.clone(),
         disk,
         replicas,
+        system,
         map: links.map.clone(),
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),
-        changes: links.changes.clone(),
         audit,
         admission: Arc::new(Admission::new(options.admission.clone())),
         buffers: shares.map(|shares| Arc::new(Buffers::new(options.admission.write_bytes_max, shares.response_bytes))),
@@ -167,7 +167,6 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         unannounced: Default::default(),
         is_reached: false.into(),
         catching_up: Some("its replicas have not been checked yet".to_owned()).into(),
-        held: Default::default(),
         view: Default::default(),
         leaders: Default::default(),
         round_trips: Default::default(),
@@ -221,7 +220,7 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
     if let Some(system) = this.replicas.get(PartitionId::SYSTEM) {
         // Read the system partition to adopt its access rules, which may be newer than those in the file ACCESS. A replica
         // that cannot be read is reported below.
-        let _ = this.held(&system).await;
+        let _ = this.system.read(&system).await;
     }
 
     let Some(groups) = this.replicas.groups() else { return Ok(false) };

@@ -99,7 +99,7 @@ async fn has_address(this: &ThisNode) -> bool {
             }
         };
         let _ = timeout(REPLAY_TIMEOUT, replayed).await;
-        map = this.held(&system).await.map_or(map, |held| held.map);
+        map = this.system.read(&system).await.map_or(map, |held| held.map);
     }
     map.nodes.iter().any(|node| node.addr != LISTEN_ANYWHERE)
 }

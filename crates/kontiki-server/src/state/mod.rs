@@ -29,5 +29,8 @@ pub(crate) mod this_node;
 pub(crate) mod transactions;
 pub(crate) mod usage;
 
+pub(crate) use self::access::Access;
 pub(crate) use self::disk::Disk;
+pub(crate) use self::map::MapCopy;
 pub(crate) use self::replicas::Replicas;
+pub(crate) use self::system_partition::SystemPartition;

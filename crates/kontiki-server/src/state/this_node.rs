@@ -17,12 +17,9 @@ use kontiki_client::{Client, Dial};
 use kontiki_placement::View;
 use kontiki_raft::{Group, Loops};
 use kontiki_storage::machine::Machine;
-use kontiki_storage::system::access::read_policy;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::partitioning::{Figures, PartitionSettings};
-use kontiki_types::{
-    CallError, ClusterId, ClusterLevel, Fault, Level, Lineage, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, Version,
-};
+use kontiki_types::{CallError, ClusterId, ClusterLevel, Level, Lineage, NodeId, NodeInfo, PartitionId, PartitionMap, Reject};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -32,23 +29,19 @@ use tokio_util::task::TaskTracker;
 pub(crate) use self::verification::SNAPSHOT_RECIPES;
 use crate::directory::cluster_ids::is_derived;
 use crate::directory::identity::Identity;
-use crate::state::access::Access;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
-use crate::state::disk::Disk;
 use crate::state::feeds::Feeds;
 use crate::state::fitness::Fitness;
 use crate::state::leaders::Leaders;
-use crate::state::map::MapCopy;
 use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
 use crate::state::repartitioning::Repartitioning;
-use crate::state::replicas::Replicas;
 use crate::state::round_trips::RoundTrips;
 use crate::state::slow_calls::SlowCalls;
-use crate::state::system_partition::Held;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
+use crate::state::{Access, Disk, MapCopy, Replicas, SystemPartition};
 
 /// The state of this node. Cheap to clone.
 pub(crate) type ThisNode = Arc<Parts>;
@@ -79,14 +72,14 @@ pub(crate) struct Parts {
     pub disk: Disk,
     /// Which replicas are open or broken here?
     pub replicas: Arc<Replicas>,
+    /// What does this node's replica of the system partition hold?
+    pub system: Arc<SystemPartition>,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
     /// The node's TLS layer and its copy of the access rules.
     pub access: Arc<Access>,
     /// The wall clock, in ms since the Unix epoch.
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Notified when this node's replica of the system partition, or a partition's descriptor, has changed.
-    pub changes: watch::Receiver<u64>,
     /// The queue of audit rows (user and text) for changes outside the system partition.
     pub audit: mpsc::Sender<(String, String)>,
     /// Admission control.
@@ -126,8 +119,6 @@ pub(crate) struct Parts {
     pub is_reached: AtomicBool,
     /// What the node is still waiting for after its start, or `None` once its replicas have caught up.
     pub catching_up: Mutex<Option<String>>,
-    /// The content of the system partition when it was last read here, and its version.
-    pub held: Mutex<Option<(Version, Held)>>,
     /// The cluster state that the placement driver last observed, while the driver runs on this node.
     pub view: Mutex<Option<View>>,
     pub leaders: Leaders,
@@ -325,30 +316,6 @@ impl Parts {
         self.view.lock().clone()
     }
 
-    /// Returns the content of the system partition from this node's replica. It is read again only if something was written
-    /// since, and newer access rules are then adopted.
-    pub(crate) async fn held(&self, system: &Group) -> Result<Held, Fault> {
-        let at = system.reader().clock();
-        if let Some((_, held)) = self.held.lock().as_ref().filter(|(version, _)| *version == at) {
-            return Ok(held.clone());
-        }
-        let reader = system.reader().clone();
-        let access = self.access().clone();
-        // The result may include concurrent writes, in which case the next call reads again.
-        let read = move || {
-            let held = Held::read(&reader)?;
-            if !held.map.partitions.is_empty()
-                && let Some(policy) = read_policy(&reader, access.version())?
-            {
-                access.adopt(policy);
-            }
-            Ok::<_, Fault>(held)
-        };
-        let held = self.disk.blocking(read).await??;
-        *self.held.lock() = Some((at, held.clone()));
-        Ok(held)
-    }
-
     /// Releases everything that keeps files open. Later calls fail because the node has stopped.
     pub(crate) fn release(&self) {
         self.replicas.release();
@@ -363,11 +330,6 @@ impl Parts {
     /// The node's TLS layer and its copy of the access rules.
     pub(crate) fn access(&self) -> &Arc<Access> {
         &self.access
-    }
-
-    /// Subscribes to changes of this node's replica of the system partition.
-    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
-        self.changes.clone()
     }
 
     /// Queues an audit row for a change outside the system partition.

@@ -57,7 +57,7 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
 
     let mut conditions = Vec::new();
     if let AccessChange::SetMode { mode: Mode::Closed, force } = change {
-        let map = this.held(&system).await?.map;
+        let map = this.system.read(&system).await?.map;
         check_closing(this, origin, &map, *force).await?;
         conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });
     }
@@ -125,7 +125,7 @@ async fn change_namespace_if(
     let mut ops = Vec::new();
     if this.level().allows(Level::CATCH_UP) {
         let is_pinned = table.get(id).is_some_and(Namespace::is_reserved)
-            || this.held(&system).await?.map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
+            || this.system.read(&system).await?.map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
         if change.limits_total_bytes() && !is_pinned {
             let why = "only a pinned (etcd-compatible) namespace has a quota of total bytes; limit this one with --bytes";
             return Err(Reject::invalid(format!("cannot {change}: {why}")).into());
@@ -135,7 +135,7 @@ async fn change_namespace_if(
 
     ops.extend(set_namespace(&table, id));
     let replaced = policy.namespaces().named(change.name()).filter(|_| is_replacement).map(|old| old.id);
-    let factors = this.held(&system).await?.replication;
+    let factors = this.system.read(&system).await?.replication;
     ops.extend(replication::follow(&factors, id, table.get(id).is_none(), replaced));
 
     let rules = policy.rules().clone();
@@ -146,7 +146,7 @@ async fn change_namespace_if(
 
     let mut next = Next { rules, table, logins, conditions: Vec::new(), ops, hash, text: change.to_string() };
     if let Some(before) = policy.namespaces().named(change.name()) {
-        let map = this.held(&system).await?.map;
+        let map = this.system.read(&system).await?.map;
         let is_pinned = |id| map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
         if is_replacement {
             if is_pinned(before.id) != is_pinned(id) {

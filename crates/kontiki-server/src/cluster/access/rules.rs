@@ -62,13 +62,13 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>
 
 /// Reloads the rules when the system partition changes. `reconcile` does so too, but may be blocked on a disk.
 async fn follow(this: &ThisNode) {
-    let mut changes = this.changes();
+    let mut changes = this.system.changes();
     while changes.changed().await.is_ok() {
         if let Some(system) =
             this.replicas.get(PartitionId::SYSTEM).filter(|_| !this.access().is_unused() || this.tenants().is_used())
         {
             // An unreadable replica is reported elsewhere, and pings still trigger a fetch of the rules.
-            let _ = this.held(&system).await;
+            let _ = this.system.read(&system).await;
         }
     }
 }

@@ -43,7 +43,7 @@ pub(crate) async fn change_cluster(this: &ThisNode, user: &str, asked: ClusterCh
 
 /// Reads the current map, including the nodes, from the system partition.
 async fn map(this: &ThisNode, system: &Group) -> Result<PartitionMap, CallError> {
-    let map = PartitionMap::clone(&*this.held(system).await.map_err(CallError::Fault)?.map);
+    let map = PartitionMap::clone(&*this.system.read(system).await.map_err(CallError::Fault)?.map);
     if map.partitions.is_empty() {
         return Err(CallError::unavailable("the cluster is still being created; ask again"));
     }
@@ -106,7 +106,7 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
     let new = NodeInfo { id, store: Some(join.store), addr: join.addr, zone: join.zone, ..NodeInfo::default() };
     let mut conditions = vec![Condition::Absent { key: system::node_key(id) }, level::still(&known)];
     let mut ops = vec![put_node(&new)];
-    ops.extend(readmission::ended(&this.held(system).await?, &new.addr));
+    ops.extend(readmission::ended(&this.system.read(system).await?, &new.addr));
 
     if !replaced.is_empty() {
         conditions.extend(as_seen(&known));
@@ -362,7 +362,7 @@ async fn decommission(this: &ThisNode, system: &Group, user: &str, node: NodeId)
     let known = map(this, system).await?;
     // Poll again, so that a node that has just joined counts as a target for replicas. The replication factors may have just
     // changed too.
-    let factors = this.held(system).await?.replication;
+    let factors = this.system.read(system).await?.replication;
     let Now { view, .. } = now(this, replication::with_factors(view(this, known.clone())?, &factors)).await;
     if let Err(refusal) = can_decommission(&view, node) {
         let members = known.nodes.iter().filter(|info| info.state.is_member());
@@ -414,7 +414,7 @@ async fn set_state(
     }
 
     if asked.is_some() {
-        ops.extend(readmission::ended(&this.held(system).await?, &seen.addr));
+        ops.extend(readmission::ended(&this.system.read(system).await?, &seen.addr));
     }
     if ops.is_empty() {
         return Ok(());

@@ -116,7 +116,7 @@ pub(crate) struct Raising {
 impl Raising {
     /// Raises the level to the highest that all members support, according to the `statuses` just received.
     pub(crate) async fn look(&mut self, this: &ThisNode, system: &Group, statuses: &[(NodeInfo, Result<NodeStatus, Error>)]) {
-        let Ok(Held { map, .. }) = this.held(system).await else { return };
+        let Ok(Held { map, .. }) = this.system.read(system).await else { return };
         let answers: Vec<_> = statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).collect();
         let (level, held_by) = known_to_all(&map, &answers);
         if level > map.level {

@@ -43,7 +43,7 @@ pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Res
     this.level().check(Level::MEMBERSHIP)?;
     let system = system_write::newest(this).await?;
     this.authorize(origin, "Cluster/Readmit", Need::Admin)?;
-    let held = this.held(&system).await?;
+    let held = this.system.read(&system).await?;
     check_not_displaced(this, &held.map, addr).await?;
     let Some(former) = to_readmit(&held.map, addr)?.filter(|former| !held.readmitted.contains(&former.id)) else { return Ok(()) };
     // The second condition fails if a node has joined meanwhile, perhaps at this address.

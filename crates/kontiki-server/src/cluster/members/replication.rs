@@ -30,7 +30,7 @@ pub(crate) async fn factors(this: &ThisNode, map: &PartitionMap) -> Option<Repli
         return None;
     }
     match this.replicas.get(PartitionId::SYSTEM) {
-        Some(system) => this.held(&system).await.ok().map(|held| Replication::clone(&held.replication)),
+        Some(system) => this.system.read(&system).await.ok().map(|held| Replication::clone(&held.replication)),
         None => {
             let client = this.client(REQUEST_TIMEOUT).ok()?;
             client.replication().await.ok()
@@ -81,7 +81,7 @@ pub(crate) async fn set(
     let policy = Arc::clone(&this.access().policy());
     this.authorize(origin, "Cluster/SetReplicas", Need::Admin)?;
 
-    let held = this.held(&system).await?;
+    let held = this.system.read(&system).await?;
     let mut next = Replication::clone(&held.replication);
     let (op, change) = match (namespace, replicas) {
         (None, None) => return Err(Reject::invalid("only a namespace can inherit the number of replicas; name one").into()),

@@ -56,7 +56,7 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once:
         return Err(Reject::invalid(why).into());
     }
 
-    if !this.held(&system).await?.map.lookup(&keys.start).is_some_and(Descriptor::is_pinned) {
+    if !this.system.read(&system).await?.map.lookup(&keys.start).is_some_and(Descriptor::is_pinned) {
         let why = format!("the namespace {name} exists and is not pinned; rename it, or choose another name (--etcd-namespace)");
         return Err(Reject::invalid(why).into());
     }

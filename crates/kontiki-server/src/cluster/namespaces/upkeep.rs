@@ -70,7 +70,7 @@ async fn forget_split_keys(this: &ThisNode, system: &Group) -> Result<(), CallEr
     if this.access().policy().namespaces().gone().next().is_none() {
         return Ok(());
     }
-    let held = this.held(system).await?;
+    let held = this.system.read(system).await?;
     let ops: Vec<_> = {
         let policy = this.access().policy();
         let gone = held.partitioning.cuts.iter().filter(|split_key| policy.namespaces().is_gone(key::namespace_of(split_key)));
@@ -90,7 +90,7 @@ async fn split_between_namespaces(
     let busy = usages.iter().filter(|(_, usage)| is_busy(usage));
     *busy_since = busy.map(|(id, _)| (*id, busy_since.get(id).copied().unwrap_or(now))).collect();
     let stays_busy = |id| busy_since.get(&id).is_some_and(|since| now - *since >= periods.window);
-    let held = this.held(system).await?;
+    let held = this.system.read(system).await?;
     let settings = held.partitioning.settings.unwrap_or_default();
     let at = next_cut(&held.map, this.access().policy().namespaces(), &settings, &usages, stays_busy);
     match at {

@@ -178,7 +178,7 @@ impl Driver {
         let timeout =
             |node| if is_silent(node) && (is_dead(node) || is_empty(&known, node)) { DEAD_TIMEOUT } else { CALL_TIMEOUT };
         let Ok(statuses) = poller.status_within(timeout).await else { return POLL_EVERY };
-        let Ok(Held { map, partitioning, .. }) = self.this.held(system).await else { return POLL_EVERY };
+        let Ok(Held { map, partitioning, .. }) = self.this.system.read(system).await else { return POLL_EVERY };
         let statuses = of_the_right_nodes(&map, statuses);
         let all_known = record(&self.this, system, &map, &statuses).await;
         access_change::register_keys(&self.this, system, &statuses).await;
@@ -191,7 +191,7 @@ impl Driver {
         }
         // The lull begins before the map is read, so that any later change ends it.
         let lull = Lull::begin(&self.this);
-        let Ok(held) = self.this.held(system).await else { return POLL_EVERY };
+        let Ok(held) = self.this.system.read(system).await else { return POLL_EVERY };
         let mut view = self.view(&held, &statuses);
         self.add_partitioning(&mut view, &held, &reports);
         self.this.note_view(Some(view.clone()));
@@ -242,7 +242,7 @@ impl Driver {
         // factor has been raised.
         if matches!(&step, Step::ChangeReplicas { add, .. } if add.is_empty()) {
             let is_confirmed = system_write::newest(&self.this).await.is_ok();
-            if !is_confirmed || !self.this.held(system).await.is_ok_and(|now| now.replication == held.replication) {
+            if !is_confirmed || !self.this.system.read(system).await.is_ok_and(|now| now.replication == held.replication) {
                 return POLL_SOON;
             }
         }

@@ -35,7 +35,7 @@ pub(crate) async fn run(this: ThisNode, mut changes: watch::Receiver<u64>) {
 
 async fn once(this: &ThisNode, heard: &PartitionMap) {
     let held = match this.replicas.get(PartitionId::SYSTEM) {
-        Some(system) => Some(this.held(&system).await),
+        Some(system) => Some(this.system.read(&system).await),
         None => None,
     };
     let map = match held {

@@ -45,7 +45,7 @@ pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Byt
 /// Changes the split and merge settings, and returns the complete new settings.
 pub(crate) async fn change_settings(this: &ThisNode, user: &str, change: SettingsChange) -> Result<PartitionSettings, CallError> {
     let system = system_write::newest(this).await?;
-    let Held { partitioning: held, merges_unknown, .. } = this.held(&system).await?;
+    let Held { partitioning: held, merges_unknown, .. } = this.system.read(&system).await?;
     let now = held.settings.unwrap_or_default();
     let settings = change.applied_to(now)?;
     // Only a change that does nothing but enable merging allows merges across split keys of unknown origin. A change that also
@@ -125,7 +125,7 @@ impl Repartitioner<'_> {
 
     async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
         let reshaped = self.ensure_boundary(&at, BoundaryReason::Manual).await?;
-        if self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
+        if self.this.system.read(self.system).await?.partitioning.cuts.contains(&at) {
             return Ok(reshaped);
         }
         // If the boundary already existed, an automatic merge across it may be in progress and already past its check for
@@ -139,7 +139,7 @@ impl Repartitioner<'_> {
     }
 
     async fn merge_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
-        if self.this.held(self.system).await?.replication.bounds().contains(&at) {
+        if self.this.system.read(self.system).await?.replication.bounds().contains(&at) {
             let why = "the namespaces on both sides have different numbers of replicas; give them the same with `kontiki replicas set N -n NAMESPACE`";
             return Err(Reject::invalid(why).into());
         }
@@ -150,7 +150,7 @@ impl Repartitioner<'_> {
             reshaped = Reshaped::new(true, vec![self.merge(&left, &own, false).await?]);
             reshaped.gone = Some(own.id);
         }
-        if reshaped.changed || self.this.held(self.system).await?.partitioning.cuts.contains(&at) {
+        if reshaped.changed || self.this.system.read(self.system).await?.partitioning.cuts.contains(&at) {
             let change = format!("merge at `{}`", key::display_internal(&at));
             audit::write_completed(self.this, self.system, (user, &change), vec![delete_cut(&at)]).await?;
         }
@@ -162,13 +162,14 @@ impl Repartitioner<'_> {
     async fn settled(&self, at: &[u8], bound: Bound) -> Result<(Around, Vec<ReplicaReport>), CallError> {
         let until = Instant::now() + self.this.allow(SETTLE_TIMEOUT, 2);
         loop {
-            let mut nodes: Vec<_> = Around::key(&self.this.held(self.system).await?.map, at)?.both().flat_map(nodes_of).collect();
+            let mut nodes: Vec<_> =
+                Around::key(&self.this.system.read(self.system).await?.map, at)?.both().flat_map(nodes_of).collect();
             nodes.sort_unstable();
             nodes.dedup();
             let reports = reports::gather(self.this, nodes.into_iter(), None).await;
             map_update::copy(self.this, self.system, &Vec::from_iter(reports.iter().map(|report| &report.descriptor))).await?;
 
-            let map = self.this.held(self.system).await?.map;
+            let map = self.this.system.read(self.system).await?.map;
             let around = Around::key(&map, at)?;
             let unsettled = reports::unsettled(&map, &reports);
             let is_sealed = reports.iter().any(|report| report.descriptor.id == around.own.id && report.seal.is_some());
@@ -198,7 +199,7 @@ impl Repartitioner<'_> {
     /// count as led by their first voters.
     async fn first_leader(&self, parent: &Descriptor, reports: &[ReplicaReport]) -> Result<NodeId, CallError> {
         let mut view = self.this.view().unwrap_or_default();
-        view.map = PartitionMap::clone(&*self.this.held(self.system).await?.map);
+        view.map = PartitionMap::clone(&*self.this.system.read(self.system).await?.map);
         let ready = reports.iter().filter(|report| report.descriptor.id == parent.id).map(|report| report.node);
         view.caught_up.insert(parent.id, ready.clone().collect());
         view.alive.extend(ready);

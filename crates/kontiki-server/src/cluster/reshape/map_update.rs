@@ -22,7 +22,7 @@ struct Update<'a> {
 
 /// Writes the reported descriptors that are newer than the map. Returns `false` if a concurrent write won.
 pub(crate) async fn copy(this: &ThisNode, system: &Group, reported: &[&Descriptor]) -> Result<bool, CallError> {
-    let map = this.held(system).await?.map;
+    let map = this.system.read(system).await?.map;
     let updates = updates(&map, reported.iter().copied());
     let mut writes = Vec::new();
     for Update { old, new } in updates {

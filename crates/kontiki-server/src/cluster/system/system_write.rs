@@ -16,7 +16,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
     let system = leading(this, PartitionId::SYSTEM)?;
     system.read(&ReadLevel::Linearizable, &Read::Clock, CONFIRM_TIMEOUT).await?;
-    this.held(&system).await?;
+    this.system.read(&system).await?;
     Ok(system)
 }
 

@@ -12,8 +12,8 @@
 use std::time::Duration;
 
 use kontiki_types::access::{ANONYMOUS, AccessStatus, Caller, Facts, Fingerprint, Mode, Need, OnBehalf, Policy, Rules, Subject};
-use kontiki_types::{CallError, Denial, Denied, NodeId, PartitionId, StoreId};
-use tokio::time::{Instant, timeout};
+use kontiki_types::{CallError, Denial, Denied, NodeId, StoreId};
+use tokio::time::timeout;
 
 use super::Parts;
 use crate::base::security::RULES_CURRENT_WITHIN;
@@ -130,7 +130,7 @@ impl Parts {
     fn refusal(&self, policy: &Policy, origin: &Origin, Forbidden { denied, by_forwarder, .. }: Forbidden<'_>) -> CallError {
         let is_keyless = origin.link.as_ref().is_some_and(|link| link.proof.caller == Caller::Anonymous);
         let is_sure = policy.rules().head.version != Rules::ASSUMED
-            && (is_keyless || self.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN));
+            && (is_keyless || self.system.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN));
 
         if by_forwarder {
             CallError::unavailable(format!("{} does not accept the node that has forwarded the call: {denied}", self.node()))
@@ -252,23 +252,10 @@ impl Parts {
         })
     }
 
-    /// Returns how long ago the access rules were last known to be current. The leader of the system partition knows this
-    /// directly, and other nodes learn it from pings.
-    pub(crate) fn rules_age(&self) -> Option<Duration> {
-        let led_within = self.replicas.led_within;
-        if let Some(system) = self.replicas.get(PartitionId::SYSTEM).filter(|system| system.has_led_within(led_within))
-            && self.held.lock().as_ref().is_some_and(|(read_at, held)| *read_at == system.reader().clock() && held.replicas > 0)
-        {
-            let now = Instant::now();
-            self.access().confirm(now.checked_sub(led_within).unwrap_or(now));
-        }
-        self.access().confirmed_ago()
-    }
-
     pub(crate) fn check_rules_age(&self) -> Result<(), CallError> {
         let Some(most) = self.access().rules_max_age else { return Ok(()) };
         let is_young = |age: Option<Duration>| age.is_some_and(|age| age <= most);
-        if is_young(self.access().confirmed_ago()) || is_young(self.rules_age()) {
+        if is_young(self.access().confirmed_ago()) || is_young(self.system.rules_age()) {
             return Ok(());
         }
         Err(CallError::unavailable(format!("{} has not confirmed its rules within rules_max_age, {most:?}", self.node())))
@@ -282,7 +269,7 @@ impl Parts {
             has_tls: access.guard.is_some(),
             mode: access.policy().rules().head.mode,
             rules_version: access.version(),
-            rules_age_ms: self.rules_age().map(|age| age.as_millis() as u64),
+            rules_age_ms: self.system.rules_age().map(|age| age.as_millis() as u64),
             certificate_expires_ms: own.expires_ms,
             certificate_key: own.key,
             distrusted,

@@ -81,7 +81,7 @@ impl Parts {
     /// Builds the error for a missing namespace. A client does not retry after `NoNamespace`, so a node whose namespace table may
     /// be out of date returns `Unavailable`.
     fn no_namespace(&self, why: String) -> CallError {
-        if self.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN) {
+        if self.system.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN) {
             return Denial::NoNamespace.because(why).into();
         }
         CallError::unavailable(format!(

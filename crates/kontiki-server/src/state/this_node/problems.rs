@@ -124,7 +124,7 @@ impl Parts {
     /// has always been a single node is meant to have one replica.
     fn too_few_replicas(&self) -> Option<Problem> {
         self.replicas.get(PartitionId::SYSTEM).filter(|system| system.is_leader())?;
-        let held = self.last_held().filter(|held| held.map.nodes.len() > 1)?;
+        let held = self.system.last_read().filter(|held| held.map.nodes.len() > 1)?;
         let voters = |one: &Descriptor| one.replicas.iter().filter(|replica| replica.votes()).count();
         let short =
             held.map.partitions.iter().filter(|one| voters(one) < odd(held.replication.of_partition(one) as usize)).count();
@@ -151,7 +151,7 @@ impl Parts {
     /// Points out a cluster that has the nodes for redundancy, but is set to keep a single replica.
     fn single_replicas(&self) -> Option<Problem> {
         self.replicas.get(PartitionId::SYSTEM).filter(|system| system.is_leader())?;
-        let held = self.last_held().filter(|held| held.replication.cluster == 1)?;
+        let held = self.system.last_read().filter(|held| held.replication.cluster == 1)?;
         let nodes = Some(active_nodes(&held.map)).filter(|nodes| *nodes >= REDUNDANT_MIN as usize)?;
 
         let summary = format!("the cluster is set to one replica although it has {nodes} nodes, so losing a disk loses data");

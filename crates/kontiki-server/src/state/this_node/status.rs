@@ -6,14 +6,13 @@ use futures::FutureExt as _;
 use kontiki_client::NodeStatus;
 use kontiki_raft::{DiskHang, Group, Groups};
 use kontiki_types::partition::Replica;
-use kontiki_types::{Descriptor, NodeId, PartitionId};
+use kontiki_types::{Descriptor, NodeId};
 use tokio_util::task::TaskTracker;
 
 use super::Parts;
 use crate::state::metrics::{Form, HealthMetrics};
 use crate::state::redundancy::Observed;
 use crate::state::round_trips::REQUEST_TIMEOUT;
-use crate::state::system_partition::Held;
 
 impl Parts {
     /// Returns why the node as a whole has failed, if it has. Faults of individual replicas are in [`Self::now`].
@@ -91,7 +90,7 @@ impl Parts {
             );
         }
 
-        if self.access().is_closed() && self.rules_age().is_none() {
+        if self.access().is_closed() && self.system.rules_age().is_none() {
             return Some("the rules are not confirmed yet: the leader of the system partition is not reached".to_owned());
         }
 
@@ -134,7 +133,7 @@ impl Parts {
             cluster_level: self.level().now(),
             earlier_starts: self.earlier_starts(),
             access: self.access_status(),
-            replicas: self.last_held().map_or(0, |held| held.replicas),
+            replicas: self.system.last_read().map_or(0, |held| held.replicas),
         }
     }
 
@@ -149,13 +148,6 @@ impl Parts {
         trips
     }
 
-    /// Returns the content of the system partition as this node last read it. Returns `None` if this node has no replica of that
-    /// partition any more, because the replication factors may have changed since.
-    pub(super) fn last_held(&self) -> Option<Held> {
-        self.replicas.get(PartitionId::SYSTEM)?;
-        self.held.lock().as_ref().map(|(_, held)| held.clone())
-    }
-
     /// Renders the node's metrics. It waits neither for the disk nor for another node.
     pub(crate) fn metrics_text(&self, form: Form) -> String {
         let status = self.now();
@@ -166,7 +158,7 @@ impl Parts {
         };
 
         let working = self.replicas.all().into_iter().filter(|group| group.fault().is_none());
-        let replication = self.last_held().map(|held| held.replication).unwrap_or_default();
+        let replication = self.system.last_read().map(|held| held.replication).unwrap_or_default();
         let observed = Observed {
             node: self.node(),
             map: &self.map_copy().current(),

@@ -33,7 +33,7 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
     let mut rules = before.clone();
     let token_key = kontiki_tls::login::new_key().map_err(|error| CallError::unavailable(error.to_string()))?;
     let is_changed = change.apply(&mut logins, &mut rules, token_key)?;
-    let map = this.held(&system).await?.map;
+    let map = this.system.read(&system).await?.map;
     let mut conditions = Vec::new();
     if matches!(change, LoginChange::Enable | LoginChange::Protect | LoginChange::MayProtect) && !this.access().is_protected() {
         check_enabling(this, origin, &map, *change != LoginChange::Enable).await?;
@@ -56,7 +56,7 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
 
     // Read the change back to confirm that this node's access rules are current. Until then, this node would answer
     // unauthenticated callers with `Unavailable`.
-    let _ = this.held(&system).await;
+    let _ = this.system.read(&system).await;
     Ok(version)
 }
 
