@@ -105,10 +105,10 @@ impl Local {
     }
 
     fn authorize(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
-        if self.on_follower && !self.this.is_exempt(&self.origin) && !self.this.may(&self.origin, need) {
+        if self.on_follower && !self.this.authorizer.is_exempt(&self.origin) && !self.this.authorizer.may(&self.origin, need) {
             return Err(CallError::unavailable("only the leader refuses a read; ask it"));
         }
-        self.this.authorize(&self.origin, method, need)
+        self.this.authorizer.authorize(&self.origin, method, need)
     }
 
     /// The node that serves the calls.
@@ -118,7 +118,7 @@ impl Local {
 
     /// Returns the version of the access rules that apply to the caller, or `None` if the caller is exempt from them.
     fn rules_in_force(&self) -> Option<u64> {
-        (!self.this.is_exempt(&self.origin)).then(|| self.this.access().version())
+        (!self.this.authorizer.is_exempt(&self.origin)).then(|| self.this.access().version())
     }
 
     /// Authorizes and admits a read, and serves it from this node's replica.
@@ -248,8 +248,8 @@ impl Local {
         }
 
         let since = Instant::now();
-        if self.this.lags_behind(&self.origin) {
-            Box::pin(self.this.catch_up(&self.origin)).await?;
+        if self.this.authorizer.lags_behind(&self.origin) {
+            Box::pin(self.this.authorizer.catch_up(&self.origin)).await?;
         }
 
         // This future is first polled when the call has to wait, so other calls need no timer and no registration.
@@ -604,7 +604,7 @@ impl Endpoint for Local {
         let local = self.clone();
         let work = async move |local: &Self| {
             local.authorize(if bound == Bound::Add { "Partitioning/Split" } else { "Partitioning/Merge" }, Need::Admin)?;
-            crate::cluster::reshape::reshape(&local.this, local.this.caller_name(&local.origin), bound, at).await
+            crate::cluster::reshape::reshape(&local.this, local.this.authorizer.caller_name(&local.origin), bound, at).await
         };
         async move { local.bounded("reshape", timeout, work(&local), CallError::unavailable).await }.boxed()
     }
@@ -630,7 +630,8 @@ impl Endpoint for Local {
         let local = self.clone();
         let work = async move |local: &Self| {
             local.authorize("change_cluster", if matches!(change, ClusterChange::Join(_)) { Need::Node } else { Need::Admin })?;
-            let joined = changes::change_cluster(&local.this, &local.this.caller_name(&local.origin), change.clone()).await?;
+            let joined =
+                changes::change_cluster(&local.this, &local.this.authorizer.caller_name(&local.origin), change.clone()).await?;
             if let ClusterChange::Replicas { partition, add, remove, .. } = change {
                 let steps = add.iter().map(|node| format!(" +{node}")).chain(remove.iter().map(|replica| format!(" -{replica}")));
                 local.audit_later(format!("change the replicas of {partition}:{}", steps.collect::<String>()));

@@ -9,7 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_client::{Answers, NodeRequest, NodeResponse};
 use kontiki_raft::Group;
 use kontiki_storage::system::access::read_audit;
-use kontiki_types::access::{AuditRow, Facts as _, Fingerprint, Need, Users};
+use kontiki_types::access::{AuditRow, Fingerprint, Need, Users};
 use kontiki_types::limits::USER_CLOCK_AHEAD_MS_MAX;
 use kontiki_types::{CallError, Level, NodeId, PartitionId, Reject, Retry, Version};
 use tokio::time::timeout;
@@ -28,8 +28,8 @@ impl Local {
     pub(super) fn audit_later(&self, change: String) {
         let Self { this, origin, .. } = self;
         if this.level().allows(Level::ACCESS)
-            && this.as_if_closed(origin, Need::Node).is_err()
-            && let Ok(user) = this.as_if_closed(origin, Need::Known)
+            && this.authorizer.as_if_closed(origin, Need::Node).is_err()
+            && let Ok(user) = this.authorizer.as_if_closed(origin, Need::Known)
         {
             this.audit_later(user, change);
         }
@@ -40,13 +40,13 @@ impl Local {
     pub(super) async fn authorize_advance(&self, partition: PartitionId, to: Version) -> Result<(), CallError> {
         let Self { this, origin, .. } = self;
         self.authorize("advance_clock", Need::Partition(partition))?;
-        let mut newest = Version::from_ms(this.now_ms().saturating_add(USER_CLOCK_AHEAD_MS_MAX));
+        let mut newest = Version::from_ms(this.wall_ms().saturating_add(USER_CLOCK_AHEAD_MS_MAX));
         if to <= newest {
             return Ok(());
         }
 
         let group = this.replicas.get(partition).ok_or(Retry::UnknownPartition { partition })?;
-        if this.may(origin, Need::Admin) {
+        if this.authorizer.may(origin, Need::Admin) {
             newest = group.version_max();
         }
         if to <= newest { Ok(()) } else { self.check_reached(&group, to, newest).await }
@@ -81,8 +81,8 @@ impl Local {
         system_write::newest(this).await?;
         self.authorize("Access/Users", Need::Known)?;
         let policy = this.access().policy();
-        let sees_all = this.may(origin, Need::Admin);
-        let own = this.caller_name(origin);
+        let sees_all = this.authorizer.may(origin, Need::Admin);
+        let own = this.authorizer.caller_name(origin);
         let rules = policy.rules();
         let shown = rules.users.iter().filter(|(name, _)| with_users && (sees_all || **name == own));
         Ok(Users {
@@ -90,7 +90,7 @@ impl Local {
             mode: rules.head.mode,
             users: shown.map(|(name, user)| (name.clone(), user.clone())).collect(),
             authority: this.access().own().authority.into(),
-            now_ms: this.now_ms(),
+            now_ms: this.wall_ms(),
         })
     }
 
@@ -109,7 +109,7 @@ impl Local {
         }
         self.bounded("users", within, system_write::newest(this), CallError::unavailable).await?;
         self.authorize("Access/Logins", Need::Known)?;
-        let shown = this.access().policy().logins().shown(this.may(origin, Need::Admin));
+        let shown = this.access().policy().logins().shown(this.authorizer.may(origin, Need::Admin));
         Ok(NodeResponse::Logins(Box::new(shown)))
     }
 

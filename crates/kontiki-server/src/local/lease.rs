@@ -27,7 +27,7 @@ impl Local {
             // The keys of a deleted namespace expire with their leases, so other partitions must still be able to look up those
             // leases.
             if !only_look {
-                self.this.check_namespace(key::namespace_of(&lease.at))?;
+                self.this.authorizer.check_namespace(key::namespace_of(&lease.at))?;
             }
             self.authorize("renew", Need::WriteRange(&KeyRange::of_key(&lease.at)))?;
         }
@@ -71,7 +71,7 @@ impl Local {
         listing: Listing,
         wait: Duration,
     ) -> Result<Vec<LeaseStatus>, CallError> {
-        self.this.check_namespace(namespace)?;
+        self.this.authorizer.check_namespace(namespace)?;
         self.authorize("Leases/List", Need::Partition(route.partition))?;
         let group = self.newest(route, wait).await?;
         let local = self.clone();
@@ -87,8 +87,8 @@ impl Local {
         let partition = leader.descriptor().id;
         let may_read = |key: &Bytes| {
             key::namespace_of(key) == namespace
-                && (self.this.is_exempt(&self.origin)
-                    || self.this.may(&self.origin, Need::Read(partition, &Read::Get { keys: vec![key.clone()] })))
+                && (self.this.authorizer.is_exempt(&self.origin)
+                    || self.this.authorizer.may(&self.origin, Need::Read(partition, &Read::Get { keys: vec![key.clone()] })))
         };
 
         let user = |key: &Bytes| key.slice(key::NAMESPACE_PREFIX_BYTES.min(key.len())..);

@@ -29,7 +29,7 @@ impl Local {
     /// Checks that a read's namespace exists and is not deleted, and that the caller is authorized for the read.
     #[inline]
     pub(super) fn authorize_read(&self, method: &'static str, route: Route, read: &Read) -> Result<(), CallError> {
-        namespace_of(read).map_or(Ok(()), |id| self.this.check_namespace(id))?;
+        namespace_of(read).map_or(Ok(()), |id| self.this.authorizer.check_namespace(id))?;
         self.authorize(method, Need::Read(route.partition, read))
     }
 
@@ -60,8 +60,9 @@ impl Local {
         let Self { this, origin, .. } = self;
         system_write::newest(this).await?;
         self.authorize("Namespaces/List", Need::Known)?;
-        let only = if let Selection::Named(name) = &selection { Some(this.namespace_called(origin, name)?) } else { None };
-        let is_shown = |id: NamespaceId| only.map_or_else(|| this.sees(origin, id), |only| only == id);
+        let only =
+            if let Selection::Named(name) = &selection { Some(this.authorizer.namespace_called(origin, name)?) } else { None };
+        let is_shown = |id: NamespaceId| only.map_or_else(|| this.authorizer.sees(origin, id), |only| only == id);
         let mut list = NamespaceList::default();
         if selection == Selection::Measured {
             list.usages = usage::total(this).await;

@@ -57,7 +57,7 @@ impl Local {
         let follower_rules = self.follower_rules(route, matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)))?;
         let (group, namespace) = self.pinned_group(route).await?;
         let is_small = call.is_small();
-        self.this.check_namespace(namespace)?;
+        self.this.authorizer.check_namespace(namespace)?;
 
         let authorized_by = self.this.access().version();
         self.authorize_pinned(&group, namespace, &call)?;
@@ -72,7 +72,7 @@ impl Local {
                 Ok(Answer { body: Ok(Body::Lease(lease)), ..answer })
             }
             Call::Query(query, freshness) => {
-                let again = (!self.this.is_exempt(&self.origin)).then(|| Call::Query(query.clone(), freshness));
+                let again = (!self.this.authorizer.is_exempt(&self.origin)).then(|| Call::Query(query.clone(), freshness));
                 let answer = self.query_pinned(&group, namespace, query, (freshness, is_small), follower_rules, wait).await?;
                 // Authorize again if the access rules have changed. A query may wait, and must not return data written after the
                 // caller's permission was revoked.
@@ -164,9 +164,9 @@ impl Local {
                 self.this.meters().pinned(group.partition(), pairs, None);
                 ticket.iter_mut().for_each(|ticket| ticket.returned(bytes, (!how.1).then_some(pairs)));
             }
-            Ok(Body::Lease(Some(lease))) if !self.this.is_exempt(&self.origin) => {
+            Ok(Body::Lease(Some(lease))) if !self.this.authorizer.is_exempt(&self.origin) => {
                 let may_read = |user: &Bytes| Read::Get { keys: vec![key::internal(namespace, user)] };
-                lease.keys.retain(|user| self.this.may(&self.origin, Need::Read(group.partition(), &may_read(user))));
+                lease.keys.retain(|user| self.this.authorizer.may(&self.origin, Need::Read(group.partition(), &may_read(user))));
             }
             Ok(Body::Status(status)) => {
                 status.is_full = self.this.tenants().full(namespace).is_some();
@@ -183,7 +183,7 @@ impl Local {
     /// Checks the caller's permissions for both branches of a transaction, as etcd does. Granting a lease requires write
     /// permission somewhere in the namespace. Using, renewing or revoking one requires write permission on all its keys.
     fn authorize_pinned(&self, group: &Group, namespace: NamespaceId, call: &Call) -> Result<(), CallError> {
-        if self.this.is_exempt(&self.origin) {
+        if self.this.authorizer.is_exempt(&self.origin) {
             return Ok(());
         }
 
@@ -209,7 +209,7 @@ impl Local {
             };
 
             // Fast path: a single permission usually covers all keys of a lease, however many there are.
-            if span.is_none_or(|span| self.this.may(&self.origin, Need::WriteRange(&span))) {
+            if span.is_none_or(|span| self.this.authorizer.may(&self.origin, Need::WriteRange(&span))) {
                 return Ok(());
             }
 

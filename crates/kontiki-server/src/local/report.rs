@@ -111,7 +111,7 @@ impl Local {
         if delay >= slow_calls.threshold {
             slow_calls.add(&report);
         }
-        if kontiki_observe::is_explaining() && !self.this.may(&self.origin, Need::Observe) {
+        if kontiki_observe::is_explaining() && !self.this.authorizer.may(&self.origin, Need::Observe) {
             report.stages.iter_mut().for_each(|time| time.cause.clear());
         }
         kontiki_observe::collect(report);

@@ -19,7 +19,7 @@ const ID_MAX: u64 = 1 << 62;
 impl Local {
     pub(super) async fn settings_now(&self, change: SettingsChange) -> Result<PartitionSettings, CallError> {
         self.authorize("Partitioning/Settings", if change == SettingsChange::default() { Need::Observe } else { Need::Admin })?;
-        reshape::change_settings(&self.this, &self.this.caller_name(&self.origin), change).await
+        reshape::change_settings(&self.this, &self.this.authorizer.caller_name(&self.origin), change).await
     }
 
     pub(super) async fn reports_now(&self, settings: Option<PartitionSettings>) -> Result<Vec<ReplicaReport>, CallError> {
@@ -28,7 +28,7 @@ impl Local {
 
         // A cluster without authentication lets everyone read these reports. But if etcd's authentication is enabled, hide the
         // keys of pinned (etcd-compatible) namespaces from callers without the `observe` permission.
-        if self.this.access().has_logins() && self.this.as_if_closed(&self.origin, Need::Observe).is_err() {
+        if self.this.access().has_logins() && self.this.authorizer.as_if_closed(&self.origin, Need::Observe).is_err() {
             for report in own.iter_mut().filter(|report| report.descriptor.is_pinned()) {
                 report.finding.iter_mut().for_each(|finding| finding.span.clear());
                 if let Some(figures) = &mut report.figures {

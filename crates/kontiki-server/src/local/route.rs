@@ -91,7 +91,7 @@ impl Local {
                 descriptors.push(successor.clone());
             }
         }
-        descriptors.retain(|descriptor| self.this.shows(&self.origin, descriptor));
+        descriptors.retain(|descriptor| self.this.authorizer.shows(&self.origin, descriptor));
         Reject::StaleEpoch { partition: own.id, descriptors }.into()
     }
 }

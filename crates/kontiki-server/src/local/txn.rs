@@ -42,7 +42,7 @@ impl Local {
         // Authorize both branches, because the branch is chosen only when the write is applied.
         limits::check_txn(txn)?;
         self.check_limits_of_level(txn)?;
-        self.this.check_namespace(txn.namespace())?;
+        self.this.authorizer.check_namespace(txn.namespace())?;
         self.authorize("write", Need::Write(&txn.write))?;
         if let Some(ops) = &txn.otherwise {
             self.authorize("write", Need::Write(&Write { conditions: vec![], ops: ops.clone(), ..txn.write }))?;
@@ -50,7 +50,9 @@ impl Local {
 
         // A write that must follow a later version advances the partition's clock, which needs its own authorization.
         let group = self.group(route).await?;
-        if txn.after > group.reader().clock() && (!self.this.is_exempt(&self.origin) || txn.after > group.version_max()) {
+        if txn.after > group.reader().clock()
+            && (!self.this.authorizer.is_exempt(&self.origin) || txn.after > group.version_max())
+        {
             // Return `VersionInFuture` even if an unreachable node might have reached the version, because that error lets the
             // client continue without the version.
             let unreached = |_| Reject::VersionInFuture { version: txn.after, newest: group.reader().clock() };
@@ -145,7 +147,7 @@ impl Local {
         let expired = CallError::from(Reject::SessionExpired { session, sequence });
         // Adopting a session advances the partition's clock, which a user may advance only to a version that the cluster has
         // reached.
-        if !self.this.is_exempt(&self.origin) {
+        if !self.this.authorizer.is_exempt(&self.origin) {
             match self.authorize_advance(route.partition, session.opened).await {
                 Err(CallError::Reject(Reject::VersionInFuture { .. })) => return Err(expired),
                 authorized => authorized?,
@@ -229,7 +231,7 @@ impl Local {
             && let Some(op) = part.ops().next().filter(|_| self.this.tenants().is_used())
         {
             // A coordinator with stale rules must not write into a namespace that has been purged here.
-            self.this.check_namespace(key::namespace_of(op.key()))?;
+            self.this.authorizer.check_namespace(key::namespace_of(op.key()))?;
             self.this.tenants().note_written(key::namespace_of(op.key()));
         }
 

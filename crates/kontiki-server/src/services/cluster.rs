@@ -127,7 +127,7 @@ implement!(
 
         async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
             let map = match self.local.this().verified_map().await {
-                Ok(map) => self.local.this().map_for(&origin(request.extensions()), map),
+                Ok(map) => self.local.this().authorizer.map_for(&origin(request.extensions()), map),
                 Err(error) => return counted(&self.local, "Cluster/Partitions", Err(failed(error))),
             };
             let mut response = Response::new(convert::partitions_response(&map, &self.local.this().replicas.leaders()));

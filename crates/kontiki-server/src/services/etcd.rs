@@ -263,7 +263,7 @@ impl Caller for EtcdCaller {
     }
 
     fn administrator(&self, own: &Client) -> Client {
-        own.on_behalf(self.this.forwarded(&self.origin))
+        own.on_behalf(self.this.authorizer.forwarded(&self.origin))
     }
 
     fn with_token(&self, token: &str, may_be_expired: bool) -> Option<Arc<dyn Caller>> {
@@ -286,7 +286,7 @@ impl Caller for EtcdCaller {
 
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
         // Refuse if the access rules are unknown or too old, because authentication may have been enabled since.
-        (self.is_anonymous() && self.this.access().version() != Rules::ASSUMED && self.this.check_rules_age().is_ok())
+        (self.is_anonymous() && self.this.access().version() != Rules::ASSUMED && self.this.authorizer.check_rules_age().is_ok())
             .then(|| self.anonymous.get_or_init(|| Arc::new(self.acting(ETCD_ANONYMOUS.map(str::to_owned).to_vec()))).clone())
     }
 
@@ -316,7 +316,7 @@ impl Caller for EtcdCaller {
         let option = if self.port.has_own_authorities { "--etcd-trusted-ca-file" } else { "--etcd-any-certificate" };
         let flaw = self.proof().and_then(|proof| proof.flaw.as_deref()).unwrap_or("connect with one from a trusted authority");
         let why = format!("this address requires a client certificate, because the node has {option}; {flaw}");
-        self.this.count_uncertified(&self.connection, &why);
+        self.this.authorizer.count_uncertified(&self.connection, &why);
         Err(why)
     }
 
@@ -343,11 +343,11 @@ impl Caller for EtcdCaller {
     }
 
     fn may(&self, need: Need<'_>) -> bool {
-        self.this.may(&self.origin, need)
+        self.this.authorizer.may(&self.origin, need)
     }
 
     fn name(&self) -> Option<String> {
-        self.this.as_if_closed(&self.origin, Need::Known).ok()
+        self.this.authorizer.as_if_closed(&self.origin, Need::Known).ok()
     }
 
     fn is_encrypted(&self) -> bool {
@@ -371,11 +371,11 @@ impl Caller for EtcdCaller {
     }
 
     fn count_failed_login(&self, user: &str) {
-        self.this.count_failed_login(&self.origin_of(access::Caller::Anonymous), user);
+        self.this.authorizer.count_failed_login(&self.origin_of(access::Caller::Anonymous), user);
     }
 
     fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
-        self.this.authorize(&self.origin, method, need).map_err(|error| match error {
+        self.this.authorizer.authorize(&self.origin, method, need).map_err(|error| match error {
             // To etcd, a certificate that names no user is authenticated, and has no permissions.
             CallError::Denied(denied) if self.is_certified => Denial::PermissionDenied.because(denied.message).into(),
             other => other,

@@ -14,7 +14,7 @@ use futures::future::{BoxFuture, Either, ready};
 use http::header::{CONTENT_TYPE, ORIGIN};
 use http::{Method, Request, Response};
 use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, EXPLAIN_METADATA, error};
-use kontiki_types::access::{Caller, Facts as _, Need, OnBehalf};
+use kontiki_types::access::{Caller, Need, OnBehalf};
 use kontiki_types::{CallError, Reject, browser};
 use tonic::Status;
 use tonic::body::Body;
@@ -138,9 +138,9 @@ impl Gate {
         let this = &self.this;
         let link = origin.link.as_deref();
         if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access().guard.is_some()) {
-            link.keyless.get_or_init(|| this.access().refusals.lock().note_keyless(&link.host, this.now_ms()));
+            link.keyless.get_or_init(|| this.access().refusals.lock().note_keyless(&link.host, this.wall_ms()));
         }
-        origin.is_counted = match this.authorize_counting(&origin, method, need) {
+        origin.is_counted = match this.authorizer.authorize_counting(&origin, method, need) {
             Ok(is_counted) => is_counted,
             Err(error) => return refuse(error::to_status(&error)),
         };
@@ -157,7 +157,7 @@ impl Gate {
 
         let explain = match request.headers().contains_key(EXPLAIN_METADATA) {
             false => Explain::Nothing,
-            true if this.may(&origin, Need::Observe) => Explain::Causes,
+            true if this.authorizer.may(&origin, Need::Observe) => Explain::Causes,
             true => Explain::Times,
         };
 
@@ -225,13 +225,13 @@ impl Service<Request<Body>> for Gate {
             return if is_public { self.pass_public(request) } else { refuse(Status::unimplemented("")) };
         };
         let origin = match named_origin(&request) {
-            Ok(origin) if self.this.lags_behind(&origin) => origin,
+            Ok(origin) if self.this.authorizer.lags_behind(&origin) => origin,
             Ok(origin) => return self.pass(request, origin, row),
             Err(error) => return refuse(error::to_status(&error)),
         };
         let mut gate = self.clone();
         Either::Right(Box::pin(async move {
-            match gate.this.catch_up(&origin).await {
+            match gate.this.authorizer.catch_up(&origin).await {
                 Ok(()) => gate.pass(request, origin, row).await,
                 Err(error) => refuse(error::to_status(&error)).await,
             }

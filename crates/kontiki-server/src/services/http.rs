@@ -88,7 +88,7 @@ impl Probes {
     /// Returns `None` if the caller has the `observe` permission, and otherwise the response that denies access to `what`.
     fn refusal(&self, this: &ThisNode, origin: &Origin, path: &'static str, what: &str) -> Option<Response> {
         if !self.is_open
-            && let Err(error) = this.authorize(origin, path, Need::Observe)
+            && let Err(error) = this.authorizer.authorize(origin, path, Need::Observe)
         {
             let code = match &error {
                 CallError::Denied(denied) if denied.reason == Denial::Unauthenticated => StatusCode::UNAUTHORIZED,
@@ -105,7 +105,7 @@ impl Probes {
     }
 
     fn failing(&self, origin: &Origin, why: &str) -> (StatusCode, String) {
-        let may_know = self.is_open || self.node.get().is_some_and(|this| this.may(origin, Need::Observe));
+        let may_know = self.is_open || self.node.get().is_some_and(|this| this.authorizer.may(origin, Need::Observe));
         (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", if may_know { why } else { "not ok; the node's log says why" }))
     }
 }

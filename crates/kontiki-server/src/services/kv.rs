@@ -117,7 +117,7 @@ impl KvService {
         let this = self.local.this();
         let origin = self.local.origin();
         let client = self.client.in_namespace(space.id()).with_timeout(time);
-        Ok((if names_caller(this, origin) { client.on_behalf(this.forwarded(origin)) } else { client }, place))
+        Ok((if names_caller(this, origin) { client.on_behalf(this.authorizer.forwarded(origin)) } else { client }, place))
     }
 
     /// Reserves memory for a write that is being forwarded. The memory is charged to the write's namespace, so that one namespace

@@ -84,9 +84,9 @@ fn space_of(local: &Local, request: &mut (impl Namespaced + Holding)) -> Result<
     let (name, id) = request.namespace_fields();
     match (name.is_empty(), *id) {
         (true, 0) => {}
-        (true, _) => local.this().check_namespace_known(Space::named(*id).id())?,
+        (true, _) => local.this().authorizer.check_namespace_known(Space::named(*id).id())?,
         (false, 0) => {
-            let found = local.this().namespace_called(local.origin(), &std::mem::take(name))?;
+            let found = local.this().authorizer.namespace_called(local.origin(), &std::mem::take(name))?;
             *id = found.0;
             let named_at = local.this().access().policy().namespaces().get(found).map_or(Version::ZERO, |one| one.named_at);
             if named_at > Version::ZERO {
@@ -108,7 +108,7 @@ fn names_caller(this: &ThisNode, origin: &Origin) -> bool {
 /// Returns the node's client with the permissions of `local`'s caller. The client identifies the caller even where other calls
 /// would not, because a watch is long-lived and the cluster may start requiring authentication meanwhile.
 fn forwarding(client: &Client, local: &Local) -> Client {
-    client.on_behalf(local.this().forwarded(local.origin()))
+    client.on_behalf(local.this().authorizer.forwarded(local.origin()))
 }
 
 /// Returns the node's client for an administrative call on behalf of `local`'s caller, who appears in the audit row.
@@ -116,7 +116,7 @@ fn administering(client: &Client, local: &Local, time: Duration) -> Client {
     let this = local.this();
     let client = client.with_timeout(time);
     let is_named = names_caller(this, local.origin()) || this.level().allows(Level::ACCESS);
-    if is_named { client.on_behalf(this.forwarded(local.origin())) } else { client }
+    if is_named { client.on_behalf(this.authorizer.forwarded(local.origin())) } else { client }
 }
 
 /// Rejects calls addressed to another cluster, before anything else is checked.

@@ -47,7 +47,7 @@ impl PeerService {
 
     /// Authorizes a call again now that its body has arrived, because the rules may have changed since its headers were admitted.
     fn check_node<T>(&self, request: &Request<T>, method: &'static str) -> Result<(), Status> {
-        self.this.authorize(&origin(request.extensions()), method, Need::Node).map_err(super::failed)
+        self.this.authorizer.authorize(&origin(request.extensions()), method, Need::Node).map_err(super::failed)
     }
 
     fn check_cluster(&self, asked: &[u8]) -> Result<(), Status> {
@@ -68,7 +68,7 @@ impl Sender {
     /// Reads a message, and checks that it is from this sender.
     fn read(&self, wire: v1::Envelope) -> Result<Envelope, TransportError> {
         let message = from_wire(wire)?;
-        let checked = self.this.check_sender(&self.origin, message.from_node, message.from_store);
+        let checked = self.this.authorizer.check_sender(&self.origin, message.from_node, message.from_store);
         checked.map_err(|denied| TransportError::Unreachable(denied.message))?;
 
         if message.to_store == self.this.identity().store {
@@ -114,8 +114,10 @@ implement!(
             self.this.links().note_pinged(NodeId(asked.from_node_id));
             let fsync_us = self.this.replicas.groups().map_or(0, |groups| groups.fsync_us());
             let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
-            let distrust =
-                is_encrypted.then(|| self.this.as_if_closed(&origin, Need::Node).err()).flatten().map(|denied| denied.message);
+            let distrust = is_encrypted
+                .then(|| self.this.authorizer.as_if_closed(&origin, Need::Node).err())
+                .flatten()
+                .map(|denied| denied.message);
             if let Some(link) = origin.link.filter(|_| distrust.is_some()) {
                 link.refused.notify_one();
             }
@@ -148,7 +150,7 @@ implement!(
         async fn record(&self, request: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
             // Require a node as the caller even in a cluster without authentication, so that unauthenticated callers cannot write
             // audit rows in users' names.
-            let is_node = self.this.as_if_closed(&origin(request.extensions()), Need::Node);
+            let is_node = self.this.authorizer.as_if_closed(&origin(request.extensions()), Need::Node);
             is_node.map_err(|denied| Status::permission_denied(denied.message))?;
             let asked = request.into_inner();
             self.check_cluster(&asked.cluster_id)?;

@@ -65,7 +65,7 @@ async fn pass_on(this: ThisNode, peers: Arc<Peers>, to: NodeId, mut request: Req
     let origin = super::origin(request.extensions());
     if super::names_caller(&this, &origin) {
         let mut metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
-        metadata.insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&this.forwarded(&origin).encode()));
+        metadata.insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&this.authorizer.forwarded(&origin).encode()));
         *request.headers_mut() = metadata.into_headers();
     }
     let told = |why: String| format!("{} cannot forward the call to {to}: {why}", this.node());

@@ -45,8 +45,9 @@ implement!(
             let origin = origin(request.extensions());
             let this = self.local.this().clone();
             let maps = self.local.called_from(origin.clone()).maps_now();
-            let maps = maps
-                .map_ok(move |map| convert::partitions_response(&this.map_for(&origin, map.into()), &this.replicas.leaders()));
+            let maps = maps.map_ok(move |map| {
+                convert::partitions_response(&this.authorizer.map_for(&origin, map.into()), &this.replicas.leaders())
+            });
             let result = Ok(Response::new(maps.map_err(|error| error::to_status(&error)).boxed()));
             self.local.this().metrics().grpc("Watch/Partitions", &result);
             result

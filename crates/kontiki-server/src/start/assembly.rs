@@ -34,7 +34,7 @@ use crate::state::feeds::Feeds;
 use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
 use crate::state::this_node::{Parts, ThisNode};
-use crate::state::{Disk, MapCopy, Replicas, SystemPartition};
+use crate::state::{Authorizer, Disk, MapCopy, Replicas, SystemPartition};
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::{GRPC_SHARE, Incoming};
@@ -129,6 +129,9 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     let led_within = LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms);
     let replicas = Arc::new(Replicas::new(ground.groups.clone(), ground.engine(), led_within));
     let system = Arc::new(SystemPartition::new(replicas.clone(), member.access.clone(), disk.clone(), links.changes.clone()));
+    let metrics = Metrics::new(member.access.tenants.clone());
+    let authorizer =
+        Authorizer::new(member.identity.node, member.access.clone(), system.clone(), links.map.clone(), metrics.clone(), env);
     let parts = Parts {
         identity: member.identity.clone(),
         addr: member.addr.clone(),
@@ -143,6 +146,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         disk,
         replicas,
         system,
+        authorizer,
         map: links.map.clone(),
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),
@@ -150,7 +154,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         admission: Arc::new(Admission::new(options.admission.clone())),
         buffers: shares.map(|shares| Arc::new(Buffers::new(options.admission.write_bytes_max, shares.response_bytes))),
         feeds: Feeds::new(Duration::from_millis(options.history.retention_ms), event_buffer_bytes),
-        metrics: Metrics::new(member.access.tenants.clone()),
+        metrics,
         slow_calls: SlowCalls::new(more.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
         stopping: ports.stopping.clone(),
         aborting: ports.aborting.clone(),

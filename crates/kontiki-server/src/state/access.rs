@@ -1,5 +1,5 @@
 //! This node's TLS layer (`Guard`), its copy of the access rules, and when that copy was last known to be current.
-//! `cluster/access/rules.rs` keeps the copy up to date, and `this_node/authorize.rs` authorizes calls with it.
+//! `cluster/access/rules.rs` keeps the copy up to date, and `authorizer.rs` authorizes calls with it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

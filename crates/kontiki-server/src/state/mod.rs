@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod allowance;
+mod authorizer;
 pub(crate) mod buffers;
 pub(crate) mod commit_queue;
 pub(crate) mod connectivity;
@@ -30,6 +31,7 @@ pub(crate) mod transactions;
 pub(crate) mod usage;
 
 pub(crate) use self::access::Access;
+pub(crate) use self::authorizer::Authorizer;
 pub(crate) use self::disk::Disk;
 pub(crate) use self::map::MapCopy;
 pub(crate) use self::replicas::Replicas;

@@ -1,8 +1,6 @@
 //! The state of this node: its identity, its replicas, its faults, and its copy of the map. Background loops update it, and
 //! calls read it.
 
-mod authorize;
-mod namespaces;
 mod peers;
 mod problems;
 mod sizes;
@@ -39,9 +37,10 @@ use crate::state::metrics::Metrics;
 use crate::state::repartitioning::Repartitioning;
 use crate::state::round_trips::RoundTrips;
 use crate::state::slow_calls::SlowCalls;
+use crate::state::tenants::Tenants;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
-use crate::state::{Access, Disk, MapCopy, Replicas, SystemPartition};
+use crate::state::{Access, Authorizer, Disk, MapCopy, Replicas, SystemPartition};
 
 /// The state of this node. Cheap to clone.
 pub(crate) type ThisNode = Arc<Parts>;
@@ -74,6 +73,8 @@ pub(crate) struct Parts {
     pub replicas: Arc<Replicas>,
     /// What does this node's replica of the system partition hold?
     pub system: Arc<SystemPartition>,
+    /// May this caller do this? It is not shared, so that a call reaches the rules as directly as through `access`.
+    pub authorizer: Authorizer,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
     /// The node's TLS layer and its copy of the access rules.
@@ -338,6 +339,17 @@ impl Parts {
             let (user, change) = full.into_inner();
             tracing::warn!(target: "kontiki::audit", user, "{change} (no audit row is written: the queue is full)");
         }
+    }
+
+    /// The namespaces' quotas, and their usage of this node.
+    #[inline]
+    pub(crate) fn tenants(&self) -> &Tenants {
+        &self.access().tenants
+    }
+
+    /// The namespaces' sizes, and their usage on other nodes.
+    pub(crate) fn usage(&self) -> &UsageBook {
+        &self.usage
     }
 
     /// Admission control.

@@ -13,7 +13,7 @@ use kontiki_storage::system::access::{
     head_is, put_former_pinned_names, put_head, read_former_pinned_names, set_namespace, set_user,
 };
 use kontiki_tls::sha256;
-use kontiki_types::access::{AccessChange, Facts as _, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead};
+use kontiki_types::access::{AccessChange, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
@@ -43,7 +43,7 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
     let _one_at_a_time = this.access().changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
-    this.authorize(origin, "Access/Change", Need::Change(change))?;
+    this.authorizer.authorize(origin, "Access/Change", Need::Change(change))?;
 
     let table = policy.namespaces();
     let hash = hash_of(change);
@@ -62,7 +62,7 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
         conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });
     }
 
-    let rules = change.apply(policy.rules().clone(), this.now_ms())?;
+    let rules = change.apply(policy.rules().clone(), this.wall_ms())?;
     let ops = change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().collect();
     let mut logins = policy.logins().clone();
     if let AccessChange::RemoveUser { user } = change {
@@ -108,7 +108,7 @@ async fn change_namespace_if(
     let _one_at_a_time = this.access().changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
-    this.authorize(origin, "Namespaces/Change", Need::Admin)?;
+    this.authorizer.authorize(origin, "Namespaces/Change", Need::Admin)?;
     let mut table = policy.namespaces().clone();
 
     // The tag in the hashed value keeps its encoding distinct from that of an `AccessChange`.
@@ -121,7 +121,7 @@ async fn change_namespace_if(
         return Err(CallError::unavailable("the namespace has changed meanwhile; ask again"));
     }
 
-    let id = change.apply(&mut table, this.now_ms())?;
+    let id = change.apply(&mut table, this.wall_ms())?;
     let mut ops = Vec::new();
     if this.level().allows(Level::CATCH_UP) {
         let is_pinned = table.get(id).is_some_and(Namespace::is_reserved)
@@ -237,7 +237,7 @@ impl Next {
         recent.drain(..recent.len().saturating_sub(RECENT_MAX));
         self.conditions.push(head_is(before));
         self.ops.push(put_head(&self.rules.head));
-        audit::write(this, system, (&this.caller_name(origin), &self.text), self.conditions, self.ops).await?;
+        audit::write(this, system, (&this.authorizer.caller_name(origin), &self.text), self.conditions, self.ops).await?;
         this.access().adopt(Policy::with_logins(self.rules, self.table, self.logins));
         Ok(before.version + 1)
     }
@@ -250,7 +250,7 @@ async fn check_closing(this: &ThisNode, origin: &Origin, map: &PartitionMap, for
     let lockout = |_| {
         refused("this caller would be locked out; call with the secret (--secret-file), the certificate of root, or as a user with admin".to_owned())
     };
-    this.as_if_closed(origin, Need::Admin).map(drop).map_err(lockout)
+    this.authorizer.as_if_closed(origin, Need::Admin).map(drop).map_err(lockout)
 }
 
 /// Checks that every member can prove that it is a node. `if_silent` is the advice about a member that does not answer.

@@ -42,14 +42,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Result<(), CallError> {
     this.level().check(Level::MEMBERSHIP)?;
     let system = system_write::newest(this).await?;
-    this.authorize(origin, "Cluster/Readmit", Need::Admin)?;
+    this.authorizer.authorize(origin, "Cluster/Readmit", Need::Admin)?;
     let held = this.system.read(&system).await?;
     check_not_displaced(this, &held.map, addr).await?;
     let Some(former) = to_readmit(&held.map, addr)?.filter(|former| !held.readmitted.contains(&former.id)) else { return Ok(()) };
     // The second condition fails if a node has joined meanwhile, perhaps at this address.
     let conditions = vec![node_is(former), Condition::Absent { key: system::node_key(held.map.next_node()) }];
     let change = format!("readmit node {} at {}", former.id, key::display(former.addr.as_bytes()));
-    audit::write(this, &system, (&this.caller_name(origin), &change), conditions, vec![set_readmitted(former.id, true)]).await
+    let user = this.authorizer.caller_name(origin);
+    audit::write(this, &system, (&user, &change), conditions, vec![set_readmitted(former.id, true)]).await
 }
 
 /// Fails if a former member runs at the address of a member. That happens when a machine has joined without its volume, and the

@@ -79,7 +79,7 @@ pub(crate) async fn set(
     let _one_at_a_time = this.access().changing.lock().await;
     let system = system_write::newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
-    this.authorize(origin, "Cluster/SetReplicas", Need::Admin)?;
+    this.authorizer.authorize(origin, "Cluster/SetReplicas", Need::Admin)?;
 
     let held = this.system.read(&system).await?;
     let mut next = Replication::clone(&held.replication);
@@ -93,7 +93,7 @@ pub(crate) async fn set(
             (put, format!("set the replicas of the cluster to {replicas}"))
         }
         (Some(name), _) => {
-            let id = this.namespace_called(origin, name)?;
+            let id = this.authorizer.namespace_called(origin, name)?;
             let before = match replicas {
                 Some(replicas) => next.namespaces.insert(id, replicas),
                 None => next.namespaces.remove(&id),
@@ -108,7 +108,8 @@ pub(crate) async fn set(
 
     check_room(&held.map, &held.replication, &next)?;
     check_leaving(&held.map, &held.replication, &next)?;
-    audit::write(this, &system, (&this.caller_name(origin), &change), vec![head_is(&policy.rules().head)], vec![op]).await
+    audit::write(this, &system, (&this.authorizer.caller_name(origin), &change), vec![head_is(&policy.rules().head)], vec![op])
+        .await
 }
 
 /// Checks that the splits required by the `next` replication factors would not exceed the maximum number of partitions.

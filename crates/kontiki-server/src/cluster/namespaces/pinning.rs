@@ -27,7 +27,7 @@ use crate::state::this_node::ThisNode;
 /// creation is refused if a pinned namespace had the name before.
 pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once: bool) -> Result<u64, CallError> {
     this.level().check(if only_once { Level::HARDENING } else { Level::PINNED })?;
-    this.authorize(origin, "Namespaces/Change", Need::Admin)?;
+    this.authorizer.authorize(origin, "Namespaces/Change", Need::Admin)?;
 
     let _one_at_a_time = this.repartitioning().pinning.lock().await;
     let system = newest(this).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kontiki_raft::Group;
 use kontiki_storage::system::access::{append_audit, last_audit_row};
-use kontiki_types::access::{AuditRow, Facts as _};
+use kontiki_types::access::AuditRow;
 use kontiki_types::{Bytes, CallError, Condition, Level, Op, PartitionId};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -62,7 +62,7 @@ async fn write_if(
     if this.level().allows(Level::ACCESS) {
         let reader = system.reader().clone();
         let number = this.disk.blocking(move || last_audit_row(&reader)).await?? + 1;
-        let (is_next, row) = append_audit(&AuditRow { number, at_ms: this.now_ms(), user: user.into(), change: change.into() });
+        let (is_next, row) = append_audit(&AuditRow { number, at_ms: this.wall_ms(), user: user.into(), change: change.into() });
         conditions.push(is_next);
         ops.extend(row);
     }

@@ -35,7 +35,7 @@ impl http_body::Body for Reauthorized {
         let is_data = matches!(&frame, Some(Ok(frame)) if frame.is_data());
         if !is_data
             && let Some(origin) = self.origin.take()
-            && let Err(refusal) = self.this.authorize(&origin, self.method, self.need)
+            && let Err(refusal) = self.this.authorizer.authorize(&origin, self.method, self.need)
         {
             return Poll::Ready(Some(Err(error::to_status(&refusal))));
         }

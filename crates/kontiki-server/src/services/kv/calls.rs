@@ -224,7 +224,7 @@ impl KvService {
         self.count("Kv/Step", async {
             // Any user may open a stream, but only nodes may send transaction steps, so authorize the caller before decoding the
             // step.
-            self.local.this().authorize(self.local.origin(), "Kv/Step", Need::Node).map_err(failed)?;
+            self.local.this().authorizer.authorize(self.local.origin(), "Kv/Step", Need::Node).map_err(failed)?;
             let step = encoding::decode(&request.step)
                 .map_err(|error| failed(Reject::invalid(format!("the step cannot be read: {error}"))))?;
             let reply = self.local.step(route_of(request.route)?, step, request.waits, time).await.map_err(failed)?;

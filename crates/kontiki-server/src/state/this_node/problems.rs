@@ -114,7 +114,7 @@ impl Parts {
     }
 
     fn stale_rules(&self) -> Option<Problem> {
-        self.check_rules_age().err().filter(|_| self.access().is_closed())?;
+        self.authorizer.check_rules_age().err().filter(|_| self.access().is_closed())?;
         let summary = format!("{} refuses its users, because its access rules are older than --rules-max-age", self.node());
         let remedy = "let it reach the leader of the system partition";
         Some(Problem::new(code::PORT_UNAVAILABLE, Severity::Critical, summary, remedy).on(self.node()))

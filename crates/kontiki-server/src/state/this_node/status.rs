@@ -132,7 +132,7 @@ impl Parts {
             known_level: self.level().known(),
             cluster_level: self.level().now(),
             earlier_starts: self.earlier_starts(),
-            access: self.access_status(),
+            access: self.authorizer.access_status(),
             replicas: self.system.last_read().map_or(0, |held| held.replicas),
         }
     }

@@ -20,7 +20,7 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
     let _one_at_a_time = this.access().changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access().policy());
-    this.authorize(origin, "Access/ChangeLogins", Need::Admin)?;
+    this.authorizer.authorize(origin, "Access/ChangeLogins", Need::Admin)?;
     let before = policy.rules();
 
     // The tag in the hashed value keeps its encoding distinct from that of other changes.
@@ -80,7 +80,7 @@ async fn check_enabling(this: &ThisNode, origin: &Origin, map: &PartitionMap, ke
     if map.nodes.iter().filter(|node| node.state.is_member()).count() > 1 {
         check_members(this, map, false, "start it").await.map_err(refused)?;
     }
-    if keeps_caller && this.as_if_closed(origin, Need::Admin).is_err() {
+    if keeps_caller && this.authorizer.as_if_closed(origin, Need::Admin).is_err() {
         let why = "this caller would be locked out there; give the nodes a secret or certificates, and call with the secret \
                    (--secret-file), the certificate of root, or as a user with admin";
         return Err(refused(why.to_owned()));

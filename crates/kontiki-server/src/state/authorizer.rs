@@ -1,5 +1,5 @@
-//! Authorizes calls. It follows the chain of forwarding callers back to the original one, consults the policy, and counts
-//! refusals.
+//! May this caller do this? The authorizer follows the chain of forwarding callers back to the original one, consults the
+//! policy, and counts refusals.
 //!
 //! | mode | a call that the rules forbid |
 //! |---|---|
@@ -9,31 +9,46 @@
 //!
 //! While etcd's authentication is enabled, the calls that it protects (`Policy::protects`) are treated as in closed mode.
 
+mod namespaces;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::access::{ANONYMOUS, AccessStatus, Caller, Facts, Fingerprint, Mode, Need, OnBehalf, Policy, Rules, Subject};
 use kontiki_types::{CallError, Denial, Denied, NodeId, StoreId};
 use tokio::time::timeout;
 
-use super::Parts;
+use crate::base::env::Env;
 use crate::base::security::RULES_CURRENT_WITHIN;
+use crate::state::metrics::Metrics;
 use crate::state::origin::{Link, Origin, is_etcd_anonymous};
+use crate::state::{Access, MapCopy, SystemPartition};
 
 /// How long a forwarded call waits for this node to fetch access rules as new as the forwarding node's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Facts for Parts {
+/// Authorizes calls by the node's copy of the access rules.
+pub(crate) struct Authorizer {
+    node: NodeId,
+    access: Arc<Access>,
+    system: Arc<SystemPartition>,
+    map: Arc<MapCopy>,
+    metrics: Metrics,
+    wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
+}
+
+impl Facts for Authorizer {
     fn now_ms(&self) -> u64 {
-        self.wall_ms()
+        (self.wall_ms)()
     }
 
     fn former_member(&self, store: StoreId) -> Option<NodeId> {
-        let map = self.map_copy().current();
+        let map = self.map.current();
         map.nodes.iter().find(|node| !node.state.is_member() && node.store == Some(store)).map(|node| node.id)
     }
 
     fn is_own(&self, key: Fingerprint) -> bool {
-        self.access().own().key == Some(key)
+        self.access.own().key == Some(key)
     }
 }
 
@@ -54,7 +69,18 @@ enum Heed {
     Acting,
 }
 
-impl Parts {
+impl Authorizer {
+    pub(crate) fn new(
+        node: NodeId,
+        access: Arc<Access>,
+        system: Arc<SystemPartition>,
+        map: Arc<MapCopy>,
+        metrics: Metrics,
+        env: &Env,
+    ) -> Self {
+        Self { node, access, system, map, metrics, wall_ms: env.wall_ms.clone() }
+    }
+
     /// Authorizes a call. `method` identifies it in counters and logs.
     pub(crate) fn authorize(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
         self.authorize_counting(origin, method, need).map(drop)
@@ -70,11 +96,11 @@ impl Parts {
     /// Returns whether the caller is allowed everything, so that no check is needed.
     #[inline]
     pub(crate) fn is_exempt(&self, origin: &Origin) -> bool {
-        origin.on_behalf.is_none() && (origin.link.is_none() || self.access().is_open())
+        origin.on_behalf.is_none() && (origin.link.is_none() || self.access.is_open())
     }
 
     fn authorize_by_rules(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
-        let policy = self.access().policy();
+        let policy = self.access.policy();
         match self.decide(&policy, origin, enforced(&policy, need), need) {
             Ok(subject) if subject.is_trusted() => {}
             Ok(_) => self.check_rules_age()?,
@@ -133,14 +159,14 @@ impl Parts {
             && (is_keyless || self.system.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN));
 
         if by_forwarder {
-            CallError::unavailable(format!("{} does not accept the node that has forwarded the call: {denied}", self.node()))
+            CallError::unavailable(format!("{} does not accept the node that has forwarded the call: {denied}", self.node))
         } else if is_sure
             && denied.reason == Denial::Unauthenticated
             && policy.rules().head.mode != Mode::Closed
             && policy.logins().enabled
         {
             let why = "etcd's authentication is enabled, so its keys and the cluster's administration need credentials on this port too";
-            let remedy = if self.access().guard.is_some() {
+            let remedy = if self.access.guard.is_some() {
                 denied.message.as_str()
             } else {
                 "restart the node with a secret, and call with it"
@@ -151,7 +177,7 @@ impl Parts {
         } else {
             CallError::unavailable(format!(
                 "{} cannot confirm its rules at present; according to its last known access rules, {denied}",
-                self.node()
+                self.node
             ))
         }
     }
@@ -167,7 +193,7 @@ impl Parts {
         if is_enforced {
             // The user name of a failed login is unverified, and the metrics may be public.
             let label = if method.ends_with("/Authenticate") { ANONYMOUS } else { user };
-            self.metrics().refusal(label, method, denied.reason);
+            self.metrics.refusal(label, method, denied.reason);
             let is_unknown = denied.reason == Denial::Unauthenticated || method.starts_with("Peer");
             if let Some(link) = origin.link.as_ref().filter(|_| is_unknown && (origin.on_behalf.is_none() || *by_forwarder))
                 && (link.proof.flaw.is_some() || link.proof.until_ms.is_some())
@@ -176,7 +202,7 @@ impl Parts {
             }
         }
 
-        let is_due = self.access().refusals.lock().note(user, host, method, denied, self.now_ms());
+        let is_due = self.access.refusals.lock().note(user, host, method, denied, self.now_ms());
         if is_due {
             let verb = if is_enforced { "is" } else { "would be" };
             tracing::warn!(target: "kontiki::audit", user, host, method, "a call {verb} refused: {denied}");
@@ -188,7 +214,7 @@ impl Parts {
     pub(crate) fn count_failed_login(&self, origin: &Origin, user: &str) {
         let denied = Denial::Unauthenticated.because("the user name or the password is wrong");
         // An unauthenticated caller can send any name, so the name is recorded only if it belongs to an account.
-        let user = if self.access().policy().logins().accounts.contains_key(user) { user } else { ANONYMOUS };
+        let user = if self.access.policy().logins().accounts.contains_key(user) { user } else { ANONYMOUS };
         self.count(origin, "etcdserverpb.Auth/Authenticate", &Forbidden { user, denied, by_forwarder: false }, true);
     }
 
@@ -201,13 +227,13 @@ impl Parts {
 
     /// Returns whether the call would be allowed, without counting anything.
     pub(crate) fn may(&self, origin: &Origin, need: Need<'_>) -> bool {
-        let policy = self.access().policy();
+        let policy = self.access.policy();
         self.decide(&policy, origin, enforced(&policy, need), need).is_ok()
     }
 
     /// Returns the caller's name if the call would be allowed with authentication required, and otherwise the refusal.
     pub(crate) fn as_if_closed(&self, origin: &Origin, need: Need<'_>) -> Result<String, Denied> {
-        let policy = self.access().policy();
+        let policy = self.access.policy();
         self.decide(&policy, origin, Heed::All, need)
             .map(|subject| subject.name().to_owned())
             .map_err(|forbidden| forbidden.denied)
@@ -222,8 +248,8 @@ impl Parts {
     /// Checks that a Raft message comes from the node that it claims to. Every message is checked, because rules and
     /// members can change while a stream is open.
     pub(crate) fn check_sender(&self, origin: &Origin, node: NodeId, store: StoreId) -> Result<(), Denied> {
-        let Some(link) = origin.link.as_ref().filter(|_| self.access().is_protected()) else { return Ok(()) };
-        self.access().policy().check_sender(&link.proof.caller, node, store, self).inspect_err(|denied| {
+        let Some(link) = origin.link.as_ref().filter(|_| self.access.is_protected()) else { return Ok(()) };
+        self.access.policy().check_sender(&link.proof.caller, node, store, self).inspect_err(|denied| {
             let user = &self.caller_name(origin);
             self.count(origin, "Peer", &Forbidden { user, denied: denied.clone(), by_forwarder: false }, true);
         })
@@ -233,37 +259,36 @@ impl Parts {
     pub(crate) fn forwarded(&self, origin: &Origin) -> OnBehalf {
         let mut named = origin.on_behalf.as_deref().cloned().unwrap_or_default();
         named.callers.splice(..0, origin.link.as_ref().map(|link| link.proof.caller.clone()));
-        OnBehalf { rules_version: self.access().version(), ..named }
+        OnBehalf { rules_version: self.access.version(), ..named }
     }
 
     /// Whether the node that has forwarded a call has newer rules than this one.
     #[inline]
     pub(crate) fn lags_behind(&self, origin: &Origin) -> bool {
-        origin.on_behalf.as_ref().is_some_and(|named| named.rules_version > self.access().version().max(Rules::UNWRITTEN))
+        origin.on_behalf.as_ref().is_some_and(|named| named.rules_version > self.access.version().max(Rules::UNWRITTEN))
             && self.may(&Origin { on_behalf: None, ..origin.clone() }, Need::Admin)
     }
 
     /// Fetches access rules at least as new as those of the node that forwarded the call.
     pub(crate) async fn catch_up(&self, origin: &Origin) -> Result<(), CallError> {
         let version = origin.on_behalf.as_ref().map_or(0, |named| named.rules_version);
-        let reached = timeout(CATCH_UP_TIMEOUT, self.access().reach(version)).await;
-        reached.map_err(|_| {
-            CallError::unavailable(format!("{} does not have version {version} of the access rules yet", self.node()))
-        })
+        let reached = timeout(CATCH_UP_TIMEOUT, self.access.reach(version)).await;
+        reached
+            .map_err(|_| CallError::unavailable(format!("{} does not have version {version} of the access rules yet", self.node)))
     }
 
     pub(crate) fn check_rules_age(&self) -> Result<(), CallError> {
-        let Some(most) = self.access().rules_max_age else { return Ok(()) };
+        let Some(most) = self.access.rules_max_age else { return Ok(()) };
         let is_young = |age: Option<Duration>| age.is_some_and(|age| age <= most);
-        if is_young(self.access().confirmed_ago()) || is_young(self.system.rules_age()) {
+        if is_young(self.access.confirmed_ago()) || is_young(self.system.rules_age()) {
             return Ok(());
         }
-        Err(CallError::unavailable(format!("{} has not confirmed its rules within rules_max_age, {most:?}", self.node())))
+        Err(CallError::unavailable(format!("{} has not confirmed its rules within rules_max_age, {most:?}", self.node)))
     }
 
     pub(super) fn access_status(&self) -> AccessStatus {
-        let access = self.access();
-        let own = self.access().own();
+        let access = &self.access;
+        let own = self.access.own();
         let distrusted = access.distrusted.lock().first_key_value().map(|(by, why)| format!("{by} says: {why}"));
         AccessStatus {
             has_tls: access.guard.is_some(),

@@ -6,24 +6,11 @@ use kontiki_types::access::{Caller, Need};
 use kontiki_types::namespace::{DEFAULT_NAME, check_name};
 use kontiki_types::{Bytes, CallError, Denial, Descriptor, KeyRange, NamespaceId, PartitionMap, key};
 
-use super::Parts;
+use super::Authorizer;
 use crate::base::security::RULES_CURRENT_WITHIN;
 use crate::state::origin::Origin;
-use crate::state::tenants::Tenants;
-use crate::state::usage::UsageBook;
 
-impl Parts {
-    /// The namespaces' quotas, and their usage of this node.
-    #[inline]
-    pub(crate) fn tenants(&self) -> &Tenants {
-        &self.access().tenants
-    }
-
-    /// The namespaces' sizes, and their usage on other nodes.
-    pub(crate) fn usage(&self) -> &UsageBook {
-        &self.usage
-    }
-
+impl Authorizer {
     /// Looks up a namespace by name. It must exist, not be deleted, and be visible to the caller. A namespace that the caller may
     /// not see causes the same error as one that does not exist.
     pub(crate) fn namespace_called(&self, origin: &Origin, name: &str) -> Result<NamespaceId, CallError> {
@@ -31,7 +18,7 @@ impl Parts {
         if name == DEFAULT_NAME {
             return Ok(NamespaceId::DEFAULT);
         }
-        match self.access().policy().namespaces().named(name).filter(|found| self.sees(origin, found.id)) {
+        match self.access.policy().namespaces().named(name).filter(|found| self.sees(origin, found.id)) {
             Some(found) => self.check_namespace(found.id).map(|()| found.id),
             None => Err(self.no_namespace(format!(
                 "there is no namespace {name} that {} may use; `kontiki namespace list` lists the namespaces",
@@ -42,15 +29,15 @@ impl Parts {
 
     /// Checks that this node knows of a namespace id.
     pub(crate) fn check_namespace_known(&self, id: NamespaceId) -> Result<(), CallError> {
-        if id < self.access().policy().namespaces().next() {
+        if id < self.access.policy().namespaces().next() {
             return Ok(());
         }
         // Fetch newer access rules, because the caller may have received the id from the system partition's leader before this
         // node learned of the namespace.
-        self.access().behind.notify_one();
+        self.access.behind.notify_one();
         Err(CallError::unavailable(format!(
             "{} does not know namespace {id} yet; `kontiki namespace list` shows the ids",
-            self.node()
+            self.node
         )))
     }
 
@@ -61,7 +48,7 @@ impl Parts {
     }
 
     fn check_created(&self, id: NamespaceId) -> Result<(), CallError> {
-        let policy = self.access().policy();
+        let policy = self.access.policy();
         match policy.namespaces().get(id) {
             Some(found) if found.gone_at_ms.is_none() => Ok(()),
             Some(_) => {
@@ -86,7 +73,7 @@ impl Parts {
         }
         CallError::unavailable(format!(
             "{} cannot confirm its rules at present; according to its last known access rules, {why}",
-            self.node()
+            self.node
         ))
     }
 
@@ -101,7 +88,7 @@ impl Parts {
 
     /// Returns whether a caller may see both bounds of a partition.
     pub(crate) fn shows(&self, origin: &Origin, Descriptor { range, .. }: &Descriptor) -> bool {
-        !self.tenants().is_used() || !(self.hides(origin, &range.start) || self.hides(origin, &range.end))
+        !self.access.tenants.is_used() || !(self.hides(origin, &range.start) || self.hides(origin, &range.end))
     }
 
     /// Returns the map as a caller may see it. Partition bounds reveal keys, so bounds in namespaces that the caller cannot see
@@ -111,7 +98,7 @@ impl Parts {
         // own.
         let is_node = origin.on_behalf.is_none()
             && origin.link.as_ref().is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }));
-        if is_node || self.is_exempt(origin) || !self.tenants().is_used() {
+        if is_node || self.is_exempt(origin) || !self.access.tenants.is_used() {
             return map;
         }
         let mask = |bound: &mut Bytes, number: usize| {
