@@ -129,7 +129,7 @@ impl Local {
         let authorized_by = self.rules_in_force();
         self.authorize_read("read", route, read)?;
         if let ReadLevel::AtLeast(token) = level {
-            self.this.check_cluster(token.cluster)?;
+            self.this.own.check_cluster(token.cluster)?;
         }
 
         // Admit the read to its namespace before it takes one of the node's slots, so that it holds none while it waits.
@@ -544,7 +544,7 @@ impl Endpoint for Local {
     }
 
     fn cluster(&self) -> Option<ClusterId> {
-        (!self.this.is_id_provisional()).then(|| self.this.identity().cluster)
+        (!self.this.own.is_id_provisional()).then(|| self.this.own.identity().cluster)
     }
 
     #[deny(clippy::wildcard_enum_match_arm, reason = "every kind of request needs an arm, although the enum is non-exhaustive")]

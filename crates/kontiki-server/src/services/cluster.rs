@@ -132,8 +132,8 @@ implement!(
             };
             let mut response = Response::new(convert::partitions_response(&map, &self.local.this().replicas.leaders()));
             // Omit the cluster id while it is provisional, because a client keeps the first id that it receives.
-            if !self.local.this().is_id_provisional()
-                && let Ok(cluster) = self.local.this().identity().cluster.to_string().parse()
+            if !self.local.this().own.is_id_provisional()
+                && let Ok(cluster) = self.local.this().own.identity().cluster.to_string().parse()
             {
                 response.metadata_mut().insert(CLUSTER_METADATA, cluster);
             }

@@ -39,7 +39,7 @@ impl Host for EtcdHost {
     }
 
     fn identity(&self) -> (ClusterId, NodeId) {
-        (self.0.identity().cluster, self.0.node())
+        (self.0.own.identity().cluster, self.0.node())
     }
 
     fn map(&self) -> Arc<PartitionMap> {

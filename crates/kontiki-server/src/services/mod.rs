@@ -127,7 +127,7 @@ pub(crate) fn only_this_cluster(this: ThisNode) -> impl Fn(&::http::HeaderMap) -
         let asked = asked.ok_or_else(|| {
             Reject::invalid(format!("the metadata {CLUSTER_METADATA} is not a UUID; give the cluster's id or leave it out"))
         });
-        asked.and_then(|asked| this.check_cluster(Some(asked))).map_err(failed)
+        asked.and_then(|asked| this.own.check_cluster(Some(asked))).map_err(failed)
     }
 }
 
@@ -137,7 +137,7 @@ pub(crate) fn only_this_cluster(this: ThisNode) -> impl Fn(&::http::HeaderMap) -
 pub(crate) fn only_this_founded_cluster(this: ThisNode) -> impl Fn(&::http::HeaderMap) -> Result<(), Status> + Clone {
     let check_id = only_this_cluster(this.clone());
     move |metadata| {
-        if this.is_id_provisional() && metadata.contains_key(CLUSTER_METADATA) {
+        if this.own.is_id_provisional() && metadata.contains_key(CLUSTER_METADATA) {
             let why = format!("{} does not know its cluster yet: the cluster is being created", this.node());
             return Err(error::to_status(&CallError::unavailable(why)));
         }

@@ -51,7 +51,7 @@ impl PeerService {
     }
 
     fn check_cluster(&self, asked: &[u8]) -> Result<(), Status> {
-        if asked != self.this.identity().cluster.0 {
+        if asked != self.this.own.identity().cluster.0 {
             return Err(to_status(TransportError::refused(Refusal::Misdelivered, "the request is meant for another cluster")));
         }
         Ok(())
@@ -71,7 +71,7 @@ impl Sender {
         let checked = self.this.authorizer.check_sender(&self.origin, message.from_node, message.from_store);
         checked.map_err(|denied| TransportError::Unreachable(denied.message))?;
 
-        if message.to_store == self.this.identity().store {
+        if message.to_store == self.this.own.identity().store {
             self.this.note_reached();
         }
         Ok(message)
@@ -103,7 +103,7 @@ implement!(
         }
 
         async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
-            let own = self.this.identity();
+            let own = self.this.own.identity();
             let origin = origin(request.extensions());
             let asked = request.into_inner();
             if asked.cluster_id != own.cluster.0[..] || asked.to_node_id != own.node.0 {
@@ -215,7 +215,7 @@ impl PeerService {
 /// Opens an empty replica, if the request is addressed to this cluster, node and store.
 async fn open(this: &ThisNode, wire: v1::OpenReplicaRequest) -> Result<(), TransportError> {
     let misdelivered = |why: String| Err(TransportError::refused(Refusal::Misdelivered, why));
-    let own = this.identity();
+    let own = this.own.identity();
     let to = NodeId(wire.to_node_id);
     let store = store_from_wire("to_store_id", &wire.to_store_id)?;
     if wire.cluster_id != own.cluster.0[..] || to != own.node {

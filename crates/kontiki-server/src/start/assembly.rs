@@ -34,7 +34,7 @@ use crate::state::feeds::Feeds;
 use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
 use crate::state::this_node::{Parts, ThisNode};
-use crate::state::{Authorizer, Disk, MapCopy, Replicas, SystemPartition};
+use crate::state::{Authorizer, Disk, MapCopy, OwnIdentity, Replicas, Start, SystemPartition};
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::{GRPC_SHARE, Incoming};
@@ -91,7 +91,7 @@ pub(super) async fn assemble(
         return Err(error);
     }
     upkeep::after_start(this).await;
-    tracing::info!(node = %this.node(), cluster = %this.identity().cluster, addr = %node.addr, "the node has started");
+    tracing::info!(node = %this.node(), cluster = %this.own.identity().cluster, addr = %node.addr, "the node has started");
     Ok(node)
 }
 
@@ -132,14 +132,18 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     let metrics = Metrics::new(member.access.tenants.clone());
     let authorizer =
         Authorizer::new(member.identity.node, member.access.clone(), system.clone(), links.map.clone(), metrics.clone(), env);
-    let parts = Parts {
-        identity: member.identity.clone(),
+    let start = Start {
         addr: member.addr.clone(),
         listening: ports.sockets.addr.clone(),
         is_new: !member.had_log,
         zone: options.zone.clone(),
-        version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
         lineage: member.lineage.clone(),
+    };
+    let own =
+        Arc::new(OwnIdentity::new(member.identity.clone(), start, member.level.clone(), links.map.clone(), replicas.clone()));
+    let parts = Parts {
+        node: member.identity.node,
+        version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
         level: member.level.clone(),
         dial: env.dial.clone(),
         bare_dial: member.bare_dial.clone(),
@@ -147,6 +151,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         replicas,
         system,
         authorizer,
+        own,
         map: links.map.clone(),
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),
@@ -158,11 +163,8 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         slow_calls: SlowCalls::new(more.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
         stopping: ports.stopping.clone(),
         aborting: ports.aborting.clone(),
-        founded: Default::default(),
         started: Instant::now(),
         loops: ground.groups.loops().clone(),
-        counted: member.lineage.newest().starts.into(),
-        adopted_start: Default::default(),
         excluded: Default::default(),
         refused: Default::default(),
         leave_calls: Default::default(),
@@ -208,7 +210,7 @@ fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
 /// to open its first replica of the system partition.
 async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, Error> {
     let has_peers = !this.map_copy().others(this.node()).is_empty();
-    match this.identity().check_members(options, &this.map_copy().current()) {
+    match this.own.identity().check_members(options, &this.map_copy().current()) {
         // The node finds its cluster without the list.
         Err(error) if has_peers => tracing::warn!("{error}"),
         checked => checked?,
@@ -238,7 +240,7 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
     for group in this.replicas.all() {
         replica::wake(this, &group);
     }
-    Ok(!this.identity().joined && !was_moved_away && !has_system)
+    Ok(!this.own.identity().joined && !was_moved_away && !has_system)
 }
 
 impl Assembled {

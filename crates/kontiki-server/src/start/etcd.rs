@@ -60,7 +60,7 @@ fn urls(etcd: &EtcdOptions, mut reached: Vec<Url>) -> Vec<Url> {
 
 /// Builds the port's TLS layer, if the node has credentials. `addrs` are the addresses that a generated certificate must name.
 fn guard(env: &Env, options: &NodeOptions, this: &ThisNode, addrs: Vec<String>) -> Result<Option<Arc<dyn Guard>>, Error> {
-    let store = this.identity().store;
+    let store = this.own.identity().store;
     let protocol = "h2,http/1.1";
     let guard = match options.etcd.certificates.clone() {
         Some(own) => {
@@ -150,7 +150,7 @@ pub(super) fn start(
     (listeners, places): (Listeners, u64),
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
     let etcd = options.etcd.clone();
-    let own = this.info().addr;
+    let own = this.own.info().addr;
     let listens = options.etcd.listens();
     let bound = listens.iter().zip(&listeners);
     let reached: Vec<Url> = bound.map(|((told, served), (_, addr))| (advertised(told, addr, &own), served.scheme)).collect();
@@ -170,7 +170,7 @@ pub(super) fn start(
 
     let namespace = etcd.namespace;
     let version = etcd.version;
-    let seed = env.seed.wrapping_add(this.incarnation().nonce);
+    let seed = env.seed.wrapping_add(this.own.incarnation().nonce);
     let settings =
         Settings { namespace, url, version, progress_every: etcd.progress_every, compact_after: etcd.compact_after, seed };
     let front = Front::new(Arc::new(host), client.clone(), settings, this.stopping().clone());

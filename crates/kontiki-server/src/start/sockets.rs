@@ -63,7 +63,7 @@ pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode, options: 
     let of = this.clone();
     let clock = this.clone();
     let mut told = options.node_addrs();
-    told.push(this.info().addr);
+    told.push(this.own.info().addr);
     let members = Box::new(move || [of.map_copy().others(of.node()), told.clone()].concat());
     Some(Acceptor { access: Some(this.access().clone()), ..Acceptor::new(guard?, members, Arc::new(move || clock.wall_ms())) })
 }

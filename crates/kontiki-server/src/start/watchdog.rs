@@ -38,7 +38,7 @@ const COUNT_EVERY: Duration = Duration::from_secs(20);
 /// Runs until the node stops, or has lost its directory. `finds_itself` means that the node was given no id. If such a node turns
 /// out to need a new id, it requests a restart instead of reporting a failure.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: bool) {
-    let mut written = this.incarnation();
+    let mut written = this.own.incarnation();
     let mut written_at = Instant::now();
     let mut is_refused = false;
     let mut is_registered = false;
@@ -58,16 +58,16 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
         }
 
         let map = this.map_copy().current();
-        this.adopt_start_if_alone(&map);
+        this.own.adopt_start_if_alone(&map);
         let known = map.node(this.node()).map_or(Incarnation::UNKNOWN, |known| known.incarnation);
-        let due = due(written, known, this.is_older_copy_of(known), written_at.elapsed());
+        let due = due(written, known, this.own.is_older_copy_of(known), written_at.elapsed());
         if !is_registered && known.nonce == written.nonce {
             let of = dir.clone();
             is_registered = matches!(this.disk.blocking(move || incarnation::note_registered(of.as_ref())).await, Ok(Ok(())));
         }
 
         let looked_at = dir.clone();
-        let store = this.identity().store;
+        let store = this.own.identity().store;
         let look = move || match loss(looked_at.as_ref(), store, written) {
             Some(why) => Err(why),
             None => Ok(due.map(|due| incarnation::write(looked_at.as_ref(), due))),
@@ -88,7 +88,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
             Ok(Ok(Some(Ok(now)))) => {
                 written = now;
                 written_at = Instant::now();
-                this.note_counted(now);
+                this.own.note_counted(now);
             }
             Ok(Ok(Some(Err(error)))) => tracing::debug!(%error, "the start count is not written yet"),
             Ok(Ok(None)) => {}
@@ -101,9 +101,9 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
 /// Resets a new directory that was started under a node id that the cluster has registered for another directory. This happens if
 /// no other member was reachable at startup. Returns the advice for the operator.
 async fn begin_again(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
-    let of = this.clone();
+    let own = this.own.clone();
     let node = dir.clone();
-    let done = this.disk.blocking(move || of.is_new_after_all().then(|| of.identity().forget(node.as_ref()))).await.ok()??;
+    let done = this.disk.blocking(move || own.is_new_after_all().then(|| own.identity().forget(node.as_ref()))).await.ok()??;
     match done {
         Ok(()) => Some(format!(
             "data directory {} is new, but the cluster knows {} with another disk: start this node again, and it joins as a new one",

@@ -7,17 +7,15 @@ mod sizes;
 mod status;
 mod verification;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki_client::{Client, Dial};
 use kontiki_placement::View;
 use kontiki_raft::{Group, Loops};
-use kontiki_storage::machine::Machine;
-use kontiki_types::partition::Incarnation;
 use kontiki_types::partitioning::{Figures, PartitionSettings};
-use kontiki_types::{CallError, ClusterId, ClusterLevel, Level, Lineage, NodeId, NodeInfo, PartitionId, PartitionMap, Reject};
+use kontiki_types::{CallError, ClusterLevel, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -25,8 +23,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub(crate) use self::verification::SNAPSHOT_RECIPES;
-use crate::directory::cluster_ids::is_derived;
-use crate::directory::identity::Identity;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
@@ -40,27 +36,16 @@ use crate::state::slow_calls::SlowCalls;
 use crate::state::tenants::Tenants;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
-use crate::state::{Access, Authorizer, Disk, MapCopy, Replicas, SystemPartition};
+use crate::state::{Access, Authorizer, Disk, MapCopy, OwnIdentity, Replicas, SystemPartition};
 
 /// The state of this node. Cheap to clone.
 pub(crate) type ThisNode = Arc<Parts>;
 
 /// The parts that a node is made of.
 pub(crate) struct Parts {
-    /// The cluster and node that the data directory belongs to.
-    pub identity: Identity,
-    /// The address at which others reach the node.
-    pub addr: String,
-    /// The address to which its gRPC port is bound.
-    pub listening: String,
-    /// Whether the data directory had no log before this start, so that it cannot be a copy of a member's.
-    pub is_new: bool,
-    /// The node's failure domain.
-    pub zone: String,
+    pub node: NodeId,
     /// The program's version.
     pub version: &'static str,
-    /// The node's current incarnation (start), and the earlier starts that led to it.
-    pub lineage: Lineage,
     /// The cluster level, which determines the features that may be used.
     pub level: ClusterLevel,
     /// Opens outgoing connections.
@@ -75,6 +60,8 @@ pub(crate) struct Parts {
     pub system: Arc<SystemPartition>,
     /// May this caller do this? It is not shared, so that a call reaches the rules as directly as through `access`.
     pub authorizer: Authorizer,
+    /// Who is this node?
+    pub own: Arc<OwnIdentity>,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
     /// The node's TLS layer and its copy of the access rules.
@@ -97,8 +84,6 @@ pub(crate) struct Parts {
     pub stopping: CancellationToken,
     /// Set when the stopping node aborts its remaining work.
     pub aborting: CancellationToken,
-    /// The node's identity with the cluster's final, unique id, if the node has learned that id since it started.
-    pub founded: OnceLock<Identity>,
     pub started: Instant,
     pub loops: Loops,
     /// Why this node must not take part in the cluster, if it is excluded.
@@ -106,10 +91,6 @@ pub(crate) struct Parts {
     /// Set once the node is excluded from the cluster and the map that shows this has been published.
     pub refused: CancellationToken,
     pub leave_calls: TaskTracker,
-    /// The current value of the incarnation's start counter, which also grows while the node runs.
-    pub counted: AtomicU64,
-    /// A registered start that is this directory's own, although the lineage lacks it.
-    pub adopted_start: OnceLock<Incarnation>,
     /// Set when the data directory has been deleted, moved or replaced.
     pub lost: CancellationToken,
     /// Whether a restart recovers from the loss of the data directory, by joining as a new node.
@@ -138,43 +119,7 @@ pub(crate) struct Parts {
 impl Parts {
     /// This node's id.
     pub(crate) fn node(&self) -> NodeId {
-        self.identity.node
-    }
-
-    /// The cluster and node that the data directory belongs to.
-    pub(crate) fn identity(&self) -> &Identity {
-        self.founded.get().unwrap_or(&self.identity)
-    }
-
-    /// Returns whether the cluster's id may still change. The id may change as long as it is the one derived from the options,
-    /// and this node has neither stored nor received anything under that id.
-    pub(crate) fn is_id_provisional(&self) -> bool {
-        is_derived(self.identity().cluster)
-            && self.level().now() == Level::FIRST
-            && self.map_copy().current().partitions.is_empty()
-            && self.map_copy().heard().borrow().partitions.is_empty()
-            && self.replicas.all().is_empty()
-            && self.replicas.broken_partitions().is_empty()
-    }
-
-    /// Switches to the cluster's unique id, which must already be stored in the directory.
-    pub(crate) fn note_founded(&self, identity: Identity) {
-        if let Some(groups) = self.replicas.groups() {
-            groups.adopt_cluster(identity.cluster);
-        }
-        self.founded.get_or_init(|| identity);
-    }
-
-    /// Returns this node's entry as it should appear in the map.
-    pub(crate) fn info(&self) -> NodeInfo {
-        NodeInfo {
-            id: self.node(),
-            store: Some(self.identity().store),
-            addr: self.addr.clone(),
-            zone: self.zone.clone(),
-            incarnation: self.incarnation(),
-            state: self.map_copy().current().node(self.node()).map(|known| known.state).unwrap_or_default(),
-        }
+        self.node
     }
 
     /// The node's background loops.
@@ -257,54 +202,6 @@ impl Parts {
     /// Opens connections without TLS, to test whether a port accepts them.
     pub(crate) fn bare_dial(&self) -> &Arc<dyn Dial> {
         &self.bare_dial
-    }
-
-    /// The current incarnation of this node.
-    pub(crate) fn incarnation(&self) -> Incarnation {
-        Incarnation { starts: self.counted.load(Ordering::Relaxed), ..self.lineage.newest() }
-    }
-
-    /// Whether this data directory is an older copy of the directory that the cluster has registered with incarnation `known`.
-    pub(crate) fn is_older_copy_of(&self, known: Incarnation) -> bool {
-        self.adopted_start.get() != Some(&known) && self.lineage.is_older_copy_of(known)
-    }
-
-    /// Accepts the registered start as an earlier start of this directory, if this node is the only member and the only replica
-    /// of the system partition. The record is then part of the same directory, which cannot be older than itself.
-    pub(crate) fn adopt_start_if_alone(&self, map: &PartitionMap) {
-        let Some(known) = map.node(self.node()).filter(|known| self.is_older_copy_of(known.incarnation)) else { return };
-        let is_sole_replica = self.replicas.get(PartitionId::SYSTEM).is_some_and(|system| system.is_sole_replica());
-        if is_sole_replica && self.is_sole_node(map) {
-            self.adopted_start.get_or_init(|| known.incarnation);
-        }
-    }
-
-    /// Returns the earlier starts that led to this incarnation, if the cluster level allows reporting them. A node that has adopted
-    /// a start reports none, so this incarnation is registered once the watchdog has raised its count above that start's.
-    fn earlier_starts(&self) -> Vec<Incarnation> {
-        if !self.level().allows(Level::STATED) || self.adopted_start.get().is_some() {
-            return Vec::new();
-        }
-        let newest = self.incarnation().nonce;
-        self.lineage.starts().filter(|start| start.nonce != newest).collect()
-    }
-
-    /// Returns whether this directory belongs to a founding member and has never held a replica, while the cluster lists that
-    /// member with another data directory. This directory has then cast no votes and acknowledged nothing, and can be given a
-    /// different node id. Blocking.
-    pub(crate) fn is_new_after_all(&self) -> bool {
-        let identity = self.identity();
-        let map = self.map_copy().current();
-        let Some((groups, engine)) = self.replicas.groups().zip(self.replicas.engine()) else { return false };
-        let Some(known) = map.node(identity.node) else { return false };
-        let holds_nothing = Machine::list(engine.as_ref()).is_ok_and(|held| held.is_empty());
-        let held_nothing = holds_nothing && matches!(groups.was_removed(PartitionId::SYSTEM), Ok(false));
-        held_nothing && !identity.joined && known.store != Some(identity.store)
-    }
-
-    /// Records the new value of the incarnation's start counter.
-    pub(crate) fn note_counted(&self, now: Incarnation) {
-        self.counted.store(now.starts, Ordering::Relaxed);
     }
 
     /// Stores the cluster state that the placement driver has observed.
@@ -443,15 +340,6 @@ impl Parts {
                 tracing::warn!(node = %self.node(), "{why}");
             }
             *known = why;
-        }
-    }
-
-    /// Rejects a call addressed to another cluster.
-    pub(crate) fn check_cluster(&self, asked: Option<ClusterId>) -> Result<(), Reject> {
-        let here = self.identity().cluster;
-        match asked {
-            Some(asked) if asked != here => Err(Reject::OtherCluster { asked, here }),
-            _ => Ok(()),
         }
     }
 }

@@ -98,7 +98,7 @@ async fn fetch(this: &ThisNode, peers: &Peers) {
 }
 
 async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
-    match peers.rules(this.identity(), node, this.access().version(), FETCH_TIMEOUT).await {
+    match peers.rules(this.own.identity(), node, this.access().version(), FETCH_TIMEOUT).await {
         Ok(bytes) if bytes.is_empty() => {}
         // Decode inline, not on the blocking pool, because a revocation must not wait for a disk.
         Ok(bytes) => match Policy::decode(&bytes) {

@@ -90,7 +90,8 @@ impl Plan {
 /// `opens` is true if this directory has never had a replica of the system partition.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens: bool) {
     // A member that is not a voter of the system partition only waits to learn the cluster's id.
-    let system = plan.system().filter(|system| opens && (system.replica_on(this.node()).is_some() || this.is_id_provisional()));
+    let system =
+        plan.system().filter(|system| opens && (system.replica_on(this.node()).is_some() || this.own.is_id_provisional()));
     let mut nodes: Vec<_> =
         plan.members.iter().map(|(id, addr)| NodeInfo { id: *id, addr: addr.clone(), ..NodeInfo::default() }).collect();
     if let Some(system) = system {
@@ -116,7 +117,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
     }
 
     if let Some(own) = nodes.iter_mut().find(|node| node.id == this.node()) {
-        *own = NodeInfo { addr: std::mem::take(&mut own.addr), ..this.info() };
+        *own = NodeInfo { addr: std::mem::take(&mut own.addr), ..this.own.info() };
     }
     found_cluster(&this, &plan, &nodes).await;
 }
@@ -155,7 +156,7 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
         return Ok(());
     }
 
-    let identity = this.identity();
+    let identity = this.own.identity();
     let record = ClusterRecord { id: identity.cluster, name: identity.cluster_name.clone(), replicas: plan.replicas };
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
     ops.extend(plan.partitions().iter().map(put_descriptor));

@@ -61,7 +61,7 @@ pub(crate) async fn is_to_begin(
     let others: Vec<_> = members.iter().filter(|(id, _)| *id != this.node()).collect();
     let mut own = Applicant {
         id: this.node(),
-        cluster_name: this.identity().cluster_name.clone(),
+        cluster_name: this.own.identity().cluster_name.clone(),
         members: members.to_vec(),
         voters: voters.to_vec(),
         is_list_plain,
@@ -80,11 +80,11 @@ pub(crate) async fn is_to_begin(
             return None;
         }
 
-        own.cluster = this.identity().cluster;
+        own.cluster = this.own.identity().cluster;
 
         // An id that the first voter did not choose was passed on from an earlier cluster. A new one under that id could not be
         // told apart from it.
-        let is_inherited = !is_derived(own.cluster) && own.cluster != unique(own.cluster, this.identity().store);
+        let is_inherited = !is_derived(own.cluster) && own.cluster != unique(own.cluster, this.own.identity().store);
         own.has_seen_cluster |= is_inherited && first_voter == Some(own.id);
 
         match decide(Holding::Nothing(&own), &founding.answers) {
@@ -145,14 +145,14 @@ impl Founding<'_> {
         let stage = answer.stage;
         self.answers.retain(|earlier| earlier.addr != answer.addr);
         self.answers.push(answer);
-        if !may_be_same(status.cluster, this.identity().cluster) {
+        if !may_be_same(status.cluster, this.own.identity().cluster) {
             return;
         }
-        if !is_derived(status.cluster) && this.is_id_provisional() {
+        if !is_derived(status.cluster) && this.own.is_id_provisional() {
             self.adopt(status.cluster).await;
         }
         if stage == Stage::HasMap {
-            if status.cluster == this.identity().cluster {
+            if status.cluster == this.own.identity().cluster {
                 this.map_copy().hear(&map);
             }
         } else if status.node.id == asked {
@@ -166,7 +166,7 @@ impl Founding<'_> {
     /// (`has_waited`), because one of them may run an older program version.
     async fn settle_id(&self, has_waited: bool) -> bool {
         let this = self.this;
-        if !this.is_id_provisional() {
+        if !this.own.is_id_provisional() {
             // If a map has been received from another member, it is about to be published, so keep waiting.
             return this.map_copy().heard().borrow().partitions.is_empty();
         }
@@ -178,14 +178,14 @@ impl Founding<'_> {
             return true;
         }
         if has_waited {
-            self.adopt(unique(this.identity().cluster, this.identity().store)).await;
+            self.adopt(unique(this.own.identity().cluster, this.own.identity().store)).await;
         }
         has_waited
     }
 
     /// Stores the cluster's unique id, and then starts using it. Retries until the write succeeds.
     async fn adopt(&self, cluster: ClusterId) {
-        let identity = Identity { cluster, ..self.this.identity().clone() };
+        let identity = Identity { cluster, ..self.this.own.identity().clone() };
         loop {
             let dir = self.dir.clone();
             let kept = identity.clone();
@@ -198,7 +198,7 @@ impl Founding<'_> {
             sleep(STORE_RETRY_AFTER).await;
         }
         tracing::info!(node = %identity.node, %cluster, "the cluster has its final id");
-        self.this.note_founded(identity);
+        self.this.own.note_founded(identity);
     }
 }
 

@@ -28,7 +28,7 @@ async fn verify(this: &ThisNode) {
     let mut retries = 0_u32;
     loop {
         let map = maps.borrow_and_update().clone();
-        let unverified = this.listed_addr(&map).filter(|_| !this.is_verified(&map));
+        let unverified = this.own.listed_addr(&map).filter(|_| !this.is_verified(&map));
         if let Some(addr) = unverified {
             probe(this, addr).await;
         }
@@ -44,9 +44,9 @@ async fn verify(this: &ThisNode) {
 
 async fn probe(this: &ThisNode, addr: &str) {
     let status = async { this.member_at(addr)?.status(REQUEST_TIMEOUT).await }.await;
-    let on_this_store = status.ok().filter(|status| status.node.store == Some(this.identity().store));
+    let on_this_store = status.ok().filter(|status| status.node.store == Some(this.own.identity().store));
 
-    let leads_here = on_this_store.as_ref().is_some_and(|status| status.node.incarnation.nonce == this.incarnation().nonce);
+    let leads_here = on_this_store.as_ref().is_some_and(|status| status.node.incarnation.nonce == this.own.incarnation().nonce);
     // A copy that was rejected must not stop the original.
     if !leads_here && on_this_store.is_some_and(|status| status.fault.is_none()) {
         this.note_rejected(format!(

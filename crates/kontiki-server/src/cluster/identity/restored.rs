@@ -59,7 +59,7 @@ pub(crate) async fn was_seen(this: &ThisNode, dir: Arc<dyn DataDir>) -> bool {
 
 /// Stops this member, which has not opened a replica yet, and resets its data directory so that it counts as new.
 pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>, why: &str) {
-    let identity = this.identity().clone();
+    let identity = this.own.identity().clone();
     let forget = move || note_seen(dir.as_ref()).and_then(|()| identity.forget(dir.as_ref()));
     match this.disk.blocking(forget).await {
         Ok(Ok(())) => this.note_start_again(why.to_owned()),
@@ -70,7 +70,7 @@ pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>, why: &str) 
 
 /// Reserves the ids of the other members, if this is a restored node that is still alone. `own` is its id in `members`.
 pub(crate) async fn invite(this: ThisNode, members: Vec<(NodeId, String)>, own: NodeId) {
-    if !this.identity().is_restored() || members.len() < 2 {
+    if !this.own.identity().is_restored() || members.len() < 2 {
         return;
     }
     let invited = async {
@@ -91,8 +91,8 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
     };
 
     // Check for another restored node again, because nodes that start at the same moment cannot see each other until they serve.
-    let cluster = this.identity().cluster;
-    let cluster_name = this.identity().cluster_name.clone();
+    let cluster = this.own.identity().cluster;
+    let cluster_name = this.own.identity().cluster_name.clone();
     let mut answers = ask_all(this.dial(), &others(members, own), REQUEST_TIMEOUT).await;
     answers.retain(|other| other.cluster != cluster && other.stage == Stage::HasMap);
 
@@ -112,7 +112,7 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
     let conditions = absent.map(|id| Condition::Absent { key: system::node_key(id) }).chain([node_is(seen)]).collect();
 
     // The map may still have the address under which the directory was restored.
-    let moved = NodeInfo { addr: this.info().addr, ..seen.clone() };
+    let moved = NodeInfo { addr: this.own.info().addr, ..seen.clone() };
     let ops = reserved.iter().chain([&moved]).map(put_node).collect();
     let change = format!("reserve node numbers for the members at {}", others(members, own).join(", "));
     audit::write(this, &system, (&this.node().to_string(), &change), conditions, ops).await

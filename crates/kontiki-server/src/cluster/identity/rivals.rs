@@ -54,7 +54,7 @@ async fn look(this: &ThisNode, configured: &[String]) {
     let proven: Vec<_> = members().filter(|node| pinged.get(&node.id) == Some(&true)).map(|node| node.addr.clone()).collect();
     let doubtful: BTreeSet<_> =
         members().map(|node| &node.addr).chain(configured).filter(|addr| !proven.contains(addr)).cloned().collect();
-    let own = (!doubtful.is_empty()).then(|| Answer::new(&this.info().addr, &this.now(), &map));
+    let own = (!doubtful.is_empty()).then(|| Answer::new(&this.own.info().addr, &this.now(), &map));
     let Some(own) = own.filter(|own| own.stage >= Stage::HadMap) else { return this.note_problems("rivals", None) };
 
     let mut others = ask_all(this.dial(), &Vec::from_iter(doubtful), REQUEST_TIMEOUT).await;
@@ -119,7 +119,7 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
     }
 
     let node = this.node();
-    let store = this.identity().store;
+    let store = this.own.identity().store;
     let members = vec![rival.addr.clone()];
     let next = Readmitted { node, store, cluster: rival.cluster, cluster_name: rival.cluster_name.clone(), members };
     match this.disk.blocking(move || next.keep(dir.as_ref())).await.map_err(Into::into).flatten() {

@@ -51,7 +51,7 @@ async fn map(this: &ThisNode, system: &Group) -> Result<PartitionMap, CallError>
 }
 
 async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Result<Joined, CallError> {
-    let identity = this.identity();
+    let identity = this.own.identity();
     if join.cluster_name != identity.cluster_name {
         let asked = &join.cluster_name;
         let own = &identity.cluster_name;

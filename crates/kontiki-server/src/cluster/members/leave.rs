@@ -112,7 +112,7 @@ impl Leave<'_> {
     /// Records the progress in the data directory. Only a departure that this node has begun is recorded as completed.
     async fn record(&self, departure: Departure) {
         let Some(dir) = self.this.disk.dir().filter(|_| !self.this.is_lost()) else { return };
-        let store = self.this.identity().store;
+        let store = self.this.own.identity().store;
         let recording = self.this.disk.blocking(move || {
             let is_own = departure == Departure::Begun || Departure::read(dir.as_ref(), store).is_some();
             if is_own { departure.keep(dir.as_ref(), store) } else { Ok(()) }

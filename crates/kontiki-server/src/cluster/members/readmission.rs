@@ -145,8 +145,8 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, rejoins: bool) {
 async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<(), String> {
     let map = this.map_copy().current();
     let node = this.node();
-    let identity = this.identity();
-    let addr = this.info().addr;
+    let identity = this.own.identity();
+    let addr = this.own.info().addr;
     let is_former = map.node(node).is_some_and(|own| !own.state.is_member());
     // A Kontiki version that does not support the cluster's level could not join.
     if !is_former || !(Level::MEMBERSHIP..=this.level().known()).contains(&map.level) {

@@ -88,7 +88,8 @@ pub(crate) async fn set(
         (None, Some(replicas)) if replicas == held.replicas => return Ok(()),
         (None, Some(replicas)) => {
             next.cluster = replicas;
-            let record = ClusterRecord { id: this.identity().cluster, name: this.identity().cluster_name.clone(), replicas };
+            let record =
+                ClusterRecord { id: this.own.identity().cluster, name: this.own.identity().cluster_name.clone(), replicas };
             let put = Op::Put { key: system::cluster_key(), value: encoding::encode(&record).into() };
             (put, format!("set the replicas of the cluster to {replicas}"))
         }

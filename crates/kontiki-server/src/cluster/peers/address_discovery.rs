@@ -91,7 +91,7 @@ fn candidates(this: &ThisNode, known: &PartitionMap, configured_addrs: &[String]
         addrs.extend(this.map_copy().other_addrs(silent.id));
     }
 
-    let own = this.info();
+    let own = this.own.info();
     addrs.extend(known.node(own.id).map(|listed| listed.addr.clone()).filter(|listed| *listed != own.addr));
     addrs
 }

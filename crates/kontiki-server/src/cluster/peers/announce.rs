@@ -42,7 +42,7 @@ pub(crate) async fn run(this: ThisNode) {
 
 /// Returns whether the map lists this node's data directory under an address other than the node's current one.
 fn is_elsewhere(this: &ThisNode, known: &PartitionMap) -> bool {
-    let own = this.info();
+    let own = this.own.info();
     let entry = known.node(own.id);
     entry.is_some_and(|entry| entry.store == own.store && entry.state.is_member() && entry.addr != own.addr)
         && !this.is_excluded()
@@ -50,9 +50,9 @@ fn is_elsewhere(this: &ThisNode, known: &PartitionMap) -> bool {
 
 /// Tries the other members in turn until one has forwarded the announcement. The error tells the operator what to do.
 async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
-    let NodeInfo { id, addr, zone, store, .. } = this.info();
+    let NodeInfo { id, addr, zone, store, .. } = this.own.info();
     let Some(store) = store else { return Ok(()) };
-    let cluster_name = this.identity().cluster_name.clone();
+    let cluster_name = this.own.identity().cluster_name.clone();
     let join = Join { addr: addr.clone(), store, zone, cluster_name, former: None, level: this.level().known() };
     let mut last = "there is no other member".to_owned();
     for other in known.nodes.iter().filter(|other| other.id != id && other.state.is_member()) {
@@ -61,7 +61,7 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
         // An older copy of the directory has the same store id, and must not take the address from the original. A member that has
         // moved too gives no map, but needs the announcement to find this node.
         if let Ok(map) = member.map(ASK_TIMEOUT).await
-            && map.node(id).is_some_and(|listed| this.is_older_copy_of(listed.incarnation))
+            && map.node(id).is_some_and(|listed| this.own.is_older_copy_of(listed.incarnation))
         {
             this.map_copy().hear(&map);
             return Ok(());

@@ -109,7 +109,7 @@ pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept
         let known = map.borrow_and_update().clone();
         let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != this.node());
         let others: Vec<_> = others.map(|info| (info.id, info.addr.clone())).collect();
-        let has_news = others.iter().any(|other| !kept.contains(other) && !this.identity().members.contains(other));
+        let has_news = others.iter().any(|other| !kept.contains(other) && !this.own.identity().members.contains(other));
         if has_news && this.level().allows(Level::BATCHED) && !this.is_excluded() {
             let dir = dir.clone();
             match this.disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
@@ -148,7 +148,7 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
         if maps >= MAPS_PER_SUSPICION && !of_holders.contains(&addr) {
             continue;
         }
-        match map_at(&addr, this.dial(), this.identity().cluster).await {
+        match map_at(&addr, this.dial(), this.own.identity().cluster).await {
             Ok(told) if !told.partitions.is_empty() && hear_unless_forked(this, &told).await => {
                 if !suspected {
                     return;

@@ -48,7 +48,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
             let since = Instant::now();
             // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
             let answered =
-                peers.ping(this.identity(), *node, REQUEST_TIMEOUT.max(slow_after), || this.access().end_plaintext()).await;
+                peers.ping(this.own.identity(), *node, REQUEST_TIMEOUT.max(slow_after), || this.access().end_plaintext()).await;
             if let Ok(answer) = &answered {
                 rules::hear(&this, *node, answer, since);
             }

@@ -485,7 +485,7 @@ async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &
     for status in answers() {
         let Some(seen) = map.node(status.node.id).filter(|seen| seen.state.is_member()) else { continue };
         let now = NodeInfo { state: seen.state, ..status.node.clone() };
-        if status.cluster != this.identity().cluster || *seen == now {
+        if status.cluster != this.own.identity().cluster || *seen == now {
             continue;
         }
 

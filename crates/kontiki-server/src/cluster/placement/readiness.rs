@@ -52,7 +52,7 @@ struct Readiness {
 pub(crate) async fn run(this: ThisNode, moves: bool) {
     let started = Instant::now();
     let stopping = this.stopping().clone();
-    let is_new = this.identity().joined && this.replicas.all().is_empty();
+    let is_new = this.own.identity().joined && this.replicas.all().is_empty();
     let mut readiness = Readiness { this, moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
     let waiting = async {
         let mut has_logged = false;
@@ -104,7 +104,7 @@ impl Readiness {
     /// Checks that the cluster has reached this node at the address that it advertises. The node's own requests prove nothing,
     /// because they use its own connections.
     fn check_reached(&mut self, map: &PartitionMap, listed: &NodeInfo) -> Result<(), String> {
-        let is_founding = self.this.is_first_start() && !self.this.identity().joined;
+        let is_founding = self.this.own.start.is_new && !self.this.own.identity().joined;
         let mut replicas = map.partitions.iter().flat_map(|descriptor| &descriptor.replicas);
         if is_founding || replicas.all(|replica| replica.node == listed.id) {
             return Ok(());
@@ -112,7 +112,7 @@ impl Readiness {
 
         // The instances of one release may reach only each other, so the placement driver must have registered a new node too.
         let is_registered = listed.incarnation != Incarnation::UNKNOWN || !is_empty(map, listed.id);
-        let addr = self.this.info().addr;
+        let addr = self.this.own.info().addr;
         if self.this.is_reached() && is_registered && listed.addr == addr {
             return Ok(());
         }

@@ -148,6 +148,6 @@ async fn check_have_applied_splits(this: &ThisNode, group: &Group, leaving: Vec<
 async fn open_replica(this: &ThisNode, peers: &Peers, group: &Group, node: NodeId) -> Result<(), CallError> {
     let known = this.map_copy().current();
     let store = known.node(node).and_then(|info| info.store);
-    let opened = peers.open_replica(this.identity(), node, store, &group.descriptor(), OPEN_TIMEOUT).await;
+    let opened = peers.open_replica(this.own.identity(), node, store, &group.descriptor(), OPEN_TIMEOUT).await;
     opened.map_err(|error| CallError::unavailable(format!("{node} could not open its replica of {}: {error}", group.partition())))
 }

@@ -191,7 +191,7 @@ fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
         return;
     }
     let Some(known) = map.node(this.node()) else { return };
-    this.adopt_start_if_alone(map);
+    this.own.adopt_start_if_alone(map);
     let has_left_by_itself = known.state == NodeState::Gone && !this.leave_calls().is_empty();
     if let Some(why) = not_as_known(this, known) {
         this.note_rejected(why);
@@ -202,21 +202,21 @@ fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
 
 fn not_as_known(this: &ThisNode, known: &NodeInfo) -> Option<String> {
     let node = this.node();
-    let own = this.identity().store;
+    let own = this.own.identity().store;
     if let Some(store) = known.store.filter(|store| *store != own) {
         return Some(format!(
             "the cluster knows {node} by store {store}, this data directory is store {own}: the disk of {node} was replaced; \
              start with the old directory, or with an empty one, to join as a new node"
         ));
     }
-    if this.is_older_copy_of(known.incarnation) {
+    if this.own.is_older_copy_of(known.incarnation) {
         return Some(format!(
             "the cluster has seen start {} of {node}, this is start {}: the data directory is an older copy of itself, or was started twice; \
              stop this process; start with the current directory, or if that is lost and the other members have a majority, \
              start with an empty directory, to join as a new node; if they have none, keep this directory for `kontiki recover`; \
              {SNAPSHOT_RECIPES}",
             known.incarnation.starts,
-            this.incarnation().starts
+            this.own.incarnation().starts
         ));
     }
     None

@@ -25,7 +25,7 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
     };
 
     let map = this.map_copy().current();
-    let is_registered = map.node(this.node()).is_some_and(|known| known.store == Some(this.identity().store));
+    let is_registered = map.node(this.node()).is_some_and(|known| known.store == Some(this.own.identity().store));
     if !map.partitions.is_empty() && !is_registered {
         let why = std::io::Error::other("the cluster has not registered this disk yet");
         return Err(Fault::io(format!("opening the replica of {partition}"), why));

@@ -99,7 +99,8 @@ async fn deliver(this: &ThisNode, peers: &Peers, row: &(String, String)) -> bool
     }
     let holders = this.map_copy().current().get(PartitionId::SYSTEM).map(|system| system.replicas.clone());
     for holder in holders.unwrap_or_default() {
-        if holder.node != this.node() && peers.record(this.identity(), holder.node, row.clone(), RECORD_TIMEOUT).await.is_ok() {
+        if holder.node != this.node() && peers.record(this.own.identity(), holder.node, row.clone(), RECORD_TIMEOUT).await.is_ok()
+        {
             return true;
         }
     }

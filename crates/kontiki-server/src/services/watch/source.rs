@@ -65,7 +65,7 @@ impl Sources {
         let create = &mut create.clone();
         let space = space_of(&local, create)?;
         let Some(route) = create.route.map(convert::route_from) else { return self.unrouted(&local, space, create) };
-        let cluster = local.this().identity().cluster;
+        let cluster = local.this().own.identity().cluster;
         let asked = convert::watch::subscription(create, cluster)?;
         let deliveries =
             stream::once(Box::pin(local.watch_queued(route, asked, self.history_queue.clone(), START_TIMEOUT))).try_flatten();

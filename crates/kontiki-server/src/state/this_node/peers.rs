@@ -12,7 +12,7 @@ use crate::base::remote::{QUESTION_TIME_MAX, remote};
 impl Parts {
     /// Returns a handle to the member of this cluster at an address.
     pub(crate) fn member_at(&self, addr: &str) -> Result<Remote, CallError> {
-        remote(self.dial(), addr, Some(self.identity().cluster), &ClientOptions::default())
+        remote(self.dial(), addr, Some(self.own.identity().cluster), &ClientOptions::default())
     }
 
     /// Records that another member has opened a connection to this node, and sent a message that is meant for it.

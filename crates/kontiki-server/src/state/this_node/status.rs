@@ -117,9 +117,9 @@ impl Parts {
         let log_bytes = groups.as_ref().map_or(0, |groups| groups.log_stats().size_bytes);
         let data_bytes = groups.as_ref().map_or(0, |groups| groups.engine_stats().data_bytes);
         NodeStatus {
-            node: self.info(),
-            cluster: self.identity().cluster,
-            cluster_name: self.identity().cluster_name.clone(),
+            node: self.own.info(),
+            cluster: self.own.identity().cluster,
+            cluster_name: self.own.identity().cluster_name.clone(),
             version: self.version.to_owned(),
             uptime_ms: self.started.elapsed().as_millis() as u64,
             ready: self.is_ready(),
@@ -131,7 +131,7 @@ impl Parts {
             round_trips_us: self.round_trips_us(),
             known_level: self.level().known(),
             cluster_level: self.level().now(),
-            earlier_starts: self.earlier_starts(),
+            earlier_starts: self.own.earlier_starts(),
             access: self.authorizer.access_status(),
             replicas: self.system.last_read().map_or(0, |held| held.replicas),
         }

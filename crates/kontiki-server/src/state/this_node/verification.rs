@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_types::{CallError, NodeState, PartitionId, PartitionMap};
+use kontiki_types::{CallError, PartitionId, PartitionMap};
 use tokio::time::timeout;
 
 use super::Parts;
@@ -53,35 +53,20 @@ impl Parts {
         let _ = self.verification.subscribe().wait_for(|known| known.is_rejected).await.map(drop);
     }
 
-    /// Returns the address at which callers would look for this node, if the map lists the node.
-    pub(crate) fn listed_addr<'a>(&'a self, map: &'a PartitionMap) -> Option<&'a str> {
-        let listed = map.node(self.node())?;
-        Some(if self.is_sole_node(map) { &self.addr } else { &listed.addr })
-    }
-
-    /// Returns whether this start has created the data directory's log.
-    pub(crate) fn is_first_start(&self) -> bool {
-        self.is_new
-    }
-
-    pub(super) fn is_sole_node(&self, map: &PartitionMap) -> bool {
-        map.nodes.iter().all(|node| node.id == self.node() || node.state == NodeState::Gone)
-    }
-
     /// Returns whether this process is known to be the node that `map` lists.
     pub(crate) fn is_verified(&self, map: &PartitionMap) -> bool {
-        if self.is_new || map.partitions.is_empty() {
+        if self.own.start.is_new || map.partitions.is_empty() {
             return true;
         }
-        let Some(addr) = self.listed_addr(map) else { return false };
-        if addr == self.listening {
+        let Some(addr) = self.own.listed_addr(map) else { return false };
+        if addr == self.own.start.listening {
             return true;
         }
 
         // A recent copy can register its start too, so a registration counts only once a probe has not found the original.
-        let is_registered = map.node(self.node()).is_some_and(|listed| listed.incarnation.nonce == self.incarnation().nonce);
+        let is_registered = map.node(self.node()).is_some_and(|listed| listed.incarnation.nonce == self.own.incarnation().nonce);
         match &self.verification.borrow().probe {
-            Some((probed, leads_here)) if probed == addr => *leads_here || is_registered || self.is_sole_node(map),
+            Some((probed, leads_here)) if probed == addr => *leads_here || is_registered || self.own.is_sole_node(map),
             _ => false,
         }
     }
@@ -98,7 +83,7 @@ impl Parts {
             format!(
                 "its cluster knows it at {}, and has not confirmed this process yet; if the node has moved, start a majority of the \
                  members; {SNAPSHOT_RECIPES}",
-                self.listed_addr(map).unwrap_or("no address")
+                self.own.listed_addr(map).unwrap_or("no address")
             )
         });
         Err(CallError::unavailable(format!("{} serves no clients: {why}", self.node())))
@@ -151,9 +136,9 @@ impl Parts {
         self.check_verified(&map)?;
 
         // A sole node needs no confirmation, so its map may still have the address of the directory that it was copied from.
-        let addr = &self.addr;
+        let addr = &self.own.start.addr;
         let stale = map.nodes.iter().position(|node| node.id == self.node() && node.addr != *addr);
-        if let Some(at) = stale.filter(|_| self.is_sole_node(&map)) {
+        if let Some(at) = stale.filter(|_| self.own.is_sole_node(&map)) {
             Arc::make_mut(&mut map).nodes[at].addr.clone_from(addr);
         }
         Ok(map)
@@ -164,6 +149,6 @@ impl Parts {
     pub(crate) async fn embedded_map(&self, time: Duration) -> Result<Arc<PartitionMap>, CallError> {
         let map = self.advertised_map();
         let is_rejected = self.verification.borrow().is_rejected;
-        if self.is_sole_node(&map) && !is_rejected { Ok(map) } else { self.map_once_verified(time.min(PROBE_WAIT_MAX)).await }
+        if self.own.is_sole_node(&map) && !is_rejected { Ok(map) } else { self.map_once_verified(time.min(PROBE_WAIT_MAX)).await }
     }
 }

@@ -71,7 +71,7 @@ impl Reverted {
             .kept
             .as_ref()
             .is_none_or(|(kept, at)| nonces(kept) != nonces(&now) || (*kept != now && at.elapsed() >= KEEP_EVERY));
-        let (Some(dir), cluster) = (this.disk.dir().filter(|_| is_due), this.identity().cluster) else { return };
+        let (Some(dir), cluster) = (this.disk.dir().filter(|_| is_due), this.own.identity().cluster) else { return };
         // After a failure, the next round tries again.
         if let Ok(Ok(kept)) = this.disk.blocking(move || peers::keep(dir.as_ref(), cluster, &now).map(|()| now)).await {
             self.kept = Some((kept, Instant::now()));
